@@ -142,10 +142,8 @@ async def columns_wide(options: Options) -> AsyncIterator[Figure]:
 
 async def event_lists(options: Options) -> AsyncIterator[Figure]:
     """Measure lists of `Event`, built and encoded in the measured time."""
-    async with connected(options.fresh(), MetricSchema(code="api_calls", agg_type=AggType.SUM)) as (
-        server,
-        client,
-    ):
+    schema = MetricSchema(code="api_calls", agg_type=AggType.SUM)
+    async with connected(options.fresh(), schema) as (server, client):
         accounts = [array.tolist() for array in _pool(10_000)]
 
         async def call(number: int) -> int:
@@ -304,10 +302,8 @@ async def restart(options: Options) -> AsyncIterator[Figure]:
 
 async def realtime(options: Options) -> AsyncIterator[Figure]:
     """Measure the running total of one account."""
-    async with connected(options.fresh(), MetricSchema(code="compute", agg_type=AggType.SUM)) as (
-        server,
-        client,
-    ):
+    schema = MetricSchema(code="compute", agg_type=AggType.SUM)
+    async with connected(options.fresh(), schema) as (server, client):
         for accounts in _pool(10_000):
             await client.ingest_columns("compute", account_ids=accounts)
 

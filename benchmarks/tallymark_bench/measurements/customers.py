@@ -34,10 +34,8 @@ async def customers(options: Options) -> AsyncIterator[Figure]:
     Half of them subscribe, and a fifth have no usage.
     """
     count = options.accounts // 10
-    async with connected(measured_server.fresh(test_clock=_START.date().isoformat()), timeout=300) as (
-        server,
-        client,
-    ):
+    running = measured_server.fresh(test_clock=_START.date().isoformat())
+    async with connected(running, timeout=300) as (server, client):
         active = await _fill(client, count)
         yield await _entitlements(client, active, server)
         for name, choice in _LISTS.items():

@@ -47,8 +47,6 @@ class Tallymark:
 @contextlib.asynccontextmanager
 async def tallymark() -> AsyncIterator[Tallymark]:
     """Run a server with an empty disk."""
-    async with connected(measured_server.fresh(), MetricSchema(code=_METRIC, agg_type=AggType.SUM)) as (
-        server,
-        client,
-    ):
+    schema = MetricSchema(code=_METRIC, agg_type=AggType.SUM)
+    async with connected(measured_server.fresh(), schema) as (server, client):
         yield Tallymark(server.address, client)

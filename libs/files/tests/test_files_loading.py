@@ -9,9 +9,10 @@ import numpy as np
 import pytest
 
 from tallymark import UnavailableError
+from tallymark.answers.entitlements import without_index
 from tallymark.answers.failures import ingest_error
 from tallymark_files.formats.tables import BadRow
-from tallymark_files.ingestion.loader import Tally, load, reason_text
+from tallymark_files.ingestion.loader import Tally, load
 from tallymark_files.ingestion.rejects import Rejects
 from tallymark_files.mapping import Manner
 from tallymark_files.recognition.plan import Said, make_plan
@@ -204,7 +205,8 @@ async def test_a_load_can_be_cancelled(tmp_path):
 def test_a_rejection_omits_the_events_index_in_the_request():
     """The file of rejected rows names the row's line."""
     assert (
-        reason_text(sentence(Reason.UNKNOWN_METRIC, index=3, detail="cpu")) == "no metric has this code (cpu)"
+        without_index(sentence(Reason.UNKNOWN_METRIC, index=3, detail="cpu"))
+        == "no metric has this code (cpu)"
     )
 
 

@@ -321,8 +321,9 @@ class Receipt:
         for bad in self._bad:
             details.rejected.append(Rejection(bad.index, bad.reason, bad.message, self._event(bad.index)))
         details.not_stored.extend(self._unsent)
-        for entries in (details.duplicates, details.conflicts, details.rejected):
-            entries.sort(key=attrgetter("index"))
+        details.duplicates.sort(key=attrgetter("index"))
+        details.conflicts.sort(key=attrgetter("index"))
+        details.rejected.sort(key=attrgetter("index"))
         details.unknown.sort()
         details.not_stored.sort()
         return details

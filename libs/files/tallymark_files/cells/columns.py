@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -13,7 +13,6 @@ import pyarrow.compute as pc
 
 from tallymark_protocol.errors import InvalidRequestError
 
-T = TypeVar("T")
 Ints = npt.NDArray[np.int64]
 Bools = npt.NDArray[np.bool_]
 
@@ -53,6 +52,26 @@ class Read(NamedTuple):
     problems: dict[int, str]  # by position why a cell can't be read
 
 
+class FormSearch:
+    """Looks for the form in which one column, or columns that were written alike, have numbers or dates."""
+
+    def __init__(self) -> None:
+        self.form = ""  # once a cell has shown it
+        self.unclear = ""  # the first cell that has two readings
+        self._has_both = False  # whether some cells show one form, and some the other
+
+    @property
+    def is_ambiguous(self) -> bool:
+        """Whether a cell has two readings, and the other cells don't agree on one."""
+        return bool(self.unclear) and (not self.form or self._has_both)
+
+    def _decide(self, shown: dict[str, int]) -> None:
+        """Take the form that most cells show. A stray cell of the other form is refused later, by itself."""
+        if any(shown.values()):
+            self.form = max(shown, key=lambda form: shown[form])
+            self._has_both = all(shown.values())
+
+
 def is_missing_value(text: str) -> bool:
     """Return whether a text stands for a missing number or time."""
     return not text or text.isspace() or text.strip().lower() in _MISSING_VALUES or text in MISSING_TEXTS
@@ -64,6 +83,18 @@ def missing_in(cells: pa.Array) -> Bools:
         return np.zeros(len(cells), np.bool_)
     found: Bools = cells.is_null().to_numpy(zero_copy_only=False)
     return found
+
+
+def matching(cells: pa.Array, pattern: str) -> Bools:
+    """Return which cells contain a match of a regular expression. A null cell has none."""
+    found: Bools = pc.match_substring_regex(cells, pattern).fill_null(False).to_numpy(zero_copy_only=False)
+    return found
+
+
+def problems_of(codes: Ints, reasons: dict[int, str]) -> dict[int, str]:
+    """Return problems by row, given each row's index in a column's dictionary, and problems by that index."""
+    indexes = np.flatnonzero(np.isin(codes, list(reasons))).tolist() if reasons else []
+    return {index: reasons[int(codes[index])] for index in indexes}
 
 
 def whole_numbers(cells: pa.Array) -> pa.Array:
@@ -97,9 +128,4 @@ def by_distinct(cells: pa.Array, read: Callable[[str], int]) -> Read:
         except CellError as error:
             reasons[number] = str(error)
     codes = encoded.indices.fill_null(len(texts)).to_numpy()
-    problems: dict[int, str] = {}
-    if reasons:
-        bad = np.zeros(len(texts) + 1, np.bool_)
-        bad[list(reasons)] = True
-        problems = {index: reasons[int(codes[index])] for index in np.flatnonzero(bad[codes]).tolist()}
-    return Read(found[codes], is_missing[codes], problems)
+    return Read(found[codes], is_missing[codes], problems_of(codes, reasons))

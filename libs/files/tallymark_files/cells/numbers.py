@@ -20,11 +20,13 @@ import pyarrow.compute as pc
 
 from tallymark_files.cells.columns import (
     CellError,
+    FormSearch,
     Ints,
     Read,
     UnclearError,
     by_distinct,
     is_missing_value,
+    matching,
     missing_in,
     whole_numbers,
 )
@@ -41,9 +43,8 @@ _GROUPED = {
     sign: re.compile(rf"[1-9][0-9]{{0,2}}(?:{re.escape(sign)}[0-9]{{2,3}})*{re.escape(sign)}[0-9]{{3}}")
     for sign in ".,"
 }
-_GROUP_SEPARATORS = re.compile(
-    r"(?<=[0-9])[ '\u2019_](?=[0-9]{3})"
-)  # between thousands, besides points and commas
+# Between thousands, besides points and commas.
+_GROUP_SEPARATORS = re.compile(r"(?<=[0-9])[ '\u2019_](?=[0-9]{3})")
 # The only durations that make a column one of numbers unasked. Others, such as `PT1H` or `10:30`, are often
 # labels.
 _DURATION = re.compile(r"[0-9]{1,6}:[0-5][0-9]:[0-5][0-9](?:\.[0-9]+)?")
@@ -135,43 +136,21 @@ def decimal_of(text: str, sign: str, durations: Durations = UNSAID) -> Decimal:
     digits = match[2]
     other = "," if sign == "." else "."
     whole, point, fraction = digits.partition(sign)
-    if other in whole:
-        if not _GROUPED[other].fullmatch(whole):
-            raise CellError(
-                f"{text!r:.60} is not a number with {sign!r} as its decimal sign, which the rest of its "
-                "column uses"
-            )
-        whole = whole.replace(other, "")
-    if other in fraction or sign in fraction:
+    if other in fraction or sign in fraction or (other in whole and not _GROUPED[other].fullmatch(whole)):
         raise CellError(
             f"{text!r:.60} is not a number with {sign!r} as its decimal sign, which the rest of its column "
             "uses"
         )
+    whole = whole.replace(other, "")
     return Decimal(f"{match[1]}{whole or '0'}{'.' if point else ''}{fraction}{match[3]}")
 
 
-class SignSearch:
-    """Looks for the decimal sign of one column, or of columns that were written alike.
-
-    Attributes:
-        sign: `.` or `,` once a cell has shown it.
-        unclear: the first number that has two readings.
-        has_both: whether some cells show one sign, and some the other.
-    """
-
-    def __init__(self) -> None:
-        self.sign = ""
-        self.unclear = ""
-        self.has_both = False
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether a cell has shown the sign."""
-        return bool(self.sign)
+class SignSearch(FormSearch):
+    """Looks for the decimal sign: `.` or `,`."""
 
     def look(self, cells: pa.Array) -> None:
         """Look at more cells, while the sign isn't known."""
-        if self.sign:
+        if self.form:
             return
         marked = cells.filter(pc.match_substring_regex(cells, "[.,]")) if len(cells) else cells
         shown = {".": 0, ",": 0}
@@ -181,15 +160,12 @@ class SignSearch:
                 shown[found] += 1
             elif found == "?" and not self.unclear:
                 self.unclear = text
-        if any(shown.values()):
-            # A stray cell of the other kind is refused later, by itself.
-            self.sign = max(shown, key=lambda sign: shown[sign])
-            self.has_both = all(shown.values())
+        self._decide(shown)
 
     def found(self, column: str) -> str:
         """Return the sign. Raises UnclearError where numbers have two readings."""
-        if (self.sign and not self.has_both) or not self.unclear:
-            return self.sign or "."
+        if not self.is_ambiguous:
+            return self.form or "."
         text = tidy(self.unclear)
         small, large = re.sub("[.,]", ".", text), re.sub("[.,]", "", text)
         separator = "." if "." in text else ","
@@ -237,24 +213,21 @@ def read_numbers(
 
 def has_plain_numbers(cells: pa.Array) -> bool:
     """Return whether a column has a number other than 0 that is no duration."""
-    return bool(pc.any(pc.match_substring_regex(cells, _PLAIN_CELL)).as_py())
+    return bool(matching(cells, _PLAIN_CELL).any())
 
 
 def has_durations(cells: pa.Array) -> bool:
     """Return whether a column has a cell that begins as a duration does."""
-    return bool(pc.any(pc.match_substring_regex(cells, DURATION_CELL)).as_py())
+    return bool(matching(cells, DURATION_CELL).any())
 
 
 def unclear_durations(cells: pa.Array, conflict: str) -> dict[int, str]:
     """Return the durations that can't count in seconds: beside plain numbers, or for a `conflict`."""
-    may_be = pc.match_substring_regex(cells, DURATION_CELL).fill_null(False)
-    if not pc.any(may_be).as_py() or not (conflict or has_plain_numbers(cells)):
+    may_be = matching(cells, DURATION_CELL)
+    if not may_be.any() or not (conflict or has_plain_numbers(cells)):
         return {}
     conflict = conflict or "the plain numbers in its column may have another unit"
-    texts = {
-        index: cells[index].as_py()
-        for index in np.flatnonzero(may_be.to_numpy(zero_copy_only=False)).tolist()
-    }
+    texts = {index: cells[index].as_py() for index in np.flatnonzero(may_be).tolist()}
     return {index: needs_unit(text, conflict) for index, text in texts.items() if is_duration(text)}
 
 

@@ -8,9 +8,10 @@ from __future__ import annotations
 import codecs
 import io
 import re
-from typing import Any, BinaryIO, Final
+from typing import Final
 
 from tallymark_files.cells.columns import UnclearError
+from tallymark_files.streams.derived import stream_of
 from tallymark_protocol.errors import InvalidRequestError
 
 UTF8: Final = "utf-8"
@@ -106,36 +107,18 @@ def _is_western(text: str) -> bool:
 
 
 def as_utf8(stream: io.BufferedReader, encoding: str) -> io.BufferedReader:
-    """Return a stream of UTF-8, without a byte-order mark."""
+    """Return a stream of UTF-8, without a byte-order mark. Bytes that the encoding lacks become U+FFFD."""
     if encoding == UTF8:
         return stream
     if encoding == "utf-8-sig":
         stream.read(len(codecs.BOM_UTF8))
         return stream
-    return io.BufferedReader(_Decoded(stream, encoding), 1024 * 1024)
+    decoder = codecs.getincrementaldecoder(encoding)("replace")
 
+    def read(size: int) -> bytes:
+        while True:
+            data = stream.read1(size)
+            if (text := decoder.decode(data, final=not data)) or not data:
+                return text.encode()
 
-class _Decoded(io.RawIOBase):
-    """A stream in another encoding, converted to UTF-8. Bytes that it can't have become U+FFFD."""
-
-    def __init__(self, stream: BinaryIO, encoding: str) -> None:
-        self._stream = stream
-        self._decoder = codecs.getincrementaldecoder(encoding)("replace")
-        self._rest = b""
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        while not self._rest:
-            data = (
-                self._stream.read1(len(buffer))
-                if hasattr(self._stream, "read1")
-                else self._stream.read(len(buffer))
-            )
-            self._rest = self._decoder.decode(data, final=not data).encode()
-            if not data:
-                break
-        part, self._rest = self._rest[: len(buffer)], self._rest[len(buffer) :]
-        buffer[: len(part)] = part
-        return len(part)
+    return stream_of(read)

@@ -20,6 +20,7 @@ import pyarrow.compute as pc
 
 from tallymark_files.cells.columns import (
     CellError,
+    FormSearch,
     Ints,
     Read,
     UnclearError,
@@ -65,31 +66,14 @@ _CLOCK = re.compile(
     r"([0-9]{1,2}):([0-9]{2})(?::([0-9]{2})(?:[.,]([0-9]{1,9}))?)?"
     r"\s*([AaPp]\.?\s?[Mm]\.?)?\s*(Z|z|UTC|GMT|[+-][0-9]{2}(?::?[0-9]{2})?)?"
 )
-_INTEGER = re.compile(r"[0-9]{5,19}")
 
 
-class OrderSearch:
-    """Looks for the order of day and month in one column.
-
-    Attributes:
-        order: `dmy` or `mdy` once a cell has shown it.
-        unclear: the first date that has two readings.
-        has_both: whether some cells show one order, and some the other.
-    """
-
-    def __init__(self) -> None:
-        self.order = ""
-        self.unclear = ""
-        self.has_both = False
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether a cell has shown the order."""
-        return bool(self.order)
+class OrderSearch(FormSearch):
+    """Looks for the order of day and month: `dmy` or `mdy`."""
 
     def look(self, cells: pa.Array) -> None:
         """Look at more cells, while the order isn't known."""
-        if self.order or not len(cells):
+        if self.form or not len(cells):
             return
         dates = pc.replace_substring_regex(
             cells.filter(pc.match_substring_regex(cells, "^ *[0-9]{1,2}[-/][0-9]{1,2}[-/]")),
@@ -110,14 +94,12 @@ class OrderSearch:
                 shown["mdy"] += 1
             elif first != second and not self.unclear:
                 self.unclear = text
-        if any(shown.values()):
-            self.order = max(shown, key=lambda order: shown[order])
-            self.has_both = all(shown.values())
+        self._decide(shown)
 
     def found(self, column: str) -> str:
         """Return the order. Raises UnclearError where dates have two readings."""
-        if (self.order and not self.has_both) or not self.unclear:
-            return self.order or "dmy"
+        if not self.is_ambiguous:
+            return self.form or "dmy"
         match = _NUMERIC.fullmatch(self.unclear)
         assert match is not None, "only such dates are unclear"
         names = {order: _shown(match, order) for order in ("dmy", "mdy")}

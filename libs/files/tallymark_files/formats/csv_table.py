@@ -19,7 +19,15 @@ import pyarrow.csv
 
 from tallymark_files.cells.columns import MISSING_TEXTS, UnclearError
 from tallymark_files.formats.aligned_columns import AlignedReader, Layout, find_layout
-from tallymark_files.formats.tables import SAMPLE_ROWS, BadRow, Rows, column_of, header_row, unique_names
+from tallymark_files.formats.tables import (
+    SAMPLE_ROWS,
+    BadRow,
+    Rows,
+    Table,
+    column_of,
+    header_row,
+    unique_names,
+)
 from tallymark_files.streams.blocks import PIECE_BYTES_MAX, count_lines, pieces
 from tallymark_files.streams.compression import HEAD_BYTES
 from tallymark_protocol.errors import InvalidRequestError
@@ -175,7 +183,7 @@ def _delimiter_of(lines: Sequence[str]) -> str:
     return best
 
 
-class CsvTable:
+class CsvTable(Table):
     """A table of text.
 
     Args:
@@ -183,14 +191,8 @@ class CsvTable:
         head: its first bytes.
         delimiter: between fields; None: it is found out.
         doubt: why the encoding may be wrong.
-        is_waiting: returns whether reading on would wait for somebody to write.
-        may_be_cut: called if the last line has no line end; returns whether the file may still grow.
+        growing: `is_waiting` and `may_be_cut`, as for `pieces`.
     """
-
-    has_all_names = True
-    list_name = ""
-    other_list = ""
-    zone: str | None = None
 
     def __init__(
         self,
@@ -199,8 +201,7 @@ class CsvTable:
         delimiter: str | None = None,
         *,
         doubt: UnclearError | None = None,
-        is_waiting: Callable[[], bool] = lambda: False,
-        may_be_cut: Callable[[], bool] = lambda: False,
+        **growing: Callable[[], bool],
     ) -> None:
         csv.field_size_limit(FIELD_BYTES_MAX)
         self.doubt = doubt
@@ -208,8 +209,7 @@ class CsvTable:
         self._dialect = dialect = dialect_of(head, delimiter)
         self.zone = "UTC" if dialect.has_comments else None  # of a web server's log
         self._sample = head[dialect.begin :]
-        self._is_waiting = is_waiting
-        self._may_be_cut = may_be_cut
+        self._growing = growing
         # Bytes that are no UTF-8 get a replacement character, because neither pyarrow nor JSON takes them in
         # a name.
         self._columns = unique_names(
@@ -218,37 +218,17 @@ class CsvTable:
         added = {*REJECTED_COLUMNS, OPTIONS_COLUMN} if dialect.names[:2] == [*REJECTED_COLUMNS] else set()
         self._own = [n for n, name in enumerate(dialect.names) if name not in added]
         self._has_options = bool(added) and dialect.names[-1] == OPTIONS_COLUMN
-        self.header: Sequence[str] = [dialect.names[n] for n in self._own]
+        self.header = [dialect.names[n] for n in self._own]
         self.names = [self._columns[n] for n in self._own]
-
-    def late_names(self) -> list[str]:
-        """As `Table`: the header has all."""
-        return []
-
-    def has_points(self, name: str) -> bool:  # noqa: ARG002
-        """As `Table`: people write them, too."""
-        return False
-
-    def is_rounded(self, name: str) -> bool:  # noqa: ARG002
-        """As `Table`: a text's digits are meant."""
-        return False
 
     def rows(self, wanted: Collection[str]) -> Iterator[Rows]:
         """As `Table`."""
         names = [name for name in self._columns if name in wanted]
         with self._opener() as stream:
             stream.read(self._dialect.begin)
-            for data, line in pieces(
-                stream,
-                self._dialect.line,
-                _end_of_rows,
-                is_waiting=self._is_waiting,
-                may_be_cut=self._may_be_cut,
-            ):
+            for data, line in pieces(stream, self._dialect.line, _end_of_rows, **self._growing):
                 if data is None:
-                    yield Rows(
-                        {name: column_of([]) for name in names}, [], [BadRow(line, CUT, ())], lambda _: {}
-                    )
+                    yield cut_rows(names, line)
                 else:
                     yield self._quickly(data, line, names) or self._carefully(data, line, names)
 
@@ -381,6 +361,11 @@ class CsvTable:
             fields = fields[:width]
         missing = self._dialect.names[len(fields) :]
         return [*fields, *missing] if not any(missing) else fields
+
+
+def cut_rows(names: Sequence[str], line: int) -> Rows:
+    """Return no rows, and the refusal of a last line that may be cut off."""
+    return Rows({name: column_of([]) for name in names}, [], [BadRow(line, CUT, ())], lambda _: {})
 
 
 def _end_of_rows(data: bytes) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import io
 from typing import Final
 
-from tallymark_files.streams.checked import checked
+from tallymark_files.streams.derived import checked
 from tallymark_protocol.errors import InvalidRequestError
 
 DIGITS_MAX: Final = 4_096  # of a number; twice as many are always found

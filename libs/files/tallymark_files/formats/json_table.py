@@ -33,7 +33,7 @@ from tallymark_files.formats.json_lists import (
     no_such_list,
     spread,
 )
-from tallymark_files.formats.tables import SAMPLE_ROWS, BadRow, Rows, is_within
+from tallymark_files.formats.tables import SAMPLE_ROWS, BadRow, Rows, Table, is_within
 from tallymark_files.streams.blocks import end_of_lines, pieces
 from tallymark_files.streams.compression import BLOCK_BYTES, UNPACKING_ERRORS
 from tallymark_protocol.errors import InvalidRequestError
@@ -61,7 +61,7 @@ class _Objects(NamedTuple):
     data: bytes = b""  # the lines that have them, if each has one
 
 
-class JsonTable:
+class JsonTable(Table):
     """Rows of JSON objects.
 
     Args:
@@ -78,14 +78,12 @@ class JsonTable:
         key_members: in a table with a row for each key of an object, the columns that belong to one key.
     """
 
-    header: Sequence[str] = (ROW_COLUMN,)
+    header = (ROW_COLUMN,)
     has_all_names = False
-    zone: str | None = None
 
     def __init__(
         self, objects: Callable[[], Iterator[_Objects]], first: _Objects, unfolds: str | None = None
     ) -> None:
-        self.doubt: UnclearError | None = None
         self._objects = objects
         self._start = _Objects(
             first.documents[:SAMPLE_ROWS], first.lines[:SAMPLE_ROWS], first.bad[:SAMPLE_ROWS]
@@ -373,10 +371,8 @@ def _prefix_of_objects(
                     raise InvalidRequestError("the file's objects are nested deeper than usage data can be")
                 if len(found) > _PREFIXES_MAX:
                     break
-        except (
-            ijson.JSONError,
-            *UNPACKING_ERRORS,
-        ) as error:  # the head may end anywhere, and a file is read up to its damage
+        except (ijson.JSONError, *UNPACKING_ERRORS) as error:
+            # The head may end anywhere, and a file is read up to its damage.
             if not found:
                 raise InvalidRequestError(f"the file is not JSON: {_first_line(error)}") from None
     return list_among(found, rows)

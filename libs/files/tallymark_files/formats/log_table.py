@@ -10,9 +10,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from tallymark_files.cells.columns import MISSING_TEXTS, UnclearError
-from tallymark_files.formats.csv_table import CUT, Opener
-from tallymark_files.formats.tables import SAMPLE_ROWS, BadRow, Rows, column_of
+from tallymark_files.cells.columns import MISSING_TEXTS
+from tallymark_files.formats.csv_table import Opener, cut_rows
+from tallymark_files.formats.tables import SAMPLE_ROWS, BadRow, Rows, Table, column_of
 from tallymark_files.streams.blocks import end_of_lines, pieces
 
 _TEXT: Final = r'(?:[^"\\]|\\.)*'
@@ -34,7 +34,7 @@ def is_log(text: bytes) -> bool:
     return found > 0 and 2 * found >= sum(map(bool, lines))
 
 
-class LogTable:
+class LogTable(Table):
     """A log as a table with a row for each request.
 
     Args:
@@ -43,43 +43,25 @@ class LogTable:
         growing: `is_waiting` and `may_be_cut`, as for `pieces`.
     """
 
-    has_all_names = True
-    list_name = ""
-    other_list = ""
-    zone: str | None = None
-    header: Sequence[str] = _NAMES
+    header = _NAMES
 
     def __init__(self, opener: Opener, head: bytes, **growing: Callable[[], bool]) -> None:
-        self.doubt: UnclearError | None = None
         self.names = [*_NAMES]
         self._opener = opener
         self._growing = growing
         whole = head[: end_of_lines(head) or None]
         self._first = _rows_of(b"\n".join(whole.split(b"\n", SAMPLE_ROWS)[:SAMPLE_ROWS]), 1, self.names)
 
-    def late_names(self) -> list[str]:
-        """As `Table`: all lines have the same fields."""
-        return []
-
     def has_points(self, name: str) -> bool:  # noqa: ARG002
         """As `Table`: the server has written its numbers."""
         return True
-
-    def is_rounded(self, name: str) -> bool:  # noqa: ARG002
-        """As `Table`: bytes are whole."""
-        return False
 
     def rows(self, wanted: Collection[str]) -> Iterator[Rows]:
         """As `Table`."""
         names = [name for name in self.names if name in wanted]
         with self._opener() as stream:
             for data, line in pieces(stream, 1, end_of_lines, **self._growing):
-                if data is None:
-                    yield Rows(
-                        {name: column_of([]) for name in names}, [], [BadRow(line, CUT, ())], lambda _: {}
-                    )
-                else:
-                    yield _rows_of(data, line, names)
+                yield cut_rows(names, line) if data is None else _rows_of(data, line, names)
 
     def first_rows(self, more: Collection[str] = ()) -> Rows:  # noqa: ARG002
         """As `Table`."""

@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from tallymark_files.cells.columns import UnclearError, missing_in
+from tallymark_files.cells.columns import Ints, matching, missing_in
 from tallymark_files.cells.times import is_date, is_month
 from tallymark_files.formats.tables import Rows, Table
 from tallymark_protocol.errors import InvalidRequestError
@@ -47,16 +47,20 @@ def periods_of(names: Sequence[str]) -> dict[str, str]:
     return found if len(found) > 1 else {}
 
 
-class PivotTable:
+def filled_cells(rows: Rows, names: Collection[str]) -> tuple[pa.Array, Ints, Ints]:
+    """Return the cells of some columns that aren't empty, row by row, and each cell's row and column."""
+    cells = pa.concat_arrays([rows.columns[name] for name in names])
+    values = cells.take(pa.array(np.arange(len(cells)).reshape(len(names), -1).T.ravel()))
+    kept = np.flatnonzero(~missing_in(values))
+    row_indexes, column_indexes = np.divmod(kept, len(names))
+    return values.take(pa.array(kept)), row_indexes, column_indexes
+
+
+class PivotTable(Table):
     """A table with a row for each cell below a day or month."""
 
-    has_all_names = True
-    list_name = ""
-    other_list = ""
-    zone: str | None = None
-
     def __init__(self, table: Table, periods: dict[str, str]) -> None:
-        self.doubt: UnclearError | None = table.doubt
+        self.doubt = table.doubt
         self.header = table.header
         self._table = table
         self._periods = periods
@@ -64,10 +68,6 @@ class PivotTable:
         others = [name for name in table.names if name not in periods and not re.fullmatch(_SUM, name)]
         self.names = [*others, TIME, VALUE]
         self._texts = others or [table.names[0]]
-
-    def late_names(self) -> list[str]:
-        """As `Table`: the header has all."""
-        return []
 
     def has_points(self, name: str) -> bool:
         """As `Table`."""
@@ -89,21 +89,14 @@ class PivotTable:
 
     def _turned(self, rows: Rows, others: Sequence[str]) -> Rows:
         """Return a row for each cell that isn't empty."""
-        count = len(self._periods)
-        cells = pa.concat_arrays([rows.columns[name] for name in self._periods])
-        order = np.arange(len(cells)).reshape(count, -1).T.ravel()  # row by row
-        values = cells.take(pa.array(order))
-        kept = np.flatnonzero(~missing_in(values))
-        indexes, periods = np.divmod(kept, count)
+        values, indexes, periods = filled_cells(rows, self._periods)
         columns = {name: rows.columns[name].take(pa.array(indexes)) for name in others}
         # A row of sums says so in its first cell. It gets no time, by which it is known later.
         first = pc.coalesce(*(rows.columns[name] for name in self._texts))
-        are_sums = (
-            pc.match_substring_regex(first, f"^({_SUM})$").fill_null(False).to_numpy(zero_copy_only=False)
-        )
+        are_sums = matching(first, f"^({_SUM})$")
         times = pa.array(list(self._periods.values()), pa.string()).take(pa.array(periods))
         columns[TIME] = pc.if_else(pa.array(are_sums[indexes]), pa.scalar(None, pa.string()), times)
-        columns[VALUE] = values.take(pa.array(kept))
+        columns[VALUE] = values
 
         def fields_of(wanted: Collection[int]) -> dict[int, Sequence[str]]:
             """Return rows with one value each, so that a corrected row doesn't count the others again."""

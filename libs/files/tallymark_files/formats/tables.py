@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Any, Final, Literal, NamedTuple, Protocol
+from typing import Any, Final, Literal, NamedTuple
 
 import pyarrow as pa
 
@@ -40,51 +41,41 @@ class Rows(NamedTuple):
     kind: Literal["csv", "json", "typed", "log"] = "csv"
 
 
-class Table(Protocol):
-    """A file as rows of text.
+class Table(ABC):
+    """A file as rows of text. The defaults are those of a plain table with a header."""
 
-    Attributes:
-        names: of the columns that the first rows have.
-        header: the names of a whole row's fields, for the file of rejected rows.
-        has_all_names: whether no later row can have further columns.
-        list_name: of the column with lists whose entries are rows, if one of the entries' columns is wanted;
-            "" if there is none.
-        other_list: the name of another such list; "" if there is none.
-        zone: of times without one, if the kind of file says it.
-        doubt: why the texts may be read wrongly, if there is a doubt.
-    """
+    names: list[str]  # of the columns that the first rows have
+    header: Sequence[str]  # the names of a whole row's fields, for the file of rejected rows
+    has_all_names = True  # whether no later row can have further columns
+    # The column with lists whose entries are rows, if one of the entries' columns is wanted; "" if none.
+    list_name = ""
+    other_list = ""  # the name of another such list; "" if there is none
+    zone: str | None = None  # of times without one, if the kind of file says it
+    doubt: UnclearError | None = None  # why the texts may be read wrongly, if there is a doubt
 
-    names: list[str]
-    header: Sequence[str]
-    has_all_names: bool
-    list_name: str
-    other_list: str
-    zone: str | None
-    doubt: UnclearError | None
-
+    @abstractmethod
     def rows(self, wanted: Collection[str]) -> Iterator[Rows]:
         """Read the file from its start."""
-        ...
 
-    def first_rows(self, more: Collection[str] = ()) -> Rows:
+    def first_rows(self, more: Collection[str] = ()) -> Rows:  # noqa: ARG002
         """Return the first rows, with all columns, as often as it is asked.
 
         Args:
             more: columns that later rows have, or that are made of others.
         """
-        ...
+        return next(self.rows(self.names), Rows({}, [], [], lambda _: {}))
 
     def late_names(self) -> list[str]:
         """Return the names of columns that the first rows lack."""
-        ...
+        return []
 
-    def has_points(self, name: str) -> bool:
+    def has_points(self, name: str) -> bool:  # noqa: ARG002
         """Return whether a program wrote all of a column's numbers, with a point before their decimals."""
-        ...
+        return False
 
-    def is_rounded(self, name: str) -> bool:
+    def is_rounded(self, name: str) -> bool:  # noqa: ARG002
         """Return whether a column's numbers are a program's doubles, whose last digits mean nothing."""
-        ...
+        return False
 
 
 def is_within(column: str, list_name: str) -> bool:

@@ -16,39 +16,32 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet
 
-from tallymark_files.cells.columns import MISSING_TEXTS, UnclearError
+from tallymark_files.cells.columns import MISSING_TEXTS
 from tallymark_files.cells.numbers import decimal_of, sign_shown
 from tallymark_files.formats.sheet_area import check_sheets
-from tallymark_files.formats.tables import SAMPLE_ROWS, Rows, column_of, header_row, unique_names
+from tallymark_files.formats.tables import SAMPLE_ROWS, Rows, Table, column_of, header_row, unique_names
 from tallymark_files.streams.compression import SourceFile
 from tallymark_protocol.errors import InvalidRequestError
 
 _BATCH_ROWS: Final = 50_000
 _EXACT_MAX: Final = 2.0**53  # up to which a double has each whole number
-_NO_ROWS: Final = Rows({}, [], [], lambda _: {})
 
 
-class ParquetTable:
+class ParquetTable(Table):
     """The rows of a Parquet file. A column may lie in a nested one: `usage.amount`.
 
     Attributes:
         unpacked_bytes: the size of the file's columns, unpacked.
     """
 
-    has_all_names = True
-    list_name = ""
-    other_list = ""
-    zone: str | None = None
-
     def __init__(self, source: SourceFile) -> None:
-        self.doubt: UnclearError | None = None
         self._source = source
         with self._opened() as file:
             self._types = dict(_leaves(file.schema_arrow))
             groups = map(file.metadata.row_group, range(file.metadata.num_row_groups))
             self.unpacked_bytes = sum(group.total_byte_size for group in groups)
         self.names = list(self._types)
-        self.header: Sequence[str] = self.names
+        self.header = self.names
 
     @contextmanager
     def _opened(self) -> Iterator[Any]:
@@ -57,10 +50,6 @@ class ParquetTable:
                 yield pyarrow.parquet.ParquetFile(raw)
             except (pa.ArrowInvalid, OSError) as error:
                 raise InvalidRequestError(f"the Parquet file can't be read: {error!s:.300}") from error
-
-    def late_names(self) -> list[str]:
-        """As `Table`: the header has all."""
-        return []
 
     def has_points(self, name: str) -> bool:
         """As `Table`."""
@@ -83,10 +72,6 @@ class ParquetTable:
 
                 yield Rows(columns, range(line, line + len(batch)), [], fields_of, kind="typed")
                 line += len(batch)
-
-    def first_rows(self, more: Collection[str] = ()) -> Rows:  # noqa: ARG002
-        """As `Table`."""
-        return next(self.rows(self.names), _NO_ROWS)
 
     def _fields(self, indexes: Collection[int], first: int) -> dict[int, Sequence[str]]:
         """Read the whole rows at some indexes of the batch that begins with row `first`."""
@@ -137,18 +122,12 @@ def _as_texts(cells: pa.Array) -> pa.Array:
     return pc.if_else(missing, pa.scalar(None, pa.string()), texts)
 
 
-class WorkbookTable:
+class WorkbookTable(Table):
     """The rows of a sheet of a workbook: .xlsx, .xls, .ods."""
-
-    has_all_names = True
-    list_name = ""
-    other_list = ""
-    zone: str | None = None
 
     def __init__(self, source: SourceFile, sheet: str | None) -> None:
         from python_calamine import CalamineError, CalamineWorkbook
 
-        self.doubt: UnclearError | None = None
         with source.open() as raw:
             try:
                 data = io.BytesIO(raw.read())
@@ -167,12 +146,8 @@ class WorkbookTable:
         given = first[found] if found is not None else [""] * len(first[0])
         self._begin = 0 if found is None else found + 1
         self.names = unique_names(given)
-        self.header: Sequence[str] = self.names
+        self.header = self.names
         self._numeric: dict[str, bool] = {}  # by column whether a cell is a number, and no text
-
-    def late_names(self) -> list[str]:
-        """As `Table`: the header has all."""
-        return []
 
     def has_points(self, name: str) -> bool:
         """As `Table`: beside numbers, texts that are numbers get their form."""
@@ -208,10 +183,6 @@ class WorkbookTable:
 
             yield Rows(columns, range(line, line + len(batch)), [], fields_of, kind="typed")
             line += len(batch)
-
-    def first_rows(self, more: Collection[str] = ()) -> Rows:  # noqa: ARG002
-        """As `Table`."""
-        return next(self.rows(self.names), _NO_ROWS)
 
 
 def _chosen_sheet(workbook: Any, wanted: str | None) -> str:

@@ -10,12 +10,13 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import compress
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import numpy as np
 
 from tallymark import AsyncClient, Event, IngestError, InvalidRequestError, MetricSchema
+from tallymark.answers.entitlements import without_index
 from tallymark_documents.cloud_events import CloudEvent, check, usage_of
 from tallymark_documents.events import event_of
 from tallymark_documents.values import decimal_decoder
@@ -24,7 +25,7 @@ from tallymark_files.formats.json_cells import cells_in
 from tallymark_files.formats.json_table import ROW_COLUMN, JsonTable
 from tallymark_files.formats.tables import BadRow, Table
 from tallymark_files.ingestion.load_codes import LoadCodes, check_kept
-from tallymark_files.ingestion.loader import reason_text, retried
+from tallymark_files.ingestion.loader import retried
 from tallymark_files.ingestion.preview import MetricPreview, MonthPreview
 from tallymark_files.mapping import Condition
 from tallymark_files.recognition.named_columns import named_conditions
@@ -62,7 +63,7 @@ class CountedLines(NamedTuple):
         for item in items:
             index = self.indexes[item.index]
             line = self.numbers[index]
-            found.setdefault(line, BadRow(line, reason_text(item.message), (self.text_of(index),)))
+            found.setdefault(line, BadRow(line, without_index(item.message), (self.text_of(index),)))
         return [found[line] for line in sorted(found)]
 
 
@@ -81,16 +82,6 @@ def counting_of(schemas: Iterable[MetricSchema]) -> Counting:
         if schema.source is not None and schema.source.type:
             found.setdefault(schema.source.type, []).append(schema)
     return found
-
-
-class _Objects(Protocol):
-    """A file of CloudEvents. `header` has the names of a rejected row's fields."""
-
-    header: Sequence[str]
-
-    def documents(self) -> Iterator[tuple[list[dict[str, Any]], Sequence[int], list[BadRow]]]:
-        """Read the file's objects: some at a time, with the line of each, and the lines that have none."""
-        ...
 
 
 class _AttributeTable:
@@ -122,7 +113,7 @@ class CloudTable:
         warnings: about the filter, likewise.
     """
 
-    def __init__(self, objects: _Objects, where: Sequence[Condition]) -> None:
+    def __init__(self, objects: JsonTable | _AttributeTable, where: Sequence[Condition]) -> None:
         self.header = objects.header
         self._objects = objects
         self._where = where
@@ -130,7 +121,7 @@ class CloudTable:
         self.warnings: list[str] = []
 
     def documents(self) -> Iterator[tuple[list[dict[str, Any]], Sequence[int], list[BadRow]]]:
-        """As `_Objects`. Raises InvalidRequestError at the end if the filter keeps no object."""
+        """As `JsonTable.documents`. Raises InvalidRequestError at the end if the filter keeps no object."""
         row_filter = RowFilter(self._where)
         for documents, lines, bad in self._objects.documents():
             columns = {one.column: cells_in(documents, one.column) for one in self._where}
@@ -142,7 +133,7 @@ class CloudTable:
         self.filtered, self.warnings = row_filter.excluded, row_filter.finish()
 
 
-def cloud_table(table: Table | JsonTable, where: Sequence[str] = ()) -> CloudTable | None:
+def cloud_table(table: Table, where: Sequence[str] = ()) -> CloudTable | None:
     """Return a table whose first row is a CloudEvent, with the conditions `where`; None for any other.
 
     Raises:
@@ -241,9 +232,7 @@ def _counted(documents: list[dict[str, Any]], numbers: list[int], counting: Coun
                 usage = usage_of(event, schema)
                 events.append(event_of(usage, schema, str(usage.id)))
             except InvalidRequestError as error:
-                wrong = wrong or str(
-                    error
-                )  # the event counts for the other metrics all the same, as over HTTP
+                wrong = wrong or str(error)  # the event still counts for the other metrics, as over HTTP
             else:
                 indexes.append(index)
         if wrong:

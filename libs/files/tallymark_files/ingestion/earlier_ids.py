@@ -64,9 +64,7 @@ class EarlierLoads:
         self._used: dict[str, bool] = {}  # by metric whether it has any usage
         self._was_loaded = False  # by an early release
         self._numbers = KeyNumbers()  # of rows by their hashes
-        self._given: defaultdict[int, KeyNumbers] = defaultdict(
-            KeyNumbers
-        )  # of the ids in each column; -1: in the events' own
+        self._given = defaultdict[int, KeyNumbers](KeyNumbers)  # of each column's ids; -1: the events' own
         self._made = KeyNumbers()  # of events that have ids, by what they say
         # By what events say, how many are stored under made ids, beside those that the file's rows were found
         # to be.

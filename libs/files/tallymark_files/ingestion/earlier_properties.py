@@ -43,11 +43,8 @@ class _Change(NamedTuple):
 
     def of(self, properties: dict[str, str]) -> tuple[tuple[str, str], ...]:
         """Return the properties of that file's event."""
-        return tuple(
-            sorted(
-                {**{k: v for k, v in properties.items() if k not in self.without}, **dict(self.more)}.items()
-            )
-        )
+        kept = {key: value for key, value in properties.items() if key not in self.without}
+        return tuple(sorted((kept | dict(self.more)).items()))
 
 
 class _Said(NamedTuple):
@@ -210,13 +207,12 @@ class EarlierProperties:
         is_certain = self._read_again is not None or not guess.may_leave_some
         is_earlier = is_certain and known >= _NEARLY_ALL * np.count_nonzero(between)
         first = int(np.argmax(found))
-        account = events.accounts[first]
         one = Resembling(
             events.metric,
             guess.keys,
             int(np.count_nonzero(found)),
-            account.item() if isinstance(account, np.generic) else account,
-            int(times[first]) if isinstance(events.times, np.ndarray) else events.times,
+            events.account_at(first),
+            events.time_at(first),
             guess.is_revision,
         )
         (self.known if is_earlier else self.unsure).append(one)
@@ -245,10 +241,7 @@ class EarlierProperties:
         """Return the values of stored events in some dimensions; none if they are unknown or too many."""
         try:
             rows = await in_kept_time(partial(self._client.breakdown, None, metric, group_by=list(keys)))
-        except (
-            NotAllowedError,
-            InvalidRequestError,
-        ):  # the key may only store events, or there are too many values
+        except (NotAllowedError, InvalidRequestError):  # the key may only store events, or too many values
             return []
         values = [
             tuple((key, value) for key, value in row.group.items() if isinstance(value, str))

@@ -13,7 +13,6 @@ and only for events with the same time; load such files with one batch in flight
 from __future__ import annotations
 
 import asyncio
-import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -23,6 +22,7 @@ import msgspec
 import numpy as np
 
 from tallymark import AsyncClient, IngestError, Receipt
+from tallymark.answers.entitlements import without_index
 from tallymark_files.formats.tables import BadRow, Rows, Table
 from tallymark_files.ingestion.earlier_ids import EarlierLoads, Known
 from tallymark_files.ingestion.earlier_properties import EarlierProperties
@@ -149,12 +149,26 @@ class _Reading:
         self._slots.release()
 
 
-class _Flight(NamedTuple):
+class _Flight(msgspec.Struct):
+    """A batch on its way: its requests, and the outcomes of the events that aren't sent."""
+
     batch: Batch
-    sent: list[tuple[EventColumns, asyncio.Task[Receipt]]]
-    duplicates: int  # events that are stored already
-    differing: int  # of these, events that the file has with another value, time or property
-    refused: dict[int, str]  # by the index of a row
+    sent: list[tuple[EventColumns, asyncio.Task[Receipt]]] = []
+    duplicates: int = 0  # events that are stored already
+    differing: int = 0  # of these, events that the file has with another value, time or property
+    refused: dict[int, str] = {}  # by the index of a row
+
+    def unknown(self, events: EventColumns, known: Known | None, conflict: str) -> EventColumns:
+        """Return the events that are not stored yet, and note the outcomes of the others."""
+        if known is None:
+            return events
+        self.duplicates += int(known.is_stored.sum())
+        if conflict:
+            self.refused |= dict.fromkeys(events.indexes[known.conflicts].tolist(), conflict)
+        else:
+            self.duplicates += int(known.conflicts.sum())
+            self.differing += int(known.conflicts.sum())
+        return events.chosen(np.flatnonzero(~known.is_stored & ~known.conflicts))
 
 
 async def load(
@@ -215,21 +229,17 @@ async def load(
             while (batch := await reading.next()) is not None:
                 await slots.acquire()
                 reading.check()  # batches after a failure must not overtake it
-                flight = _Flight(batch, [], 0, 0, {})
+                flight = _Flight(batch)
                 for events in batch.events:
                     if earlier is not None:
-                        events, flight = _without(
-                            events, await earlier.known(batch, events), flight, reader.conflict
-                        )
+                        events = flight.unknown(events, await earlier.known(batch, events), reader.conflict)
                     if in_loads is not None and len(indexes := await in_loads.known(events)):
-                        flight = flight._replace(duplicates=flight.duplicates + len(indexes))
+                        flight.duplicates += len(indexes)
                         events = events.chosen(np.setdiff1d(np.arange(len(events.indexes)), indexes))
                     if codes is not None:
                         code = await codes.code_of(events.metric)
                         if sent is not None and events.metric in codes.applied:
-                            events, flight = _without(
-                                events, await sent.known(events), flight, reader.conflict
-                            )
+                            events = flight.unknown(events, await sent.known(events), reader.conflict)
                         events = events._replace(metric=code)
                     for part in _parts(events, request_events):
                         task = loop.create_task(_send(client, part))
@@ -322,22 +332,6 @@ async def load_table(
     return repeats
 
 
-def _without(
-    events: EventColumns, known: Known | None, flight: _Flight, conflict: str
-) -> tuple[EventColumns, _Flight]:
-    """Return the events that are not stored yet, and the flight with the outcomes of the others."""
-    if known is None:
-        return events, flight
-    refused = dict.fromkeys(events.indexes[known.conflicts].tolist(), conflict) if conflict else {}
-    differing = 0 if conflict else int(known.conflicts.sum())
-    flight = flight._replace(
-        duplicates=flight.duplicates + int(known.is_stored.sum()) + differing,
-        differing=flight.differing + differing,
-        refused=flight.refused | refused,
-    )
-    return events.chosen(np.flatnonzero(~known.is_stored & ~known.conflicts)), flight
-
-
 def _parts(events: EventColumns, size: int) -> Iterator[EventColumns]:
     """Cut events into requests."""
     for start in range(0, len(events.indexes), size):
@@ -405,7 +399,7 @@ async def _settle(flight: _Flight, tally: Tally, rejects: RowSink, conflict: str
         if is_part(events.metric):
             check_kept(receipt.rejected)
         for item in receipt.rejected:
-            refused.setdefault(int(events.indexes[item.index]), reason_text(item.message))
+            refused.setdefault(int(events.indexes[item.index]), without_index(item.message))
         if not conflict:
             tally.duplicates += receipt.n_conflicts
             tally.differing += receipt.n_conflicts
@@ -424,8 +418,3 @@ async def _settle(flight: _Flight, tally: Tally, rejects: RowSink, conflict: str
     tally.filtered += batch.left_out[FILTERED]
     tally.equal += batch.equal
     tally.settled += batch.rows
-
-
-def reason_text(message: str) -> str:
-    """Return a rejection's sentence without the event's position in its request, which readers don't know."""
-    return re.sub(r"\Aevent \d+: ", "", message)

@@ -166,17 +166,10 @@ def _months(times: Any, zone: str, count: int) -> Ints:
     return months_of(instants, transitions(zone))
 
 
-def _first(events: EventColumns, number: int) -> FirstEvent:
-    times, values, properties = events.times, events.values, events.properties
-    entry = 0 if properties is None else int(properties.numbers[number])
+def _first(events: EventColumns, index: int) -> FirstEvent:
+    sets = events.properties
+    entry = 0 if sets is None else int(sets.numbers[index])
+    properties = {} if sets is None or not entry else dict(sets.sets[entry - 1])
     return FirstEvent(
-        events.metric,
-        _plain(events.accounts[number]),
-        _plain(values if isinstance(values, int) else values[number]),
-        int(times[number]) if isinstance(times, np.ndarray) else times,
-        {} if properties is None or not entry else dict(properties.sets[entry - 1]),
+        events.metric, events.account_at(index), events.value_at(index), events.time_at(index), properties
     )
-
-
-def _plain(value: Any) -> Any:
-    return value.item() if isinstance(value, np.generic) else value

@@ -59,14 +59,8 @@ class RowsInLoads:
             indexes = await self._repeated(load.code, events)
             if not indexes:
                 continue
-            times = events.times
-            first = Repeated(
-                events.metric,
-                load.name,
-                0,
-                _plain(events.accounts[min(indexes)]),
-                _plain(times[min(indexes)]) if isinstance(times, np.ndarray) else times,
-            )
+            index = min(indexes)
+            first = Repeated(events.metric, load.name, 0, events.account_at(index), events.time_at(index))
             before = self.found.get((events.metric, load.name), first)
             self.found[events.metric, load.name] = before._replace(
                 events=before.events + len(indexes - known)
@@ -87,24 +81,17 @@ class RowsInLoads:
     async def _applied(self, metric: str) -> list[_Applied]:
         """Return the loads that count for a metric."""
         try:
-            loads = await self._client.loads.list(metric)
             return [
-                _Applied(
-                    load.name,
-                    load.applied_code,
-                    [
-                        (month.start_ns, month.end_ns)
-                        for month, totals in await in_kept_time(
-                            partial(self._client.series, None, load.applied_code, unit="month")
-                        )
-                        if totals.count
-                    ],
-                )
-                for load in loads
+                _Applied(load.name, load.applied_code, await self._months(load.applied_code))
+                for load in await self._client.loads.list(metric)
                 if load.state is LoadState.APPLIED
             ]
         except NotAllowedError:  # the key may only store events
             return []
+
+    async def _months(self, code: str) -> list[tuple[int, int]]:
+        series = await in_kept_time(partial(self._client.series, None, code, unit="month"))
+        return [(month.start_ns, month.end_ns) for month, totals in series if totals.count]
 
 
 def _may_have(load: _Applied, times: Any) -> bool:
@@ -113,7 +100,3 @@ def _may_have(load: _Applied, times: Any) -> bool:
         return bool(load.months)
     first, last = (int(times.min()), int(times.max())) if isinstance(times, np.ndarray) else (times, times)
     return any(start <= last and first < end for start, end in load.months)
-
-
-def _plain(value: Any) -> Any:
-    return value.item() if isinstance(value, np.generic) else value

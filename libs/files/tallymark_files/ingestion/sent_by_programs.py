@@ -51,18 +51,11 @@ class SentAsWell:
 
     async def _compare(self, events: EventColumns, index: int) -> None:
         """Look for an event of the same time and value."""
-        time = events.times[index] if isinstance(events.times, np.ndarray) else events.times
-        value = events.values if isinstance(events.values, int) else events.values[index]
-        account = events.accounts[index]
+        account, value, time = events.account_at(index), events.value_at(index), events.time_at(index)
         if time is None:
             return
         try:
-            page = await self._client.page_of_events(
-                account if isinstance(account, str) else int(account),
-                int(time),
-                int(time) + 1,
-                metric_code=events.metric,
-            )
+            page = await self._client.page_of_events(account, time, time + 1, metric_code=events.metric)
         except (NotAllowedError, InvalidRequestError):  # the key may not read events, or they were dropped
             return
         # Ids of so many bytes are those that loads make: equal events of files are known by them.
@@ -72,6 +65,6 @@ class SentAsWell:
             if not one.load and not (isinstance(one.id, bytes) and len(one.id) == ID_BYTES)
         ]
         if any(one.value == value for one in others):
-            first = Sent(events.metric, 0, page[0].account, int(time))
+            first = Sent(events.metric, 0, page[0].account, time)
             before = self.equal.get(events.metric, first)
             self.equal[events.metric] = before._replace(rows=before.rows + 1)

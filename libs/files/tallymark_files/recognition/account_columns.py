@@ -6,14 +6,12 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
-import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from tallymark_files.cells.columns import UnclearError, missing_in
 from tallymark_files.cells.numbers import sign_shown
 from tallymark_files.cells.times import is_date
-from tallymark_files.formats.pivots import VALUE
+from tallymark_files.formats.pivots import VALUE, filled_cells
 from tallymark_files.formats.tables import KEYS, BadRow, Rows, Table
 from tallymark_files.mapping import plain
 from tallymark_files.recognition import column_names as words
@@ -80,17 +78,13 @@ def accounts_of(columns: Sequence[Column]) -> dict[str, str]:
     return {name: account_of(name) for name in names}
 
 
-class AccountColumnsTable:
+class AccountColumnsTable(Table):
     """A table with a row for each cell below an account. Rejected rows are written in this form, too.
 
     Args:
         table: the file.
         columns: what its first rows show.
     """
-
-    has_all_names = True
-    list_name = ""
-    other_list = ""
 
     def __init__(self, table: Table, columns: Sequence[Column]) -> None:
         for column in columns:
@@ -99,7 +93,7 @@ class AccountColumnsTable:
                     f"the column {column.name!r:.80} may or may not be an account: remove it, or rename it "
                     "to a longer name for the account"
                 )
-        self.doubt: UnclearError | None = table.doubt
+        self.doubt = table.doubt
         self.zone = table.zone
         self._table = table
         self._accounts = accounts_of(columns)
@@ -108,11 +102,7 @@ class AccountColumnsTable:
         ]
         self._dates = {column.name for column in columns if has_dates(column)}
         self.names = [*self._others, KEYS, VALUE]
-        self.header: Sequence[str] = self.names
-
-    def late_names(self) -> list[str]:
-        """As `Table`: the header has all."""
-        return []
+        self.header = self.names
 
     def has_points(self, name: str) -> bool:
         """As `Table`."""
@@ -133,18 +123,13 @@ class AccountColumnsTable:
 
     def _unpivoted(self, rows: Rows, wanted: Collection[str]) -> Rows:
         """Return a row for each cell that isn't empty."""
-        count = len(self._accounts)
-        cells = pa.concat_arrays([rows.columns[name] for name in self._accounts])
-        values = cells.take(pa.array(np.arange(len(cells)).reshape(count, -1).T.ravel()))  # row by row
-        kept = np.flatnonzero(~missing_in(values))
-        indexes, accounts = np.divmod(kept, count)
+        values, indexes, accounts = filled_cells(rows, self._accounts)
         written = {name: rows.columns[name].take(pa.array(indexes)) for name in self._others}
         written[KEYS] = pa.array(list(self._accounts.values()), pa.string()).take(pa.array(accounts))
-        written[VALUE] = values.take(pa.array(kept))
+        written[VALUE] = values
         columns = {name: written[name] for name in self.names if name in wanted}
-        for name in self._dates.intersection(
-            columns
-        ):  # a row of sums has no time, by which it is known later
+        for name in self._dates.intersection(columns):
+            # A row of sums has no time, by which it is known later.
             are_sums = pc.match_substring_regex(columns[name], TOTAL_CELL)
             columns[name] = pc.if_else(are_sums, pa.scalar(None, pa.string()), columns[name])
 

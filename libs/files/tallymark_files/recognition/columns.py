@@ -33,9 +33,8 @@ _FEW_ROWS: Final = 5  # whose texts may all differ
 _DAY_S: Final = 86_400
 _GENERAL: Final = 20  # the rank of a value's general word, such as `quantity`
 _OF_MACHINES: Final = 25  # by which a column such as `client_ip` lies behind one of accounts
-_EMPTY_ONE_OF: Final = (
-    10  # cells of a column of accounts, one may be empty where another such column has a cell
-)
+# Of so many cells of a column of accounts, one may be empty where another such column has a cell.
+_EMPTY_ONE_OF: Final = 10
 _CHOICES_MAX: Final = 12  # of columns, in a question
 _NUMBERED: Final = frozenset({"id", "nr", "no", "number", "nummer", "key", "code"})
 _CLOCK = re.compile(r"([01]?[0-9]|2[0-3]):[0-5][0-9](:[0-5][0-9](\.[0-9]+)?)?( ?[AaPp][Mm])?")
@@ -77,7 +76,7 @@ def _are_times(name: str, texts: list[str]) -> bool:
     search = OrderSearch()
     search.look(cells)
     try:
-        return _ONE_OF * len(read_times(cells, order_of=lambda: search.order or "dmy").problems) <= len(texts)
+        return _ONE_OF * len(read_times(cells, order_of=lambda: search.form or "dmy").problems) <= len(texts)
     except UnclearError:  # any number of five digits may be a spreadsheet's day
         return bool(set(words_of(name)) & {*words.TIMES[0], *words.RECORDED, *words.LATER})
 

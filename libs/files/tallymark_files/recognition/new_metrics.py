@@ -10,7 +10,7 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from tallymark_files.cells.columns import missing_in
+from tallymark_files.cells.columns import matching, missing_in
 from tallymark_files.cells.numbers import size_of
 from tallymark_files.formats.tables import Table
 from tallymark_files.mapping import Manner, Mapping, Measure
@@ -22,11 +22,8 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import AggType, DimensionFilter, MetricSchema, PeriodType
 
-_GENEROUS: Final = (
-    6,
-    9,
-    12,
-)  # decimals of a new metric whose first values have some: later ones may have more
+# The decimals of a new metric whose first values have some: later values may have more.
+_GENEROUS: Final = (6, 9, 12)
 _METRICS_MAX: Final = 100  # that a file may create
 _DIGITS_MAX: Final = 18  # that surely fit in a value
 _SPARE_DIGITS: Final = 2  # for larger values than the file's
@@ -50,9 +47,7 @@ def new_metrics(
         existing: the metrics by code.
         dimensions: of new metrics.
     """
-    sizes: dict[
-        str, tuple[int, int] | None
-    ] = {}  # by code decimals and digits of values; None: there are none
+    sizes: dict[str, tuple[int, int] | None] = {}  # by code the decimals and digits of its values, if any
     wanted = [column for column in (mapping.metric, *(m.value for m in mapping.measures)) if column]
     row_filter = RowFilter(mapping.where)
     for rows in table.rows([*wanted, *(condition.column for condition in mapping.where)]):
@@ -64,12 +59,10 @@ def new_metrics(
                     continue
                 before = sizes.setdefault(code, None)
                 if cells is not None and not missing_in(cells).all():
-                    sign = forms.sign(measure.value or "", cells)() if _is_marked(cells) else "."
+                    sign = forms.sign(measure.value or "", cells)() if matching(cells, "[.,]").any() else "."
+                    decimals, digits = size_of(cells, sign, forms.durations)
                     sizes[code] = _larger(
-                        before,
-                        _larger(
-                            size_of(cells, sign, forms.durations), (_least(measure.value or "", manner), 0)
-                        ),
+                        before, (max(decimals, _least(measure.value or "", manner)), digits)
                     )
     if len(sizes) > _METRICS_MAX:
         raise InvalidRequestError(
@@ -114,10 +107,6 @@ def _least(column: str, manner: Manner) -> int:
     words = words_of(column)
     is_measured = rank_of(words, VALUES) or rank_of(words, MONEY)
     return 1 if is_measured and not COUNTED.intersection(words) else 0
-
-
-def _is_marked(cells: pa.Array) -> bool:
-    return bool(pc.any(pc.match_substring_regex(cells, "[.,]")).as_py())
 
 
 def _larger(one: tuple[int, int] | None, other: tuple[int, int]) -> tuple[int, int]:

@@ -90,9 +90,8 @@ def make_plan(
     planner = _Planner(table, said, manner, existing, name, can_search=can_search, asks=asks)
     where = named_conditions(table, said.where, can_search=can_search)
     mapping = _of_rows(planner.mapping(), table, where)
-    has_ids = mapping.id is not None and (
-        said.id is not None or bool(mapping.preset)
-    )  # others may be mere numbers of rows
+    # The ids of a detected column may be mere numbers of rows.
+    has_ids = mapping.id is not None and (said.id is not None or bool(mapping.preset))
     if mapping.time is None and manner.at_ns is None and not has_ids and not manner.source:
         raise UnclearError(
             "the file has no times and no ids, so identical rows from another day would look like "

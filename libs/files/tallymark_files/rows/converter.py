@@ -25,9 +25,7 @@ from tallymark_files.rows.row_filter import RowFilter
 from tallymark_files.rows.skipped import EMPTY, FILTERED, find_no_usage
 from tallymark_files.rows.sum_checks import SumChecks
 from tallymark_files.rows.texts import Accounts, Properties, read_accounts, read_properties, tidy_text
-from tallymark_files.rows.total_rows import (
-    SumRows,
-)
+from tallymark_files.rows.total_rows import SumRows
 from tallymark_protocol.limits import DECIMALS_MAX
 from tallymark_protocol.model import MetricSchema, OperationType, UniqueType
 from tallymark_protocol.periods.zones import ZoneTable, transitions
@@ -298,10 +296,9 @@ class EventReader:
             return {}
         cells = rows.columns[column].take(pa.array(indexes))
         is_other = pc.invert(pc.is_in(cells, pa.array([None, "1", "1.0"])))
+        reason = f"metric {code} counts events, so it can't take the value"
         return {
-            int(
-                indexes[number]
-            ): f"metric {code} counts events, so it can't take the value {cells[number].as_py()!r:.40}"
+            int(indexes[number]): f"{reason} {cells[number].as_py()!r:.40}"
             for number in np.flatnonzero(is_other.to_numpy(zero_copy_only=False)).tolist()
         }
 

@@ -48,6 +48,20 @@ class EventColumns(NamedTuple):
         """Return some of the events, given by their indexes among these or by a slice."""
         return EventColumns(*(_chosen(column, chosen) for column in self))
 
+    def account_at(self, index: int) -> int | str:
+        """Return the account of one event."""
+        account = self.accounts[index]
+        return account if isinstance(account, str) else int(account)
+
+    def value_at(self, index: int) -> int | str:
+        """Return the value of one event."""
+        value = self.values if isinstance(self.values, int) else self.values[index]
+        return value if isinstance(value, str) else int(value)
+
+    def time_at(self, index: int) -> int | None:
+        """Return the time of one event."""
+        return int(self.times[index]) if isinstance(self.times, np.ndarray) else self.times
+
     def arguments(self) -> dict[str, Any]:
         """Return what `ingest_columns` and `check_columns` take beside the metric."""
         return {

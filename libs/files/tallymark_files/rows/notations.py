@@ -9,11 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import msgspec
-import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
-from tallymark_files.cells.columns import UnclearError
+from tallymark_files.cells.columns import UnclearError, matching, problems_of
 from tallymark_files.cells.durations import Durations, unit_conflict
 from tallymark_files.cells.numbers import SignSearch, currency_of, has_durations, unclear_durations
 from tallymark_files.cells.times import OrderSearch
@@ -41,9 +39,7 @@ class Forms:
         self._has_durations = False
         self._signs: dict[str, str] = {}
         self._orders: dict[str, str] = {}
-        self._currencies: dict[
-            str, tuple[str, str]
-        ] = {}  # by column the first amount of money, and its currency
+        self._currencies: dict[str, tuple[str, str]] = {}  # by column its first amount, and that currency
 
     @property
     def durations(self) -> Durations:
@@ -82,8 +78,7 @@ class Forms:
 
     def other_currencies(self, column: str, cells: pa.Array) -> dict[int, str]:
         """Return by index the errors of cells whose currency differs from the column's first amount."""
-        marked = pc.match_substring_regex(cells, r"\pL|\p{Sc}").fill_null(False)
-        if not pc.any(marked).as_py():
+        if not matching(cells, r"\pL|\p{Sc}").any():
             return {}
         encoded = cells.dictionary_encode()
         reasons: dict[int, str] = {}
@@ -95,9 +90,7 @@ class Forms:
                     reasons[number] = (
                         f"{text.strip()!r:.40} has another currency than {first!r:.40}, and they don't add up"
                     )
-        codes = encoded.indices.fill_null(-1).to_numpy()
-        indexes = np.flatnonzero(np.isin(codes, list(reasons))).tolist()
-        return {index: reasons[int(codes[index])] for index in indexes}
+        return problems_of(encoded.indices.fill_null(-1).to_numpy(), reasons)
 
     def _found(
         self,
@@ -123,9 +116,9 @@ class Forms:
                 raise
             for rows in self._table.rows([column]):
                 search.look(rows.columns[column])
-                if search.is_settled:
+                if search.form:
                     break
             found = search.found(column)
-        if search.is_settled:  # else a later cell may show another form
+        if search.form:  # else a later cell may show another form
             known[column] = found
         return found

@@ -11,9 +11,8 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
-from tallymark_files.cells.columns import Bools, Ints
+from tallymark_files.cells.columns import Bools, Ints, matching
 from tallymark_files.rows.texts import Accounts
 from tallymark_files.rows.total_rows import ONLY_TOTAL_CELL, TOTAL, TOTAL_CELL
 
@@ -35,19 +34,19 @@ def find_sums(
     is_named: Bools = np.zeros(len(is_counted), np.bool_)
     for cells in properties:
         encoded = cells.dictionary_encode()
-        matching = _matching(encoded.dictionary, ONLY_TOTAL_CELL)
-        if matching.any():
-            numbers = encoded.indices.fill_null(len(matching)).to_numpy()
-            is_named |= np.append(matching, False)[numbers]
+        is_total = matching(encoded.dictionary, ONLY_TOTAL_CELL)
+        if is_total.any():
+            numbers = encoded.indices.fill_null(len(is_total)).to_numpy()
+            is_named |= np.append(is_total, False)[numbers]
     owners: Any = accounts.numbers
     if owners is None:
         owners = accounts.codes
         names = pa.array([str(entry) for entry in accounts.entries], pa.string())
-        matching = _matching(names, TOTAL_CELL)
-        if matching.any():
+        is_total = matching(names, TOTAL_CELL)
+        if is_total.any():
             codes = {entry: code for code, entry in enumerate(accounts.entries)}
             owner_of = np.arange(len(names))
-            for code in np.flatnonzero(matching).tolist():
+            for code in np.flatnonzero(is_total).tolist():
                 owner_of[code] = codes.get(TOTAL.sub(" ", names[code].as_py()).strip(" -:_"), code)
             is_named |= (owner_of != np.arange(len(names)))[accounts.codes]
             owners = owner_of[accounts.codes]
@@ -57,12 +56,6 @@ def find_sums(
         if is_named.any()
         else set()
     )
-
-
-def _matching(texts: pa.Array, pattern: str) -> Bools:
-    """Return which texts match."""
-    found: Bools = pc.match_substring_regex(texts, pattern).fill_null(False).to_numpy(zero_copy_only=False)
-    return found
 
 
 def _sums_in(part: Any, owners: Any, is_named: Bools, is_counted: Bools) -> set[int]:

@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from tallymark_files.cells.columns import Bools, Ints, missing_in, whole_numbers
+from tallymark_files.cells.columns import Bools, Ints, missing_in, problems_of, whole_numbers
 from tallymark_files.rows.event_ids import KEY_WORDS, Words, text_keys
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.limits import ACCOUNT_ID_MAX
@@ -94,11 +94,7 @@ def read_accounts(cells: pa.Array, column: str) -> Accounts:
         ]
     )
     is_blank[list(reasons)] = False
-    problems = {}
-    if reasons:
-        is_bad = np.isin(codes, list(reasons))
-        problems = {index: reasons[int(codes[index])] for index in np.flatnonzero(is_bad).tolist()}
-    return Accounts(None, entries, codes, keys, missing | is_blank[codes], problems)
+    return Accounts(None, entries, codes, keys, missing | is_blank[codes], problems_of(codes, reasons))
 
 
 def _account(text: str) -> int | str:

@@ -17,9 +17,8 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
-import pyarrow.compute as pc
 
-from tallymark_files.cells.columns import Bools, Ints
+from tallymark_files.cells.columns import Bools, Ints, matching
 
 _WORDS: Final = (
     "sub-?totals?|totals?|sums?|summe|gesamtsumme|gesamt|insgesamt|somme|suma|totale|totaal|合计|总计|合計"
@@ -85,8 +84,7 @@ class SumRows:
         """
         names: dict[int, str] = {}
         if accounts is not None:
-            named = pc.match_substring_regex(accounts, TOTAL_CELL).fill_null(False)
-            indexes = np.flatnonzero(named.to_numpy(zero_copy_only=False) & is_counted)
+            indexes = np.flatnonzero(matching(accounts, TOTAL_CELL) & is_counted)
             names = {index: accounts[index].as_py().strip() for index in indexes.tolist()}
         if self._search is None:
             for part in parts:

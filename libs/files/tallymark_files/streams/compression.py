@@ -22,6 +22,7 @@ from typing import Any, BinaryIO, Final, cast
 
 import pyarrow as pa
 
+from tallymark_files.streams.derived import stream_of
 from tallymark_protocol.errors import InvalidRequestError
 
 BLOCK_BYTES: Final = 1024 * 1024
@@ -146,7 +147,8 @@ def unpacked(raw: io.BufferedReader) -> io.BufferedReader:
     """Return a stream of what a packed file holds."""
     head = raw.peek(_MAGIC_BYTES)[:_MAGIC_BYTES]
     opener = next(opener for magic, opener in _PACKED.items() if head.startswith(magic))
-    return io.BufferedReader(_Unpacked(opener(cast("BinaryIO", raw))), BLOCK_BYTES)
+    stream = opener(cast("BinaryIO", raw))
+    return stream_of(stream.read1 if hasattr(stream, "read1") else stream.read)
 
 
 def unpacked_head(head: bytes) -> bytes:
@@ -160,25 +162,6 @@ def unpacked_head(head: bytes) -> bytes:
         while len(found) < HEAD_BYTES and (part := stream.read1(HEAD_BYTES)):
             found += part
     return found
-
-
-class _Unpacked(io.RawIOBase):
-    """A stream of unpacked bytes. Its reads may be short, as those of its source are."""
-
-    def __init__(self, stream: Any) -> None:
-        self._stream = stream
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        data = (
-            self._stream.read1(len(buffer))
-            if hasattr(self._stream, "read1")
-            else self._stream.read(len(buffer))
-        )
-        buffer[: len(data)] = data
-        return len(data)
 
 
 def member_of(archive: zipfile.ZipFile, wanted: str | None) -> str:

@@ -6,8 +6,8 @@ import io
 import zipfile
 from contextlib import suppress
 
-from tallymark_files.streams.checked import checked
 from tallymark_files.streams.compression import SourceFile
+from tallymark_files.streams.derived import checked
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 
 
