@@ -12,8 +12,8 @@ from tallymark_core.library import core
 from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.values.identifiers import decode_event_id, encode_event_id, text_of_event_id
-from tallymark_store.archive.reader import OpenedFiles, RowGroups, Wanted
-from tallymark_store.queries.scan.archived_rows import IntArray
+from tallymark_store.archive.reader import OpenedFiles, RowGroups
+from tallymark_store.queries.scan.archived_rows import IntArray, Wanted
 from tallymark_store.queries.scan.equal_bytes import are_equal_to
 from tallymark_store.queries.scan.event_pages import text_value
 

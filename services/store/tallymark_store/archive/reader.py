@@ -77,7 +77,7 @@ class FileIndex(NamedTuple):
         last: int,
         last_account: int | None = None,
     ) -> list[int]:
-        """Return the row groups that may have matching rows; see `ArchiveView.rows`.
+        """Return the row groups that may have matching rows; see `archived_rows.Wanted`.
 
         The caller must already have selected the file by the time range in its manifest entry.
         """
@@ -411,18 +411,6 @@ def _index_of(footer: pq.FileMetaData) -> FileIndex:
     ids = [read_only(np.array(values, np.uint64)) for values in columns[:4]]
     numbers = [np.array(values, np.int64) for values in columns[4:]]
     return FileIndex(np.array(rows, np.int64), ids[0], ids[1], ids[2], ids[3], *numbers)
-
-
-class Wanted(NamedTuple):
-    """The rows that a query asks for. A `uid` or `account` of None matches all."""
-
-    uid: int | None
-    account: int | None
-    starts: IntArray
-    ends: IntArray
-    first: int
-    last: int
-    last_account: int | None = None  # if set, the accounts from `account` up to and including this one match
 
 
 class OpenedFiles:

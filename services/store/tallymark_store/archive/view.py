@@ -9,9 +9,9 @@ import numpy as np
 
 from tallymark_store.archive.archived_events import EventsCursor
 from tallymark_store.archive.manifest import Manifest
-from tallymark_store.archive.reader import ArchiveReader, OpenedFiles, RowGroups, Wanted
+from tallymark_store.archive.reader import ArchiveReader, OpenedFiles, RowGroups
 from tallymark_store.queries.scan.archived_files import ArchiveFile
-from tallymark_store.queries.scan.archived_rows import Columns, IntArray
+from tallymark_store.queries.scan.archived_rows import Columns, Wanted
 from tallymark_store.queries.scan.bucket_plan import are_timed_in
 
 _BOUNDS_MAX: Final = 4_096  # the most cached results of `time_bounds`
@@ -45,60 +45,30 @@ class ArchiveView:
     def _between(self, first: int, last: int) -> list[ArchiveFile]:
         return [file for file in self._files if file.start_offset < last and file.end_offset > first]
 
-    def _timed(self, starts: IntArray, ends: IntArray, first: int, last: int) -> OpenedFiles:
-        files = self._between(first, last)
+    def _timed(self, wanted: Wanted) -> OpenedFiles:
+        files = self._between(wanted.first, wanted.last)
         low = np.array([file.min_time_ns for file in files], np.int64)
         high = np.array([file.max_time_ns for file in files], np.int64)
-        timed = are_timed_in(low, high, starts, ends).tolist()
+        timed = are_timed_in(low, high, wanted.starts, wanted.ends).tolist()
         chosen = [file for file, is_timed in zip(files, timed, strict=True) if is_timed]
         return OpenedFiles(self._reader, self._generation, chosen)
 
     def rows(
-        self,
-        *,
-        uid: int,
-        account: int | None,
-        starts: IntArray,
-        ends: IntArray,
-        first: int,
-        last: int,
-        has_texts: bool,
-        has_operations: bool,
-        has_numbers: bool,
-        has_sets: bool,
-        appends_from: int,
-        last_account: int | None = None,
+        self, wanted: Wanted, *, has_numbers: bool, has_members: bool, has_sets: bool, appends_from: int
     ) -> RowsCursor:
         """See `Archived.rows`."""
-        wanted = Wanted(uid, account, starts, ends, first, last, last_account)
         names = []
         if has_numbers:
             names.append("value")
-        if has_texts:
-            names += ["value_kind", "value_text"]
-        if has_operations:
-            names.append("operation")
+        if has_members:
+            names += ["value_kind", "value_text", "operation"]
         if has_sets:
             names.append("dimensions")
-        files = self._timed(starts, ends, first, last)
-        return RowsCursor(files, wanted, names, appends_from)
+        return RowsCursor(self._timed(wanted), wanted, names, appends_from)
 
-    def events(
-        self,
-        *,
-        uid: int | None,
-        account: int | None,
-        start_ns: int,
-        end_ns: int,
-        first: int,
-        last: int,
-        count: int,
-        event_ids: Sequence[bytes] = (),
-    ) -> EventsCursor:
+    def events(self, wanted: Wanted, count: int, event_ids: Sequence[bytes] = ()) -> EventsCursor:
         """See `Archived.events`."""
-        starts, ends = np.array([start_ns], np.int64), np.array([end_ns], np.int64)
-        wanted = Wanted(uid, account, starts, ends, first, last)
-        return EventsCursor(self._timed(starts, ends, first, last), wanted, count, event_ids)
+        return EventsCursor(self._timed(wanted), wanted, count, event_ids)
 
 
 class RowsCursor:

@@ -6,6 +6,7 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 
 from tallymark_protocol.model import AggType
@@ -20,6 +21,7 @@ from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.parquet_files import open_file
 from tallymark_store.archive.threads import StoreClosingError
 from tallymark_store.partition.folder import folder
+from tallymark_store.queries.scan.archived_rows import Wanted
 from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.replication.effects import Role
@@ -779,9 +781,7 @@ async def test_views_can_read_merged_files(small: None) -> None:
         view = world.archiver.archives.view(0)
         if view is not None:
             end = view.end_offset
-            cursor = view.events(
-                uid=5, account=None, start_ns=0, end_ns=2**62, first=0, last=end, count=1_000
-            )
+            cursor = view.events(Wanted(5, None, np.array([0]), np.array([2**62]), 0, end), 1_000)
             found.append((end, cursor))
 
     async def offload(function: Any, *args: Any) -> Any:

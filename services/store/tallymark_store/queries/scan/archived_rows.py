@@ -108,6 +108,18 @@ def _column(values: npt.NDArray[Any]) -> tuple[npt.NDArray[Any], int]:
     return values, int(len(values) > 1)
 
 
+class Wanted(NamedTuple):
+    """The archived events that a query asks for."""
+
+    uid: int | None  # None: of all metrics
+    account: int | None  # None: of all accounts
+    starts: IntArray  # the starts of sorted, disjoint intervals of event time
+    ends: IntArray  # their exclusive ends
+    first: int  # the offsets are [first, last)
+    last: int
+    last_account: int | None = None  # if set, the accounts from `account` up to and including this one match
+
+
 class ArchivedRows(Protocol):
     """A cursor over the rows that may match a query, one row group at a time, in any order."""
 
@@ -149,70 +161,30 @@ class Archived(Protocol):
     It has every accepted event in [start_offset, end_offset), except those in `gaps` and `dropped`.
     """
 
-    @property
-    def start_offset(self) -> int:
-        """The archive's first offset."""
-        ...
-
-    @property
-    def end_offset(self) -> int:
-        """The offset after the archive's last event."""
-        ...
-
-    @property
-    def gaps(self) -> Sequence[tuple[int, int]]:
-        """Return the ranges of offsets [from, to) that the archive lacks."""
-        ...
-
-    @property
-    def dropped(self) -> Sequence[Dropped]:
-        """Return the events that were dropped from the archive."""
-        ...
+    start_offset: int
+    end_offset: int
+    gaps: tuple[tuple[int, int], ...]  # the ranges of offsets [from, to) that the archive lacks
+    dropped: tuple[Dropped, ...]  # the events that retention has removed
 
     def time_bounds(self, first: int, last: int) -> tuple[int, int] | None:
         """Return half-open bounds of the event times at the offsets [first, last); None without files."""
         ...
 
     def rows(
-        self,
-        *,
-        uid: int,
-        account: int | None,
-        starts: IntArray,
-        ends: IntArray,
-        first: int,
-        last: int,
-        has_texts: bool,
-        has_operations: bool,
-        has_numbers: bool,
-        has_sets: bool,
-        appends_from: int,
-        last_account: int | None = None,
+        self, wanted: Wanted, *, has_numbers: bool, has_members: bool, has_sets: bool, appends_from: int
     ) -> ArchivedRows:
-        """Return a cursor over a metric's rows in sorted time intervals and at the offsets [first, last).
+        """Return a cursor over the wanted rows. Call it in the event loop iteration that took the view.
 
-        `account` None selects all accounts. With `last_account`, the accounts from `account` up to that one
-        are selected. Row groups hold other rows too, so the caller has to check each row. Append times are
-        available from the offset `appends_from` on. Call this in the iteration of the event loop that took
-        the view.
+        Row groups hold other rows too, so the caller has to check each row. The flags select the columns:
+        numeric values, the text values and operations of COUNT_UNIQUE, and property sets. Append times are
+        available from the offset `appends_from` on.
         """
         ...
 
-    def events(
-        self,
-        *,
-        uid: int | None,
-        account: int | None,
-        start_ns: int,
-        end_ns: int,
-        first: int,
-        last: int,
-        count: int,
-        event_ids: Sequence[bytes] = (),
-    ) -> ArchivedEvents:
+    def events(self, wanted: Wanted, count: int, event_ids: Sequence[bytes] = ()) -> ArchivedEvents:
         """Return a cursor over exactly the first `count` matching events.
 
-        `uid` None matches all metrics, and empty `event_ids` match any id.
+        `wanted` has one interval and no `last_account`. Empty `event_ids` match any id.
         """
         ...
 

@@ -28,6 +28,7 @@ from tallymark_store.queries.scan import scan_fields
 from tallymark_store.queries.scan.archived_rows import (
     Archived,
     ArchivedEvents,
+    Wanted,
     check_covered,
     check_not_dropped,
     usable,
@@ -110,16 +111,10 @@ class EventsScan:
         self._archived: ArchivedEvents | None = None
         self.archived_offsets = first, min(last, split)
         if archived is not None and first < min(last, split) and reads_archive:
-            self._archived = archived.events(
-                uid=None if metric is None else metric.uid,
-                account=account,
-                start_ns=start_ns,
-                end_ns=end_ns,
-                first=first,
-                last=min(last, split),
-                count=limit + 1,
-                event_ids=event_ids,
-            )
+            uid = None if metric is None else metric.uid
+            starts, ends = np.array([start_ns], np.int64), np.array([end_ns], np.int64)
+            asked = Wanted(uid, account, starts, ends, first, min(last, split))
+            self._archived = archived.events(asked, limit + 1, event_ids)
         rows = rows_between(source, max(first, split), last)
         self._cursor = RecordCursor(
             source,

@@ -41,6 +41,7 @@ from tallymark_store.queries.scan.archived_rows import (
     ArchivedRows,
     Columns,
     FileAwayError,
+    Wanted,
     check_covered,
     check_not_dropped,
     usable,
@@ -195,21 +196,13 @@ class TotalsScan:
         since = self._tables.values[: self._tables.values_used, ScanValue.SINCE]
         self._sinces: IntArray = np.array(sorted(set(since.tolist()) - {0}), np.int64)
         if archived is not None and intervals and self._first < self._last:
-            is_unique = metric.aggregation.counts_distinct
-            accounts = (
+            lowest, highest = (
                 spans[[0, -1], ScanSpan.ACCOUNT].view(np.uint64).tolist() if len(spans) else [account] * 2
             )
             self._archived = archived.rows(
-                uid=metric.uid,
-                account=accounts[0],
-                last_account=accounts[1],
-                starts=self._starts,
-                ends=self._ends,
-                first=self._first,
-                last=self._last,
-                has_texts=is_unique,
-                has_operations=is_unique,
+                Wanted(metric.uid, lowest, self._starts, self._ends, self._first, self._last, highest),
                 has_numbers=metric.aggregation.has_values,
+                has_members=metric.aggregation.counts_distinct,
                 has_sets=len(self._tables.dims) > 0,
                 appends_from=rules.ordered_from,
             )

@@ -12,7 +12,7 @@ import numpy as np
 
 from tallymark_core.layouts import EventParts
 from tallymark_core.library import core
-from tallymark_store.queries.scan.archived_rows import Archived, ArchivedRows, Columns
+from tallymark_store.queries.scan.archived_rows import Archived, ArchivedRows, Columns, Wanted
 from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.record_source import ByteArray, IntArray, RecordSource
 from tallymark_store.queries.scan.scanned_metric import ScanMetric
@@ -35,11 +35,9 @@ class Values(NamedTuple):
     accounts: IntArray  # uint64 account ids, viewed as int64
     values: IntArray
     times_ns: IntArray
-    choices: (
-        # A row for each requested dimension: the index of the event's value among the requested values, plus
-        # one; 0 for any other value.
-        IntArray
-    )
+    # A row for each requested dimension: the index of the event's value among the requested values, plus one;
+    # 0 for any other value.
+    choices: IntArray
 
 
 class _Choice:
@@ -115,16 +113,11 @@ class ValuesScan:
         self._rows: ArchivedRows | None = None
         first, last = self._log.archived_offsets
         if archived is not None and first < last:
+            starts, ends = np.array(times[:1], np.int64), np.array(times[1:], np.int64)
             self._rows = archived.rows(
-                uid=metric.uid,
-                account=account,
-                starts=np.array(times[:1], np.int64),
-                ends=np.array(times[1:], np.int64),
-                first=first,
-                last=last,
-                has_texts=False,
-                has_operations=False,
+                Wanted(metric.uid, account, starts, ends, first, last),
                 has_numbers=True,
+                has_members=False,
                 has_sets=bool(choices),
                 appends_from=0,
             )
