@@ -98,24 +98,24 @@ class Archiver:
         self._offload = offload
         self.counters = Counters()
         self.reader_memory = ReaderMemory(footers_bytes)
-        pinned = PinnedFiles()
         shared = Shared(
             store,
             clock,
             self._threads,
             DiskReserve(store.wal.segment_bytes),
-            pinned,
+            PinnedFiles(),
             self.reader_memory,
             self.counters,
+            report,
         )
-        self.archives = Archives(shared, disk, has_remote=remote is not None, report=report)
+        self.archives = Archives(shared, disk, has_remote=remote is not None)
         remote_threads = Threads(remote_offload or offload)
         self.files = LocalFiles(self.archives, remote, cache_bytes, remote_threads)
-        self.snapshots = SnapshotArchives(self.archives, self.files, shared, report)
+        self.snapshots = SnapshotArchives(self.archives, self.files, shared)
         self.uploader = (
             None
             if remote is None
-            else Uploader(self.archives, self.files, pinned, remote, disk, remote_threads, report)
+            else Uploader(self.archives, self.files, shared, remote, disk, remote_threads)
         )
 
     async def run(self) -> None:

@@ -12,7 +12,7 @@ files would hide the gap.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from tallymark_runtime.disk import Disk, DiskError
@@ -37,7 +37,6 @@ class Archives(Mapping[int, PartitionArchive]):
         shared: the objects that all archives use.
         disk: the folder that holds a folder for each partition.
         has_remote: whether files may be in remote storage.
-        report: called with a message for the operator.
 
     Attributes:
         lock: hold it to open or change an archive.
@@ -46,9 +45,7 @@ class Archives(Mapping[int, PartitionArchive]):
         abandoned: partitions with no replica here, whose discarded replica may have left an archive.
     """
 
-    def __init__(
-        self, shared: Shared, disk: Disk, *, has_remote: bool, report: Callable[[str], None]
-    ) -> None:
+    def __init__(self, shared: Shared, disk: Disk, *, has_remote: bool) -> None:
         self.lock = asyncio.Lock()
         self.receiving: set[int] = set()
         self.awaited: set[int] = set()
@@ -57,7 +54,7 @@ class Archives(Mapping[int, PartitionArchive]):
         self._store = shared.store
         self._disk = disk
         self._has_remote = has_remote
-        self._report = report
+        self._report = shared.report
         self._open: dict[int, PartitionArchive] = {}
         self._refused: dict[int, _Refusal] = {}
         self._damaged: dict[int, str] = {}  # by partition: the damage that a query found

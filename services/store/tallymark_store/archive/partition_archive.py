@@ -7,6 +7,7 @@ manifest once the file is durable. If the replica is discarded meanwhile, the ne
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 import msgspec
@@ -67,6 +68,7 @@ class Shared(NamedTuple):
     pinned: PinnedFiles
     reader_memory: ReaderMemory
     counters: Counters
+    report: Callable[[str], None]  # shows the operator a message
 
 
 class PartitionArchive:

@@ -8,7 +8,7 @@ what a crash leaves behind at each.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import DiskError
@@ -22,25 +22,16 @@ from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 
 
 class SnapshotArchives:
-    """Connects a store's archives to the snapshots that it sends and receives, and to its backups.
+    """Connects a store's archives to the snapshots that it sends and receives, and to its backups."""
 
-    Args:
-        archives: the store's archives.
-        files: their local files.
-        shared: the objects that all archives use.
-        report: called with a message for the operator.
-    """
-
-    def __init__(
-        self, archives: Archives, files: LocalFiles, shared: Shared, report: Callable[[str], None]
-    ) -> None:
+    def __init__(self, archives: Archives, files: LocalFiles, shared: Shared) -> None:
         self._archives = archives
         self._files = files
         self._store = shared.store
         self._threads = shared.threads
         self._pinned = shared.pinned
         self._counters = shared.counters
-        self._report = report
+        self._report = shared.report
 
     # ------------------------------------------------------------ sending
 

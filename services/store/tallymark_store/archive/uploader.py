@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -23,8 +22,7 @@ from tallymark_store.archive.archives import Archives
 from tallymark_store.archive.local_files import LocalFiles, remove_if_there
 from tallymark_store.archive.manifest import NAME as MANIFEST
 from tallymark_store.archive.manifest import ArchiveError, Manifest, UnreadableError
-from tallymark_store.archive.partition_archive import PartitionArchive
-from tallymark_store.archive.pinned_files import PinnedFiles
+from tallymark_store.archive.partition_archive import PartitionArchive, Shared
 from tallymark_store.archive.remote_cache import Cached, Key
 from tallymark_store.archive.remote_storage import PART, RemoteStorage, RemoteStorageError, objects_of
 from tallymark_store.archive.threads import Threads
@@ -41,14 +39,7 @@ REPLICAS_FILE: Final = "HOMES.json"  # lists this store's replicas that may have
 class Uploader:
     """Manages the files of a store's archives in remote storage.
 
-    Args:
-        archives: the store's archives.
-        files: their local files.
-        pinned: the files that are being read.
-        remote: the destination of final files.
-        disk: the folder of all archives.
-        threads: run the calls to remote storage.
-        report: called with a message for the operator.
+    `disk` is the folder of all archives, and `threads` run the calls to remote storage.
 
     Attributes:
         sent_bytes: the bytes uploaded since startup.
@@ -60,21 +51,20 @@ class Uploader:
         self,
         archives: Archives,
         files: LocalFiles,
-        pinned: PinnedFiles,
+        shared: Shared,
         remote: RemoteStorage,
         disk: Disk,
         threads: Threads,
-        report: Callable[[str], None],
     ) -> None:
         self.sent_bytes = self.failures = 0
         self.problem = ""
         self._archives = archives
         self._files = files
-        self._pinned = pinned
+        self._pinned = shared.pinned
         self._remote = remote
         self._disk = disk
         self._threads = threads
-        self._report = report
+        self._report = shared.report
         self._replicas: set[tuple[int, str]] | None = (
             None  # the content of `REPLICAS_FILE`; None: not read yet
         )

@@ -20,6 +20,7 @@ that were already written.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -33,6 +34,7 @@ from tallymark_store.engine.progress import Progress
 from tallymark_store.fold.rules import BeginHistory
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import PartitionIndex
+from tallymark_store.whole_files import read_file
 
 _log = logging.getLogger(__name__)
 
@@ -54,11 +56,8 @@ def new_name(rng: random.Random) -> int:
 def write(disk: Disk, restored: Restored) -> None:
     """Write RESTORED atomically and durably. Raises DiskError."""
     temporary = NAME + ".new"
-    file = disk.create(temporary)
-    try:
+    with contextlib.closing(disk.create(temporary)) as file:
         file.write_sync(0, [msgspec.json.encode(restored)])
-    finally:
-        file.close()
     disk.rename(temporary, NAME)
     disk.sync_dir()
 
@@ -71,13 +70,9 @@ def read(disk: Disk) -> Restored | None:
         DiskError: the file can't be read.
     """
     try:
-        file = disk.open(NAME)
+        data = read_file(disk, NAME)
     except FileMissingError:
         return None
-    try:
-        data = file.read(0, file.size()).tobytes()
-    finally:
-        file.close()
     try:
         return msgspec.json.decode(data, type=Restored) if data.strip() else Restored()
     except msgspec.DecodeError as error:

@@ -288,8 +288,5 @@ def in_memory_file(name: str, content: bytes) -> PinnedFile:
 
 def read_piece(disk: Disk, name: str, position: int, length: int) -> bytes:
     """Return a piece of a file. Raises DiskError."""
-    file = disk.open(name)
-    try:
+    with contextlib.closing(disk.open(name)) as file:
         return file.read(position, length).tobytes()
-    finally:
-        file.close()

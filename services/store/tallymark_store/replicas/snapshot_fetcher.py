@@ -168,11 +168,8 @@ class Fetcher:
 
 def _offered_archive(disk: Disk, size: int, crc: int, number: int, offset: int) -> archives.Manifest:
     """Read and verify the fetched manifest of the archive."""
-    file = disk.open(_ARCHIVE_MANIFEST)
-    try:
+    with contextlib.closing(disk.open(_ARCHIVE_MANIFEST)) as file:
         data = file.read(0, size).tobytes()
-    finally:
-        file.close()
     if google_crc32c.value(data) != crc:
         raise archives.ArchiveError("the archive's manifest doesn't match the offer")
     return incoming_archive.offered(data, number, offset)

@@ -14,6 +14,7 @@ for individual records, since each has its own checksum and position.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 
 import google_crc32c
@@ -208,11 +209,8 @@ class Scan:
         return self._finish()
 
     def _read(self, segment: int) -> ByteArray:
-        file = self._disk.open(segment_name(segment))
-        try:
+        with contextlib.closing(self._disk.open(segment_name(segment))) as file:
             return file.read(0, self._limits[segment])
-        finally:
-            file.close()
 
     def _segment(self, segment: int, position: int, limit: int) -> None:
         data = self._read(segment)

@@ -76,17 +76,11 @@ class Wal(WalWriter):
         )
         segments.adopt(recovered.sizes, recovered.ready, recovered.next_segment)
         super().__init__(
-            recovered.log_id,
-            disk=disk,
-            lock=threading.Lock(),
-            segments=segments,
+            disk,
+            recovered,
+            segments,
+            threading.Lock(),
             segment_bytes=config.segment_bytes,
-            partitions=recovered.replay.partitions,
-            end=recovered.end,
-            segment_size=recovered.room,
-            next_number=recovered.number,
-            unproven=recovered.recovery.unproven,
-            marker_due=recovered.marker_due,
             buffer_bytes_max=config.buffer_bytes_max,
         )
         self.sync_ns = Histogram()

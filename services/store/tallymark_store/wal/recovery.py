@@ -15,6 +15,7 @@ segments carry its log id. If they carry several ids, or no id is readable, inva
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 
 import msgspec
@@ -204,15 +205,12 @@ def _list(disk: Disk) -> dict[int, _Segment]:
             if name.startswith("wal-") and name.endswith(".tmp"):
                 disk.remove(name)  # a segment whose preallocation was interrupted
             continue
-        file = disk.open(name)
-        try:
+        with contextlib.closing(disk.open(name)) as file:
             size = file.size()
             front = parse_segment_header(file.read(0, SEGMENT_HEADER_BYTES))
             back = None
             if size >= 2 * SEGMENT_HEADER_BYTES:
                 back = parse_segment_header(file.read(size - SEGMENT_HEADER_BYTES, SEGMENT_HEADER_BYTES))
-        finally:
-            file.close()
         segments[number] = _Segment(number, size, front, back)
     return segments
 
@@ -271,12 +269,9 @@ def _settle(
 ) -> Recovered:
     """Repair the files according to the scan, in the order given in the module's docstring."""
     for segment, first, last in end.kept:
-        file = disk.open(segment_name(segment))
-        try:
+        with contextlib.closing(disk.open(segment_name(segment))) as file:
             file.write(first, [file.read(first, last - first)])
             file.sync()
-        finally:
-            file.close()
     last_segment = segments.get(end.end.segment)
     tail_bytes = 0
     if end.damaged:
@@ -346,16 +341,13 @@ def _remove_behind(disk: Disk, segments: dict[int, _Segment], end: ScanEnd) -> l
 
 def _wipe(disk: Disk, end: Position, segment: _Segment) -> int:
     """Overwrite a torn tail with zeros, durably; return its length."""
-    file = disk.open(segment_name(segment.number))
-    try:
+    with contextlib.closing(disk.open(segment_name(segment.number))) as file:
         behind = _tail_end(file, end.position, segment.limit)
         for at in range(end.position, behind, len(_ZEROS)):
             file.write(at, [_ZEROS[: min(len(_ZEROS), behind - at)]])
         if behind > end.position:
             file.sync()
         return max(0, behind - end.position)
-    finally:
-        file.close()
 
 
 def _tail_end(file: File, start: int, limit: int) -> int:

@@ -12,6 +12,7 @@ attempt finds space.
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections import OrderedDict, deque
 
@@ -187,12 +188,9 @@ class SegmentStore:
             if self._disk.free_bytes() < size + beside:
                 self.full_reason = "the log's disk is full"
                 return False
-            file = self._disk.create(temporary)
-            try:
+            with contextlib.closing(self._disk.create(temporary)) as file:
                 self._fill(file, number, size)
                 view = file.map()
-            finally:
-                file.close()
             self._disk.rename(temporary, segment_name(number))
             self._disk.sync_dir()
         except DiskFullError:
@@ -240,11 +238,8 @@ class SegmentStore:
         return self._map_file(segment) if view is None else view
 
     def _map_file(self, segment: int) -> ByteArray:
-        file = self.open(segment)
-        try:
+        with contextlib.closing(self.open(segment)) as file:
             return file.map()
-        finally:
-            file.close()
 
     def release_before(self, segment: int) -> None:
         """Release the resident pages of the segments below `segment`."""

@@ -58,6 +58,7 @@ from tallymark_store.wal.format import (
     salt_of,
 )
 from tallymark_store.wal.partition_index import PartitionIndex
+from tallymark_store.wal.recovery import Recovered
 from tallymark_store.wal.reserved_space import OF_CALLERS, left_by, left_by_new_events, left_on_disk_by
 from tallymark_store.wal.segments import SegmentStore
 
@@ -107,27 +108,22 @@ class WalWriter:
 
     def __init__(
         self,
-        log_id: bytes,
-        *,
         disk: Disk,
-        lock: AbstractContextManager[object],
+        recovered: Recovered,
         segments: SegmentStore,
-        segment_bytes: int,  # the size of a full-size segment
-        partitions: dict[int, PartitionIndex],
-        end: Position,
-        segment_size: int,
-        next_number: int,
-        unproven: bool,
-        marker_due: bool,
+        lock: AbstractContextManager[object],
+        *,
+        segment_bytes: int,
         buffer_bytes_max: int,
     ) -> None:
-        self.log_id = log_id  # 16 random bytes, made with the log's first segment
+        end = recovered.end
+        self.log_id = recovered.log_id  # 16 random bytes, made with the log's first segment
         self.segments = segments
-        self.segment_bytes = segment_bytes
-        self.partitions = partitions
+        self.segment_bytes = segment_bytes  # the size of a full-size segment
+        self.partitions = recovered.replay.partitions
         self.synced_end = end
         self.buffer_bytes = 0
-        self.unproven = unproven
+        self.unproven = recovered.recovery.unproven
         self.failure: Future[BaseException] = Future()
         self._disk = disk
         self._is_copy_on_write = disk.overwrite_bytes() is not None
@@ -135,11 +131,11 @@ class WalWriter:
         self._segment = end.segment
         self._position = end.position  # where the next byte goes
         self._limit = (
-            segment_size - SEGMENT_HEADER_BYTES
+            recovered.room - SEGMENT_HEADER_BYTES
         )  # exclusive; the copy of the segment's header starts here
-        self._salt = salt_of(log_id, end.segment)
-        self._next_number = next_number
-        self._marker_due = marker_due  # the last synced group holds records
+        self._salt = salt_of(self.log_id, end.segment)
+        self._next_number = recovered.number
+        self._marker_due = recovered.marker_due  # the last synced group holds records
         self._damage_due = False  # a partition was flagged as damaged since the last marker
         self._left_segment = -1  # no further group begins in this segment once the next segment is ready
         self._buffer_bytes_max = buffer_bytes_max
