@@ -21,13 +21,7 @@ _log = logging.getLogger(__name__)
 
 
 class CoordinatorListener:
-    """Tells a store's replicas about changes of their leader keys and members.
-
-    Args:
-        store: the store that has the replicas.
-        requests: queues the creation and deletion of leader keys.
-        node_id: this store's node id.
-    """
+    """Tells a store's replicas about changes of their leader keys and members."""
 
     def __init__(self, store: Store, requests: KeyRequests, *, node_id: str) -> None:
         self._store = store

@@ -222,9 +222,8 @@ class PartitionArchive:
         if not self.retention.lacked_space(file):
             return True
         try:
-            self._shared.reserve.check(
-                self.disk, file.name, 2 * file.bytes
-            )  # the fetched file and the new one
+            # Both the fetched file and the new file must fit.
+            self._shared.reserve.check(self.disk, file.name, 2 * file.bytes)
         except DiskFullError:
             return False
         return True

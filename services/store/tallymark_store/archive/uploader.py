@@ -65,9 +65,8 @@ class Uploader:
         self._disk = disk
         self._threads = threads
         self._report = shared.report
-        self._replicas: set[tuple[int, str]] | None = (
-            None  # the content of `REPLICAS_FILE`; None: not read yet
-        )
+        # The content of `REPLICAS_FILE`; None: not read yet.
+        self._replicas: set[tuple[int, str]] | None = None
         # The remote object names of local files that couldn't be read:
         self._unreadable: set[str] = set()  # failed once, and will be retried
         self._damaged: set[str] = set()  # skipped, while other files are uploaded

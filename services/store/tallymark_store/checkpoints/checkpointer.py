@@ -38,6 +38,7 @@ class Checkpointer:
     """Takes checkpoints of a store's partitions.
 
     Args:
+        files: the running store and its files.
         interval_s: the longest time between two checkpoints of a partition that has new records.
         events_max: the number of events of all partitions after which each has had a checkpoint; see
             `schedule`.

@@ -49,12 +49,7 @@ class _SectionHeader(msgspec.Struct, array_like=True):
 
 
 class StoredArray:
-    """An array of a container that has not been read yet.
-
-    Attributes:
-        shape: the array's shape.
-        dtype: the array's dtype.
-    """
+    """An array of a container that has not been read yet."""
 
     def __init__(self, read: Read, position: int, entry: _SectionHeader) -> None:
         self.shape = tuple(entry.shape)

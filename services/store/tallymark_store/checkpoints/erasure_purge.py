@@ -47,6 +47,7 @@ class Purger:
     """Purges a store's files; see the module's docstring. It creates an archiver if the store has none.
 
     Args:
+        files: the running store and its files.
         requested: by partition, the accounts whose erasure is registered at the coordinator, in order of
             arrival.
         checkpointer: takes checkpoints, and drops the log.

@@ -22,11 +22,7 @@ from tallymark_store.wal import DamagedError
 
 
 class DamagedFileError(checkpoint.CheckpointError):
-    """A checkpoint's file is missing or differs from what was written.
-
-    Attributes:
-        name: the file's name.
-    """
+    """The checkpoint's file `name` is missing or differs from what was written."""
 
     def __init__(self, name: str, message: str) -> None:
         super().__init__(message)

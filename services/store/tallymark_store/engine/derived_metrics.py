@@ -13,14 +13,10 @@ _REMEMBERED_MAX: Final = 1_024  # the most metric tables whose results are cache
 
 
 class DerivedMetrics:
-    """Determines which entries of a payload's metric table also count for a derived metric.
-
-    Attributes:
-        are_possible: whether any derived metric exists.
-    """
+    """Determines which entries of a payload's metric table also count for a derived metric."""
 
     def __init__(self) -> None:
-        self.are_possible = False
+        self.are_possible = False  # whether any derived metric exists
         self._counting: dict[str, list[str]] = {}  # by metric code: the codes of its derived metrics
         self._found: dict[bytes, list[tuple[int, str]]] = {}  # the cached results of `of`, by metric table
 

@@ -88,12 +88,8 @@ class Histories:
 
     Create it at startup, before anything is written to the logs.
 
-    Args:
-        disk: the store's folder.
-        logs: the recovered logs, by partition.
-        partition_count: the number of partitions in the cluster.
-        rng: chooses the names of histories.
-        is_host: whether the coordinator's state lies in the same data directory.
+    `disk` is the store's folder, and `is_host` says whether the coordinator's state lies in the same data
+    directory.
 
     Attributes:
         waiting: the partitions that RESTORED lists and whose `BeginHistory` record isn't committed yet.

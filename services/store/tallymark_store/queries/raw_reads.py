@@ -17,9 +17,8 @@ from tallymark_store.queries.scan.value_pages import ValuesScan
 from tallymark_store.queries.stepped_reads import SteppedRead
 
 _PAGE_EVENTS: Final = 100_000
-_PAGE_VALUES: Final = (
-    60_000  # below the size of an archive's row group, so a row group becomes a page without a copy
-)
+# Below the size of an archive's row group, so a row group becomes a page without a copy.
+_PAGE_VALUES: Final = 60_000
 _PAGE_BYTES: Final = 64 * 1024 * 1024
 _UNIQUES_MAX: Final = 8 << 20
 

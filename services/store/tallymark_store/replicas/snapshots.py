@@ -38,6 +38,7 @@ class Snapshots:
     """Sends and receives snapshots for all partitions of a store. `start` it once the archive is open.
 
     Args:
+        files: the running store and its files.
         pin_sets: pins the files that are sent.
         on_erasure: asks the store to turn archiving on.
         config: the timeouts, and the rate at which replicas catch up.

@@ -144,12 +144,6 @@ class _FollowedBase(Catalog):
 class Coordination:
     """Watches the partition records, and registers this node's replicas. `start` it, and `close` it.
 
-    Args:
-        coordinator: the cluster's coordinator.
-        node_id: this store's id.
-        partition_count: the number of partitions in the cluster.
-        news: is notified of each change.
-
     Attributes:
         changed: is set when an assignment or a replica's registration changes. The waiter clears it.
         removed: is set when a leader flags a replica of this node as removed. The waiter clears it.
@@ -365,9 +359,8 @@ class Coordination:
                 compares.append(unchanged(item))
                 removals.append(Put(item.key, msgspec.msgpack.encode(flagged)))
         if removals:
-            await self._coordinator.txn(
-                compares, removals
-            )  # if the comparison fails, the next call tries again
+            # If the comparison fails, the next call tries again.
+            await self._coordinator.txn(compares, removals)
 
     def removed_copies(self) -> list[int]:
         """Return the partitions whose replica on this node is flagged as removed, by the last watch."""

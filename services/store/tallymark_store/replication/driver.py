@@ -57,9 +57,8 @@ from tallymark_store.wal import DamagedError, LogFailedError, Wal
 
 _log = logging.getLogger(__name__)
 
-RETRY_NS = (
-    1_000_000_000  # the pause between two attempts to reset a log that is too full for the reset record
-)
+# The pause between two attempts to reset a log that is too full for the reset record.
+RETRY_NS = 1_000_000_000
 _TIMER_MIN_S = 0.001
 _OUTBOX_MAX = 100_000  # the most messages to one peer in one loop iteration; never reached in practice
 
@@ -193,12 +192,10 @@ class Replicating:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ns = 2**63 - 1  # when the timer fires
         self._silent: set[int] = set()  # partitions whose replicas neither receive nor send messages
-        self._reset_due: dict[
-            int, str
-        ] = {}  # by partition, the new id of a discarded replica whose log isn't reset yet
-        self._state_dropped: dict[
-            int, None
-        ] = {}  # the partitions in `_reset_due` whose state in memory is already dropped
+        # By partition, the new id of a discarded replica whose log isn't reset yet.
+        self._reset_due: dict[int, str] = {}
+        # The partitions in `_reset_due` whose state in memory is already dropped.
+        self._state_dropped: dict[int, None] = {}
         self._emptying: set[int] = set()  # partitions whose log is reset, but not synced yet
         self._closed = False
 

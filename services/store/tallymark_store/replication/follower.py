@@ -60,9 +60,8 @@ def on_fetch(replica: ReplicaState, sender: str, message: Fetch, now_ns: int) ->
         replica.tail(), replica.log.log_end, message.tail, message.log_end, message.high_watermark
     )
     if base < replica.log.log_start:
-        _send_promised(
-            replica, sender, message.epoch, granted=True
-        )  # tells the candidate that the log now starts later
+        # Tell the candidate that the log now starts later.
+        _send_promised(replica, sender, message.epoch, granted=True)
         return
     if base > replica.log.log_end or replica.log.epoch_before(base) < 0:
         return  # the candidate's log is ahead of this one

@@ -63,16 +63,7 @@ class KeyNews(Protocol):
 class LeasedKeys:
     """Keeps a lease, and creates and deletes the keys attached to it. `start` it, and `close` it.
 
-    Args:
-        coordinator: the cluster's coordinator.
-        coordination: watches the existing leader keys.
-        identity: this store's identity.
-        node: this store's registration.
-        sources: the catalog of derived metrics, which a new leader refreshes.
-        moving: says when the cluster is closed for a move.
-        lease: renews the lease.
-        requests: the queue of the replicas' requests.
-        news: is notified of the results.
+    `node` is this store's registration. A new leader refreshes `sources` and `moving`.
     """
 
     def __init__(
@@ -206,9 +197,8 @@ class LeasedKeys:
                         # A move may have copied the last records of the previous leader.
                         await self._moving.renew()
                     else:
-                        await (
-                            self._coordination.know_leaders()
-                        )  # otherwise the replica would request the key again
+                        # Wait for the existing key, or the replica would request it again.
+                        await self._coordination.know_leaders()
                     epoch = created
             except (TallymarkError, TimeoutError) as error:
                 # The key may exist all the same. This store then sees it and deletes it, or it expires with

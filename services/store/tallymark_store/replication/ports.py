@@ -94,9 +94,8 @@ class DurableState(msgspec.Struct, frozen=True):
     promised: int = 0  # the highest promised epoch; messages of lower epochs are refused
     instance: str = ""  # the process instance to which that epoch was promised
     high_watermark: int = 0  # a lower bound of the high watermark
-    is_damaged: bool = (
-        False  # set by the driver: the replica counts for no quorum, even if its log looks intact
-    )
+    # Set by the driver: the replica counts for no quorum, even if its log looks intact.
+    is_damaged: bool = False
     is_only: bool = False  # the damage was found while this replica was the only member
 
 

@@ -34,12 +34,10 @@ class Progress:
         self.node_id = node_id
         self.copy_id = ""  # the replica id in the follower's last response
         self.discarded: set[str] = set()  # the ids of the node's earlier replicas, whose records are gone
-        self.match_end = (
-            0  # the follower has acknowledged the log below this; falls only when its replica id changes
-        )
-        self.equal_end = (
-            0  # the follower's log matches below this, synced or not, unless it has crashed since
-        )
+        # The follower has acknowledged the log below this; falls only when its replica id changes.
+        self.match_end = 0
+        # The follower's log matches below this, synced or not, unless it has crashed since.
+        self.equal_end = 0
         self.next_offset = next_offset  # the offset of the next record to send
         self.in_flight: deque[tuple[int, int]] = deque()  # (end offset, size) of each unacknowledged message
         self.in_flight_bytes = 0
@@ -53,9 +51,8 @@ class Progress:
         self.heard_ns = 0  # when the follower last responded; 0 = never
         self.sent_ns = 0
         self.offered_ns = 0  # when a snapshot was offered last; 0 = never
-        self.progress_ns = (
-            now_ns  # the start of the resend timeout: the last acknowledgement, or the next send
-        )
+        # The start of the resend timeout: the last acknowledgement, or the next send.
+        self.progress_ns = now_ns
         self.resend_ns = 0  # the current resend timeout, after backoff; 0 = the configured one
 
     def rewind(self, offset: int) -> None:

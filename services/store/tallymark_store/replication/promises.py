@@ -88,9 +88,8 @@ class ReplicasFile:
         self.log_id = b""
         self.disk_version = 0
         self.has_newer_rules = False
-        self._log_ids: dict[
-            int, bytes
-        ] = {}  # by partition, the id of the log in which the replica was created
+        # By partition, the id of the log in which the replica was created.
+        self._log_ids: dict[int, bytes] = {}
         try:
             self._file = disk.open(NAME)
         except FileMissingError:

@@ -89,9 +89,8 @@ class ReplicaState:
         self.high_watermark = max(min(state.high_watermark, log.log_end), log.log_start)
         self.durable_end = log.log_end  # the log below this offset is on disk; durable_end <= log_end
         self.state = state
-        self.assignment: tuple[
-            str, ...
-        ] = ()  # the nodes that should host the partition, preferred leader first
+        # The nodes that should host the partition, preferred leader first.
+        self.assignment: tuple[str, ...] = ()
         self.history = list(history)  # memberships, ascending by offset; the founding one at -1
         self.new_copy_id = new_copy_id
         self.effects: list[Effect] = []  # pending effects in order; the driver drains them after each call

@@ -187,9 +187,8 @@ class Scan:
         self._number = number  # the number of the next expected group
         self._synced = start  # the highest synced end seen so far
         self._gap = Gap(start, number)  # the bytes after the last intact group
-        self._held: list[
-            tuple[Gap | None, FoundGroup]
-        ] = []  # groups after a gap that may be damage or a torn tail
+        # Groups after a gap that may be damage or a torn tail.
+        self._held: list[tuple[Gap | None, FoundGroup]] = []
         self._marker_last = False
         self._kept: list[tuple[int, int, int]] = []
         self._empty: set[int] = set()

@@ -47,9 +47,8 @@ class Replay:
         self.damages: dict[int, Damage] = {}  # by partition
         self.findings: list[Damage] = []  # damage that cost no partition any record
         self._gaps: list[tuple[Position, str]] = []  # where records may be lost, with a description
-        self._proven: dict[
-            int, int
-        ] = {}  # by partition, how many of the gaps are known to have cost it no record
+        # By partition, how many of the gaps are known to have cost it no record.
+        self._proven: dict[int, int] = {}
         for index in partitions.values():
             if index.damaged:
                 self.damage(index, Position(-1, 0), "was known to be damaged at the checkpoint")

@@ -70,9 +70,8 @@ class SegmentStore:
         self.full_reason = ""  # why the last preallocation found no space; empty if there is space
         self._preparing = threading.Lock()  # held while a segment is prepared
         self._maps: dict[int, ByteArray] = {}  # by number, ascending
-        self._resident: OrderedDict[int, None] = (
-            OrderedDict()
-        )  # the numbers of the segments that were read, least recent first
+        # The numbers of the segments that were read, least recent first.
+        self._resident: OrderedDict[int, None] = OrderedDict()
         self._maps_lock = threading.Lock()
 
     def adopt(self, sizes: dict[int, int], ready: list[int], next_segment: int) -> None:

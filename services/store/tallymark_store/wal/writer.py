@@ -130,9 +130,8 @@ class WalWriter:
         self._lock = lock
         self._segment = end.segment
         self._position = end.position  # where the next byte goes
-        self._limit = (
-            recovered.room - SEGMENT_HEADER_BYTES
-        )  # exclusive; the copy of the segment's header starts here
+        # The exclusive end of the space for groups: the copy of the segment's header starts here.
+        self._limit = recovered.room - SEGMENT_HEADER_BYTES
         self._salt = salt_of(self.log_id, end.segment)
         self._next_number = recovered.number
         self._marker_due = recovered.marker_due  # the last synced group holds records

@@ -69,9 +69,8 @@ class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, 
     covered: bytes = b""  # offsets of the events that the correction applies to
     values: bytes = b""  # rows of `SealedValue`
     due: bytes = b""  # offsets of covered events whose replacements aren't stored yet
-    replaced: bytes = (
-        b""  # pairs of offsets: a covered event and its replacement, or -1 if the replacement was refused
-    )
+    # Pairs of offsets: a covered event and its replacement, or -1 if the replacement was refused.
+    replaced: bytes = b""
     kept_out: bytes = b""  # offsets of events that are excluded permanently
     # Changes to the totals.
     taken_out: bytes = b""  # offsets of events that stop counting

@@ -25,17 +25,13 @@ class SpilledFileError(Exception):
 
 
 class Header:
-    """The header of one file type. `fields` is the `struct` format of the type-specific fields.
-
-    Attributes:
-        size: of the header, in bytes.
-    """
+    """The header of one file type. `fields` is the `struct` format of the type-specific fields."""
 
     def __init__(self, magic: bytes, version: int, fields: str) -> None:
         self._magic = magic
         self._version = version
         self._layout = struct.Struct("<8sII" + fields)
-        self.size = self._layout.size + _CRC.size
+        self.size = self._layout.size + _CRC.size  # in bytes
 
     def pack(self, partition: int, *fields: int) -> bytes:
         """Return the header of a partition's file."""

@@ -48,11 +48,7 @@ _decode_block = msgspec.msgpack.Decoder(Block).decode
 
 
 class MonthFileDamagedError(TotalsDamagedError):
-    """A month file is damaged.
-
-    Attributes:
-        file_name: the name of the damaged file.
-    """
+    """A month file is damaged."""
 
     def __init__(self, partition: int, name: str, month: int) -> None:
         super().__init__(
@@ -204,10 +200,7 @@ class MonthFile:
 class MonthFileEncoder:
     """Encodes a new month file.
 
-    Args:
-        partition: the partition that owns the records.
-        month: the month of the records.
-        write: called with a file position and the bytes to write there, for everything but the header.
+    `write` is called with a file position and the bytes to write there, for everything but the header.
     """
 
     def __init__(self, partition: int, month: int, write: Callable[[int, bytes], None]) -> None:

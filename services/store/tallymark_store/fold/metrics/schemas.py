@@ -206,9 +206,8 @@ class SchemaTable:
         self._first_offsets: list[int] = []  # by slot: the offset of the record that created the slot
         self._slot_of_uid: dict[int, int] = {}
         self._slot_of_code: dict[str, int] = {}  # live metrics only
-        self._locations: list[
-            tuple[int, int, int]
-        ] = []  # the location of each table in `bounds`; see `_add_bounds`
+        # The location of each table in `bounds`; see `_add_bounds`.
+        self._locations: list[tuple[int, int, int]] = []
         # The same locations, by period and zone.
         self._tables: dict[tuple[Any, ...], tuple[int, int, int]] = {}
         self._bounds_key: tuple[Hashable, ...] = ()  # the keys of the tables in `bounds`, in their order
