@@ -13,15 +13,13 @@ from tallymark_core.layouts import BucketPlan
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.join_spans import clipped
 from tallymark_protocol.messages import StoreTotals, TotalsResult
-from tallymark_store.fold import Fold
 from tallymark_store.fold.metrics.schemas import DAY_NS, SlotPart
 from tallymark_store.fold.reads.account_totals import day_rows, month_stats, period_stats
 from tallymark_store.fold.rules import NEVER
 from tallymark_store.queries.bound_queries import BoundQuery, QueryBinder, filters_of_part
 from tallymark_store.queries.deleted_months import check_plan, periods_kept_ns, plan_error
 from tallymark_store.queries.scan import bucket_plan
-from tallymark_store.queries.scan.raw_totals import TotalsScan, too_many_rows
-from tallymark_store.queries.scan.record_source import RecordSource
+from tallymark_store.queries.scan.raw_totals import too_many_rows
 from tallymark_store.queries.shared_scans import SharedScans
 from tallymark_store.queries.stepped_reads import AccountSums, RowsScan, SteppedRead, TotalsByGroup
 from tallymark_store.queries.totals_with_parts import CountedPart, joined_rows, rows_by_part
@@ -36,21 +34,12 @@ _SERIES_DAYS_MAX: Final = 2  # the longest bucket, in days, of such a series
 
 
 class AccountTotals:
-    """Runs queries for one account. The arguments are those of `reads.Reads`, plus its `QueryBinder`."""
+    """Runs queries for one account. `shared` is as in `reads.Reads`."""
 
-    def __init__(
-        self,
-        binder: QueryBinder,
-        fold: Fold,
-        source: RecordSource,
-        uniques_max: int,
-        shared: SharedScans | None = None,
-    ) -> None:
+    def __init__(self, binder: QueryBinder, shared: SharedScans | None) -> None:
         self._shared = shared
         self._binder = binder
-        self._fold = fold
-        self._source = source
-        self._uniques_max = uniques_max
+        self._fold = binder.fold
 
     def plan(self, request: StoreTotals, account: int) -> SteppedRead[TotalsResult]:
         """Read the cells that the request needs, and prepare scans of raw events for the rest.
@@ -218,21 +207,7 @@ class AccountTotals:
     def _scan(self, query: BoundQuery, account: int, intervals: list[bucket_plan.Interval]) -> RowsScan:
         if self._shared is not None and (part := self._shared.part(query, account, intervals)) is not None:
             return part
-        return TotalsScan(
-            self._source,
-            query.metric,
-            account=account,
-            intervals=intervals,
-            applied=self._fold.applied,
-            rows=query.rows,
-            filters=query.filters,
-            group_by=query.group_by,
-            uniques_max=self._uniques_max,
-            archived=query.archived,
-            rules=self._fold.rules,
-            skipped=self._fold.corrections.excluded,
-            erased=self._fold.erased,
-        )
+        return self._binder.scan(query, account, intervals)
 
     def _moved_flags(self, account: int, slot: int, starts: IntArray, ends: IntArray) -> dict[int, int]:
         """Return the fired thresholds by bucket, for billing periods whose bounds differ from their cells'.

@@ -13,14 +13,13 @@ import numpy as np
 from tallymark_core.layouts import ScanRow
 from tallymark_protocol import limits
 from tallymark_protocol.messages import Row, StoreTotals, TotalsResult
-from tallymark_protocol.model import AggType
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.fold.rules import LogRules
+from tallymark_store.fold.fold import Fold
 from tallymark_store.queries.account_rows import IntArray, joined, listed, negated, ranked, summed, without
 from tallymark_store.queries.all_accounts import AccountsRead, AllAccountsRead, needs_accounts
 from tallymark_store.queries.row_sums import Sums
 from tallymark_store.queries.scan.raw_totals import too_many_rows
-from tallymark_store.queries.scan.scanned_metric import GroupKey
+from tallymark_store.queries.scan.scanned_metric import GroupKey, ScanMetric
 
 
 class Component(NamedTuple):
@@ -35,31 +34,19 @@ class Component(NamedTuple):
 class AccountsWithPartsRead(AllAccountsRead[TotalsResult]):
     """A query over all accounts: call `read_cells`, then `step` until it returns True, then `result`.
 
-    Args:
-        request: the whole request.
-        components: the read of the metric's own events first, then those of its parts.
-        rules: the log's rules.
-        agg_type: the metric's aggregation.
-        uid: the metric's uid.
-        as_of: the fold's offset.
+    `request` is the whole request. `components` has the read of the metric's own events first, then those of
+    its parts.
     """
 
     def __init__(
-        self,
-        request: StoreTotals,
-        components: Sequence[Component],
-        rules: LogRules,
-        *,
-        agg_type: AggType,
-        uid: int,
-        as_of: int,
+        self, fold: Fold, request: StoreTotals, metric: ScanMetric, components: Sequence[Component]
     ) -> None:
         self._request = request
         self._components = components
-        self._rules = rules
-        self._agg_type = agg_type
-        self._uid = uid
-        self._as_of = as_of
+        self._rules = fold.rules
+        self._agg_type = metric.agg_type
+        self._uid = metric.uid
+        self._as_of = fold.applied
         scans = [scan for component in components for scan in component.read.scans]
         super().__init__(scans, self._join, lambda: sum(component.read.size for component in components))
 

@@ -22,7 +22,6 @@ from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.messages import Row, StoreTotals, TotalsResult
 from tallymark_protocol.model import AggType
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.fold import Fold
 from tallymark_store.fold.metrics.dimensions import C_CODES, C_SLOT
 from tallymark_store.fold.metrics.schemas import SlotPart
 from tallymark_store.fold.reads.day_cells import NO_SELECTION, memory_and_spilled, period_cells, scan_days
@@ -30,12 +29,11 @@ from tallymark_store.fold.reads.rankings import top_period
 from tallymark_store.fold.spilled_copies import spilled_copies
 from tallymark_store.fold.tables.state_arrays import StateArrays
 from tallymark_store.queries.account_rows import is_after_cursor, joined, listed, ranked, summed, without
-from tallymark_store.queries.bound_queries import BoundQuery, filters_of_part
+from tallymark_store.queries.bound_queries import BoundQuery, QueryBinder, filters_of_part
 from tallymark_store.queries.deleted_months import check_plan
 from tallymark_store.queries.row_sums import Sums, rows_of_cells
 from tallymark_store.queries.scan import bucket_plan
 from tallymark_store.queries.scan.raw_totals import TotalsScan, too_many_rows
-from tallymark_store.queries.scan.record_source import RecordSource
 from tallymark_store.queries.scan.scanned_metric import GroupKey
 from tallymark_store.queries.stepped_reads import Answer_co, SteppedRead
 
@@ -70,10 +68,8 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
     """A query over all accounts: call `read_cells`, then `step` until it returns True, then `result`.
 
     Args:
-        fold: the partition's totals.
-        source: the log that was folded.
+        binder: gives access to the partition's totals and raw events.
         query: the request, bound to the partition's current state.
-        uniques_max: the most set members that a scan may keep in memory.
         incomplete_days: the sorted starts of days that must be computed from raw events.
         joins: whether the caller merges the rows with those of the metric's parts. It then uses `rows`
             instead of `result`.
@@ -83,17 +79,15 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
 
     def __init__(
         self,
-        fold: Fold,
-        source: RecordSource,
+        binder: QueryBinder,
         query: BoundQuery,
         *,
-        uniques_max: int,
         incomplete_days: IntArray = NO_DAYS,
         joins: bool = False,
         cell_parts: Sequence[SlotPart] = (),
     ) -> None:
+        self._fold = fold = binder.fold
         check_plan(fold, query.slot, query.plan)
-        self._fold = fold
         self._query = query
         self._cell_parts = cell_parts
         self._keeps_rows = joins or query.request.after is not None
@@ -106,23 +100,10 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         self._events: TotalsScan | None = None
         if not self._ranks_cells:
             keeps_accounts = needs_accounts(request, agg_type)
-            self._events = TotalsScan(
-                source,
-                query.metric,
-                account=None,
-                keeps_accounts=keeps_accounts,
-                # Without a row for each account, every scan row becomes a result row.
-                rows_max=None if keeps_accounts else limits.QUERY_ROWS_MAX,
-                intervals=self._intervals(),
-                applied=fold.applied,
-                rows=query.rows,
-                filters=query.filters,
-                group_by=query.group_by,
-                uniques_max=uniques_max,
-                archived=query.archived,
-                rules=fold.rules,
-                skipped=fold.corrections.excluded,
-                erased=fold.erased,
+            # Without a row for each account, every scan row becomes a result row.
+            rows_max = None if keeps_accounts else limits.QUERY_ROWS_MAX
+            self._events = binder.scan(
+                query, None, self._intervals(), keeps_accounts=keeps_accounts, rows_max=rows_max
             )
         self._periods = Sums(agg_type)
         self._kept: list[IntArray] = []  # scan rows made from period cells, if the caller needs rows

@@ -20,7 +20,7 @@ from tallymark_store.fold import Fold
 from tallymark_store.fold.metrics.schemas import SchemaTable, SlotPart
 from tallymark_store.queries.scan import bucket_plan
 from tallymark_store.queries.scan.archived_rows import Archived, is_covered, usable
-from tallymark_store.queries.scan.raw_totals import offsets_in_log
+from tallymark_store.queries.scan.raw_totals import TotalsScan, offsets_in_log
 from tallymark_store.queries.scan.record_source import RecordRows, RecordSource, rows_between
 from tallymark_store.queries.scan.scanned_metric import ScanDimension, ScanMetric
 
@@ -46,18 +46,21 @@ class BoundQuery(NamedTuple):
 
 
 class QueryBinder:
-    """Binds requests to the state of one partition. The arguments are those of `reads.Reads`."""
+    """Binds requests to the state of one partition. The public attributes are the arguments of `Reads`."""
 
-    def __init__(self, fold: Fold, source: RecordSource, archive: Callable[[], Archived | None]) -> None:
-        self._fold = fold
-        self._source = source
-        self._archive = archive
+    def __init__(
+        self, fold: Fold, source: RecordSource, archive: Callable[[], Archived | None], uniques_max: int
+    ) -> None:
+        self.fold = fold
+        self.source = source
+        self.archive = archive
+        self.uniques_max = uniques_max
         # A cache by slot, with the schemas' `changes` as its version.
         self._metrics: dict[int, tuple[int, ScanMetric]] = {}
 
     def slot(self, code: str) -> int:
         """Return the slot of the metric with a code. Raises NotFoundError."""
-        slot = self._fold.schemas.slot_of(code)
+        slot = self.fold.schemas.slot_of(code)
         if slot < 0:
             raise NotFoundError(
                 f'no metric has the code "{code:.80}"',
@@ -68,7 +71,7 @@ class QueryBinder:
 
     def metric(self, slot: int) -> ScanMetric:
         """Return the description of a metric slot that scans use."""
-        schemas = self._fold.schemas
+        schemas = self.fold.schemas
         known = self._metrics.get(slot)
         if known is not None and known[0] == schemas.changes:
             return known[1]
@@ -112,42 +115,68 @@ class QueryBinder:
             request = msgspec.structs.replace(request, buckets=pieces, top=0)
             starts, ends = _bounds_of(pieces)
         # These calls refuse dimensions that aren't declared, or are named twice.
-        selection = self._fold.dimensions.selection(
-            self._fold.schemas, slot, [(item.key, item.values) for item in request.filters]
+        selection = self.fold.dimensions.selection(
+            self.fold.schemas, slot, [(item.key, item.values) for item in request.filters]
         )
-        group_by = [
-            self._fold.dimensions.dimension(self._fold.schemas, slot, key) for key in request.group_by
-        ]
+        group_by = [self.fold.dimensions.dimension(self.fold.schemas, slot, key) for key in request.group_by]
         if len(set(group_by)) != len(group_by):
             raise InvalidRequestError("group_by names a dimension twice")
         filters = [(metric.dimension(item.key), frozenset(item.values)) for item in request.filters]
 
         # The archive and the log are read in the same iteration of the event loop, so no event is missed
         # while it moves from the log to the archive.
-        archived = usable(self._archive(), self._source.log_start)
-        rows = rows_between(self._source, *offsets_in_log(metric, archived, self._fold.applied))
+        archived = usable(self.archive(), self.source.log_start)
+        rows = rows_between(self.source, *offsets_in_log(metric, archived, self.fold.applied))
         times = self._time_bounds(metric, rows, archived)
         use_period, use_days = (
             not request.filters and not request.group_by,
             not metric.aggregation.counts_distinct,
         )
         plan = bucket_plan.plan_buckets(
-            self._fold.schemas.arrays, slot, starts, ends, times, use_period=use_period, use_days=use_days
+            self.fold.schemas.arrays, slot, starts, ends, times, use_period=use_period, use_days=use_days
         )
         return BoundQuery(
             request, slot, metric, starts, ends, rows, archived, plan, selection, filters, group_by
         )
 
+    def scan(
+        self,
+        query: BoundQuery,
+        account: int | None,
+        intervals: Sequence[bucket_plan.Interval],
+        *,
+        keeps_accounts: bool = True,
+        rows_max: int | None = None,
+    ) -> TotalsScan:
+        """Prepare a scan of the raw events that a query needs. The arguments are those of `TotalsScan`."""
+        return TotalsScan(
+            self.source,
+            query.metric,
+            account=account,
+            keeps_accounts=keeps_accounts,
+            intervals=intervals,
+            applied=self.fold.applied,
+            rows=query.rows,
+            filters=query.filters,
+            group_by=query.group_by,
+            uniques_max=self.uniques_max,
+            rows_max=rows_max,
+            archived=query.archived,
+            rules=self.fold.rules,
+            skipped=self.fold.corrections.excluded,
+            erased=self.fold.erased,
+        )
+
     def bounds(self, slot: int) -> tuple[int, int]:
         """Return a half-open range that contains all event times of a metric slot."""
-        metric, archived = self.metric(slot), usable(self._archive(), self._source.log_start)
-        rows = rows_between(self._source, *offsets_in_log(metric, archived, self._fold.applied))
+        metric, archived = self.metric(slot), usable(self.archive(), self.source.log_start)
+        rows = rows_between(self.source, *offsets_in_log(metric, archived, self.fold.applied))
         return self._time_bounds(metric, rows, archived)
 
     def whole_plan(self, request: StoreTotals, slot: int) -> IntArray:
         """Return a request's bucket plan, assuming that the metric may have events at any time."""
         starts, ends = check_buckets(request.buckets)
-        arrays, use_period = self._fold.schemas.arrays, not request.filters and not request.group_by
+        arrays, use_period = self.fold.schemas.arrays, not request.filters and not request.group_by
         return bucket_plan.plan_buckets(
             arrays, slot, starts, ends, (0, TIME_END_NS), use_period=use_period, use_days=True
         )
@@ -158,7 +187,7 @@ class QueryBinder:
         That requires that the parts count at all times, that their cells have the same days and periods as
         the metric's, and that no bucket needs raw events.
         """
-        if any(part.spans != _ALWAYS for _, part in parts) or not self._fold.schemas.has_cells_of_parts(slot):
+        if any(part.spans != _ALWAYS for _, part in parts) or not self.fold.schemas.has_cells_of_parts(slot):
             return False
         plan = self.whole_plan(request, slot)
         has_raw = (plan[:, BucketPlan.HEAD_START] < plan[:, BucketPlan.HEAD_END]) | (
@@ -170,11 +199,11 @@ class QueryBinder:
         self, metric: ScanMetric, rows: RecordRows, archived: Archived | None
     ) -> tuple[int, int]:
         """Return a half-open range that contains all event times of the metric."""
-        if not is_covered(self._source, archived, metric.first_offset, metric.end_offset):
+        if not is_covered(self.source, archived, metric.first_offset, metric.end_offset):
             return 0, TIME_END_NS
         bounds = []
         if archived is not None:
-            last = min(metric.end_offset, self._fold.applied)
+            last = min(metric.end_offset, self.fold.applied)
             found = archived.time_bounds(metric.first_offset, last)
             bounds += [] if found is None else [found]
             # Cells still include events that the archive has dropped, so the range must cover those too.

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from tallymark_store.fold import Fold
 from tallymark_store.fold.billing.correction_steps import Ints
 from tallymark_store.queries.bound_queries import QueryBinder
-from tallymark_store.queries.scan.archived_rows import Archived
 from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.raw_totals import ROWS_MAX, TotalsScan
-from tallymark_store.queries.scan.record_source import RecordSource, rows_between
+from tallymark_store.queries.scan.record_source import rows_between
 from tallymark_store.queries.scan.scanned_metric import GroupKey
 from tallymark_store.queries.scan.value_pages import ValuesScan
 from tallymark_store.queries.stepped_reads import SteppedRead
@@ -32,19 +30,14 @@ class Window(NamedTuple):
 
 
 class RawReads:
-    """Prepares reads of raw events. The arguments are those of `reads.Reads`, plus its `QueryBinder`."""
+    """Prepares reads of raw events."""
 
-    def __init__(
-        self, binder: QueryBinder, fold: Fold, source: RecordSource, archive: Callable[[], Archived | None]
-    ) -> None:
+    def __init__(self, binder: QueryBinder) -> None:
         self._binder = binder
-        self._fold = fold
-        self._source = source
-        self._archive = archive
 
     def may_have_events(self, window: Window) -> bool:
         """Return whether the log has a record at a window's offsets whose event times overlap the window."""
-        rows, (start_ns, end_ns) = rows_between(self._source, *window.offsets), window.times
+        rows, (start_ns, end_ns) = rows_between(self._binder.source, *window.offsets), window.times
         return bool(((rows.max_time_ns >= start_ns) & (rows.min_time_ns < end_ns)).any())
 
     def events(self, slot: int, window: Window, *, is_in_log: bool = False) -> SteppedRead[EventsScan]:
@@ -53,7 +46,7 @@ class RawReads:
         With `is_in_log`, the caller knows that the log has all of them, and the archive isn't read.
         """
         scan = EventsScan(
-            self._source,
+            self._binder.source,
             account=window.account,
             metric=self._binder.metric(slot),
             start_ns=window.times[0],
@@ -62,20 +55,20 @@ class RawReads:
             applied=window.offsets[1],
             limit=_PAGE_EVENTS,
             bytes_max=_PAGE_BYTES,
-            archived=None if is_in_log else self._archive(),
+            archived=None if is_in_log else self._binder.archive(),
         )
         return SteppedRead([scan], lambda: scan)
 
     def values(self, slot: int, window: Window, choices: Mapping[str, Sequence[str]]) -> ValuesScan:
         """Prepare to read a window's events as columns."""
         return ValuesScan(
-            self._source,
+            self._binder.source,
             account=window.account,
             metric=self._binder.metric(slot),
             times=window.times,
             offsets=window.offsets,
             limit=_PAGE_VALUES,
-            archived=self._archive(),
+            archived=self._binder.archive(),
             choices=choices,
         )
 
@@ -101,7 +94,7 @@ class RawReads:
         """
         metric = self._binder.metric(slot)
         scan = TotalsScan(
-            self._source,
+            self._binder.source,
             metric,
             account=account,
             intervals=[(start, end, number) for number, (start, end) in enumerate(buckets)],
@@ -109,8 +102,8 @@ class RawReads:
             group_by=range(len(metric.dimensions)) if groups else (),
             uniques_max=_UNIQUES_MAX,
             rows_max=ROWS_MAX,
-            archived=self._archive(),
-            rules=self._fold.rules,
+            archived=self._binder.archive(),
+            rules=self._binder.fold.rules,
             skipped=skipped,
         )
         if groups:

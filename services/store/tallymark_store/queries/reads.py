@@ -127,19 +127,17 @@ class Reads:
     ) -> None:
         self._fold = fold
         self._source = source
-        self._uniques_max = uniques_max
         self._archive = archive
-        self._binder = QueryBinder(fold, source, archive)
-        self.raw = RawReads(self._binder, fold, source, archive)
-        self._accounts = AccountTotals(self._binder, fold, source, uniques_max, shared)
-        self._amounts = TimeWeightedTotals(self._binder, fold, self._accounts)
+        self._binder = QueryBinder(fold, source, archive, uniques_max)
+        self.raw = RawReads(self._binder)
+        self._accounts = AccountTotals(self._binder, shared)
+        self._amounts = TimeWeightedTotals(self._binder, self._accounts)
 
     def sharing(self) -> tuple[Reads, SharedScans]:
         """Return a `Reads` whose single-account queries use common scans, and those scans."""
-        shared = SharedScans(self._fold, self._source, self._archive, self._uniques_max)
-        return Reads(
-            self._fold, self._source, uniques_max=self._uniques_max, archive=self._archive, shared=shared
-        ), shared
+        shared, uniques_max = SharedScans(self._binder), self._binder.uniques_max
+        reads = Reads(self._fold, self._source, uniques_max=uniques_max, archive=self._archive, shared=shared)
+        return reads, shared
 
     # ------------------------------------------------------------ totals
 
@@ -205,15 +203,7 @@ class Reads:
                     asked, part_slot, self._days_of(part_slot, incomplete_days), joins=True
                 )
                 components.append(Component(read, numbers, part.subtracts, part.name))
-        metric = self._binder.metric(slot)
-        return AccountsWithPartsRead(
-            request,
-            components,
-            self._fold.rules,
-            agg_type=metric.agg_type,
-            uid=metric.uid,
-            as_of=self._fold.applied,
-        )
+        return AccountsWithPartsRead(self._fold, request, self._binder.metric(slot), components)
 
     def begin_all_amounts(
         self,
@@ -227,15 +217,11 @@ class Reads:
             LEVEL_START not in incomplete_days,
             incomplete_days[incomplete_days != LEVEL_START],
         )
-        timeline, components = components_of(
-            self._binder, self._fold, request, now_ns, uses_levels=uses_levels
-        )
+        timeline, components = components_of(self._binder, request, now_ns, uses_levels=uses_levels)
         reads = [
             AccountsRead(
-                self._fold,
-                self._source,
+                self._binder,
                 component.query,
-                uniques_max=self._uniques_max,
                 incomplete_days=self._days_of(component.query.slot, incomplete_days),
                 joins=True,
             )
@@ -266,13 +252,7 @@ class Reads:
         if cell_parts:
             query = query._replace(plan=self._binder.whole_plan(request, slot))
         return AccountsRead(
-            self._fold,
-            self._source,
-            query,
-            uniques_max=self._uniques_max,
-            incomplete_days=incomplete_days,
-            joins=joins,
-            cell_parts=cell_parts,
+            self._binder, query, incomplete_days=incomplete_days, joins=joins, cell_parts=cell_parts
         )
 
     # ------------------------------------------------------------ the rest

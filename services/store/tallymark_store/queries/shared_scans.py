@@ -7,19 +7,16 @@ account has other hours. Separate scans would read a day's records once for each
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
 
 from tallymark_core.layouts import ScanRow, ScanSpan
 from tallymark_protocol import limits
-from tallymark_store.fold import Fold
-from tallymark_store.queries.bound_queries import BoundQuery
-from tallymark_store.queries.scan.archived_rows import Archived
+from tallymark_store.queries.bound_queries import BoundQuery, QueryBinder
 from tallymark_store.queries.scan.bucket_plan import Interval, columns_of
 from tallymark_store.queries.scan.raw_totals import IntArray, TotalsScan, bits_of
-from tallymark_store.queries.scan.record_source import RecordSource
 from tallymark_store.queries.scan.scanned_metric import DimensionTables
 from tallymark_store.queries.stepped_reads import SteppedRead
 
@@ -52,18 +49,14 @@ class ScanPortion:
 class SharedScans:
     """Collects the scans that queries need, and runs them together in `read`.
 
-    The fold may continue meanwhile. The arguments are those of `reads.Reads`.
+    The fold may continue meanwhile.
     """
 
-    def __init__(
-        self, fold: Fold, source: RecordSource, archive: Callable[[], Archived | None], uniques_max: int
-    ) -> None:
-        self._fold = fold
-        self._source = source
-        self._archive = archive
-        self._uniques_max = uniques_max
+    def __init__(self, binder: QueryBinder) -> None:
+        self._binder = binder
+        self._fold = fold = binder.fold
         self._skipped, self._erased, self._rules = fold.corrections.excluded, fold.erased, fold.rules
-        self._binder: dict[object, BoundQuery] = {}  # this and the next field are keyed by scan
+        self._queries: dict[object, BoundQuery] = {}  # this and the next field are keyed by scan
         self._parts: defaultdict[object, list[ScanPortion]] = defaultdict(list)
         self._counts: Counter[object] = Counter()  # how often an account has made the same query
 
@@ -88,7 +81,7 @@ class SharedScans:
         # A repeated query goes to another scan, because an account's spans must not overlap.
         key = asked, self._counts[asked, account]
         self._counts[asked, account] += 1
-        self._binder[key] = query
+        self._queries[key] = query
         self._parts[key].append(part := ScanPortion(account, intervals, self._fold.applied))
         return part
 
@@ -97,7 +90,7 @@ class SharedScans:
         # An erasure rewrites the archive, which then no longer matches the cells that the queries have read.
         keys = list(self._parts) if self._fold.erased is self._erased else []
         scans = [_SharedScan(self._parts[key]) for key in keys]
-        made = [self._scan(self._binder[key], one.spans) for key, one in zip(keys, scans, strict=True)]
+        made = [self._scan(self._queries[key], one.spans) for key, one in zip(keys, scans, strict=True)]
 
         def distribute() -> None:
             for one, scan in zip(scans, made, strict=True):
@@ -107,7 +100,7 @@ class SharedScans:
 
     def _scan(self, query: BoundQuery, spans: IntArray) -> TotalsScan:
         return TotalsScan(
-            self._source,
+            self._binder.source,
             query.metric,
             account=None,
             keeps_accounts=False,
@@ -115,9 +108,9 @@ class SharedScans:
             applied=int(spans[:, ScanSpan.END_OFFSET].max()),
             filters=query.filters,
             group_by=query.group_by,
-            uniques_max=self._uniques_max,
+            uniques_max=self._binder.uniques_max,
             rows_max=_ROWS_MAX,
-            archived=self._archive(),
+            archived=self._binder.archive(),
             rules=self._rules,
             skipped=self._skipped,
             spans=spans,

@@ -84,13 +84,13 @@ class Component(NamedTuple):
 
 
 def components_of(
-    binder: QueryBinder, fold: Fold, request: StoreTotals, now_ns: int, *, uses_levels: bool
+    binder: QueryBinder, request: StoreTotals, now_ns: int, *, uses_levels: bool
 ) -> tuple[Timeline, list[Component]]:
     """Return a request's timeline and its components. Raises the errors of `QueryBinder.bind`.
 
     Without `uses_levels`, earlier time is summed even if there are level cells.
     """
-    slot = binder.slot(request.metric_code)
+    fold, slot = binder.fold, binder.slot(request.metric_code)
     check_buckets(request.buckets)
     months = NO_BILLINGS if request.account_id is None else fold.billings.months_of(request.account_id)
     record, parts = fold.schemas.record(slot), fold.schemas.parts_for(slot, months)
@@ -209,9 +209,9 @@ def stats_of_total(total: Total, alert_flags: int = 0) -> Stats:
 class TimeWeightedTotals:
     """Runs queries for one account's time-weighted totals."""
 
-    def __init__(self, binder: QueryBinder, fold: Fold, accounts: AccountTotals) -> None:
+    def __init__(self, binder: QueryBinder, accounts: AccountTotals) -> None:
         self._binder = binder
-        self._fold = fold
+        self._fold = binder.fold
         self._accounts = accounts
         self._cached_unit: Callable[[int, int, int, int], tuple[int, int]] = functools.lru_cache(1_024)(
             self._unit_at
@@ -235,7 +235,7 @@ class TimeWeightedTotals:
         self, request: StoreTotals, account: int, now_ns: int, *, uses_levels: bool
     ) -> SteppedRead[TotalsResult]:
         fold = self._fold
-        timeline, components = components_of(self._binder, fold, request, now_ns, uses_levels=uses_levels)
+        timeline, components = components_of(self._binder, request, now_ns, uses_levels=uses_levels)
         levels = [
             self._levels(component.query, account) if component.is_backward else {}
             for component in components
