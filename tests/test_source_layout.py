@@ -1,9 +1,19 @@
-"""No package uses private names of another package. Ruff's SLF001 checks attributes, and this the rest."""
+"""Rules for the source that no linter checks: the size of folders, and private names across packages.
+
+Ruff's SLF001 checks private attributes; these tests check imports and keywords.
+"""
 
 import re
+from collections import Counter
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
+PACKAGES = [
+    *ROOT.glob("libs/*/tallymark*"),
+    *ROOT.glob("services/*/tallymark*"),
+    *ROOT.glob("benchmarks/tallymark*"),
+]
+FILES_MAX = 35
 IMPORT = re.compile(r"from (tallymark\w*)([\w.]*) import (\([^)]*\)|.*)")
 PRIVATE = re.compile(r"(?<!as )\b_[a-zA-Z]\w*")
 # An argument that only the SDK's `internal` module may pass.
@@ -23,16 +33,18 @@ def test_private_names_are_recognised():
 
 
 def test_no_package_imports_or_passes_private_names_of_another_package():
-    packages = [
-        *ROOT.glob("libs/*/tallymark*"),
-        *ROOT.glob("services/*/tallymark*"),
-        *ROOT.glob("benchmarks/tallymark*"),
-    ]
-    assert packages
+    assert PACKAGES
     found = {
         str(path.relative_to(ROOT)): names
-        for package in packages
+        for package in PACKAGES
         for path in package.rglob("*.py")
         if (names := private_names_in(path.read_text(encoding="utf-8"), package.name))
     }
     assert found == {}
+
+
+def test_no_folder_has_too_many_files_to_survey():
+    roots = [*PACKAGES, ROOT / "clients/go", ROOT / "clients/js/src", ROOT / "tools"]
+    files = [path for root in roots for path in root.rglob("*.*") if path.suffix != ".pyc"]
+    counts = Counter(path.parent for path in files if path.is_file())
+    assert {folder: count for folder, count in counts.items() if count > FILES_MAX} == {}
