@@ -142,7 +142,7 @@ class AlertsService(HandlerBase):
         self._subscribers = Quota(
             "subscribers' filters", count_max=SERVER_LIMITS.calls_max, size_max=NAMES_MAX
         )
-        self._handlers = Handlers(self, self.webhooks, self.senders)
+        self._handlers = Handlers(self, self.webhooks.calls, self.senders)
         self._server = FrameServer(
             self, welcome_of(config.node_id, "alerts", clock), limits=SERVER_LIMITS, guard=guard
         )

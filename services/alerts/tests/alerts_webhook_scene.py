@@ -54,7 +54,7 @@ class Scene:
         self, url: str, answer: Callable[[str, int], Any] | None = None, **more: Any
     ) -> tuple[WebhookInfo, ScriptedSender]:
         self.senders[url] = ScriptedSender(answer)
-        return await self.webhooks.calls.create(WebhookCreate(url, **more)), self.senders[url]
+        return (await self.webhooks.calls.create(WebhookCreate(url, **more))).webhooks[0], self.senders[url]
 
     async def info(self, webhook_id: str) -> WebhookInfo:
         return next(one for one in await self.webhooks.calls.describe_all() if one.id == webhook_id)

@@ -65,7 +65,7 @@ async def scene() -> AsyncIterator[Scene]:
 
 
 async def create(webhooks: Webhooks, url: str = URL, **more: Any) -> Any:
-    result = await webhooks.answer(WebhookCreate(url, **more))
+    result = await Handlers(webhooks.calls).answer(WebhookCreate(url, **more))
     assert isinstance(result, WebhooksResult)
     (info,) = result.webhooks
     return info
@@ -82,7 +82,7 @@ async def test_a_secret_is_made_and_told_once(scene: Scene) -> None:
     second = await create(scene.one)
     assert second.id != info.id
     assert second.secret != info.secret
-    listed = await scene.other.answer(WebhookList())
+    listed = await Handlers(scene.other.calls).answer(WebhookList())
     assert isinstance(listed, WebhooksResult)
     assert [one.id for one in listed.webhooks] == [info.id, second.id]
     assert [one.secret for one in listed.webhooks] == ["", ""]
@@ -110,15 +110,15 @@ async def test_a_repeated_creation_finds_the_first(scene: Scene) -> None:
 async def test_a_late_deletion_leaves_a_webhook_that_was_created_anew(scene: Scene) -> None:
     """Such a webhook has the same id. A deletion of an early client names no revision."""
     info = await create(scene.one, secret=SECRET)
-    known = await scene.one.answer(WebhookList())
+    known = await Handlers(scene.one.calls).answer(WebhookList())
     assert isinstance(known, WebhooksResult)
-    await scene.one.answer(WebhookDelete(info.id, known.revision))
+    await Handlers(scene.one.calls).answer(WebhookDelete(info.id, known.revision))
     assert (await create(scene.other, secret=SECRET)).id == info.id
     with pytest.raises(NotFoundError, match="recreated"):
-        await scene.one.answer(WebhookDelete(info.id, known.revision))
-    await scene.one.answer(WebhookDelete(info.id))
+        await Handlers(scene.one.calls).answer(WebhookDelete(info.id, known.revision))
+    await Handlers(scene.one.calls).answer(WebhookDelete(info.id))
     with pytest.raises(NotFoundError, match="no webhook has the id"):
-        await scene.one.answer(WebhookDelete(info.id))
+        await Handlers(scene.one.calls).answer(WebhookDelete(info.id))
 
 
 async def test_it_begins_at_the_ends_as_they_are(scene: Scene) -> None:
@@ -202,7 +202,7 @@ async def test_there_are_never_more_than_allowed(scene: Scene, monkeypatch: pyte
     made = [one for one in results if not isinstance(one, BaseException)]
     assert len(made) == 3
     assert all(isinstance(one, InvalidRequestError) for one in results if one not in made)
-    await scene.one.answer(WebhookDelete(made[0].id))
+    await Handlers(scene.one.calls).answer(WebhookDelete(made[0].id))
     await create(scene.other, "https://example.org/another")
     with pytest.raises(InvalidRequestError, match="3 webhooks already"):
         await create(scene.one, "https://example.org/more")
@@ -224,14 +224,14 @@ async def test_deletion_leaves_nothing_and_other_webhooks_alone(scene: Scene) ->
         await scene.put(coordinator_records.owner_key(one.id), Owner("one", "one.1"))
         await scene.coordinator.put(coordinator_records.request_key(one.id, None), b"")
     before = (await scene.coordinator.range(b"webhook")).items
-    result = await scene.other.answer(WebhookDelete(info.id))
+    result = await Handlers(scene.other.calls).answer(WebhookDelete(info.id))
     assert isinstance(result, WebhooksResult)
     assert result.webhooks[0].id == info.id
     assert result.webhooks[0].dead == 2
     left = {item.key for item in (await scene.coordinator.range(b"webhook")).items}
     assert left == {item.key for item in before if info.id.encode() not in item.key}
     with pytest.raises(NotFoundError, match="no webhook"):
-        await scene.one.answer(WebhookDelete(info.id))
+        await Handlers(scene.one.calls).answer(WebhookDelete(info.id))
 
 
 @pytest.mark.parametrize(
@@ -245,9 +245,9 @@ async def test_ids_that_are_of_no_webhook(scene: Scene, webhook_id: str) -> None
         WebhookDeadLetters(webhook_id),
         WebhookRedeliver(webhook_id),
     ):
-        assert type(call) in Handlers(scene.one).calls
+        assert type(call) in Handlers(scene.one.calls).calls
         with pytest.raises(NotFoundError):
-            await scene.one.answer(call)
+            await Handlers(scene.one.calls).answer(call)
     assert [item.key for item in (await scene.coordinator.range(b"")).items] == [b"metrics/a"]
 
 
@@ -255,14 +255,14 @@ async def test_dead_letters_are_told_the_oldest_first(scene: Scene) -> None:
     """Dead letters come with their alerts, the oldest first, and with the number of all letters."""
     info = await create(scene.one)
     ids = await scene.letters(info.id, 5)
-    result = await scene.other.answer(WebhookDeadLetters(info.id, limit=3))
+    result = await Handlers(scene.other.calls).answer(WebhookDeadLetters(info.id, limit=3))
     assert isinstance(result, DeadLettersResult)
     assert [letter.alert.id for letter in result.letters] == list(reversed(ids))[:3]
     assert result.count == 5
     assert result.letters[0].attempts == 29
     for limit in (0, -1, limits.WEBHOOK_DEAD_LETTERS_MAX + 1):
         with pytest.raises(InvalidRequestError, match="limit is 1 to 1000"):
-            await scene.one.answer(WebhookDeadLetters(info.id, limit=limit))
+            await Handlers(scene.one.calls).answer(WebhookDeadLetters(info.id, limit=limit))
 
 
 async def test_when_one_letter_cannot_be_read_no_others_are(
@@ -287,7 +287,7 @@ async def test_when_one_letter_cannot_be_read_no_others_are(
 
     monkeypatch.setattr(scene.alerts, "alert", alert)
     with pytest.raises(UnavailableError, match="no leader"):
-        await scene.one.answer(WebhookDeadLetters(info.id, limit=200))
+        await Handlers(scene.one.calls).answer(WebhookDeadLetters(info.id, limit=200))
     assert under_way == 0
     before = asked
     for _ in range(50):
@@ -301,11 +301,12 @@ async def test_letters_become_requests_in_one_step_each(scene: Scene) -> None:
     """
     info = await create(scene.one)
     ids = await scene.letters(info.id, 130)
-    result = await scene.one.answer(WebhookRedeliver(info.id, [*ids[:3], "unknown"]))
+    result = await Handlers(scene.one.calls).answer(WebhookRedeliver(info.id, [*ids[:3], "unknown"]))
     assert isinstance(result, WebhooksResult)
     assert result.webhooks[0].dead == 127
     results = await asyncio.gather(
-        scene.one.answer(WebhookRedeliver(info.id)), scene.other.answer(WebhookRedeliver(info.id))
+        Handlers(scene.one.calls).answer(WebhookRedeliver(info.id)),
+        Handlers(scene.other.calls).answer(WebhookRedeliver(info.id)),
     )
     assert all(isinstance(one, WebhooksResult) and one.webhooks[0].dead == 0 for one in results)
     prefix = coordinator_records.requests_prefix(info.id)

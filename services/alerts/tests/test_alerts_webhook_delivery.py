@@ -15,7 +15,7 @@ from tallymark_alerts.webhooks.retry_schedule import Outcome, OutcomeKind, outco
 from tallymark_alerts.webhooks.telemetry import add_webhooks
 from tallymark_protocol import limits
 from tallymark_protocol.errors import UnavailableError
-from tallymark_protocol.messages import WebhookDeadLetters, WebhookRedeliver
+from tallymark_protocol.messages import WebhookDeadLetters, WebhookDelete, WebhookRedeliver
 from tallymark_runtime.monitoring.telemetry import Telemetry
 
 from .alerts_virtual import run_virtual
@@ -490,7 +490,7 @@ def test_a_deleted_webhook_gets_nothing_more() -> None:
         made.alerts.add(0, 3)
         await asyncio.sleep(3)
         assert len(sender.got) == 3
-        await made.webhooks.calls.delete(info.id)
+        await made.webhooks.calls.delete(WebhookDelete(info.id))
         made.alerts.add(0, 3)
         await asyncio.sleep(HOUR)
         assert len(sender.got) == 3

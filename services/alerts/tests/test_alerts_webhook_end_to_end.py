@@ -39,7 +39,7 @@ async def test_an_alert_is_posted_with_a_signature_that_verifies(coordinator: Me
     webhooks = make_webhooks(coordinator, alerts)
     await webhooks.start()
     async with Endpoint() as endpoint:
-        made = await webhooks.calls.create(WebhookCreate(endpoint.url))
+        (made,) = (await webhooks.calls.create(WebhookCreate(endpoint.url))).webhooks
         ids = alerts.add(0, 2) + alerts.add(1, 1)
         await until(lambda: len(endpoint.got) >= 3)
         assert sorted(endpoint.ids) == sorted(ids)
@@ -73,7 +73,7 @@ async def test_the_receiver_of_the_page_works(
     alerts = Alerts()
     webhooks = make_webhooks(coordinator, alerts)
     await webhooks.start()
-    monkeypatch.setenv("WEBHOOK_SECRET", (await webhooks.calls.create(WebhookCreate(url))).secret)
+    monkeypatch.setenv("WEBHOOK_SECRET", (await webhooks.calls.create(WebhookCreate(url))).webhooks[0].secret)
     ids = alerts.add(0, 3)
     await until(lambda: scope["seen"] == set(ids))
     await webhooks.calls.create(WebhookCreate(url))

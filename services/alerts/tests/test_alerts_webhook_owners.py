@@ -193,7 +193,10 @@ def fleet(body: Callable[[Fleet], Awaitable[None]], seed: int = 1) -> None:
 
 
 async def create(webhooks: Webhooks, count: int) -> list[str]:
-    return [(await webhooks.calls.create(WebhookCreate(f"https://example.org/{i}"))).id for i in range(count)]
+    return [
+        (await webhooks.calls.create(WebhookCreate(f"https://example.org/{i}"))).webhooks[0].id
+        for i in range(count)
+    ]
 
 
 def test_rank_and_surplus() -> None:

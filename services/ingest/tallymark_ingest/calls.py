@@ -186,7 +186,7 @@ class GatewayCalls:
     async def answer(self, connection: ServerConnection, call: Call) -> Message | None:
         """Answer a call; return None if a gateway has no answer to it."""
         if isinstance(call, ClusterRecover):  # the remedy for what the next lines refuse
-            return await self.cluster.answer(call)
+            return await self.cluster.recover(call)
         self.cluster.check_not_lost()
         origin = Origin(self._access, connection)
         covered = origin.permissions.metrics

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TypeVar
 
 from tallymark import AsyncClient, internal
-from tallymark_ingest.definitions.features import FeatureAdmin, FeatureCall
+from tallymark_ingest.definitions.features import FeatureAdmin
 from tallymark_ingest.definitions.file_values import check_decimals, may_change_units
 from tallymark_ingest.definitions.metrics import Covered, MetricsAdmin
 from tallymark_ingest.definitions.plans import PlanAdmin
@@ -36,14 +36,18 @@ from tallymark_protocol.messages import (
     MetricList,
     MetricsResult,
     MetricUpdate,
-    PlanCall,
+    PlanCreate,
+    PlanDelete,
+    PlanList,
+    PlanPreview,
     PlansResult,
+    PlanUpdate,
     ReviewFlagsGet,
     ReviewFlagsResult,
     StoreBills,
     StoreSources,
 )
-from tallymark_protocol.model import MetricSchema
+from tallymark_protocol.model import Feature, MetricSchema, Plan
 from tallymark_protocol.permissions import covers_feature
 from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.coordinator.port import Coordinator
@@ -166,32 +170,50 @@ class DefinitionCalls:
     # ------------------------------------------------------------ features and plans
 
     @handles
-    async def _delete_feature(self, call: FeatureDelete, origin: Origin) -> FeaturesResult:
-        await self._review_bills()
-        return await self._feature_call(call, origin)
+    async def _create_feature(self, call: FeatureCreate, origin: Origin) -> FeaturesResult:
+        return await self._change_feature(self.features.create(call.feature), origin)
 
     @handles
-    async def _other_feature_call(
-        self, call: FeatureCreate | FeatureUpdate | FeatureList, origin: Origin
-    ) -> FeaturesResult:
-        return await self._feature_call(call, origin)
+    async def _update_feature(self, call: FeatureUpdate, origin: Origin) -> FeaturesResult:
+        return await self._change_feature(self.features.update(call), origin)
 
-    async def _feature_call(self, call: FeatureCall, origin: Origin) -> FeaturesResult:
-        known = self.features.revision
-        result = await self.features.answer(call)
-        await self._announce_features(known, self.features.revision)
+    @handles
+    async def _delete_feature(self, call: FeatureDelete, origin: Origin) -> FeaturesResult:
+        await self._review_bills()
+        return await self._change_feature(self.features.delete(call), origin)
+
+    @handles
+    async def _list_features(self, call: FeatureList, origin: Origin) -> FeaturesResult:
+        result = await self.features.listed(call)
         permissions = origin.permissions
         return FeaturesResult(
             [feature for feature in result.features if covers_feature(permissions, feature.code)],
             {code: found for code, found in result.found.items() if covers_feature(permissions, code)},
         )
 
+    async def _change_feature(self, change: Awaitable[Feature], origin: Origin) -> FeaturesResult:
+        known = self.features.revision
+        feature = await change
+        await self._announce_features(known, self.features.revision)
+        return FeaturesResult([feature] if covers_feature(origin.permissions, feature.code) else [])
+
     @handles
-    async def _plan_call(self, call: PlanCall) -> PlansResult:
+    async def _store_plan(self, call: PlanCreate | PlanUpdate | PlanPreview) -> PlansResult:
+        return await self._change_plan(self._plans.store(call))
+
+    @handles
+    async def _delete_plan(self, call: PlanDelete) -> PlansResult:
+        return await self._change_plan(self._plans.delete(call))
+
+    @handles
+    async def _list_plans(self, call: PlanList) -> PlansResult:
+        return PlansResult(await self._plans.listed(call.code))
+
+    async def _change_plan(self, change: Awaitable[Plan]) -> PlansResult:
         known = self._plans.features_revision
-        plans = await self._plans.answer(call)
+        plan = await change
         await self._announce_features(known, self._plans.features_revision)
-        return plans
+        return PlansResult([plan])
 
     async def _announce_features(self, known: int, revision: int) -> None:
         """Have the caller's next events go by the features as of a revision, if it is above a known one."""

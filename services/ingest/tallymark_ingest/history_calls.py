@@ -28,6 +28,7 @@ from tallymark_ingest.operations.calls import OperationCalls
 from tallymark_ingest.operations.early_backfills import answer_early, is_of_early_backfill
 from tallymark_ingest.operations.moved_credits import MovedCredits
 from tallymark_protocol.definitions.loads import LoadState
+from tallymark_protocol.definitions.metrics import check_metric_code
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import (
     AdjustmentList,
@@ -92,11 +93,12 @@ class LoadCalls:
 
     @handles
     async def _list(self, call: LoadList) -> LoadsResult:
-        return await self._loads.answer(call)
+        check_metric_code(call.metric_code)
+        return LoadsResult(await self._loads.loads_of(call.metric_code))
 
     @handles
     async def _create(self, call: LoadCreate, origin: Origin) -> LoadsResult:
-        return await self._early_backfill(call, origin) or await self._loads.answer(call)
+        return await self._early_backfill(call, origin) or await self._loads.create(call)
 
     @handles
     async def _apply(self, call: LoadApply, origin: Origin) -> LoadsResult:
@@ -111,11 +113,11 @@ class LoadCalls:
     @handles
     async def _discard(self, call: LoadDiscard) -> LoadsResult:
         await self._operations.wait_for_loads(call.metric_code, call.name)
-        return await self._loads.answer(call)
+        return await self._loads.discard(call)
 
     @handles
     async def _open_voids(self, call: VoidsOpen) -> LoadsResult:
-        return await self._committed(await self._loads.answer(call))
+        return await self._committed(await self._loads.open_voids(call.metric_code))
 
     @handles
     async def _withdraw(self, call: TakeWithdraw) -> Withdrawn:
@@ -138,10 +140,11 @@ class LoadCalls:
         try:
             version = call.code if isinstance(call, LoadApply) else None
             await self._retention.check_load(call.metric_code, call.name, version)
-            if isinstance(call, LoadApply):  # an operation that undoes its revert of a load must not fail
-                is_step = origin.actor.is_operation
-                await self._sealed_loads.check(call.metric_code, call.name, call.code, only_staged=is_step)
-            return await self._loads.answer(call)
+            if isinstance(call, LoadRevert):
+                return await self._loads.revert(call)
+            is_step = origin.actor.is_operation  # an operation that undoes its revert of a load must not fail
+            await self._sealed_loads.check(call.metric_code, call.name, call.code, only_staged=is_step)
+            return await self._loads.apply(call)
         except TallymarkError as error:
             entry = None if error.retriable else await self._coordinator.earlier_entry()
             if entry is None:

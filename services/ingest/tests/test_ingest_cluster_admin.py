@@ -23,6 +23,7 @@ from tallymark_protocol.messages import (
     PROTOCOL_VERSION,
     ClusterChange,
     ClusterDrain,
+    ClusterEndRestore,
     ClusterInfo,
     ClusterRebalance,
     ClusterRecover,
@@ -43,6 +44,8 @@ from tallymark_runtime.generated.tallymark.cluster.v1 import ClusterStub
 from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.server.frame_server import FrameServer, HandlerBase
 from tallymark_runtime.system.clock import RealClock
+
+from .ingest_helpers import answering
 
 encode = msgspec.msgpack.encode
 
@@ -147,7 +150,7 @@ async def test_a_cluster_without_assignments_is_unavailable(cluster):
     """The error is retriable: the cluster may still wait for its first stores."""
     for call in (ClusterStatus(), ClusterDrain("a"), ClusterRebalance(), ClusterReplace("a")):
         with pytest.raises(UnavailableError, match="not been placed") as caught:
-            await cluster.admin.answer(call)
+            await answering(cluster.admin)(call)
         assert caught.value.retriable
 
 
@@ -156,7 +159,7 @@ async def test_the_status_has_what_the_leaders_report(cluster):
     for name in "abc":
         await cluster.add(name, f"z{name}")
     await cluster.place(6, 2)
-    info = await cluster.admin.status()
+    info = await cluster.admin.status(ClusterStatus())
     assert [(s.node_id, s.zone, s.is_up, s.is_draining, s.wished, s.held, s.led) for s in info.stores] == [
         (name, f"z{name}", True, False, 4, 4, 2) for name in "abc"
     ]
@@ -176,9 +179,9 @@ async def test_the_status_believes_the_leader_with_the_higher_epoch(cluster):
     await cluster.place(1, 2)
     other = "ab".replace(cluster.leaders[0], "")
     cluster.epochs[0, other] = 4
-    assert (await cluster.admin.status()).partitions[0].leader == cluster.leaders[0]
+    assert (await cluster.admin.status(ClusterStatus())).partitions[0].leader == cluster.leaders[0]
     cluster.epochs[0, other] = 6
-    assert (await cluster.admin.status()).partitions[0].leader == other
+    assert (await cluster.admin.status(ClusterStatus())).partitions[0].leader == other
 
 
 async def test_the_status_names_stores_that_are_down_or_silent(cluster):
@@ -191,7 +194,7 @@ async def test_the_status_names_stores_that_are_down_or_silent(cluster):
     await cluster.place(2, 2)
     await cluster.stores["a"].server.close(deadline_s=0.0)
     await cluster.remove("b")
-    info = await cluster.admin.status()
+    info = await cluster.admin.status(ClusterStatus())
     a, b = info.stores
     assert a.is_up
     assert "can't connect" in a.error
@@ -209,7 +212,7 @@ async def test_the_status_has_the_errors_of_copies(cluster):
         await cluster.add(name)
     await cluster.place(1, 2)
     cluster.errors[0, "b"] = "bytes 5 to 9 are damaged"
-    assert (await cluster.admin.status()).partitions[0].error == "b: bytes 5 to 9 are damaged"
+    assert (await cluster.admin.status(ClusterStatus())).partitions[0].error == "b: bytes 5 to 9 are damaged"
 
 
 async def test_a_drained_store_becomes_empty(cluster):
@@ -217,17 +220,17 @@ async def test_a_drained_store_becomes_empty(cluster):
     for name in "abcd":
         await cluster.add(name)
     await cluster.place(8, 3)
-    change = await cluster.admin.drain("b")
+    change = await cluster.admin.drain(ClusterDrain("b"))
     assert len(change.moves) == 6
     assert {source for _, source, _ in change.moves} == {"b"}
     assert {source for _, source, _ in change.leaders} == {"b"}
-    before = next(s for s in (await cluster.admin.status()).stores if s.node_id == "b")
+    before = next(s for s in (await cluster.admin.status(ClusterStatus())).stores if s.node_id == "b")
     assert (before.is_draining, before.wished, before.held) == (True, 0, 6)
     await cluster.obey()
-    after = await cluster.admin.status()
+    after = await cluster.admin.status(ClusterStatus())
     assert [(s.wished, s.held) for s in after.stores] == [(8, 8), (0, 0), (8, 8), (8, 8)]
-    assert (await cluster.admin.rebalance()).moves == []
-    assert (await cluster.admin.drain("b")).moves == []  # a second drain is no error
+    assert (await cluster.admin.rebalance(ClusterRebalance())).moves == []
+    assert (await cluster.admin.drain(ClusterDrain("b"))).moves == []  # a second drain is no error
     assert await cluster.draining() == ["b"]
 
 
@@ -236,12 +239,12 @@ async def test_an_undrained_store_gets_copies_at_the_next_rebalance(cluster):
     for name in "abcd":
         await cluster.add(name)
     await cluster.place(8, 3)
-    await cluster.admin.drain("b")
-    undone = await cluster.admin.undrain("b")
+    await cluster.admin.drain(ClusterDrain("b"))
+    undone = await cluster.admin.drain(ClusterDrain("b", undo=True))
     assert undone.moves == []
     assert undone.leaders == []
     assert await cluster.draining() == []
-    change = await cluster.admin.rebalance()
+    change = await cluster.admin.rebalance(ClusterRebalance())
     assert len(change.moves) == 6
     assert {target for _, _, target in change.moves} == {"b"}
 
@@ -254,9 +257,9 @@ async def test_a_change_that_needs_more_stores_is_refused_whole(cluster):
     before = await cluster.wishes()
     for call in (ClusterDrain("a"), ClusterReplace("a"), ClusterRebalance(4), ClusterReplace("a", "a")):
         with pytest.raises(InvalidRequestError):
-            await cluster.admin.answer(call)
+            await answering(cluster.admin)(call)
     with pytest.raises(InvalidRequestError, match="1 to 7 replicas"):
-        await cluster.admin.rebalance(8)
+        await cluster.admin.rebalance(ClusterRebalance(8))
     assert await cluster.wishes() == before
     assert await cluster.draining() == []
 
@@ -272,9 +275,9 @@ async def test_an_unknown_store_is_not_found(cluster):
         ClusterReplace("store-3"),
     ):
         with pytest.raises(NotFoundError, match="did you mean 'store-2' or 'store-1'"):
-            await cluster.admin.answer(call)
+            await answering(cluster.admin)(call)
     with pytest.raises(NotFoundError, match="'other'"):
-        await cluster.admin.replace("store-1", "other")
+        await cluster.admin.replace(ClusterReplace("store-1", "other"))
     assert await cluster.draining() == []
 
 
@@ -284,12 +287,15 @@ async def test_a_store_that_is_down_can_be_replaced(cluster):
         await cluster.add(name)
     await cluster.place(6, 3)
     await cluster.remove("b")
-    assert (await cluster.admin.rebalance()).moves == []  # the store might come back
+    assert (await cluster.admin.rebalance(ClusterRebalance())).moves == []  # the store might come back
     await cluster.add("d")
-    change = await cluster.admin.replace("b", "d")
+    change = await cluster.admin.replace(ClusterReplace("b", "d"))
     assert sorted(change.moves) == [(p, "b", "d") for p in range(6)]
     await cluster.obey()
-    names = {s.node_id: (s.is_up, s.is_draining, s.held) for s in (await cluster.admin.status()).stores}
+    names = {
+        s.node_id: (s.is_up, s.is_draining, s.held)
+        for s in (await cluster.admin.status(ClusterStatus())).stores
+    }
     assert names == {
         "a": (True, False, 6),
         "b": (False, True, 0),
@@ -297,9 +303,9 @@ async def test_a_store_that_is_down_can_be_replaced(cluster):
         "d": (True, False, 6),
     }
     await cluster.add("b")
-    assert (await cluster.admin.rebalance()).moves == []
-    await cluster.admin.undrain("b")
-    assert len((await cluster.admin.rebalance()).moves) == 4
+    assert (await cluster.admin.rebalance(ClusterRebalance())).moves == []
+    await cluster.admin.drain(ClusterDrain("b", undo=True))
+    assert len((await cluster.admin.rebalance(ClusterRebalance())).moves) == 4
 
 
 async def test_the_cluster_remembers_the_number_of_copies(cluster):
@@ -307,12 +313,12 @@ async def test_the_cluster_remembers_the_number_of_copies(cluster):
     for name in "abc":
         await cluster.add(name)
     await cluster.place(4, 1)
-    assert len((await cluster.admin.rebalance(3)).moves) == 8
+    assert len((await cluster.admin.rebalance(ClusterRebalance(3))).moves) == 8
     assert {len(wish.nodes) for wish in (await cluster.wishes()).values()} == {3}
-    assert (await cluster.admin.rebalance()).moves == []
-    assert (await cluster.admin.status()).replication_factor == 3
+    assert (await cluster.admin.rebalance(ClusterRebalance())).moves == []
+    assert (await cluster.admin.status(ClusterStatus())).replication_factor == 3
     assert await establish_assignments(cluster.coordinator, 4, 1)  # a store that starts changes no assignment
-    assert (await cluster.admin.status()).replication_factor == 3
+    assert (await cluster.admin.status(ClusterStatus())).replication_factor == 3
 
 
 async def test_a_change_may_need_several_transactions(cluster):
@@ -320,7 +326,7 @@ async def test_a_change_may_need_several_transactions(cluster):
     for name in "ab":
         await cluster.add(name)
     await cluster.place(256, 1)
-    await cluster.admin.drain("a")
+    await cluster.admin.drain(ClusterDrain("a"))
     assert {wish.nodes for wish in (await cluster.wishes()).values()} == {("b",)}
 
 
@@ -352,12 +358,12 @@ async def test_two_changes_at_once_both_take_effect(cluster, at):
     done = []
 
     async def meanwhile():
-        done.append(await other.drain("b"))
+        done.append(await other.drain(ClusterDrain("b")))
 
     admin = cluster.make_admin(Interrupting(cluster.coordinator, at, meanwhile))
-    await admin.drain("a")
+    await admin.drain(ClusterDrain("a"))
     if not done:
-        await other.drain("b")
+        await other.drain(ClusterDrain("b"))
     used = {name for wish in (await cluster.wishes()).values() for name in wish.nodes}
     assert used == {"c", "d"}
     assert await cluster.draining() == ["a", "b"]
@@ -369,9 +375,9 @@ async def test_two_drains_at_once_leave_enough_stores(cluster):
         await cluster.add(name)
     await cluster.place(4, 2)
     other = cluster.make_admin()
-    admin = cluster.make_admin(Interrupting(cluster.coordinator, 1, lambda: other.drain("b")))
+    admin = cluster.make_admin(Interrupting(cluster.coordinator, 1, lambda: other.drain(ClusterDrain("b"))))
     with pytest.raises(InvalidRequestError, match="add stores first"):
-        await admin.drain("a")
+        await admin.drain(ClusterDrain("a"))
     assert await cluster.draining() == ["b"]
     assert all(sorted(wish.nodes) == ["a", "c"] for wish in (await cluster.wishes()).values())
 
@@ -386,11 +392,11 @@ async def test_an_interrupted_change_is_completed_by_the_same_call(cluster):
         raise UnavailableError("away")
 
     with pytest.raises(UnavailableError):
-        await cluster.make_admin(Interrupting(cluster.coordinator, 2, away)).drain("a")
+        await cluster.make_admin(Interrupting(cluster.coordinator, 2, away)).drain(ClusterDrain("a"))
     left = [p for p, wish in (await cluster.wishes()).items() if "a" in wish.nodes]
     assert 0 < len(left) < 171
     assert await cluster.draining() == ["a"]
-    change = await cluster.admin.drain("a")
+    change = await cluster.admin.drain(ClusterDrain("a"))
     assert [p for p, _, _ in change.moves] == left
     assert not any("a" in wish.nodes for wish in (await cluster.wishes()).values())
 
@@ -408,7 +414,7 @@ async def test_a_change_gives_up_after_many_conflicts(cluster):
 
     interrupting = Interrupting(cluster.coordinator, 1, touch)
     with pytest.raises(UnavailableError, match="by another administrator"):
-        await cluster.make_admin(interrupting).rebalance(2)
+        await cluster.make_admin(interrupting).rebalance(ClusterRebalance(2))
     assert decode_value(Placement, await cluster.coordinator.get(PLACEMENT)).replication_factor == 1
     assert {len(wish.nodes) for wish in (await cluster.wishes()).values()} == {1}
 
@@ -418,18 +424,18 @@ async def test_recovery_raises_the_epoch_base(cluster):
 
     A store ahead of the clock stops the recovery.
     """
-    change = await cluster.admin.recover()
+    change = await cluster.admin.recover(ClusterRecover())
     assert 2**50 < change.epoch_base < 2**52
     for name in "ab":
         await cluster.add(name)
     await cluster.place(1, 2)
-    again = await cluster.admin.recover()
+    again = await cluster.admin.recover(ClusterRecover())
     assert again.epoch_base > change.epoch_base
-    assert (await cluster.admin.status()).epoch_base == again.epoch_base
+    assert (await cluster.admin.status(ClusterStatus())).epoch_base == again.epoch_base
     cluster.epochs[0, "a"] = 2**60
     item = await cluster.coordinator.get(EPOCH_BASE)
     with pytest.raises(InvalidRequestError, match="clock is wrong"):
-        await cluster.admin.recover()
+        await cluster.admin.recover(ClusterRecover())
     assert await cluster.coordinator.get(EPOCH_BASE) == item
 
 
@@ -438,13 +444,13 @@ async def test_a_store_that_starts_late_changes_no_assignment(cluster):
     for name in "abc":
         await cluster.add(name)
     await cluster.place(6, 1)
-    await cluster.admin.drain("a")
+    await cluster.admin.drain(ClusterDrain("a"))
     before = await cluster.wishes()
     await establish_assignments(cluster.coordinator, 6, 1)
     assert await cluster.wishes() == before
     await cluster.coordinator.delete(assignment_key(3))
     with pytest.raises(UnavailableError, match="being placed"):
-        await cluster.admin.rebalance()
+        await cluster.admin.rebalance(ClusterRebalance())
 
 
 async def test_a_gateway_answers_calls_of_the_command(cluster):
@@ -475,9 +481,13 @@ async def test_a_restore_is_ended_at_all_partitions_with_a_leader(cluster):
         await cluster.add(name)
     await cluster.place(3, 1)
     cluster.restored = {0, 1, 2}
-    assert [item.restored_ns for item in (await cluster.admin.status()).partitions] == [7, 7, 7]
+    assert [item.restored_ns for item in (await cluster.admin.status(ClusterStatus())).partitions] == [
+        7,
+        7,
+        7,
+    ]
     leader, cluster.leaders[1] = cluster.leaders[1], ""
-    info = await cluster.admin.end_restore()
+    info = await cluster.admin.end_restore(ClusterEndRestore())
     assert [item.restored_ns for item in info.partitions] == [-1, 7, -1]
     assert info.partitions[1].error
     assert cluster.restored == {1}
@@ -498,7 +508,7 @@ async def test_grpc_calls_give_the_same_answers(cluster):
         told = await stub.status(grpc.StatusRequest())
         assert told.is_settled
         assert told.replication_factor == 3
-        info = await cluster.admin.status()
+        info = await cluster.admin.status(ClusterStatus())
         for mine, theirs in zip(info.stores + info.partitions, told.stores + told.partitions, strict=True):
             for field in mine.__struct_fields__:
                 assert getattr(mine, field) == getattr(theirs, field)
@@ -531,10 +541,10 @@ async def test_many_status_calls_share_connections(cluster):
     for name in "ab":
         await cluster.add(name)
     await cluster.place(2, 1)
-    infos = await asyncio.gather(*(cluster.admin.status() for _ in range(20)))
+    infos = await asyncio.gather(*(cluster.admin.status(ClusterStatus()) for _ in range(20)))
     assert all(info == infos[0] for info in infos)
     await cluster.remove("a")
-    info = await cluster.admin.status()
+    info = await cluster.admin.status(ClusterStatus())
     assert [store.is_up for store in info.stores] == [False, True]
 
 
@@ -543,10 +553,12 @@ async def test_two_status_calls_can_close_the_same_connections(cluster):
     for name in "abc":
         await cluster.add(name)
     await cluster.place(3, 1)
-    await cluster.admin.status()
+    await cluster.admin.status(ClusterStatus())
     for name in "ab":
         await cluster.remove(name)
-    for info in await asyncio.gather(cluster.admin.status(), cluster.admin.status()):
+    for info in await asyncio.gather(
+        cluster.admin.status(ClusterStatus()), cluster.admin.status(ClusterStatus())
+    ):
         assert [store.is_up for store in info.stores] == [False, False, True]
 
 
@@ -560,13 +572,13 @@ async def test_a_partition_without_a_majority_names_the_missing_stores(cluster):
     await cluster.place(1, 3)
     cluster.leaders[0] = ""
     cluster.errors[0, "c"] = "no leader is known: the leader key was created"
-    assert (await cluster.admin.status()).partitions[0].error == f"c: {cluster.errors[0, 'c']}"
+    assert (await cluster.admin.status(ClusterStatus())).partitions[0].error == f"c: {cluster.errors[0, 'c']}"
     await cluster.remove("a")
     await cluster.stores["b"].server.close(deadline_s=0.0)
-    found = (await cluster.admin.status()).partitions[0]
+    found = (await cluster.admin.status(ClusterStatus())).partitions[0]
     assert (found.leader, found.error) == ("", "2 of 3 replicas needed; down: a, b")
     cluster.errors[0, "c"] = "bytes 5 to 9 are damaged"
-    found = (await cluster.admin.status()).partitions[0]
+    found = (await cluster.admin.status(ClusterStatus())).partitions[0]
     assert found.error == "2 of 3 replicas needed; down: a, b; c: bytes 5 to 9 are damaged"
 
 

@@ -21,7 +21,7 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.limits import LOAD_VERSIONS_MAX
-from tallymark_protocol.messages import LoadApply, LoadCreate, LoadDiscard, LoadList, LoadRevert
+from tallymark_protocol.messages import LoadApply, LoadCreate, LoadDiscard, LoadRevert
 from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_protocol.wire.codec import decode_call
 from tallymark_runtime.cluster.records import Load, load_key, metric_key, metric_of
@@ -48,7 +48,14 @@ class Loads:
         return self
 
     async def call(self, message):
-        return (await self.admin.answer(message)).loads[0]
+        admin = self.admin
+        methods = {
+            LoadCreate: admin.create,
+            LoadApply: admin.apply,
+            LoadRevert: admin.revert,
+            LoadDiscard: admin.discard,
+        }
+        return (await methods[type(message)](message)).loads[0]
 
     async def do(self, name, number=None):
         """Carry out a call about a version, or (None) one that names none. Return what became of it."""
@@ -168,7 +175,7 @@ async def test_a_call_that_comes_late_undoes_nothing(known, since, late):
     loads = await Loads().start()
     for name in ("begin", "complete", *known):
         assert await loads.do(name, 1) == "done"
-    found = await loads.call(LoadList("cost"))
+    found = (await loads.admin.loads_of("cost"))[0]
     for name in since:
         assert await loads.do(name, 1) == "done"
     before = await loads.stored()
@@ -250,11 +257,11 @@ async def test_a_gateway_of_an_early_release_loses_nothing_that_counts():
     early = msgspec.msgpack.decode(item.value, type=EarlyLoad)
     assert (early.code, early.staged_code) == (code(1), code(2))
     await loads.coordinator.put(key, msgspec.msgpack.encode(early))
-    found = await loads.call(LoadList("cost"))
+    found = (await loads.admin.loads_of("cost"))[0]
     assert (found.code, found.state, [one.code for one in found.versions]) == (code(1), "applied", [code(2)])
     assert await loads.do("complete", 3) == "gone"  # whoever fills it is told
     assert await loads.do("apply", 2) == "done"
-    assert (await loads.call(LoadList("cost"))).code == code(2)
+    assert (await loads.admin.loads_of("cost"))[0].code == code(2)
 
 
 async def test_a_version_has_the_code_of_its_metric():

@@ -7,7 +7,7 @@ from tallymark_ingest.definitions.plans import PlanAdmin
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, UnavailableError
-from tallymark_protocol.messages import PlanCreate, PlanDelete, PlanList, PlanUpdate
+from tallymark_protocol.messages import PlanCreate, PlanDelete, PlanUpdate
 from tallymark_protocol.model import Plan
 from tallymark_runtime.catalogs.plans import plan_key, read_plans
 from tallymark_runtime.cluster.records import Node, node_key
@@ -29,10 +29,10 @@ class Plans:
             old = (await read_plans(self.coordinator, code)).current(code)
             version = old.plan.version if old else 0
             plan = Plan(code, name=f"after {version}", description=description, version=version)
-            await self.admin.answer(PlanUpdate(plan) if old else PlanCreate(plan))
+            await self.admin.store(PlanUpdate(plan) if old else PlanCreate(plan))
 
     async def versions(self, code):
-        return [plan.version for plan in (await self.admin.answer(PlanList(code))).plans]
+        return [plan.version for plan in await self.admin.listed(code)]
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ async def test_large_versions_make_room_sooner(plans, monkeypatch):
 async def test_a_deleted_plan_keeps_only_its_number(plans):
     for code in "abcdefgh":
         await plans.change(code, 2)
-        await plans.admin.answer(PlanDelete(code, 2))
+        await plans.admin.delete(PlanDelete(code, 2))
     assert len((await read_plans(plans.coordinator)).earlier()) == 4
     await plans.change("a")
     assert (await plans.versions("a"))[-1] == 4

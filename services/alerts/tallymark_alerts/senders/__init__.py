@@ -40,14 +40,13 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.cluster.catalog import RecordCatalog
 from tallymark_runtime.cluster.records import SENDERS
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, unchanged
-from tallymark_runtime.server.handlers import handles
+from tallymark_runtime.server.handlers import Handlers, handles
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.loops import poll_until
 from tallymark_runtime.system.tasks import stop_tasks, wait_event
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient
-    from tallymark_alerts.senders.calls import SenderCalls
     from tallymark_alerts.senders.cluster_client import ClusterClient
     from tallymark_alerts.senders.outlets import Turns
 
@@ -115,7 +114,7 @@ class Senders:
         self._changed = asyncio.Event()
         self._senders = RecordCatalog(coordinator, SENDERS, Sender, self._changed.set)
         self._customers = CustomerCatalog(coordinator)
-        self._calls: SenderCalls | None = None
+        self._handlers: Handlers | None = None
         # By sender its task, with the stored record that the task runs with.
         self._tasks: dict[str, tuple[KeyValue, asyncio.Task[None]]] = {}
         self._main: asyncio.Task[None] | None = None
@@ -164,14 +163,16 @@ class Senders:
 
     @handles
     async def answer(self, call: SenderCall) -> Message:
-        """Answer a call about senders."""
-        if self._calls is None:
+        """Answer a call about senders. The first call imports the handlers, which need the SDK."""
+        if self._handlers is None:
             from tallymark_alerts.senders.calls import SenderCalls
 
-            self._calls = SenderCalls(
-                self._coordinator, self._client.get, self._clock, allow_private=self._config.allow_private
-            )
-        return await self._calls.answer(call)
+            private = self._config.allow_private
+            calls = SenderCalls(self._coordinator, self._client.get, self._clock, allow_private=private)
+            self._handlers = Handlers(calls)
+        answer = await self._handlers.answer(call)
+        assert answer is not None, "each sender call has a handler"
+        return answer
 
     async def _cluster_usage(self, sender_id: str, sender: Sender) -> SenderUsage:
         from tallymark_alerts.senders.usage_kinds import usage_of

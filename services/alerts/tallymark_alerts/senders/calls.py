@@ -51,12 +51,10 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.messages import (
-    Message,
-    SenderCall,
+    CustomersResult,
     SenderCreate,
     SenderCustomers,
     SenderDelete,
-    SenderInfo,
     SenderList,
     SenderPause,
     SenderResume,
@@ -70,6 +68,7 @@ from tallymark_runtime.cluster.clock_record import check_not_live
 from tallymark_runtime.cluster.late_changes import check_same, check_unchanged
 from tallymark_runtime.cluster.records import SENDERS, decode_value, feature_key, feature_of, read_cluster
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, KeyValue, Put, absent, unchanged
+from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
 
 PAUSED_BY_CALL: Final = "paused by a person"
@@ -100,28 +99,10 @@ class SenderCalls:
         self._clock = clock
         self._allow_private = allow_private
 
-    async def answer(self, call: SenderCall) -> Message:
-        """Carry out one call. Raises what the methods below raise."""
-        match call:
-            case SenderCreate():
-                return SendersResult([await self.create(call)])
-            case SenderList():
-                revision = (await self._coordinator.range(SENDERS)).revision
-                return SendersResult(await self.describe_all(), revision)
-            case SenderPause():
-                return SendersResult([await self._change(call.sender_id, call.as_of, paused=PAUSED_BY_CALL)])
-            case SenderResume():
-                return SendersResult([await self.resume(call)])
-            case SenderDelete():
-                return SendersResult([await self.delete(call.sender_id, call.as_of)])
-            case SenderSettle():
-                return SendersResult([await self.settle(call)])
-            case SenderCustomers():
-                return await set_customers(self._coordinator, call)
-
     # ------------------------------------------------------------ creating
 
-    async def create(self, call: SenderCreate) -> SenderInfo:
+    @handles
+    async def _create(self, call: SenderCreate) -> SendersResult:
         """Create a sender, or return the existing sender with the given secret, start and time of reports.
 
         Raises:
@@ -207,7 +188,7 @@ class SenderCalls:
             [absent(key)], [Put(key, msgspec.msgpack.encode(sender))], [Get(key)]
         )
         if result.succeeded:
-            return describe(sender_id, sender, State())
+            return SendersResult([describe(sender_id, sender, State())])
         known = decode_value(Sender, result.results[0][0])
         if known.account_ids != sender.account_ids:
             raise AlreadyExistsError(
@@ -224,7 +205,7 @@ class SenderCalls:
         if call.report_time and known.report_time != call.report_time:
             changes["report_time"] = call.report_time
         if not changes:
-            return await self._info(sender_id, known)
+            return await self._result(sender_id, known)
         return await self._change(sender_id, call.as_of, **changes)
 
     async def _check_no_unit_decimals(self, code: str) -> None:
@@ -257,8 +238,10 @@ class SenderCalls:
 
     # ------------------------------------------------------------ reading
 
-    async def describe_all(self) -> list[SenderInfo]:
+    @handles
+    async def _list(self, _: SenderList) -> SendersResult:
         """Return all senders, the oldest first. A sender whose record can't be read is left out."""
+        revision = (await self._coordinator.range(SENDERS)).revision
         read = await self._coordinator.txn([], [Get(SENDERS, is_prefix=True), Get(STATES, is_prefix=True)])
         senders, states = read.results
         written = {item.key[len(STATES) :]: item for item in states}
@@ -270,10 +253,11 @@ class SenderCalls:
             except RemoteProtocolError:
                 continue
             infos.append(describe(name.decode("utf-8", "replace"), sender, state_in(written.get(name))))
-        return infos
+        return SendersResult(infos, revision)
 
-    async def _info(self, sender_id: str, sender: Sender) -> SenderInfo:
-        return describe(sender_id, sender, state_in(await self._coordinator.get(state_key(sender_id))))
+    async def _result(self, sender_id: str, sender: Sender) -> SendersResult:
+        state = state_in(await self._coordinator.get(state_key(sender_id)))
+        return SendersResult([describe(sender_id, sender, state)])
 
     async def _find(self, sender_id: str) -> tuple[KeyValue, Sender]:
         item = await self._coordinator.get(sender_key(sender_id)) if is_id(sender_id) else None
@@ -283,7 +267,15 @@ class SenderCalls:
 
     # ------------------------------------------------------------ changing
 
-    async def _change(self, sender_id: str, as_of: int, **changes: object) -> SenderInfo:
+    @handles
+    async def _set_customers(self, call: SenderCustomers) -> CustomersResult:
+        return await set_customers(self._coordinator, call)
+
+    @handles
+    async def _pause(self, call: SenderPause) -> SendersResult:
+        return await self._change(call.sender_id, call.as_of, paused=PAUSED_BY_CALL)
+
+    async def _change(self, sender_id: str, as_of: int, **changes: object) -> SendersResult:
         for _ in range(_ATTEMPTS_MAX):
             item, sender = await self._find(sender_id)
             check_unchanged(item, as_of, f"the sender {sender_id}")
@@ -292,10 +284,11 @@ class SenderCalls:
                 [unchanged(item)], [Put(item.key, msgspec.msgpack.encode(changed))]
             )
             if done.succeeded:
-                return await self._info(sender_id, changed)
+                return await self._result(sender_id, changed)
         raise _contended()
 
-    async def resume(self, call: SenderResume) -> SenderInfo:
+    @handles
+    async def _resume(self, call: SenderResume) -> SendersResult:
         """Have a sender go on, from another start if one is given.
 
         Raises:
@@ -323,24 +316,27 @@ class SenderCalls:
             retried_ns=self._clock.now_ns(),
         )
 
-    async def delete(self, sender_id: str, as_of: int = 0) -> SenderInfo:
+    @handles
+    async def _delete(self, call: SenderDelete) -> SendersResult:
         """Delete a sender, and return it as it was. Its report log stays.
 
         Raises:
             NotFoundError: no sender has this id, or it was created after the revision `as_of`.
         """
+        sender_id = call.sender_id
         for _ in range(_ATTEMPTS_MAX):
             item, sender = await self._find(sender_id)
-            await check_same(self._coordinator, item, as_of, f"the sender {sender_id}")
-            info = await self._info(sender_id, sender)
+            await check_same(self._coordinator, item, call.as_of, f"the sender {sender_id}")
+            result = await self._result(sender_id, sender)
             done = await self._coordinator.txn(
                 [unchanged(item)], [Delete(item.key), Delete(state_key(sender_id))]
             )
             if done.succeeded:
-                return info
+                return result
         raise _contended()
 
-    async def settle(self, call: SenderSettle) -> SenderInfo:
+    @handles
+    async def _settle(self, call: SenderSettle) -> SendersResult:
         """Record what a person has found out about a report.
 
         A missing one is made anew, also if the endpoint had taken it.
@@ -363,7 +359,7 @@ class SenderCalls:
             raise _opposite()
         elif not call.is_taken:
             await take_back(usage, filed, Refusal())
-        return await self._info(call.sender_id, sender)
+        return await self._result(call.sender_id, sender)
 
     async def _settle_open(self, call: SenderSettle, plan: PlannedReport, usage: ClusterUsage) -> None:
         """Record what became of a report without an answer."""

@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from tallymark_alerts.webhooks.calls import WebhookCall, WebhookCalls
+from tallymark_alerts.webhooks.calls import WebhookCalls
 from tallymark_alerts.webhooks.coordinator_records import Webhook
 from tallymark_alerts.webhooks.database_size import Database
 from tallymark_alerts.webhooks.delivery import Endpoint
@@ -28,11 +28,9 @@ from tallymark_alerts.webhooks.ports import AlertReader, Sender
 from tallymark_alerts.webhooks.retry_schedule import Schedule
 from tallymark_alerts.webhooks.shared import CONNECTIONS_MAX, Shared
 from tallymark_protocol import limits
-from tallymark_protocol.messages import Message
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.coordinator import Coordinator
-from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.loops import poll_until
 from tallymark_runtime.system.randomness import secret_bytes
@@ -116,11 +114,6 @@ class Webhooks:
         """Write the progress of all own webhooks, and leave them to other instances. Call it once."""
         await self.owners.close()
         await stop_tasks(self._watching)
-
-    @handles
-    async def answer(self, call: WebhookCall) -> Message:
-        """Answer a call about webhooks."""
-        return await self.calls.answer(call)
 
     async def catch_up(self) -> int:
         """Try all deliveries that are due, on a cluster's only instance.

@@ -53,7 +53,6 @@ from tallymark_protocol.errors import (
 from tallymark_protocol.messages import (
     DeadLetter,
     DeadLettersResult,
-    Message,
     WebhookCreate,
     WebhookDeadLetters,
     WebhookDelete,
@@ -66,11 +65,10 @@ from tallymark_protocol.values.account_names import encode_name
 from tallymark_runtime.cluster.late_changes import check_same
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, KeyValue, Put, absent, as_read, unchanged
+from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
 
 S = TypeVar("S", bound=msgspec.Struct)
-
-WebhookCall = WebhookCreate | WebhookList | WebhookDelete | WebhookDeadLetters | WebhookRedeliver
 
 SECRET_PREFIX: Final = "whsec_"  # noqa: S105 - the prefix of every secret
 _SECRET_BYTES: Final = 32
@@ -107,24 +105,10 @@ class WebhookCalls:
         self._secret_bytes = secret_bytes
         self._allow_private = allow_private
 
-    async def answer(self, call: WebhookCall) -> Message:
-        """Carry out one call. Raises what the methods below raise."""
-        match call:
-            case WebhookCreate():
-                return WebhooksResult([await self.create(call)])
-            case WebhookList():
-                revision = (await self._coordinator.range(TOTAL)).revision
-                return WebhooksResult(await self.describe_all(), revision)
-            case WebhookDelete():
-                return WebhooksResult([await self.delete(call.webhook_id, call.as_of)])
-            case WebhookDeadLetters():
-                return await self.dead_letters(call)
-            case WebhookRedeliver():
-                return WebhooksResult([await self.redeliver(call)])
-
     # ------------------------------------------------------------ creating
 
-    async def create(self, call: WebhookCreate) -> WebhookInfo:
+    @handles
+    async def create(self, call: WebhookCreate) -> WebhooksResult:
         """Create a webhook, or return the existing one that differs at most in its description.
 
         Raises:
@@ -141,7 +125,7 @@ class WebhookCalls:
             if item is not None:
                 existing = decode_value(Webhook, item)
                 info = await self._info(item)
-                return msgspec.structs.replace(info, secret=existing.secret)
+                return WebhooksResult([msgspec.structs.replace(info, secret=existing.secret)])
             counted = await self._coordinator.get(TOTAL)
             total = Total(0, 0) if counted is None else decode_value(Total, counted)
             total = Total(total.count + 1, total.bytes + len(value))
@@ -156,7 +140,8 @@ class WebhookCalls:
                 [Get(key)],
             )
             if result.succeeded:
-                return _describe(webhook_id, webhook, progress, None, 0, total.count, secret=webhook.secret)
+                info = _describe(webhook_id, webhook, progress, None, 0, total.count, secret=webhook.secret)
+                return WebhooksResult([info])
             item = result.results[0][0] if result.results[0] else None
         raise _contended()
 
@@ -195,6 +180,11 @@ class WebhookCalls:
         return batch.next
 
     # ------------------------------------------------------------ listing
+
+    @handles
+    async def _list(self, _: WebhookList) -> WebhooksResult:
+        revision = (await self._coordinator.range(TOTAL)).revision
+        return WebhooksResult(await self.describe_all(), revision)
 
     async def describe_all(self) -> list[WebhookInfo]:
         """Return all webhooks, the oldest first. A webhook whose record can't be read is left out."""
@@ -246,16 +236,18 @@ class WebhookCalls:
 
     # ------------------------------------------------------------ deleting
 
-    async def delete(self, webhook_id: str, as_of: int = 0) -> WebhookInfo:
+    @handles
+    async def delete(self, call: WebhookDelete) -> WebhooksResult:
         """Delete a webhook with all its records, and return it as it was.
 
         Raises:
             NotFoundError: no webhook has this id, or it was created after the revision `as_of`.
             UnavailableError: other calls keep changing webhooks.
         """
+        webhook_id = call.webhook_id
         for _ in range(_ATTEMPTS_MAX):
             item = await self._find(webhook_id)
-            await check_same(self._coordinator, item, as_of, f"the webhook {webhook_id!r}")
+            await check_same(self._coordinator, item, call.as_of, f"the webhook {webhook_id!r}")
             info = await self._info(item)
             counted = await self._coordinator.get(TOTAL)
             total = Total(1, len(item.value)) if counted is None else decode_value(Total, counted)
@@ -272,7 +264,7 @@ class WebhookCalls:
                 ],
             )
             if result.succeeded:
-                return info
+                return WebhooksResult([info])
         raise _contended()
 
     async def _find(self, webhook_id: str) -> KeyValue:
@@ -286,6 +278,7 @@ class WebhookCalls:
 
     # ------------------------------------------------------------ dead letters
 
+    @handles
     async def dead_letters(self, call: WebhookDeadLetters) -> DeadLettersResult:
         """Return dead letters, the oldest first, with their alerts read from the stores.
 
@@ -317,7 +310,8 @@ class WebhookCalls:
         letters = [one.result() for one in reads]
         return DeadLettersResult([letter for letter in letters if letter is not None], len(found))
 
-    async def redeliver(self, call: WebhookRedeliver) -> WebhookInfo:
+    @handles
+    async def redeliver(self, call: WebhookRedeliver) -> WebhooksResult:
         """Ask the webhook's owner to try dead letters again, and to resume a paused webhook.
 
         Ids that belong to no dead letter are ignored, because an earlier attempt of the same call may have
@@ -343,7 +337,7 @@ class WebhookCalls:
                 ],
             )
             if result.succeeded and len(moved) == len(letters):
-                return await self._info(item)
+                return WebhooksResult([await self._info(item)])
             if not result.succeeded:
                 item = await self._find(call.webhook_id)
         raise _contended()

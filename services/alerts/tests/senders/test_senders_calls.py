@@ -4,6 +4,8 @@ up.
 
 from __future__ import annotations
 
+from typing import get_args
+
 import msgspec
 import pytest
 
@@ -20,6 +22,7 @@ from tallymark_protocol.messages import (
     SendersResult,
 )
 from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.server.handlers import Handlers
 from tallymark_runtime.system.clock import ManualClock
 
 from .senders_fakes import SENDER_ID, sender_from
@@ -30,7 +33,7 @@ class Scene:
 
     def __init__(self) -> None:
         self.coordinator = MemoryCoordinator(ManualClock())
-        self.calls = SenderCalls(self.coordinator, None, ManualClock(), allow_private=True)
+        self.calls = Handlers(SenderCalls(self.coordinator, None, ManualClock(), allow_private=True))
 
     async def store(self) -> None:
         """Store the sender as a call does that resumes it, or creates it."""
@@ -81,3 +84,7 @@ async def test_late_customers_take_no_newer_ones_place() -> None:
     await scene.calls.answer(SenderCustomers({7: "cus_right"}, known))
     await scene.refused(SenderCustomers({7: "cus_late"}, known))
     assert await scene.calls.answer(SenderCustomers()) == CustomersResult(1, {7: "cus_right"})
+
+
+def test_every_sender_call_has_a_handler() -> None:
+    assert set(Scene().calls.calls) == set(get_args(SenderCall))

@@ -40,6 +40,7 @@ from tallymark_protocol.messages import (
     StoreInfo,
     StoreStatus,
 )
+from tallymark_protocol.permissions import near_hint
 from tallymark_runtime.cluster.assignments import (
     ASSIGNMENTS,
     NO_LEADER,
@@ -76,9 +77,6 @@ _SPARE_S_MAX: Final = 1.0
 _PER_TXN: Final = limits.COORDINATOR_OPERATIONS_MAX - 2
 
 _END_S: Final = 10.0  # how long a leader may take to end a restore
-ClusterCall = (
-    ClusterStatus | ClusterDrain | ClusterRebalance | ClusterReplace | ClusterRecover | ClusterEndRestore
-)
 
 
 class _Picture(msgspec.Struct, frozen=True):
@@ -161,26 +159,10 @@ class ClusterAdmin:
         for peer in peers:
             await peer.close()
 
-    @handles
-    async def answer(self, call: ClusterCall) -> ClusterInfo | ClusterChange:
-        """Carry out one call. Raises as the methods below do."""
-        match call:
-            case ClusterStatus():
-                return await self.status()
-            case ClusterDrain():
-                return await (self.undrain(call.node_id) if call.undo else self.drain(call.node_id))
-            case ClusterRebalance():
-                return await self.rebalance(call.replication_factor)
-            case ClusterReplace():
-                return await self.replace(call.node_id, call.successor)
-            case ClusterRecover():
-                return await self.recover()
-            case ClusterEndRestore():
-                return await self.end_restore()
-
     # ------------------------------------------------------------ status
 
-    async def status(self) -> ClusterInfo:
+    @handles
+    async def status(self, _: ClusterStatus) -> ClusterInfo:
         """Return the stores and partitions, as they are and as they are wished.
 
         Raises:
@@ -245,8 +227,11 @@ class ClusterAdmin:
 
     # ------------------------------------------------------------ changes
 
-    async def drain(self, node_id: str) -> ClusterChange:
-        """Move all copies off a store, and place no more on it until `undrain`.
+    @handles
+    async def drain(self, call: ClusterDrain) -> ClusterChange:
+        """Move all copies off a store, and place no more on it.
+
+        With `undo`, allow new copies on the store again; the next rebalance places some.
 
         Raises:
             NotFoundError: no store has this name.
@@ -254,46 +239,42 @@ class ClusterAdmin:
             UnavailableError: the coordinator can't be reached, other administrators keep changing the
                 cluster, or it has not been placed yet.
         """
+        node_id = call.node_id
 
         def plan(picture: _Picture) -> _Change:
             _check_known(picture, node_id)
+            if call.undo:
+                return _Change(picture.current, Delete(draining_key(node_id)))
             draining = Put(draining_key(node_id), msgspec.msgpack.encode(Draining()))
             return _Change(drained(_marked(picture, node_id), picture.current), draining)
 
         return await self._change(plan)
 
-    async def undrain(self, node_id: str) -> ClusterChange:
-        """Allow new copies on a store again; the next rebalance places some. Raises as `drain` does."""
-
-        def plan(picture: _Picture) -> _Change:
-            if not any(store.node_id == node_id and store.is_draining for store in picture.stores):
-                _check_known(picture, node_id)
-            return _Change(picture.current, Delete(draining_key(node_id)))
-
-        return await self._change(plan)
-
-    async def rebalance(self, replication_factor: int = 0) -> ClusterChange:
+    @handles
+    async def rebalance(self, call: ClusterRebalance) -> ClusterChange:
         """Spread replicas and leaderships evenly, and change the replication factor if one is given.
 
         Raises as `drain` does.
         """
-        if not 0 <= replication_factor <= limits.REPLICAS_MAX:
+        if not 0 <= call.replication_factor <= limits.REPLICAS_MAX:
             raise InvalidRequestError(
-                f"a partition has 1 to {limits.REPLICAS_MAX} replicas, not {replication_factor}"
+                f"a partition has 1 to {limits.REPLICAS_MAX} replicas, not {call.replication_factor}"
             )
 
         def plan(picture: _Picture) -> _Change:
-            copies = replication_factor or picture.placement.replication_factor
+            copies = call.replication_factor or picture.placement.replication_factor
             wished = rebalanced(picture.stores, picture.current, replication_factor=copies)
             return _Change(wished, replication_factor=copies)
 
         return await self._change(plan)
 
-    async def replace(self, node_id: str, successor: str = "") -> ClusterChange:
+    @handles
+    async def replace(self, call: ClusterReplace) -> ClusterChange:
         """Drain a store, and move its replicas to a successor or to the stores that suit them best.
 
         The store may be up or gone. Raises as `drain` does; NotFoundError also if the successor isn't up.
         """
+        node_id, successor = call.node_id, call.successor
 
         def plan(picture: _Picture) -> _Change:
             _check_known(picture, node_id)
@@ -302,7 +283,8 @@ class ClusterAdmin:
 
         return await self._change(plan)
 
-    async def recover(self) -> ClusterChange:
+    @handles
+    async def recover(self, _: ClusterRecover) -> ClusterChange:
         """Begin a recovery, after the coordinator was restored from a snapshot; see `begin_recovery`.
 
         Raises:
@@ -324,7 +306,8 @@ class ClusterAdmin:
         _log.warning("a recovery has begun, with the epoch base %d", base)
         return ClusterChange([], epoch_base=base)
 
-    async def end_restore(self) -> ClusterInfo:
+    @handles
+    async def end_restore(self, _: ClusterEndRestore) -> ClusterInfo:
         """Let every partition's leader seal periods by log time again, and return the new status.
 
         If a leader fails to do so, its partition still has its `restored_ns`, and an `error`.
@@ -332,7 +315,7 @@ class ClusterAdmin:
         Raises:
             UnavailableError: as `status`.
         """
-        info = await self.status()
+        info = await self.status(ClusterStatus())
         addresses = {store.node_id: store.address for store in info.stores}
         partitions = await asyncio.gather(
             *(self._end_restore(item, addresses.get(item.leader, "")) for item in info.partitions)
@@ -450,8 +433,7 @@ def _check_known(picture: _Picture, node_id: str) -> None:
     names = picture.names
     if node_id not in names:
         near = difflib.get_close_matches(node_id, names, n=_NEAR_MAX)
-        hint = f"; did you mean {' or '.join(repr(name) for name in near)}?" if near else ""
-        raise NotFoundError(f"there is no store {node_id!r:.80}{hint}", details={"near": near})
+        raise NotFoundError(f"there is no store {node_id!r:.80}{near_hint(near)}", details={"near": near})
 
 
 def _partition(number: int, wish: Assignment, answers: dict[str, StatusResult]) -> PartitionInfo:

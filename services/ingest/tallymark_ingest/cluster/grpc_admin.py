@@ -51,28 +51,31 @@ class ClusterService(ClusterBase):
 
     async def status(self, message: StatusRequest) -> StatusResponse:  # noqa: ARG002
         """See `ClusterAdmin.status`."""
-        return _status(await _mapped(self._admin.status()))
+        return _status(await _mapped(self._admin.status(messages.ClusterStatus())))
 
     async def drain(self, message: DrainRequest) -> ChangeResponse:
-        """See `ClusterAdmin.drain` and `undrain`."""
+        """See `ClusterAdmin.drain`."""
         call = messages.ClusterDrain(message.node_id, undo=message.undo)
-        return _change(await _mapped(self._admin.answer(call)))
+        return _change(await _mapped(self._admin.drain(call)))
 
     async def rebalance(self, message: RebalanceRequest) -> ChangeResponse:
         """See `ClusterAdmin.rebalance`."""
-        return _change(await _mapped(self._admin.rebalance(message.replication_factor)))
+        call = messages.ClusterRebalance(message.replication_factor)
+        return _change(await _mapped(self._admin.rebalance(call)))
 
     async def replace(self, message: ReplaceRequest) -> ChangeResponse:
         """See `ClusterAdmin.replace`."""
-        return _change(await _mapped(self._admin.replace(message.node_id, message.successor)))
+        call = messages.ClusterReplace(message.node_id, message.successor)
+        return _change(await _mapped(self._admin.replace(call)))
 
     async def recover(self, message: RecoverRequest) -> RecoverResponse:  # noqa: ARG002
         """See `ClusterAdmin.recover`."""
-        return RecoverResponse(epoch_base=(await _mapped(self._admin.recover())).epoch_base)
+        change = await _mapped(self._admin.recover(messages.ClusterRecover()))
+        return RecoverResponse(epoch_base=change.epoch_base)
 
     async def end_restore(self, message: EndRestoreRequest) -> StatusResponse:  # noqa: ARG002
         """See `ClusterAdmin.end_restore`."""
-        return _status(await _mapped(self._admin.end_restore()))
+        return _status(await _mapped(self._admin.end_restore(messages.ClusterEndRestore())))
 
 
 async def _mapped(call: Awaitable[T]) -> T:

@@ -36,7 +36,6 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.messages import (
-    FeatureCreate,
     FeatureDelete,
     FeatureList,
     FeaturesResult,
@@ -73,13 +72,12 @@ from tallymark_runtime.coordinator.port import (
 )
 from tallymark_runtime.recovery.records import take_regained
 
-FeatureCall = FeatureCreate | FeatureUpdate | FeatureDelete | FeatureList
 WHOLE_FEATURES: Final = FeatureList(knows_prices=True, knows_books=True, knows_caps=True, knows_units=True)
 _ATTEMPTS_MAX: Final = 8  # attempts at a change with which other changes interfere
 
 
 class FeatureAdmin:
-    """Answers the Feature calls.
+    """Changes and lists features.
 
     Attributes:
         revision: of the last change that was made here.
@@ -89,21 +87,13 @@ class FeatureAdmin:
         self._coordinator = coordinator
         self.revision = 0
 
-    async def answer(self, call: FeatureCall) -> FeaturesResult:
-        """Carry out a call. Raises as `create`, `update` and `delete` do."""
-        match call:
-            case FeatureCreate():
-                return FeaturesResult([await self.create(call.feature)])
-            case FeatureUpdate():
-                return FeaturesResult([await self.update(call.feature, call.found, call)])
-            case FeatureDelete():
-                return FeaturesResult([_readable(await self.delete(call.code, call.found), call)])
-            case FeatureList():
-                records = [feature_of(item) for item in (await self._coordinator.range(FEATURES)).items]
-                return FeaturesResult(
-                    [_readable(record.feature, call) for record in records],
-                    {record.feature.code: Found(record.uid, record.version) for record in records},
-                )
+    async def listed(self, call: FeatureList) -> FeaturesResult:
+        """Return all features, as the caller's release can read them."""
+        records = [feature_of(item) for item in (await self._coordinator.range(FEATURES)).items]
+        return FeaturesResult(
+            [_readable(record.feature, call) for record in records],
+            {record.feature.code: Found(record.uid, record.version) for record in records},
+        )
 
     async def create(self, feature: Feature) -> Feature:
         """Create a feature.
@@ -160,18 +150,16 @@ class FeatureAdmin:
                 )
         raise _contended(feature.code)
 
-    async def update(
-        self, feature: Feature, found: Found | None = None, caller: FeatureUpdate | None = None
-    ) -> Feature:
+    async def update(self, call: FeatureUpdate) -> Feature:
         """Change a feature.
 
         Events from then on use it up by the new rates, and the default allowance changes at once. A feature
-        without usage tracking gets it, even if nothing else changes. `caller` says what the client's release
-        knows.
+        without usage tracking gets it, even if nothing else changes.
 
         Raises as `create`, NotFoundError where there is no feature with this code, and UnavailableError
-        (CHANGED) where it has another version than `found`.
+        (CHANGED) where it has another version than the call's `found`.
         """
+        feature = call.feature
         check_feature(feature)
         for _ in range(_ATTEMPTS_MAX):
             item = await self._find(feature.code)
@@ -180,8 +168,8 @@ class FeatureAdmin:
                 old.tracking_uids is not None or not await self._can_track_usage(feature)
             ):
                 return feature
-            check_found(found, old.uid, old.version, f"the feature {feature.code!r}")
-            if caller is not None and _readable(old.feature, caller) != old.feature:
+            check_found(call.found, old.uid, old.version, f"the feature {feature.code!r}")
+            if _readable(old.feature, call) != old.feature:
                 raise InvalidRequestError(
                     f"the feature {feature.code!r} has rates by a dimension, alerts, caps, a unit or a soft "
                     "limit, which this client's release would drop: update the client",
@@ -203,10 +191,7 @@ class FeatureAdmin:
                 and decimals_of(held[0], next(iter(holder.results[1]), None)) != decimals
                 and feature.draws
             ):
-                raise InvalidRequestError(
-                    DECIMALS_CHANGED,
-                    code=ErrorCode.INVALID_SCHEMA,
-                )
+                raise InvalidRequestError(DECIMALS_CHANGED, code=ErrorCode.INVALID_SCHEMA)
             tracking = (
                 ()
                 if old.tracking_uids
@@ -232,13 +217,14 @@ class FeatureAdmin:
                 return feature
         raise _contended(feature.code)
 
-    async def delete(self, code: str, found: Found | None = None) -> Feature:
+    async def delete(self, call: FeatureDelete) -> Feature:
         """Delete a feature with its grants and usage tracking, and return it as it was.
 
         With `found`, delete only the feature with this uid.
 
         The events that made the grants stay.
         """
+        code, found = call.code, call.found
         for _ in range(_ATTEMPTS_MAX):
             item = await self._find(code)
             if found is not None and found.uid != feature_of(item).uid:
@@ -256,7 +242,7 @@ class FeatureAdmin:
             )
             if result.succeeded:
                 self.revision = result.revision
-                return feature_of(item).feature
+                return _readable(feature_of(item).feature, call)
         raise _contended(code)
 
     async def _can_track_usage(self, feature: Feature) -> bool:

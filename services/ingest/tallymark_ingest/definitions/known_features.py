@@ -45,7 +45,7 @@ class KnownFeatures:
     async def read(self) -> None:
         """Read the definitions. Raises UnavailableError."""
         now, revision = asyncio.get_running_loop().time(), self._feature_admin.revision
-        features = (await self._feature_admin.answer(WHOLE_FEATURES)).features
+        features = (await self._feature_admin.listed(WHOLE_FEATURES)).features
         self.metrics = {one.schema.code: one.schema for one in await self._metrics_admin.list()}
         self._features = {feature.code: feature for feature in features}
         self.draws = {draw.metric: (feature.code, draw) for feature in features for draw in feature.draws}

@@ -32,15 +32,7 @@ from tallymark_protocol.errors import (
     NotFoundError,
     UnavailableError,
 )
-from tallymark_protocol.messages import (
-    PlanCall,
-    PlanCreate,
-    PlanDelete,
-    PlanList,
-    PlanPreview,
-    PlansResult,
-    PlanUpdate,
-)
+from tallymark_protocol.messages import PlanCreate, PlanDelete, PlanPreview, PlanUpdate
 from tallymark_protocol.model import Plan
 from tallymark_runtime.catalogs.plans import (
     PLANS,
@@ -70,7 +62,7 @@ _REMOVED_MAX: Final = 16  # versions in one transaction, beside the default allo
 
 
 class PlanAdmin:
-    """Answers each `PlanCall`. `subscribers` returns by plan and version how many accounts are on it.
+    """Changes and lists plans. `subscribers` returns by plan and version how many accounts are on it.
 
     Attributes:
         features_revision: of the last change to a feature's record that was made here.
@@ -83,42 +75,42 @@ class PlanAdmin:
         self._subscribers = subscribers
         self.features_revision = 0
 
-    async def answer(self, call: PlanCall) -> PlansResult:
-        """Carry out a call.
+    async def store(self, call: PlanCreate | PlanUpdate | PlanPreview) -> Plan:
+        """Store a plan's next version, or only check it, and return the plan.
 
         Raises:
-            InvalidRequestError: the plan breaks a rule, or has subscribers and is to be deleted.
+            InvalidRequestError: the plan breaks a rule.
             NotFoundError: there is no such plan, or one of its features doesn't exist.
             AlreadyExistsError: the code of a new plan is taken; `identical` says whether by an equal plan.
             UnavailableError: some node doesn't support plans; with the code CHANGED, the plan has another
                 version than the caller read.
         """
-        match call:
-            case PlanList():
-                return await self._list(call.code)
-            case PlanDelete():
-                return await self._change(partial(self._try_to_delete, call))
         check_plan(call.plan)
         if call.plan.term != "month":
             lacks = "doesn't support yearly terms"
             await check_nodes(self._coordinator, lambda node: node.knows_terms, lacks, ALL_ROLES)
         return await self._change(partial(self._try_to_store, call))
 
-    async def _list(self, code: str) -> PlansResult:
+    async def delete(self, call: PlanDelete) -> Plan:
+        """Delete a plan. Raises as `store`, and InvalidRequestError if the plan has subscribers."""
+        return await self._change(partial(self._try_to_delete, call))
+
+    async def listed(self, code: str) -> list[Plan]:
+        """Return a plan's versions, or without a code each plan's current version. Raises NotFoundError."""
         known = await read_plans(self._coordinator)
         if code and known.current(code) is None:
             raise unknown_plan(code)
         records = known.versions(code) if code else known.all_current()
-        return PlansResult([record.plan for record in records if not record.deleted])
+        return [record.plan for record in records if not record.deleted]
 
-    async def _change(self, attempt: Callable[[PlanVersions], Awaitable[Plan | None]]) -> PlansResult:
+    async def _change(self, attempt: Callable[[PlanVersions], Awaitable[Plan | None]]) -> Plan:
         """Repeat an attempt, which returns the plan as it is stored, or None if another change interfered."""
         await check_nodes(
             self._coordinator, lambda node: node.knows_operations, "doesn't support plans", ALL_ROLES
         )
         for _ in range(_ATTEMPTS_MAX):
             if (plan := await attempt(await read_plans(self._coordinator))) is not None:
-                return PlansResult([plan])
+                return plan
         raise UnavailableError(
             "plans or features are being changed by another administrator at the same time"
         )

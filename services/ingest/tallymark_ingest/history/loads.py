@@ -8,8 +8,9 @@ version with a new one. `load_versions` decides which versions a load has after 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -47,11 +48,9 @@ from tallymark_protocol.messages import (
     LoadCreate,
     LoadDiscard,
     LoadInfo,
-    LoadList,
     LoadRevert,
     LoadsResult,
     LoadVersion,
-    VoidsOpen,
 )
 from tallymark_protocol.metric_kinds import is_internal
 from tallymark_protocol.model import EventSource, MetricSchema
@@ -82,14 +81,14 @@ from tallymark_runtime.coordinator.port import (
 )
 from tallymark_runtime.system.clock import Clock
 
-LoadCall = LoadCreate | LoadApply | LoadRevert | LoadDiscard | LoadList | VoidsOpen
+C = TypeVar("C", LoadCreate, LoadApply, LoadRevert, LoadDiscard)
 _ATTEMPTS_MAX: Final = 8  # attempts at a change with which other changes interfere
 _TOGETHER: Final = 50  # parts that one transaction changes
 _VOIDS: Final = ""  # the name of the load that has voided events
 
 
 class LoadAdmin:
-    """Answers the Load calls.
+    """Changes and lists loads.
 
     Attributes:
         revision: of the last change of what counts that was made or found here; partitions have to learn of
@@ -102,48 +101,36 @@ class LoadAdmin:
         self._rng = rng
         self.revision = 0
 
-    async def answer(self, call: LoadCall) -> LoadsResult:
-        """Carry out a call. Raises as the methods do."""
-        check_metric_code(call.metric_code)
-        if isinstance(call, LoadList):
-            return LoadsResult(await self.loads_of(call.metric_code))
-        if is_internal(call.metric_code):
-            raise InvalidRequestError(
-                f"{call.metric_code!r} is an internal metric: it has no loads, and its events can't be "
-                "changed"
-            )
-        if isinstance(call, VoidsOpen):
-            derived = await self.derived_metrics(call.metric_code)
-            codes = [
-                call.metric_code,
-                *(code for code, schema in derived.items() if schema.aggregation.subtracts),
-            ]
-            opened = [await self._changed(VoidsOpen(code)) for code in codes]
-            for code in codes:
-                await self._follow(code)
-            return LoadsResult(opened, [code for code in derived if code not in codes])
-        check_load_name(call.name)
-        return LoadsResult([await self._changed(call)])
+    async def create(self, call: LoadCreate) -> LoadsResult:
+        """Begin a version of a load, or declare a version complete."""
+        return await self._change(call, self._create)
 
-    async def _changed(self, call: LoadCreate | LoadApply | LoadRevert | LoadDiscard | VoidsOpen) -> LoadInfo:
-        """Carry out a change, again where another one interferes."""
-        for _ in range(_ATTEMPTS_MAX):
-            match call:
-                case LoadCreate():
-                    found = await self._create(call)
-                case LoadApply():
-                    found = await self._apply(call)
-                case LoadRevert():
-                    found = await self._revert(call)
-                case LoadDiscard():
-                    found = await self._discard(call)
-                case VoidsOpen():
-                    found = await self._open_voids(call.metric_code)
-            if found is not None:
-                return found
-        raise UnavailableError(
-            f"the metric {call.metric_code!r} is being changed by another administrator at the same time"
-        )
+    async def apply(self, call: LoadApply) -> LoadsResult:
+        """Have a version of a load count."""
+        return await self._change(call, self._apply)
+
+    async def revert(self, call: LoadRevert) -> LoadsResult:
+        """Have a load count no longer."""
+        return await self._change(call, self._revert)
+
+    async def discard(self, call: LoadDiscard) -> LoadsResult:
+        """Delete a load, or one of its versions."""
+        return await self._change(call, self._discard)
+
+    async def open_voids(self, code: str) -> LoadsResult:
+        """Let a metric have voided events, and also those of its derived metrics that can subtract."""
+        _check_has_loads(code)
+        derived = await self.derived_metrics(code)
+        codes = [code, *(one for one, schema in derived.items() if schema.aggregation.subtracts)]
+        opened = [await _repeat(one, partial(self._open_voids, one)) for one in codes]
+        for one in codes:
+            await self._follow(one)
+        return LoadsResult(opened, [one for one in derived if one not in codes])
+
+    async def _change(self, call: C, attempt: Callable[[C], Awaitable[LoadInfo | None]]) -> LoadsResult:
+        _check_has_loads(call.metric_code)
+        check_load_name(call.name)
+        return LoadsResult([await _repeat(call.metric_code, partial(attempt, call))])
 
     async def note_metric(self, code: str) -> None:
         """Have `revision` cover the changes that other gateways have made to a metric's loads."""
@@ -413,6 +400,22 @@ class LoadAdmin:
         for item in (await self._coordinator.range(loads_prefix(code))).items:
             change = [Delete(item.key), *_without(decode_value(Load, item).codes)]
             await self._coordinator.txn([absent(metric_key(code)), unchanged(item)], change)
+
+
+def _check_has_loads(code: str) -> None:
+    check_metric_code(code)
+    if is_internal(code):
+        raise InvalidRequestError(
+            f"{code!r} is an internal metric: it has no loads, and its events can't be changed"
+        )
+
+
+async def _repeat(code: str, attempt: Callable[[], Awaitable[LoadInfo | None]]) -> LoadInfo:
+    """Carry out a change of a metric's load, again where another change interferes."""
+    for _ in range(_ATTEMPTS_MAX):
+        if (found := await attempt()) is not None:
+            return found
+    raise UnavailableError(f"the metric {code!r} is being changed by another administrator at the same time")
 
 
 def _counts(record: MetricRecord, load: Load) -> bool:

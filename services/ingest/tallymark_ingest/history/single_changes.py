@@ -22,7 +22,6 @@ from tallymark_protocol.messages import (
     StoreLevel,
     StoreVoid,
     VoidResult,
-    VoidsOpen,
 )
 from tallymark_protocol.metric_kinds import AUDIT_CODE, is_internal
 from tallymark_protocol.rules.corrections import check_reason
@@ -99,7 +98,7 @@ class SingleChanges:
                 return found
             revision = await self._log.open() if AUDIT_CODE in found.unopened else 0
             if found.unopened != [AUDIT_CODE]:
-                await self._loads.answer(VoidsOpen(code))
+                await self._loads.open_voids(code)
             await self._leaders.commit_metrics(max(revision, self._loads.revision))
         raise UnavailableError("the metrics of this event keep changing: call again")
 

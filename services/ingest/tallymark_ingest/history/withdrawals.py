@@ -9,7 +9,7 @@ from tallymark_ingest.ingestion.split import sizes_of, split
 from tallymark_ingest.leaders import Leaders
 from tallymark_protocol.chunks.payload import OK, explain
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
-from tallymark_protocol.messages import StoreWithdraw, TakeWithdraw, VoidsOpen, Withdrawn
+from tallymark_protocol.messages import StoreWithdraw, TakeWithdraw, Withdrawn
 
 _ATTEMPTS_MAX: Final = 4  # at events some of whose metrics can't have voided events yet
 
@@ -34,6 +34,6 @@ async def withdraw(call: TakeWithdraw, leaders: Leaders, loads: LoadAdmin) -> Wi
         if not done.voids:
             return done
         for code in done.voids:
-            await loads.answer(VoidsOpen(code))
+            await loads.open_voids(code)
         await leaders.commit_metrics(loads.revision)
     raise UnavailableError("the metrics of these events keep changing: call again")

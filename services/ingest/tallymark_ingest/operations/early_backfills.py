@@ -12,12 +12,12 @@ from typing import Final
 from tallymark_ingest.history.loads import LoadAdmin
 from tallymark_ingest.operations.calls import OperationCalls
 from tallymark_protocol.definitions.loads import BACKFILL_PREFIX, MARK_DIGITS, version_code
+from tallymark_protocol.definitions.metrics import check_metric_code
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import (
     BackfillRequest,
     LoadApply,
     LoadCreate,
-    LoadList,
     LoadsResult,
     OperationSubmit,
 )
@@ -50,8 +50,9 @@ async def answer_early(
     code = call.metric_code
     if isinstance(call, LoadCreate):
         mark = f"{_EARLY}{rng.getrandbits(32):08x}"
-        return await loads.answer(LoadCreate(code, call.name, True, version_code(code, mark)))
-    infos = [info for info in (await loads.answer(LoadList(code))).loads if info.name == call.name]
+        return await loads.create(LoadCreate(code, call.name, True, version_code(code, mark)))
+    check_metric_code(code)
+    infos = [info for info in await loads.loads_of(code) if info.name == call.name]
     marks = [version.code[-MARK_DIGITS:] for info in infos for version in info.versions]
     for mark in [one for one in marks if one.startswith(_EARLY)][-1:]:
         status = await operations.submit(
