@@ -416,9 +416,8 @@ class GatewayServer(HandlerBase):
         core.answered(append, answer, self._clock.monotonic_ns())
         if core.answers:
             self._answer()
-            if (
-                not core.batches
-            ):  # these are the last answers of this turn, and the store has more to do in it
+            # These are the last answers of this turn, and the store has more to do in it.
+            if not core.batches:
                 self._turn.flush()
         if core.has_more or self._is_paused:
             self._schedule()

@@ -97,8 +97,7 @@ class Encoded(NamedTuple):
     bad: list[BadEvent]
 
 
-# --- both steps in one
-# ------------------------------------------------------------------------------------------
+# ---------------------------------------------------------------- both steps in one
 
 
 def encode_events(
@@ -143,8 +142,7 @@ def _sealed(prepared: Prepared, producer_id: int, sequence: int, first_sent_ns: 
     return Encoded(chunks, prepared.bad)
 
 
-# --- events
-# --------------------------------------------------------------------------------------------------
+# ---------------------------------------------------------------- events
 
 
 def prepare_events(events: Sequence[Event], numbers: Mapping[str, int] | None = None) -> Prepared:
@@ -275,8 +273,7 @@ def _event_body(
     )
 
 
-# --- columns
-# -------------------------------------------------------------------------------------------------
+# ---------------------------------------------------------------- columns
 
 
 def prepare_columns(

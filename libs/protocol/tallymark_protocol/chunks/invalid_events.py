@@ -50,8 +50,7 @@ def with_others_refused(bad: Sequence[BadEvent], count: int) -> list[BadEvent]:
     ]
 
 
-# --- what is wrong with an event
-# -----------------------------------------------------------------------------
+# ---------------------------------------------------------------- what is wrong with an event
 
 
 def problem_of(index: int, event: Any, numbers: Mapping[str, int]) -> BadEvent | None:

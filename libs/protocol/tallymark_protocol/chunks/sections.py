@@ -91,8 +91,7 @@ class TooLarge(Exception):
     """The events don't fit into one chunk. `split` handles it."""
 
 
-# --- sealing
-# -------------------------------------------------------------------------------------------------
+# ---------------------------------------------------------------- sealing
 
 
 def seal(body: Body, *, producer_id: int, sequence: int, first_sent_ns: int, flags: int = 0) -> bytes:
@@ -126,8 +125,7 @@ def seal(body: Body, *, producer_id: int, sequence: int, first_sent_ns: int, fla
     return _SEAL.pack(lay.CHUNK_MAGIC, checksum) + covered + content
 
 
-# --- single columns, of lists
-# --------------------------------------------------------------------------------
+# ---------------------------------------------------------------- single columns, of lists
 
 
 def packed(kind: str, numbers: Sequence[int]) -> bytes:

@@ -74,8 +74,7 @@ class MetricRecord(msgspec.Struct, frozen=True):
     parts: list[Part] = []  # by uid, those that count
 
 
-# --- rules
-# ---------------------------------------------------------------------------------------------------
+# ---------------------------------------------------------------- rules
 
 
 def validate(schema: MetricSchema, *, check_zone: bool = True) -> None:
@@ -371,8 +370,7 @@ def _invalid(message: str) -> InvalidRequestError:
     return InvalidRequestError(message, code=ErrorCode.INVALID_SCHEMA)
 
 
-# --- records
-# -------------------------------------------------------------------------------------------------
+# ---------------------------------------------------------------- records
 
 
 def make_record(uid: int, schema: MetricSchema) -> MetricRecord:
@@ -410,11 +408,12 @@ def update_record(record: MetricRecord, schema: MetricSchema) -> MetricRecord:
     )
 
 
-# --- bytes
-# --------------------------------------------------------------------------------------------------- Structs
-# are MessagePack maps with keys in the order of declaration. A field that a later version adds must be left
-# out of the bytes while it has its default (msgspec.UNSET does that), or every schema would compare as
-# changed. Unknown fields are refused, because they say something about counting that this version can't do.
+# ---------------------------------------------------------------- bytes
+
+# Structs are MessagePack maps with keys in the order of declaration. A field that a later version adds must
+# be left out of the bytes while it has its default (msgspec.UNSET does that), or every schema would compare
+# as changed. Unknown fields are refused, because they say something about counting that this version can't
+# do.
 
 
 class _WireThreshold(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):

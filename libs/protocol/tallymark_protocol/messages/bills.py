@@ -221,9 +221,8 @@ class ReviewFlagsResult(Message, frozen=True):
     """The review flags of a partition."""
 
     flags: dict[int, ReviewFlag]  # by account
-    of_all: (
-        ReviewFlag | None
-    )  # that a load has caused; where accounts are named, their own review flags include it
+    # The flag that a load has caused; where accounts are named, their own review flags include it.
+    of_all: ReviewFlag | None
     months: list[int]  # with closed bills
     as_of: int
     ends: dict[int, int] = {}  # of some of `flags`: lines that start later haven't changed

@@ -83,9 +83,8 @@ def _bill_period(months: AccountMonths, period: Period) -> BillPeriod:
     billing = months.billing_at(period.start_ns)
     is_own = billing is not None
     month = _last_month(months, period)
-    if (
-        billing is not None and 0 < period.start_ns == billing.from_ns
-    ):  # names never fall, as in `AccountMonths.named`
+    # Names never fall, as in `AccountMonths.named`.
+    if billing is not None and 0 < period.start_ns == billing.from_ns:
         month = max(month, _last_month(months, months.month_at(period.start_ns - 1, _CALENDAR)))
     return BillPeriod(
         month, period.start_ns, period.end_ns, is_own, months.billing_at(period.end_ns) is not None

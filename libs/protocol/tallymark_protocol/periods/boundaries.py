@@ -86,8 +86,7 @@ BILLING_CYCLE_DAY_MAX = 28  # the last day that every month has
 _EPOCH_ORDINAL = dt.date(1970, 1, 1).toordinal()
 
 
-# --- the local calendar
-# --------------------------------------------------------------------------------------
+# ---------------------------------------------------------------- the local calendar
 
 
 def shown_from_s(reading: int, zone: ZoneTable) -> int:
@@ -278,8 +277,7 @@ def window_of(anchor_ns: int, every: Every, time_ns: int, zone: ZoneTable) -> Pe
     return Period(start(number), min(start(number + 1), TIME_END_NS))
 
 
-# --- tables of starts
-# ----------------------------------------------------------------------------------------
+# ---------------------------------------------------------------- tables of starts
 
 
 def period_starts(
@@ -421,8 +419,7 @@ def bucket_bounds(
     return list(itertools.pairwise(starts))
 
 
-# --- periods by name
-# -----------------------------------------------------------------------------------------
+# ---------------------------------------------------------------- periods by name
 
 # The fields of each kind of spec. `_local_range` checks the bounds of a local range itself.
 _FIELDS = {

@@ -231,9 +231,8 @@ def _datetime_ns(value: dt.datetime) -> int:
             f"time {value.isoformat()} has no time zone: pass an aware datetime, such as "
             f"datetime({value.year}, {value.month}, {value.day}, tzinfo=timezone.utc)"
         )
-    return since_epoch_ns(value - _EPOCH) + int(
-        getattr(value, "nanosecond", 0)
-    )  # a pandas.Timestamp also has nanoseconds
+    # A pandas.Timestamp also has nanoseconds.
+    return since_epoch_ns(value - _EPOCH) + int(getattr(value, "nanosecond", 0))
 
 
 def since_epoch_ns(since: dt.timedelta) -> int:

@@ -227,8 +227,7 @@ def _make_table(name: str, first: int, changes: list[tuple[int, int]]) -> ZoneTa
     return table
 
 
-# --- the footer: a POSIX TZ string (RFC 9636, section 3.3.1)
-# -------------------------------------------------
+# ------------------------------------------------ the footer: a POSIX TZ string (RFC 9636, section 3.3.1)
 
 _ZONE = r"(?:<[A-Za-z0-9+-]+>|[A-Za-z]{3,})"
 _CLOCK = r"[+-]?\d{1,3}(?::\d\d(?::\d\d)?)?"

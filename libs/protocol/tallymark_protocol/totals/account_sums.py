@@ -25,9 +25,8 @@ def _add_stats(one: Stats, other: Stats) -> Stats:
     if one.held or other.held:
         return Stats(count, total, held=held_of(one.held).plus(held_of(other.held)).text)
     if any(stats.count and stats.last_event_at is None and stats.unique is None for stats in (one, other)):
-        return Stats(
-            count, total
-        )  # something was subtracted: the smallest, largest and last event aren't known
+        # Something was subtracted: the smallest, largest and last event aren't known.
+        return Stats(count, total)
     return Stats(
         count=count,
         sum=total,

@@ -74,9 +74,8 @@ class State(enum.Enum):
 
 _CLIENT, _SERVER = Role.CLIENT, Role.SERVER
 _CLOSED: Final = State.CLOSED
-_HTTP_LENGTH: Final = HEADER.unpack(b"HTTP/1.1".ljust(HEADER_BYTES))[
-    0
-]  # where an HTTP answer is read as a header
+# The length that results where an HTTP answer is read as a header.
+_HTTP_LENGTH: Final = HEADER.unpack(b"HTTP/1.1".ljust(HEADER_BYTES))[0]
 
 _TRANSITIONS: Final = {
     (State.START, FrameType.HELLO): State.GREETING,
@@ -182,10 +181,8 @@ def _sendable(role: Role, state: State) -> bytes:
 _ACTIONS: Final = {(role, state): _actions(role, state) for role in Role for state in State}
 _SENDABLE: Final = {(role, state): _sendable(role, state) for role in Role for state in State}
 _HANDSHAKE_LIMITS: Final = tuple(min(limits.HANDSHAKE_BYTES_MAX, most) for most in BODY_BYTES_MAX)
-_ENDED: Final[tuple[State, ...]] = (
-    State.CLOSED,
-    State.BROKEN,
-)  # a set would call a function of Python for each look
+# A set would call a function of Python for each look.
+_ENDED: Final[tuple[State, ...]] = (State.CLOSED, State.BROKEN)
 # The buffer of incomplete frames keeps its memory up to this size; a larger buffer is freed when its frame is
 # complete.
 _KEEP_BUFFER_BYTES: Final = 64 * 1024
@@ -466,9 +463,8 @@ class Connection:
         for request_id, kind, body in answers:
             size = len(body)
             if sendable[kind] != _WITH_ID or size > sizes[kind] or not 0 < request_id <= REQUEST_ID_MAX:
-                self.send_header(
-                    kind, size, request_id=request_id
-                )  # the answer is rare, or wrong: then this raises
+                # The answer is rare, or wrong: then this raises.
+                self.send_header(kind, size, request_id=request_id)
             parts += (pack(size, kind, 0, 0, request_id, 0), body)
         return b"".join(parts)
 

@@ -226,9 +226,8 @@ class AuditLog:
         )
 
     async def _move(self) -> None:
-        await asyncio.sleep(
-            self._rng.random() / 10
-        )  # gateways that move the same entries at once only waste work
+        # Gateways that move the same entries at once only waste work.
+        await asyncio.sleep(self._rng.random() / 10)
         while self._has_too_many():
             finished = [one for one in self._catalog.records.values() if one.request is None]
             oldest = sorted(finished, key=lambda one: self._catalog.item_of(one).mod_revision)[
@@ -310,9 +309,8 @@ class AuditLog:
         )
         entries = entries[: call.limit]
         names: dict[int, str] = {}
-        with contextlib.suppress(
-            *([TallymarkError] if call.only_running else [])
-        ):  # an operation may wait for that very leader
+        # An operation may wait for that very leader.
+        with contextlib.suppress(*([TallymarkError] if call.only_running else [])):
             names = await self._accounts.names_of(
                 {account for entry in entries for account in entry.accounts}
             )
@@ -412,9 +410,8 @@ def _shown(entry: AuditEntry, actor: Actor) -> AuditEntry | None:
         entry.accounts and permissions.accounts.keys() >= {*entry.accounts}
     ):
         return None
-    if permissions.metrics is not None and metrics[:1] != (
-        entry.metrics[:1] or None
-    ):  # later ones are derived metrics
+    # The entry's later metrics are derived metrics.
+    if permissions.metrics is not None and metrics[:1] != (entry.metrics[:1] or None):
         return None
     if error is not None:
         failure = error_from_wire(error.code, error.retriable, error.message, error.details)

@@ -75,9 +75,8 @@ class SealedLoads:
         if item is None or name.startswith(BACKFILL_PREFIX):  # a backfill has its own rule
             return
         metric = metric_of(item)
-        if (
-            metric.schema.grace_seconds is None or metric.schema.carries_over
-        ):  # such amounts count in later periods
+        # Amounts that carry over count in later periods.
+        if metric.schema.grace_seconds is None or metric.schema.carries_over:
             return
         for info in await self._loads.loads_of(code):
             wanted = version or info.staged_code or info.code

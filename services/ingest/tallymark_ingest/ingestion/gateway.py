@@ -457,9 +457,8 @@ class Gateway(AppendSender):
         for number, (request, count) in enumerate(zip(append.requests, append.counts, strict=True)):
             if append.partition not in request.left:
                 pass
-            elif request.events == 1 and start < len(
-                appended.balances
-            ):  # finding positions costs more than the rest
+            elif request.events == 1 and start < len(appended.balances):
+                # Finding positions costs more than the rest.
                 left, resets_ns = appended.balances[start]
                 request.balances.append(
                     TakeBalance(0, left, resets_ns, appended.overs.get(start, 0), appended.caps.get(start))

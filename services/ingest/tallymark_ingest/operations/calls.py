@@ -145,9 +145,8 @@ class OperationCalls:
         """Return the name of an unfinished operation with the same request and caller; "" for none."""
         for record in reversed(self._catalog.unfinished()):
             if record.digest == digest:
-                if isinstance(
-                    record.request, BackfillRequest
-                ):  # one that has begun may have passed what the caller has voided since
+                # A backfill that has begun may have passed what the caller has voided since.
+                if isinstance(record.request, BackfillRequest):
                     item = await self._coordinator.get(record_key(record.entry.name))
                     stored = None if item is None else decode_value(OperationRecord, item)
                     if stored is None or stored.request is None or stored.state:

@@ -79,9 +79,8 @@ async def correct(run: Run, request: CorrectRequest) -> Outcome:
     """Put a correction in force in each partition, then apply its load."""
     plan = run.saved(_Findings)
     if plan is None or plan.failure is None:
-        if (
-            plan is not None and plan.is_load_due
-        ):  # first: an erasure may have taken the correction's name since
+        # The load comes first: an erasure may have taken the correction's name since.
+        if plan is not None and plan.is_load_due:
             with contextlib.suppress(InvalidRequestError, NotFoundError):  # the error comes again below
                 await _apply_load(run, request.terms, plan)
         terms, known = await _terms_of(run, request.terms)
@@ -410,9 +409,8 @@ def _outcome(terms: CorrectionTerms, effects: Sequence[CorrectionEffect], plan: 
     if plan.effect is not None and (
         brief.events < plan.effect.events or not all(one.is_new for one in effects)
     ):
-        brief = covered_effect(
-            plan.effect, permissions.metrics
-        )  # an earlier attempt has done some of the work
+        # An earlier attempt has done some of the work.
+        brief = covered_effect(plan.effect, permissions.metrics)
         shown = [
             msgspec.structs.replace(
                 brief, changes=[change for one in shown for change in one.changes], is_new=is_new

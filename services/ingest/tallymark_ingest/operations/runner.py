@@ -48,10 +48,8 @@ LEASE_S: Final = 4.0
 _REPORT_S: Final = 1.0  # between two renewals of the lease, and two reports of progress
 # The delay after which a gateway claims an operation that was submitted elsewhere, and up to twice that.
 _CLAIM_S: Final = 0.5
-_PAUSE_MIN_S, _PAUSE_MAX_S = (
-    0.02,
-    10.0,
-)  # between two attempts; a tenth of the time that the operation has waited
+# The bounds of the pause between two attempts, which is a tenth of the time that the operation has waited.
+_PAUSE_MIN_S, _PAUSE_MAX_S = (0.02, 10.0)
 _DETAILED_S: Final = 60.0  # for which a detailed result waits for its callers
 _DETAILED_MAX: Final = 32
 _CLOSE_S: Final = 1.0
@@ -64,9 +62,8 @@ def blockers(unfinished: list[OperationRecord]) -> dict[str, str]:
     erasure = ""
     for record in unfinished:
         entry = record.entry
-        if isinstance(
-            record.request, EraseRequest
-        ):  # stores clear all erased accounts at once, so one operation polls them
+        # Stores clear all erased accounts at once, so one operation polls them.
+        if isinstance(record.request, EraseRequest):
             if erasure:
                 found[entry.name] = erasure
             erasure = erasure or entry.name

@@ -170,9 +170,8 @@ class UnimeterConnection(OtherConnection):
         self.is_listening = True
         found = self._transport.get_extra_info("socket") if self._transport is not None else None
         if found is not None:
-            with contextlib.suppress(
-                OSError
-            ):  # macOS refuses options once the client has reset the connection
+            # macOS refuses options once the client has reset the connection.
+            with contextlib.suppress(OSError):
                 found.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
     def push(self, alert: Alert) -> None:

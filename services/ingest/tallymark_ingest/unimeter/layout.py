@@ -88,9 +88,8 @@ class Status(enum.IntEnum):
 
 def text_of(field: bytes) -> str:
     """Return a field's text, without a last character that was cut."""
-    return codecs.utf_8_decode(field.partition(b"\0")[0], "replace", False)[
-        0
-    ]  # not final: may end within one
+    # The input is not final: the field may end within a character.
+    return codecs.utf_8_decode(field.partition(b"\0")[0], "replace", False)[0]
 
 
 def field_of(text: str, width: int) -> bytes:

@@ -137,9 +137,8 @@ def _union(old: list[str], new: list[str]) -> list[str]:
 
 def list_of(schemas: Iterable[MetricSchema], *, counted: bool) -> bytes:
     """Return the answer to a metric list: bare records, or whole ones behind their number (`counted`)."""
-    schemas = [
-        schema for schema in schemas if schema.agg_type < FIRST_AGGREGATIONS
-    ]  # its clients know no others
+    # Unimeter's clients know no other aggregations.
+    schemas = [schema for schema in schemas if schema.agg_type < FIRST_AGGREGATIONS]
     if not counted:
         return b"".join(_head_of(schema) for schema in schemas)
     records = [_record_of(schema) for schema in schemas]

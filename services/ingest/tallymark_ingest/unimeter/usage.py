@@ -151,10 +151,10 @@ def events_payload(events: list[StoredEvent]) -> bytes:
     )
 
 
-# --- alerts
-# -------------------------------------------------------------------------------------------------- A client
-# keeps one number for all alerts, their greatest offset, and asks for those from the next number on. So an
-# alert's offset is the time at which it was raised.
+# ---------------------------------------------------------------- alerts
+
+# A client keeps one number for all alerts, their greatest offset, and asks for those from the next number on.
+# So an alert's offset is the time at which it was raised.
 
 
 def alerts_question_of(payload: bytes) -> tuple[int | None, int, int]:
@@ -186,8 +186,7 @@ def _alert_record(alert: Alert, offset: int) -> bytes:
     )
 
 
-# --- the partition map
-# ---------------------------------------------------------------------------------------
+# ---------------------------------------------------------------- the partition map
 
 
 def fits_map(address: str) -> bool:

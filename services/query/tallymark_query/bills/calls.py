@@ -178,9 +178,8 @@ class BillCalls:
         revision = await self._around.operations_revision()
         page = await self._reader.read(partition, read, joins)
         due = set(page.due).intersection(bill.account_id for bill in page.bills if bill.state != "closed")
-        if (
-            read.accounts is None and page.stored.has_flags
-        ):  # an account without a line may be due an adjustment
+        # An account without a line may be due an adjustment.
+        if read.accounts is None and page.stored.has_flags:
             await self._reviews.of_partition(partition)
             due &= joins.accounts
         elif not due:

@@ -96,9 +96,8 @@ class JoinedLines:
             return line
         question = msgspec.structs.replace(self._question(account, line), group_by=list(keys))
         groups = None
-        if (
-            keys and not record.schema.aggregation.counts_distinct
-        ):  # one answer has the groups and their total
+        # One answer has the groups and their total.
+        if keys and not record.schema.aggregation.counts_distinct:
             try:
                 found = await self._read(account, msgspec.structs.replace(question, by_part=True), record)
             except InvalidRequestError:

@@ -96,9 +96,8 @@ class Closing:
             await self._store(partition, call.month, page, bills, joins)
         states = [bill.state for bill in page.bills]
         began_ns = call.began_ns.get(partition, TIME_END_NS)
-        earlier = [
-            bill for bill in page.bills if bill.closed_ns > began_ns
-        ]  # of an earlier attempt at this step
+        # An earlier attempt at this step has closed these bills.
+        earlier = [bill for bill in page.bills if bill.closed_ns > began_ns]
         return ClosingResult(
             sum(account is not None or not is_empty(bill) for bill in bills)
             + len(earlier)

@@ -226,9 +226,8 @@ class _Completion:
                 continue
             try:
                 stats = await self._lines.unsealed(bill.account_id, line)
-            except (
-                InvalidRequestError
-            ):  # without its raw events, no correction has changed the line since its last review
+            except InvalidRequestError:
+                # Without its raw events, no correction has changed the line since its last review.
                 continue
             if total_of(source, stats) == total_of(source, line.stats):
                 usage.append(line)
