@@ -72,6 +72,16 @@ def check_dimensions(record: MetricRecord, keys: list[str]) -> None:
         raise InvalidRequestError("a dimension is given twice")
 
 
+def _check_limit(limit: int, most: int) -> None:
+    if not 1 <= limit <= most:
+        raise InvalidRequestError(f"limit must be 1 to {most}, not {limit}")
+
+
+def _check_range(start_ns: int, end_ns: int) -> None:
+    if not 0 <= start_ns <= end_ns < 2**63:
+        raise InvalidRequestError(f"the range [{start_ns}, {end_ns}) is not a valid time range")
+
+
 def totals(
     request: QueryTotals, record: MetricRecord, now_ns: int, partition_count: int
 ) -> tuple[StoreTotals, Period]:
@@ -129,8 +139,7 @@ def accounts(
     """Return the request for a page of a partition's accounts, and the bounds it covers."""
     if not 0 <= request.partition < partition_count:
         raise InvalidRequestError(f"there is no partition {request.partition}")
-    if not 1 <= request.limit <= TOP_LIMIT_MAX:
-        raise InvalidRequestError(f"limit must be 1 to {TOP_LIMIT_MAX}, not {request.limit}")
+    _check_limit(request.limit, TOP_LIMIT_MAX)
     check_dimensions(record, [item.key for item in request.filters])
     check_dimensions(record, list(request.group_by))
     period = bounds(request.period, record, now_ns)
@@ -191,11 +200,22 @@ async def merge_sums(
     if not found and len(asked.buckets) == 1 and not asked.group_by:
         is_set = record.schema.aggregation.counts_distinct
         found[0, ()] = Row(Stats(unique=0 if is_set else None), accounts=0)
+    rows = [row for _, row in await ordered(list(found.items()))]  # no two keys are equal
+    return _merged(rows, asked.buckets, period, record, answers)
+
+
+def _merged(
+    rows: list[Row],
+    buckets: list[tuple[int, int]],
+    period: Period,
+    record: MetricRecord,
+    answers: Sequence[TotalsResult],
+) -> QueryResult:
     return QueryResult(
-        rows=[row for _, row in await ordered(list(found.items()))],  # no two keys are equal
+        rows=rows,
         start_ns=period.start_ns,
         end_ns=period.end_ns,
-        buckets=asked.buckets,
+        buckets=buckets,
         as_of={answer.partition: answer.as_of for answer in answers},
         agg_type=int(record.schema.agg_type),
         lag=nonzero({answer.partition: answer.lag for answer in answers}),
@@ -258,8 +278,7 @@ def top(
     request: QueryTop, record: MetricRecord, now_ns: int, partition_count: int
 ) -> tuple[list[StoreTotals], Period]:
     """Return one request for each partition for the accounts with the highest aggregate."""
-    if not 1 <= request.limit <= TOP_LIMIT_MAX:
-        raise InvalidRequestError(f"limit must be 1 to {TOP_LIMIT_MAX}, not {request.limit}")
+    _check_limit(request.limit, TOP_LIMIT_MAX)
     check_dimensions(record, [item.key for item in request.filters])
     period = bounds(request.period, record, now_ns)
     asked = [
@@ -288,18 +307,7 @@ def merge_top(
         return (value is None, -(value or 0), row.account_id)
 
     rows = sorted((row for answer in answers for row in answer.rows), key=rank)[: request.limit]
-    return QueryResult(
-        rows=rows,
-        start_ns=period.start_ns,
-        end_ns=period.end_ns,
-        buckets=[(period.start_ns, period.end_ns)],
-        as_of={answer.partition: answer.as_of for answer in answers},
-        agg_type=int(record.schema.agg_type),
-        lag=nonzero({answer.partition: answer.lag for answer in answers}),
-        silence_ms=nonzero({answer.partition: answer.silence_ms for answer in answers}),
-        decimals=record.schema.decimals,
-        loads=sorted({name for answer in answers for name in answer.loads}),
-    )
+    return _merged(rows, [(period.start_ns, period.end_ns)], period, record, answers)
 
 
 def encode_cursor(offset: int) -> str:
@@ -327,12 +335,8 @@ def decode_cursor(cursor: str) -> int:
 
 def events(request: QueryEvents, partition_count: int) -> StoreEvents:
     """Return the one store request for a page of an account's events."""
-    if not 1 <= request.limit <= limits.PAGE_EVENTS_MAX:
-        raise InvalidRequestError(f"limit must be 1 to {limits.PAGE_EVENTS_MAX}, not {request.limit}")
-    if not 0 <= request.start_ns <= request.end_ns < 2**63:
-        raise InvalidRequestError(
-            f"the range [{request.start_ns}, {request.end_ns}) is not a valid time range"
-        )
+    _check_limit(request.limit, limits.PAGE_EVENTS_MAX)
+    _check_range(request.start_ns, request.end_ns)
     return StoreEvents(
         partition=partition_of(request.account_id, partition_count),
         account_id=request.account_id,
@@ -409,15 +413,11 @@ def ordered_by_place(result: QueryResult, record: MetricRecord, partitioning: Pa
 
 def alerts(request: QueryAlerts, partitioning: Partitioning) -> list[StoreAlerts]:
     """Return one request for each partition concerned."""
-    if not 1 <= request.limit <= limits.PAGE_EVENTS_MAX:
-        raise InvalidRequestError(f"limit must be 1 to {limits.PAGE_EVENTS_MAX}, not {request.limit}")
+    _check_limit(request.limit, limits.PAGE_EVENTS_MAX)
     for partition, position in request.since.items():
         if not 0 <= partition < partitioning.partition_count or not 0 <= position < 2**63:
             raise InvalidRequestError(f"since: there is no position {position} in partition {partition}")
-    if not 0 <= request.start_ns <= request.end_ns < 2**63:
-        raise InvalidRequestError(
-            f"the range [{request.start_ns}, {request.end_ns}) is not a valid time range"
-        )
+    _check_range(request.start_ns, request.end_ns)
     account = request.account_id
     partitions = (
         range(partitioning.partition_count) if account is None else partitioning.partitions_of(account)

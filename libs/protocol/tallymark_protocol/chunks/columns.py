@@ -11,6 +11,8 @@ from array import array
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+import msgspec
+
 from tallymark_protocol import limits
 from tallymark_protocol.chunks import layout as lay
 from tallymark_protocol.chunks.invalid_events import scale_hint, shown
@@ -35,30 +37,17 @@ from tallymark_protocol.periods.instants import COARSE_TIMES, COARSE_TIMES_END
 _UNSIGNED_MAX = 2**64 - 1
 
 
-class Columns:
+class Columns(msgspec.Struct, eq=False):
     """Columns of equal length, each a list, an integer array with a `dtype`, or one value for all events."""
 
-    __slots__ = ("accounts", "code", "count", "ids", "operations", "properties", "times", "values")
-
-    def __init__(
-        self,
-        code: str,
-        count: int,
-        accounts: Any,
-        values: Any,
-        times: Any,
-        operations: Any,
-        ids: Any,
-        properties: dict[str, Any] | PropertySets,
-    ) -> None:
-        self.code = code
-        self.count = count
-        self.accounts = accounts
-        self.values = values
-        self.times = times
-        self.operations = operations
-        self.ids = ids
-        self.properties = properties
+    code: str
+    count: int
+    accounts: Any
+    values: Any
+    times: Any
+    operations: Any
+    ids: Any
+    properties: dict[str, Any] | PropertySets
 
     def __getitem__(self, part: slice) -> Columns:
         """Cut all columns alike. `split` calls it with slices."""

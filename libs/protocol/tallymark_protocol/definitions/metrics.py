@@ -398,14 +398,7 @@ def update_record(record: MetricRecord, schema: MetricSchema) -> MetricRecord:
     """
     validate(schema, check_zone=False)
     check_update(record.schema, schema)
-    return MetricRecord(
-        uid=record.uid,
-        version=record.version + 1,
-        schema=schema,
-        zone=record.zone,
-        deleted=record.deleted,
-        parts=record.parts,
-    )
+    return msgspec.structs.replace(record, version=record.version + 1, schema=schema, zone_from_ns=None)
 
 
 # ---------------------------------------------------------------- bytes

@@ -140,34 +140,27 @@ class LoadCreate(Call, frozen=True, tag="load_create"):
     rule = Rule(Right.MANAGE, metrics=Metrics.ONE)
 
 
-class LoadApply(Call, frozen=True, tag="load_apply"):
+class _LoadSwitch(Call, frozen=True):
+    """Base of the calls that change whether a load counts."""
+
+    metric_code: str
+    name: str
+    code: str = ""
+    found_ns: int = -1
+    order: CallOrder = CallOrder()
+
+    rule = Rule(Right.MANAGE, metrics=Metrics.ONE)
+
+    def _change(self) -> Change:
+        return Change(KeyPrefix.LOADS, self.name, [self.metric_code], order=self.order)
+
+
+class LoadApply(_LoadSwitch, frozen=True, tag="load_apply"):
     """Have a version of a load count, in place of the one before; without a code: the newest complete one."""
 
-    metric_code: str
-    name: str
-    code: str = ""
-    found_ns: int = -1
-    order: CallOrder = CallOrder()
 
-    rule = Rule(Right.MANAGE, metrics=Metrics.ONE)
-
-    def _change(self) -> Change:
-        return Change(KeyPrefix.LOADS, self.name, [self.metric_code], order=self.order)
-
-
-class LoadRevert(Call, frozen=True, tag="load_revert"):
+class LoadRevert(_LoadSwitch, frozen=True, tag="load_revert"):
     """Have a load count no more; with a code: only if that version counts."""
-
-    metric_code: str
-    name: str
-    code: str = ""
-    found_ns: int = -1
-    order: CallOrder = CallOrder()
-
-    rule = Rule(Right.MANAGE, metrics=Metrics.ONE)
-
-    def _change(self) -> Change:
-        return Change(KeyPrefix.LOADS, self.name, [self.metric_code], order=self.order)
 
 
 class LoadDiscard(Call, frozen=True, tag="load_discard"):

@@ -155,46 +155,30 @@ class SubscriptionUpdate(Call, frozen=True, tag="change_subscription"):
         return _change_of(self)
 
 
-class SubscriptionPause(Call, frozen=True, tag="pause"):
+class _StateChange(Call, frozen=True):
+    """Base of the calls that change the state of one of an account's subscriptions, or of all of them."""
+
+    account_id: int
+    plan: str = ""
+    when: When = None
+    order: CallOrder = CallOrder()
+
+    rule = Rule(Right.CREDIT, accounts=Accounts.ONE)
+
+    def _change(self) -> Change:
+        return Change(subject=self.plan, accounts=[self.account_id], order=self.order)
+
+
+class SubscriptionPause(_StateChange, frozen=True, tag="pause"):
     """Pause one of an account's subscriptions, or all of them."""
 
-    account_id: int
-    plan: str = ""
-    when: When = None
-    order: CallOrder = CallOrder()
 
-    rule = Rule(Right.CREDIT, accounts=Accounts.ONE)
-
-    def _change(self) -> Change:
-        return _change_of(self)
-
-
-class SubscriptionResume(Call, frozen=True, tag="resume"):
+class SubscriptionResume(_StateChange, frozen=True, tag="resume"):
     """End the pause of one of an account's subscriptions, or of all of them."""
 
-    account_id: int
-    plan: str = ""
-    when: When = None
-    order: CallOrder = CallOrder()
 
-    rule = Rule(Right.CREDIT, accounts=Accounts.ONE)
-
-    def _change(self) -> Change:
-        return _change_of(self)
-
-
-class SubscriptionCancel(Call, frozen=True, tag="cancel"):
+class SubscriptionCancel(_StateChange, frozen=True, tag="cancel"):
     """End one of an account's subscriptions, or all of them."""
-
-    account_id: int
-    plan: str = ""
-    when: When = None
-    order: CallOrder = CallOrder()
-
-    rule = Rule(Right.CREDIT, accounts=Accounts.ONE)
-
-    def _change(self) -> Change:
-        return _change_of(self)
 
 
 class SubscriptionWithdraw(Call, frozen=True, tag="withdraw_change"):

@@ -25,6 +25,7 @@ import hmac
 import logging
 import ssl
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 import msgspec
@@ -126,30 +127,14 @@ class Required(msgspec.Struct, frozen=True):
     required: bool
 
 
+@dataclass(slots=True, kw_only=True, eq=False, repr=False)
 class Caller:
-    """What a connection, or a request, has shown of itself.
+    """What a connection, or a request, has shown of itself."""
 
-    Attributes:
-        is_node: whether it is a node of the cluster, by its secret or its certificate.
-        digest: of the key; empty without one.
-        claims: of a customer token.
-        problem: why what was shown is worth nothing; "" if it is worth something.
-    """
-
-    __slots__ = ("claims", "digest", "is_node", "problem")
-
-    def __init__(
-        self,
-        *,
-        is_node: bool = False,
-        digest: bytes = b"",
-        claims: TokenClaims | None = None,
-        problem: str = "",
-    ) -> None:
-        self.is_node = is_node
-        self.digest = digest
-        self.claims = claims
-        self.problem = problem
+    is_node: bool = False  # whether it is a node of the cluster, by its secret or its certificate
+    digest: bytes = b""  # of the key; empty without one
+    claims: TokenClaims | None = None  # of a customer token
+    problem: str = ""  # why what was shown is worth nothing; "" if it is worth something
 
 
 ANYBODY: Final = Caller()

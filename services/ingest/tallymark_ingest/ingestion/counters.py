@@ -6,49 +6,25 @@ counters give the number of events in the log.
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
+
 from tallymark_runtime.monitoring.instruments import Histogram
 
 
+@dataclass(slots=True)
 class IngestCounters:
-    """A gateway's numbers since its start.
+    """A gateway's numbers since its start."""
 
-    Attributes:
-        chunks: chunks from callers, without those that were refused at once.
-        events: of these chunks.
-        bytes: of these chunks.
-        receipts: receipts that were sent.
-        stored: stored events in receipts.
-        outcomes: events with another outcome in receipts, by `Reason`.
-        failures: events without an outcome in receipts, by `ErrorCode`.
-        refusals: requests that got an error and no receipt, by `ErrorCode`.
-        receipt_ns: from a chunk's arrival to its receipt.
-        append_ns: from an append's sending to its leader's answer.
-        append_failures: attempts without such an answer, by `ErrorCode`.
-    """
-
-    __slots__ = (
-        "append_failures",
-        "append_ns",
-        "bytes",
-        "chunks",
-        "events",
-        "failures",
-        "outcomes",
-        "receipt_ns",
-        "receipts",
-        "refusals",
-        "stored",
-    )
-
-    def __init__(self) -> None:
-        self.chunks = 0
-        self.events = 0
-        self.bytes = 0
-        self.receipts = 0
-        self.stored = 0
-        self.outcomes: dict[int, int] = {}
-        self.failures: dict[int, int] = {}
-        self.refusals: dict[int, int] = {}
-        self.receipt_ns = Histogram()
-        self.append_ns = Histogram()
-        self.append_failures: dict[int, int] = {}
+    chunks: int = 0  # from callers, without those that were refused at once
+    events: int = 0  # of these chunks
+    bytes: int = 0  # of these chunks
+    receipts: int = 0  # that were sent
+    stored: int = 0  # stored events in receipts
+    outcomes: dict[int, int] = field(default_factory=dict)  # events with another outcome, by `Reason`
+    failures: dict[int, int] = field(default_factory=dict)  # events without an outcome, by `ErrorCode`
+    # Requests that got an error and no receipt, by `ErrorCode`.
+    refusals: dict[int, int] = field(default_factory=dict)
+    receipt_ns: Histogram = field(default_factory=Histogram)  # from a chunk's arrival to its receipt
+    append_ns: Histogram = field(default_factory=Histogram)  # from an append's sending to its leader's answer
+    # Attempts without such an answer, by `ErrorCode`.
+    append_failures: dict[int, int] = field(default_factory=dict)
