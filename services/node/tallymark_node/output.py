@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 import msgspec
 
 from tallymark_protocol.arithmetic.aggregations import Aggregation
-from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.periods.instants import rfc3339, to_ns
 from tallymark_protocol.periods.zones import TIME_END_NS
 
 if TYPE_CHECKING:
@@ -94,12 +94,17 @@ def line(text: str = "") -> None:
     sys.stdout.write(text + "\n")
 
 
+def safe_line(text: str) -> None:
+    """Print a line that contains foreign text, escaped by `printable`."""
+    line(printable(text))
+
+
 def table(
     columns: Sequence[str],
     rows: Iterable[Sequence[str]],
     *,
     title: str = "",
-    numbers: frozenset[int] | set[int] = frozenset(),
+    numbers: Collection[int] = (),
     optional: Collection[int] = (),
     to: Console | None = None,
 ) -> None:
@@ -186,8 +191,7 @@ def printable(text: str) -> str:
     )
 
 
-# --- values
-# --------------------------------------------------------------------------------------------------
+# --- values -------------------------------------------------------------------------------------------------
 
 
 def decimal(value: int, decimals: int) -> str:
@@ -244,19 +248,18 @@ def total_decimals(aggregation: Aggregation, decimals: int) -> int:
     return decimals + aggregation.more_decimals if aggregation.has_units else 0
 
 
-# --- times
-# ---------------------------------------------------------------------------------------------------
+# --- times --------------------------------------------------------------------------------------------------
 
 
-def moment(time_ns: int | None, zone: ZoneTable | None = None) -> str:
+def moment(time: int | dt.datetime | None, zone: ZoneTable | None = None) -> str:
     """Return an instant as a zone's clocks show it: `2026-01-31 10:00`, with seconds and fractions if any.
 
     Without a zone it is in UTC. `zone` is the metric's own table, because this machine's time zone data may
     have other clock changes than the metric's days and periods.
     """
-    if time_ns is None:
+    if time is None:
         return NOTHING
-    seconds, fraction = divmod(time_ns, 10**9)
+    seconds, fraction = divmod(to_ns(time) if isinstance(time, dt.datetime) else time, 10**9)
     local = _local(seconds, zone)
     text = f"{local:%Y-%m-%d %H:%M}"
     if local.second or fraction:

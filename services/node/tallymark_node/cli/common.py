@@ -253,14 +253,6 @@ def answerable() -> Iterator[None]:
         signal.signal(signal.SIGINT, before)
 
 
-def report(options: Options, document: object, text: str) -> None:
-    """Print a command's result: the document with --json, otherwise the text."""
-    if options.as_json:
-        output.document(document)
-    else:
-        output.line(text)
-
-
 def tell(text: str) -> None:
     """Write a message to standard error. Ignore a closed stream, which is no reason to stop the command."""
     try:

@@ -12,9 +12,9 @@ module late, because it loads the SDK.
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -41,6 +41,16 @@ from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.messages import ClusterInfo
 
 Json: TypeAlias = dict[str, Any]
+
+
+def of(result: object) -> object:
+    """Return the JSON of an object of the SDK, if its conversion needs no further arguments.
+
+    Lists and iterators are converted item by item. Any other value is a document already, and is unchanged.
+    """
+    if convert := _CONVERTERS.get(type(result)):
+        return convert(result)
+    return [*map(of, result)] if isinstance(result, list | Iterator) else result
 
 
 def extended(document: msgspec.Struct | Json, /, **legacy: Any) -> Json:
@@ -241,9 +251,9 @@ def take(found: tallymark.Taken, measure: Measure) -> Json:
     )
 
 
-def named_account(name: str, number: int) -> Json:
+def named_account(found: tallymark.NamedAccount) -> Json:
     """Return an account's name and number."""
-    return extended(NamedAccount(name, str(number)), **exact(account_id=number))
+    return extended(NamedAccount(found.account, str(found.account_id)), **exact(account_id=found.account_id))
 
 
 def erasure(found: Erasure) -> Json:
@@ -352,3 +362,16 @@ def cluster(info: ClusterInfo) -> Json:
         stores=[{name: value for name, value in store.items() if name != "capacity"} for store in stores],
         partitions=[{**msgspec.structs.asdict(one), "is_settled": one.is_settled} for one in info.partitions],
     )
+
+
+_CONVERTERS: Final[dict[type, Callable[[Any], Json]]] = {
+    tallymark.MetricSchema: metric,
+    tallymark.Feature: feature,
+    tallymark.Webhook: webhook,
+    tallymark.NamedAccount: named_account,
+    Erasure: erasure,
+    tallymark.Load: load,
+    tallymark.Sender: sender,
+    tallymark.Key: key,
+    Keys: keys,
+}

@@ -113,7 +113,7 @@ async def close(options: Options, month: str, account: int | str | None, yes: bo
             "end"
         )
     for name, reason in found.unanswered.items():
-        output.line(output.printable(f"the bill of {name} stays open{': ' * bool(reason)}{reason}"))
+        output.safe_line(f"the bill of {name} stays open{': ' * bool(reason)}{reason}")
     return STATUS_REFUSED if found.unanswered else None
 
 
@@ -128,20 +128,14 @@ def _state(found: Bill) -> str:
 
 def _show(found: Bill, units: Mapping[str, str], zone: ZoneTable | None) -> None:
 
-    output.line(
-        output.printable(f"{found.account}, {found.month}: {_span(found.period, zone)}, {_state(found)}")
-    )
+    output.safe_line(f"{found.account}, {found.month}: {_span(found.period, zone)}, {_state(found)}")
     for plan in found.plans:
         notes = (
             ", yearly" * (plan.term == "year") + ", trial" * plan.is_trial + ", by default" * plan.is_default
         )
         part = f": {_span(plan.period, zone)}" * (plan.period != found.period)
         notes += f", from {plan.account}" * (plan.account_id != found.account_id)
-        output.line(
-            output.printable(
-                f"plan {plan.plan}, version {plan.version}, quantity {plan.quantity:,}{notes}{part}"
-            )
-        )
+        output.safe_line(f"plan {plan.plan}, version {plan.version}, quantity {plan.quantity:,}{notes}{part}")
     if found.usage:
         rows = [row for line in found.usage for row in _usage_rows(line, zone)]
         output.table(("metric", "period", "total", "events"), rows, numbers={2, 3})
@@ -155,10 +149,8 @@ def _show(found: Bill, units: Mapping[str, str], zone: ZoneTable | None) -> None
     for line in found.features:
         if line.over_hard_limit:
             amount = amount_text(line.over_hard_limit, measure_of(line.decimals, units.get(line.feature)))
-            output.line(
-                output.printable(
-                    f"{amount} of the overage of {line.feature} occurred under a hard limit or in a trial"
-                )
+            output.safe_line(
+                f"{amount} of the overage of {line.feature} occurred under a hard limit or in a trial"
             )
     if found.adjustments:
         rows = [

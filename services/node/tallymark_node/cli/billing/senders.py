@@ -9,17 +9,9 @@ import click
 
 from tallymark_node import output
 from tallymark_node.cli import parse
-from tallymark_node.cli.common import (
-    ACCOUNT,
-    LOCAL_INSTANT,
-    YES,
-    Options,
-    client_command,
-    confirm,
-    connected,
-    report,
-)
+from tallymark_node.cli.common import ACCOUNT, LOCAL_INSTANT, YES, Options, client_command, confirm, connected
 from tallymark_node.cli.period import instant_by_clocks
+from tallymark_node.cli.results import print_json, report, report_table
 from tallymark_node.output import many
 from tallymark_protocol.definitions.senders import KINDS, REPORT_TIMES, reported_metric
 from tallymark_protocol.errors import InvalidRequestError
@@ -97,8 +89,6 @@ async def create(
 
     METRIC must be a count or a sum.
     """
-    from tallymark_node.cli import json_output
-
     async with connected(options) as client:
         made = await client.senders.create(
             metric,
@@ -113,45 +103,29 @@ async def create(
             in_units=in_units,
         )
     if options.as_json:
-        output.document(json_output.sender(made))
+        print_json(made)
         return
     output.line(f"created sender {made.id}")
     output.facts(
         [("to", made.url), ("event name", made.event_name), ("from", f"{made.start:%Y-%m-%d %H:%M} UTC")]
     )
     for note in made.notes:
-        output.line(output.printable(note))
+        output.safe_line(note)
 
 
 @senders.command(name="list")
 @client_command
 async def list_senders(options: Options) -> None:
     """List all senders and their backlogs."""
-    from tallymark_node.cli import json_output
-
     async with connected(options) as client:
         found = await client.senders.list()
-    if options.as_json:
-        output.document([json_output.sender(sender) for sender in found])
-        return
-    if not found:
-        output.line("there are no senders yet; create one with `tallymark senders create METRIC`")
-        return
-    output.table(
-        ("sender", "metric", "to", "behind", "accounts", "state"),
-        [
-            (
-                sender.id,
-                sender.metric_code,
-                sender.url,
-                f"{sender.behind.amount:,}",
-                f"{sender.behind.accounts:,}",
-                _state(sender),
-            )
-            for sender in found
-        ],
-        numbers={3, 4},
+    rows = (
+        (one.id, one.metric_code, one.url, f"{one.behind.amount:,}", f"{one.behind.accounts:,}", _state(one))
+        for one in found
     )
+    columns = ("sender", "metric", "to", "behind", "accounts", "state")
+    empty = "there are no senders yet; create one with `tallymark senders create METRIC`"
+    report_table(options, found, columns, rows, empty=empty, numbers={3, 4})
 
 
 @senders.command(short_help="Show a sender's unreported usage and how to resolve it.")
@@ -159,12 +133,10 @@ async def list_senders(options: Options) -> None:
 @client_command
 async def show(options: Options, sender_id: str) -> None:
     """Show the state of SENDER, the usage that it hasn't reported, and how to resolve any problems."""
-    from tallymark_node.cli import json_output
-
     async with connected(options) as client:
         sender = await client.senders.get(sender_id)
     if options.as_json:
-        output.document(json_output.sender(sender))
+        print_json(sender)
         return
     checked = "not yet" if sender.checked_at is None else f"{sender.checked_at:%Y-%m-%d %H:%M} UTC"
     output.facts(
@@ -224,7 +196,7 @@ async def show(options: Options, sender_id: str) -> None:
         )
     for note in sender.notes:
         output.line()
-        output.line(output.printable(note))
+        output.safe_line(note)
 
 
 @senders.command(short_help="Pause a sender.")
@@ -331,12 +303,7 @@ def _read_customers(file: Path) -> dict[int | str, str]:
 
 
 def _say(options: Options, sender: Sender) -> None:
-    from tallymark_node.cli import json_output
-
-    if options.as_json:
-        output.document(json_output.sender(sender))
-    else:
-        output.line(f"sender {sender.id}: {_state(sender)}")
+    report(options, sender, f"sender {sender.id}: {_state(sender)}")
 
 
 def _backlog(backlog: Backlog) -> str:

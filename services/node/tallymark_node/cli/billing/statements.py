@@ -21,11 +21,11 @@ from tallymark_node.cli.common import (
     client_command,
     connected,
     metric,
-    report,
     tell,
 )
 from tallymark_node.cli.correcting.effects import EffectShown
 from tallymark_node.cli.period import choose_period, period_options
+from tallymark_node.cli.results import report
 from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, NotFoundError
 from tallymark_protocol.metric_kinds import PLANS_CODE, MetricKind, kind_of
 

@@ -70,7 +70,7 @@ def _show(found: dict[str, Any]) -> None:
         output.line(f"attention: {output.printable(found['error'])}")
     for one in found["mismatches"]:
         names = filter(None, [one["stripe_id"], one["account_id"] and f"account {one['account_id']}"])
-        output.line(output.printable(f"{', '.join(names)}: {one['detail']}"))
+        output.safe_line(f"{', '.join(names)}: {one['detail']}")
     if more := found["mismatch_count"] - len(found["mismatches"]):
         output.line(f"and {more:,} more")
 

@@ -14,10 +14,10 @@ from tallymark_node.cli.common import (
     client_command,
     confirm,
     connected,
-    report,
     stacked,
     unless_unknown,
 )
+from tallymark_node.cli.results import report, report_table
 from tallymark_node.cli.text import cap_text, rate_text
 from tallymark_node.cli.text.allowances import EVERY, allowance_text, feature_measures, limit_terms
 from tallymark_node.cli.text.amounts import Measure, amount_text, measure_of, parse_amount
@@ -166,15 +166,6 @@ def _unit(text: str | None, old: Unit | None) -> Unit | None:
     return Unit(name, decimals)
 
 
-def _report(options: Options, feature: Feature, text: str) -> None:
-    from tallymark_node.cli import json_output
-
-    if options.as_json:
-        output.document(json_output.feature(feature))
-    else:
-        output.line(text)
-
-
 @features.command()
 @_DEFINITION
 @client_command
@@ -192,7 +183,7 @@ async def create(options: Options, **definition: Any) -> None:
             if not error.identical:
                 raise
             text = f"feature {feature.code} already exists with the same definition"
-    _report(options, feature, text)
+    report(options, feature, text)
 
 
 @features.command(short_help="Replace a feature's definition.")
@@ -212,7 +203,7 @@ async def update(options: Options, **definition: Any) -> None:
     async with connected(options) as client:
         before = await client.features.get(definition["code"])
         feature = await client.features.update(await _defined(client, **definition, before=before))
-    _report(options, feature, f"updated feature {feature.code}")
+    report(options, feature, f"updated feature {feature.code}")
 
 
 @features.command("list")
@@ -222,37 +213,30 @@ async def update(options: Options, **definition: Any) -> None:
 @client_command
 async def list_(options: Options, shows_rates: bool) -> None:
     """List all features."""
-    from tallymark_node.cli import json_output
-
     async with connected(options) as client:
         found = await client.features.list()
         measures = await feature_measures(client)
         default_plan = None if options.as_json else await _default_plan(client)
-    if options.as_json:
-        output.document([json_output.feature(feature) for feature in found])
-    elif not found:
-        output.line("there are no features yet; create one with `tallymark features create CODE`")
-    else:
-        output.table(
-            ("feature", "name", "drawn on by", "default allowance", "alerts", "zone", "description"),
-            [
-                (
-                    feature.code,
-                    feature.name,
-                    rate_text.draws_text(feature),
-                    _default(feature, default_plan, measures.get(feature.code)),
-                    _alert_thresholds(feature, measures.get(feature.code)),
-                    feature.time_zone,
-                    feature.description,
-                )
-                for feature in found
-            ],
-            optional={1},
+    rows = (
+        (
+            feature.code,
+            feature.name,
+            rate_text.draws_text(feature),
+            _default(feature, default_plan, measures.get(feature.code)),
+            _alert_thresholds(feature, measures.get(feature.code)),
+            feature.time_zone,
+            feature.description,
         )
+        for feature in found
+    )
+    columns = ("feature", "name", "drawn on by", "default allowance", "alerts", "zone", "description")
+    empty = "there are no features yet; create one with `tallymark features create CODE`"
+    report_table(options, found, columns, rows, empty=empty, optional={1})
+    if not options.as_json:
         for feature in found:
             for cap in feature.caps:
                 terms = cap_text.cap_text(cap, measures.get(feature.code))
-                output.line(output.printable(f"{feature.code}, cap {cap.code}: {terms}"))
+                output.safe_line(f"{feature.code}, cap {cap.code}: {terms}")
         _show_rates(found, shows_all=shows_rates)
 
 
@@ -270,7 +254,7 @@ def _show_rates(found: list[Feature], *, shows_all: bool) -> None:
         return
     for feature, draw in draws:
         if feature.unit is not None:
-            output.line(output.printable(f"{feature.code}, {rate_text.prices_text(draw, feature.unit)}"))
+            output.safe_line(f"{feature.code}, {rate_text.prices_text(draw, feature.unit)}")
 
 
 @features.command()

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from tallymark_node import output
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import (
     SCALED_DECIMALS,
@@ -19,8 +18,8 @@ from tallymark_node.cli.common import (
     connected,
     counts_what,
     metric,
-    report,
 )
+from tallymark_node.cli.results import report, report_table
 from tallymark_node.output import number
 from tallymark_protocol.arithmetic.aggregations import AGGREGATION_NAMES
 from tallymark_protocol.errors import AlreadyExistsError, InvalidRequestError
@@ -210,7 +209,7 @@ async def create(
             text += f"; {_backfilled(await client.backfill(code), counted)}"
             if first != schema:
                 made = await client.metrics.update(schema)
-    _report(options, made, text)
+    report(options, made, text)
 
 
 @metrics.command(short_help="Backfill a derived metric from its source metric.")
@@ -222,7 +221,7 @@ async def backfill(options: Options, code: str) -> None:
         schema = await metric(client, code)
         found = await client.backfill(code)
     source = "" if schema.source is None else schema.source.metric
-    _report(options, schema, f"metric {code}: {_backfilled(found, source)}")
+    report(options, schema, f"metric {code}: {_backfilled(found, source)}")
 
 
 def _backfilled(found: Backfilled, source: str) -> str:
@@ -236,33 +235,24 @@ def _backfilled(found: Backfilled, source: str) -> str:
 @client_command
 async def list_metrics(options: Options, scaled: bool) -> None:
     """List all metrics."""
-    from tallymark_node.cli import json_output
-
     async with connected(options) as client:
         schemas = await client.metrics.list()
     units = Units(schemas, scaled=scaled)
-    if options.as_json:
-        output.document([json_output.metric(schema) for schema in schemas])
-        return
-    if not schemas:
-        output.line("there are no metrics yet; create one with `tallymark metrics create CODE`")
-        return
-    output.table(
-        ("metric", "name", "counts", "period", "dimensions", "thresholds", "description"),
-        [
-            (
-                schema.code,
-                schema.name,
-                _counts(schema),
-                _period(schema),
-                "; ".join(_dimension(item.key, item.values) for item in schema.filters),
-                "; ".join(_threshold(item, units.of(schema.code)) for item in schema.thresholds),
-                schema.description,
-            )
-            for schema in schemas
-        ],
-        optional={1},
+    rows = (
+        (
+            schema.code,
+            schema.name,
+            _counts(schema),
+            _period(schema),
+            "; ".join(_dimension(item.key, item.values) for item in schema.filters),
+            "; ".join(_threshold(item, units.of(schema.code)) for item in schema.thresholds),
+            schema.description,
+        )
+        for schema in schemas
     )
+    columns = ("metric", "name", "counts", "period", "dimensions", "thresholds", "description")
+    empty = "there are no metrics yet; create one with `tallymark metrics create CODE`"
+    report_table(options, schemas, columns, rows, empty=empty, optional={1})
 
 
 @metrics.command(short_help="Change a metric's thresholds, dimensions or settings.")
@@ -356,9 +346,7 @@ async def update(
             )
 
         changed = await client.metrics.edit(code, edited)
-    _report(
-        options, changed, f"updated metric {code}" if changed != before else f"metric {code} is unchanged"
-    )
+    report(options, changed, f"updated metric {code}" if changed != before else f"metric {code} is unchanged")
     return None
 
 
@@ -400,15 +388,6 @@ async def delete(options: Options, code: str, yes: bool) -> None:
             confirm(f"Delete metric {code}? Its totals can't be queried after that.")
         await client.metrics.delete(code)
     report(options, {"deleted": code}, f"deleted metric {code}")
-
-
-def _report(options: Options, schema: MetricSchema, text: str) -> None:
-    from tallymark_node.cli import json_output
-
-    if options.as_json:
-        output.document(json_output.metric(schema))
-    else:
-        output.line(text)
 
 
 def _counts(schema: MetricSchema) -> str:

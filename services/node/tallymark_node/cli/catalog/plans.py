@@ -9,9 +9,10 @@ import msgspec
 from msgspec.structs import replace
 
 from tallymark_node import output
-from tallymark_node.cli.common import YES, Options, client_command, confirm, connected, report, stacked
+from tallymark_node.cli.common import YES, Options, client_command, confirm, connected, stacked
 from tallymark_node.cli.correcting.effects import migration_advice
 from tallymark_node.cli.customers.subscriptions import show_subscriptions
+from tallymark_node.cli.results import report, report_table
 from tallymark_node.cli.text import allowances, cap_text
 from tallymark_node.cli.text.allowances import allowance_text, allowances_text, feature_measures
 from tallymark_node.cli.text.amounts import Measures, decimals_by_feature
@@ -129,14 +130,6 @@ def _json(plan: Plan, measures: Measures) -> Any:
     return msgspec.to_builtins(plan_document(plan, decimals_by_feature(measures)))
 
 
-def _report(options: Options, plan: Plan, measures: Measures, text: str) -> None:
-
-    if options.as_json:
-        output.document(_json(plan, measures))
-    else:
-        output.line(text)
-
-
 @plans.command()
 @_DEFINITION
 @client_command
@@ -152,7 +145,7 @@ async def create(options: Options, term: str | None, **definition: Any) -> None:
                 raise
             plan = await client.plans.get(plan.code)
             text = f"plan {plan.code} already exists with the same definition"
-    _report(options, plan, measures, text)
+    report(options, _json(plan, measures), text)
 
 
 @plans.command(short_help="Replace a plan's definition with a new version.")
@@ -180,7 +173,7 @@ async def update(options: Options, term: str | None, **definition: Any) -> None:
         text = f"plan {plan.code} is unchanged, at version {plan.version}"
     if behind := sum(count for version, count in counts.items() if version < plan.version):
         text += f"; {migration_advice(plan.code, behind)}"
-    _report(options, plan, measures, text)
+    report(options, _json(plan, measures), text)
 
 
 def _kind(plan: Plan) -> str:
@@ -199,24 +192,20 @@ async def list_(options: Options) -> None:
     async with connected(options) as client:
         found, measures = await client.plans.list(), await feature_measures(client)
         counts = await client.plans.subscriber_counts()
-    if options.as_json:
-        output.document(
-            [{**_json(plan, measures), "subscribers": counts.get(plan.code, {})} for plan in found]
+    documents = ({**_json(plan, measures), "subscribers": counts.get(plan.code, {})} for plan in found)
+    rows = (
+        (
+            plan.code,
+            str(plan.version),
+            _kind(plan),
+            allowances_text(plan.features, measures),
+            f"{sum(counts.get(plan.code, {}).values()):,}",
         )
-    elif not found:
-        output.line("there are no plans yet; create one with `tallymark plans create CODE`")
-    else:
-        rows = [
-            (
-                plan.code,
-                str(plan.version),
-                _kind(plan),
-                allowances_text(plan.features, measures),
-                f"{sum(counts.get(plan.code, {}).values()):,}",
-            )
-            for plan in found
-        ]
-        output.table(("plan", "version", "kind", "includes", "subscribers"), rows, numbers={1, 4})
+        for plan in found
+    )
+    columns = ("plan", "version", "kind", "includes", "subscribers")
+    empty = "there are no plans yet; create one with `tallymark plans create CODE`"
+    report_table(options, documents, columns, rows, empty=empty, numbers={1, 4})
 
 
 @plans.command(short_help="Show a plan and its versions.")
@@ -349,7 +338,7 @@ async def migrate(
         if not options.as_json:
             _show_preview(found, measures)
             for line in replay.lines:
-                output.line(output.printable(line))
+                output.safe_line(line)
         if is_run := bool(found.accounts) and not dry_run:
             if not yes:
                 confirm(f"Migrate {many(found.accounts, 'account')} to version {found.version} of {code}?")

@@ -20,10 +20,10 @@ from tallymark_node.cli.common import (
 from tallymark_node.cli.correcting.effects import EffectShown
 from tallymark_node.cli.period import choose_period, period_options
 from tallymark_node.cli.querying.events import event_row
+from tallymark_node.cli.results import report_table
 from tallymark_node.cli.text.allowances import feature_measures
 from tallymark_node.cli.text.feature_usage import show_refusals
 from tallymark_node.output import many
-from tallymark_protocol.periods.instants import to_ns
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, Correction, Period
@@ -78,10 +78,8 @@ async def explain(
         output.line(f"the closed bill shows {found.closed.total or 0:,}: later changes are adjustments")
     for one in made:
         why = f": {one.reason}" if one.reason else ""
-        output.line(
-            output.printable(
-                f"the correction {one.name!r} ({_STATES[one.state]}) covers {many(one.events, 'event')}{why}"
-            )
+        output.safe_line(
+            f"the correction {one.name!r} ({_STATES[one.state]}) covers {many(one.events, 'event')}{why}"
         )
     if found.closed is None and any(_overlap(one.change.period, found.period) for one in adjustments):
         output.line(
@@ -106,16 +104,14 @@ async def voided(options: Options, account: int | str, code: str) -> None:
     async with connected(options) as client:
         units = Units([await metric(client, code)], scaled=False)
         found = [one async for one in client.list_voided(account, code)]
-    if options.as_json:
-        output.document([json_output.event(one.event, units) | {"reason": one.reason} for one in found])
-    elif found:
-        rows = []
-        for one in found:
-            time, _, value, properties, _, place = event_row(one.event, units)
-            rows.append((time, value, properties, place, one.reason))
-        output.table(("time (UTC)", "value", "properties", "place", "reason"), rows, numbers={1})
-    else:
-        output.line(f"no event of {account} was voided in {code}")
+    documents = (json_output.event(one.event, units) | {"reason": one.reason} for one in found)
+    rows = []
+    for one in found:
+        time, _, value, properties, _, place = event_row(one.event, units)
+        rows.append((time, value, properties, place, one.reason))
+    columns = ("time (UTC)", "value", "properties", "place", "reason")
+    empty = f"no event of {account} was voided in {code}"
+    report_table(options, documents, columns, rows, empty=empty, numbers={1})
 
 
 @click.group(short_help="Void or amend events, and revert corrections.")
@@ -134,28 +130,21 @@ async def list_(options: Options, code: str, account: int | str | None) -> None:
     async with connected(options) as client:
         zone = (await clocks(client, [await metric(client, code)])).get(code)
         found = await client.corrections.list(code, account=account)
-    if options.as_json:
-        output.document([*map(correction_out, found)])
-    elif found:
-        rows = [
-            (
-                one.name,
-                _STATES[one.state],
-                f"{one.events:,}",
-                output.span(one.period.start_ns, one.period.end_ns, zone),
-                output.moment(to_ns(one.created_at)),
-                one.author,
-                one.reason,
-            )
-            for one in found
-        ]
-        output.table(
-            ("correction", "state", "events", "event times", "created (UTC)", "by", "reason"),
-            rows,
-            numbers={2},
+    rows = (
+        (
+            one.name,
+            _STATES[one.state],
+            f"{one.events:,}",
+            output.span(one.period.start_ns, one.period.end_ns, zone),
+            output.moment(one.created_at),
+            one.author,
+            one.reason,
         )
-    else:
-        output.line(f"{code} has no matching corrections")
+        for one in found
+    )
+    columns = ("correction", "state", "events", "event times", "created (UTC)", "by", "reason")
+    empty = f"{code} has no matching corrections"
+    report_table(options, map(correction_out, found), columns, rows, empty=empty, numbers={2})
 
 
 @corrections.command()

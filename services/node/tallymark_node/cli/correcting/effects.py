@@ -78,11 +78,9 @@ class EffectShown(NamedTuple):
         output.line()
         self.changes(effect)
         if effect.joined:
-            output.line(
-                output.printable(
-                    "the bill also includes events of joined accounts, which this correction doesn't cover: "
-                    f"{', '.join(effect.joined)}. Correct each of those accounts too"
-                )
+            output.safe_line(
+                "the bill also includes events of joined accounts, which this correction doesn't cover: "
+                f"{', '.join(effect.joined)}. Correct each of those accounts too"
             )
 
     def changes(self, effect: CorrectionEffect) -> None:

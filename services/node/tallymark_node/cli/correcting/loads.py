@@ -10,8 +10,8 @@ import click
 from tallymark_node import output
 from tallymark_node.cli.common import YES, Options, client_command, confirm, connected
 from tallymark_node.cli.recording.staged_loads import confirm_repeats
+from tallymark_node.cli.results import report, report_table
 from tallymark_protocol.periods.boundaries import ALL_TIME
-from tallymark_protocol.periods.instants import to_ns
 
 if TYPE_CHECKING:
     from tallymark import Load
@@ -35,37 +35,29 @@ async def list_(options: Options, metric: str) -> None:
         versions = [version for load in found for version in _versions(load)]
         # None: retention has deleted some of the version's days.
         usages = {one.code: await unless_deleted(client.query(None, one.code, ALL_TIME)) for one in versions}
-    if options.as_json:
-        output.document(
-            [
-                {
-                    **json_output.load(load),
-                    "total": None if (usage := usages[load.code]) is None else str(usage.total),
-                    "events": None if usage is None else usage.count,
-                    "accounts": None if usage is None else usage.value.accounts,
-                }
-                for load in found
-            ]
+    documents = (
+        {
+            **json_output.load(load),
+            "total": None if (usage := usages[load.code]) is None else str(usage.total),
+            "events": None if usage is None else usage.count,
+            "accounts": None if usage is None else usage.value.accounts,
+        }
+        for load in found
+    )
+    rows = [
+        (
+            version.load.name,
+            version.state,
+            "past retention" if (usage := usages[version.code]) is None else f"{usage.total or 0:,}",
+            "" if usage is None else output.number(usage.count),
+            "" if usage is None else output.number(usage.value.accounts),
+            output.moment(version.since),
         )
-    elif not found:
-        output.line(
-            f"{metric} has no loads; create one with `tallymark ingest FILE --metric {metric} --load NAME`"
-        )
-    else:
-        output.table(
-            ("load", "state", "total", "events", "accounts", "changed"),
-            [
-                (
-                    version.load.name,
-                    version.state,
-                    "past retention" if (usage := usages[version.code]) is None else f"{usage.total or 0:,}",
-                    "" if usage is None else output.number(usage.count),
-                    "" if usage is None else output.number(usage.value.accounts),
-                    output.moment(to_ns(version.since)),
-                )
-                for version in versions
-            ],
-        )
+        for version in versions
+    ]
+    columns = ("load", "state", "total", "events", "accounts", "changed")
+    empty = f"{metric} has no loads; create one with `tallymark ingest FILE --metric {metric} --load NAME`"
+    report_table(options, documents, columns, rows, empty=empty)
 
 
 @loads.command(short_help="Apply a load, replacing its earlier version.")
@@ -120,11 +112,9 @@ async def discard(options: Options, metric: str, name: str, yes: bool) -> None:
     async with connected(options) as client:
         await client.loads.discard(metric, name)
         stays = any(load.name == name for load in await client.loads.list(metric))
-    if options.as_json:
-        output.document({"metric": metric, "name": name, "discarded": True})
-    else:
-        what = "the staged versions of the load" if stays else "the load"
-        output.line(f"discarded {what} {name} of {metric}")
+    what = "the staged versions of the load" if stays else "the load"
+    document = {"metric": metric, "name": name, "discarded": True}
+    report(options, document, f"discarded {what} {name} of {metric}")
 
 
 class _Version(NamedTuple):
@@ -147,9 +137,4 @@ def _versions(load: Load) -> list[_Version]:
 
 
 def _tell(options: Options, load: Load, what: str) -> None:
-    from tallymark_node.cli import json_output
-
-    if options.as_json:
-        output.document(json_output.load(load))
-    else:
-        output.line(f"the load {load.name} of {load.metric_code} {what}")
+    report(options, load, f"the load {load.name} of {load.metric_code} {what}")

@@ -15,7 +15,8 @@ from typing import Final
 import click
 
 from tallymark_node import output
-from tallymark_node.cli.common import STATUS_REFUSED, Failure, Options, client_command, connected, report
+from tallymark_node.cli.common import STATUS_REFUSED, Failure, Options, client_command, connected
+from tallymark_node.cli.results import report, report_table
 from tallymark_node.output import many
 from tallymark_protocol.errors import NotFoundError
 
@@ -34,17 +35,12 @@ def outbox() -> None:
 async def show(options: Options, folder: Path) -> None:
     """Show what an outbox holds, and for which clusters. The command needs no server."""
     with _usable(folder, options):
-        rows = _contents(folder)
-    if options.as_json:
-        output.document([dict(zip(("state", "for", "events", "bytes"), row, strict=True)) for row in rows])
-    elif rows:
-        shown = [
-            (state, label, output.number(count) if count else "", output.number(size))
-            for state, label, count, size in rows
-        ]
-        output.table(("state", "for", "events", "bytes"), shown, numbers={2, 3})
-    else:
-        output.line(f"{output.printable(str(folder))} has no waiting or kept events")
+        found = _contents(folder)
+    columns = ("state", "for", "events", "bytes")
+    documents = (dict(zip(columns, row, strict=True)) for row in found)
+    rows = ((state, label, f"{count:,}" if count else "", f"{size:,}") for state, label, count, size in found)
+    empty = f"{output.printable(str(folder))} has no waiting or kept events"
+    report_table(options, documents, columns, rows, empty=empty, numbers={2, 3})
 
 
 def _contents(folder: Path) -> list[tuple[str, str, int | None, int]]:

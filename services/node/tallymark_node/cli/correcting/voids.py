@@ -24,6 +24,7 @@ from tallymark_node.cli.common import (
 )
 from tallymark_node.cli.correcting.effects import EffectShown
 from tallymark_node.cli.period import choose_period, period_options
+from tallymark_node.cli.results import report
 from tallymark_node.output import many
 from tallymark_protocol.errors import NotFoundError
 
@@ -264,13 +265,9 @@ async def _correct(
     effect = await client.corrections.apply(
         preview, request.name or "", reason=request.reason, author=author, with_load=with_load
     )
-    if options.as_json:
-        output.document(shown.json(effect))
-    else:
-        name = output.printable(effect.terms.name)
-        output.line(
-            f"{name} is in force{' already' * (not effect.is_new)}: `tallymark corrections revert` undoes it"
-        )
+    name = output.printable(effect.terms.name)
+    text = f"{name} is in force{' already' * (not effect.is_new)}: `tallymark corrections revert` undoes it"
+    report(options, shown.json(effect), text)
     return None
 
 

@@ -42,7 +42,7 @@ async def list_(options: Options, prefix: str, limit: int | None) -> None:
                 break
             count += 1
             if options.as_json:
-                listed.add(json_output.named_account(found.account, found.account_id))
+                listed.add(json_output.named_account(found))
             else:
                 rows.append((found.account, str(found.account_id)))
     if options.as_json:

@@ -11,10 +11,8 @@ from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command,
 from tallymark_node.cli.text.allowances import feature_measures, measure_in
 from tallymark_node.cli.text.amounts import Measure, Measures, amount_text, decimals_of
 from tallymark_node.cli.text.cap_text import METAVAR, TERMS, cap_text, parse_cap
-from tallymark_protocol.periods.instants import to_ns
 
 if TYPE_CHECKING:
-    import datetime as dt
     from collections.abc import Sequence
 
     from tallymark import AsyncClient, CapState, CapUsage
@@ -144,11 +142,11 @@ def show_caps(found: Sequence[CapState], measures: Measures, *, is_one_value: bo
     for one in found:
         measure = measures.get(one.feature)
         name = one.cap.code + " (customer)" * (one.source == "customer")
-        until = "" if one.expires_at is None else f" until {_moment(one.expires_at)} UTC"
+        until = "" if one.expires_at is None else f" until {output.moment(one.expires_at)} UTC"
         terms = f"{one.feature}, cap {one.cap.code}: {cap_text(one.cap, measure)}; the {one.source}'s{until}"
         if one.value_count > len(one.values) and not is_one_value:
             terms += f"; {len(one.values):,} of {one.value_count:,} values are listed"
-        output.line(output.printable(terms))
+        output.safe_line(terms)
         if one.cap.per is None:
             rows.append((one.feature, name, "", *_cells(one, measure)))
         rows += [(one.feature, name, usage.value or "", *_cells(usage, measure)) for usage in one.values]
@@ -161,10 +159,5 @@ def show_caps(found: Sequence[CapState], measures: Measures, *, is_one_value: bo
 
 def _cells(usage: CapUsage, measure: Measure) -> list[str]:
     amounts = (usage.amount, usage.used, usage.held, usage.left)
-    resets = "" if usage.resets_at is None else _moment(usage.resets_at)
+    resets = "" if usage.resets_at is None else output.moment(usage.resets_at)
     return [*(amount_text(amount, measure) for amount in amounts), resets]
-
-
-def _moment(instant: dt.datetime) -> str:
-
-    return output.moment(to_ns(instant))

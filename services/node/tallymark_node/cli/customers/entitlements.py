@@ -65,7 +65,7 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
         refusals = await unless_unknown(client.refusals(account, feature))
         caps = await known_caps(client, account, feature)
         zone = None if found.estimate is None else await _zone(client, account, feature)
-    resets_ns = None if found.resets_at is None else to_ns(found.resets_at)
+
     if options.as_json:
         of_caps = {"caps": caps_json(caps, measures)} if caps else {}
         document = json_output.entitlement(account, feature, found, measure)
@@ -87,7 +87,7 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
             *([("rolled over", shown(found.rolled_over))] if found.rolled_over else []),
             *([("reserved", shown(found.held))] if found.held else []),
             *([("maximum overage", shown(found.max_overage))] if found.limit == "soft" else []),
-            ("resets", "not scheduled" if resets_ns is None else output.moment(resets_ns)),
+            ("resets", "not scheduled" if found.resets_at is None else output.moment(found.resets_at)),
             *([] if found.estimate is None else _estimate_facts(found.estimate, measure, zone)),
         ]
     )
@@ -97,8 +97,8 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
                 str(one.id),
                 shown(one.amount) + (f" per {one.every}" if one.every else ""),
                 shown(one.left),
-                output.moment(to_ns(one.starts_at)),
-                "" if one.expires_at is None else output.moment(to_ns(one.expires_at)),
+                output.moment(one.starts_at),
+                "" if one.expires_at is None else output.moment(one.expires_at),
             )
             for one in grants
         ]
@@ -177,7 +177,7 @@ async def _show_all(options: Options, account: int | str) -> None:
                 for amount in (one.left, one.total_used, one.used, one.overage)
             ),
             one.limit,
-            "not scheduled" if one.resets_at is None else output.moment(to_ns(one.resets_at)),
+            "not scheduled" if one.resets_at is None else output.moment(one.resets_at),
             runs_out.get(code, ""),
         )
         for code, one in sorted(found.items())

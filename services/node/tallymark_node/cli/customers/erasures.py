@@ -17,6 +17,7 @@ from tallymark_node.cli.common import (
     confirm,
     connected,
 )
+from tallymark_node.cli.results import print_json, report, report_table
 
 _FINISHED: Final = (
     "nothing is left in the cluster except the account's totals; existing backups are unchanged"
@@ -47,8 +48,6 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool, name
 
     Exit status: 4 if some data remains; run the command again to see where.
     """
-    from tallymark_node.cli import json_output
-
     if name_only:
         await _forget(options, str(account))
         return None
@@ -66,7 +65,7 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool, name
         if seconds and not found.is_finished:
             found = await client.accounts.erasure(found.account_id, wait=seconds)
     if options.as_json:
-        output.document(json_output.erasure(found))
+        print_json(found)
     elif found.is_finished:
         output.line(_FINISHED)
     else:
@@ -80,28 +79,22 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool, name
 @client_command
 async def erasures(options: Options) -> None:
     """List erased accounts and any data that remains."""
-    from tallymark_node.cli import json_output
-
     async with connected(options) as client:
         found = [
             one if one.is_finished else await client.accounts.erasure(one.account_id)
             for one in await client.accounts.erasures()
         ]
-    if options.as_json:
-        output.document([json_output.erasure(one) for one in found])
-    elif found:
-        rows = [
-            (
-                str(one.account_id),
-                output.moment(one.requested_ns),
-                output.moment(one.finished_ns),
-                output.printable("; ".join(one.left)) or "nothing",
-            )
-            for one in found
-        ]
-        output.table(("number", "requested", "finished", "left"), rows)
-    else:
-        output.line("no account was erased")
+    rows = (
+        (
+            str(one.account_id),
+            output.moment(one.requested_ns),
+            output.moment(one.finished_ns),
+            "; ".join(one.left) or "nothing",
+        )
+        for one in found
+    )
+    columns = ("number", "requested", "finished", "left")
+    report_table(options, found, columns, rows, empty="no account was erased")
 
 
 @click.command(hidden=True)
@@ -113,17 +106,11 @@ async def forget(options: Options, name: str) -> None:
 
 
 async def _forget(options: Options, name: str) -> None:
-    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         found = await client.accounts.forget(name)
-    if options.as_json:
-        output.document(json_output.named_account(found.account, found.account_id))
-    else:
-        output.line(
-            f"removed the name {output.printable(name)}; its usage remains under the number "
-            f"{found.account_id}"
-        )
+    text = f"removed the name {output.printable(name)}; its usage remains under the number {found.account_id}"
+    report(options, found, text)
 
 
 COMMANDS: Final = [erase, erasures, forget]

@@ -8,7 +8,8 @@ import click
 import msgspec
 
 from tallymark_node import output
-from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command, connected, report
+from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command, connected
+from tallymark_node.cli.results import report, report_table
 from tallymark_protocol.errors import NotFoundError
 from tallymark_protocol.periods.instants import to_ns
 
@@ -68,11 +69,9 @@ async def grant(
             expires_at=expires,
             **limit_terms(overage, measure),
         )
-    if options.as_json:
-        output.document({"granted": made})
-    else:
-        shown = amount_text(stored, measure) if isinstance(measure, InUnit) else amount
-        output.line(f"granted {shown} of {feature}" if made else "the account already has this grant")
+    shown = amount_text(stored, measure) if isinstance(measure, InUnit) else amount
+    text = f"granted {shown} of {feature}" if made else "the account already has this grant"
+    report(options, {"granted": made}, text)
 
 
 @click.command("list", short_help="List an account's grants.")
@@ -90,27 +89,23 @@ async def list_grants(options: Options, account: int | str, feature: str | None)
             for code in ([feature] if feature else measures)
             for one in await client.grants(account, code)
         ]
-    if options.as_json:
-        output.document([{"feature": code, **msgspec.to_builtins(one)} for code, _, one in found])
-    elif not found:
-        output.line("the account has no grants; create one with `tallymark grants create`")
-    else:
-        output.table(
-            ("feature", "grant", "amount", "every", "limit", "left", "starts", "expires"),
-            [
-                (
-                    code,
-                    str(one.id),
-                    _cell(state.amount, one.amount, measures.get(code)),
-                    one.every or "once",
-                    one.limit,
-                    _cell(state.left, one.left, measures.get(code)),
-                    (one.starts_at or "")[:19],
-                    (one.expires_at or "never")[:19],
-                )
-                for code, state, one in found
-            ],
+    documents = ({"feature": code, **msgspec.to_builtins(one)} for code, _, one in found)
+    rows = (
+        (
+            code,
+            str(one.id),
+            _cell(state.amount, one.amount, measures.get(code)),
+            one.every or "once",
+            one.limit,
+            _cell(state.left, one.left, measures.get(code)),
+            (one.starts_at or "")[:19],
+            (one.expires_at or "never")[:19],
         )
+        for code, state, one in found
+    )
+    columns = ("feature", "grant", "amount", "every", "limit", "left", "starts", "expires")
+    empty = "the account has no grants; create one with `tallymark grants create`"
+    report_table(options, documents, columns, rows, empty=empty)
 
 
 def _cell(amount: int | None, in_document: str | None, measure: Measure) -> str:

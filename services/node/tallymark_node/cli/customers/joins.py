@@ -8,6 +8,7 @@ import click
 
 from tallymark_node import output
 from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
+from tallymark_node.cli.results import report_table
 from tallymark_node.cli.text.allowances import feature_measures
 from tallymark_node.cli.text.amounts import Measures, amount_text
 
@@ -53,16 +54,13 @@ async def joins(options: Options) -> None:
     async with connected(options) as client:
         found = await client.accounts.joins()
         measures = await feature_measures(client) if found else {}
-    if options.as_json:
-        output.document([json_output.join(one, measures) for one in found])
-    elif found:
-        rows = [
-            (one.account, one.into, one.changed_at.strftime("%Y-%m-%d %H:%M:%S"), _credits(one, measures))
-            for one in found
-        ]
-        output.table(("account", "joined into", "since (UTC)", "credits moved"), rows)
-    else:
-        output.line("no account is joined")
+    documents = (json_output.join(one, measures) for one in found)
+    rows = (
+        (one.account, one.into, f"{one.changed_at:%Y-%m-%d %H:%M:%S}", _credits(one, measures))
+        for one in found
+    )
+    columns = ("account", "joined into", "since (UTC)", "credits moved")
+    report_table(options, documents, columns, rows, empty="no account is joined")
 
 
 async def _show(options: Options, client: AsyncClient, found: Join) -> None:

@@ -270,7 +270,7 @@ def _report_one(options: Options, found: Subscription | None, measures: Measures
         "ended": f"was on {what}",
         "scheduled": f"will be on {what} from {_moment(found.started_at)}",
     }.get(found.state, f"is on {what}")
-    output.line(output.printable(f"{found.account} {state}" + f"; {_next(found)}" * bool(found.next)))
+    output.safe_line(f"{found.account} {state}" + f"; {_next(found)}" * bool(found.next))
 
 
 def _report(options: Options, found: Sequence[Subscription], measures: Measures) -> None:

@@ -23,6 +23,7 @@ from tallymark_node.cli.common import (
     failure,
     tell,
 )
+from tallymark_node.cli.results import report
 from tallymark_node.output import many, printable
 from tallymark_protocol.errors import InvalidRequestError, TallymarkError
 
@@ -245,7 +246,7 @@ async def rates(
     )
     for one in found:
         for note in one.notes:
-            output.line(output.printable(f"{one.name}: {note}"))
+            output.safe_line(f"{one.name}: {note}")
     _report_written(options, written, _next_step(path))
 
 
@@ -265,7 +266,7 @@ def _next_step(path: Path) -> str:
     return f"; next: `tallymark dev --apply {path}`, or `tallymark apply` if a server is running"
 
 
-async def apply_at_start(client: AsyncClient, file: DefinitionsFile, report: Callable[[str], object]) -> None:
+async def apply_at_start(client: AsyncClient, file: DefinitionsFile, say: Callable[[str], object]) -> None:
     """Apply a file for `tallymark dev`. Nobody is asked, so nothing that the file lacks is deleted."""
     from tallymark_node.cli.definitions.server import find_changes, read_secrets
 
@@ -276,9 +277,9 @@ async def apply_at_start(client: AsyncClient, file: DefinitionsFile, report: Cal
         steps = [change for change in changes if change.action != "keep"]
         secrets = read_secrets(steps, os.environ)
     for line in _lines(changes, {}):
-        report(line)
+        say(line)
     await _make_all(client, file, steps, secrets)
-    report(_outcome(file, steps))
+    say(_outcome(file, steps))
 
 
 def read_file(path: Path) -> DefinitionsFile:
@@ -359,7 +360,5 @@ def _write_schema(beside: Path, *, replaces: bool = False) -> list[Path]:
 
 def _report_written(options: Options, paths: Sequence[Path], advice: str = "") -> None:
 
-    if options.as_json:
-        output.document({"written": [*map(str, paths)]})
-    else:
-        output.line(f"wrote {' and '.join(map(str, paths))}{advice}")
+    names = [*map(str, paths)]
+    report(options, {"written": names}, f"wrote {' and '.join(names)}{advice}")

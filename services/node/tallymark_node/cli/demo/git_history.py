@@ -109,8 +109,7 @@ async def run(
     return await serve(options, f"the history of {path}", load_and_show, stop, report)
 
 
-# --- metrics
-# -------------------------------------------------------------------------------------------------
+# --- metrics ------------------------------------------------------------------------------------------------
 
 
 def repository(path: Path | None) -> Path:
@@ -197,8 +196,7 @@ async def _create(client: AsyncClient, schema: MetricSchema) -> MetricSchema:
         return await client.metrics.get(schema.code)  # the data folder was used before
 
 
-# --- loading
-# -------------------------------------------------------------------------------------------------
+# --- loading ------------------------------------------------------------------------------------------------
 
 
 def _take(changes: Iterator[Change]) -> list[Change]:
@@ -323,8 +321,7 @@ class _Progress:
         return text
 
 
-# --- queries
-# -------------------------------------------------------------------------------------------------
+# --- queries ------------------------------------------------------------------------------------------------
 
 
 async def _check(client: AsyncClient, loaded: Loaded, *, fresh: bool) -> int:

@@ -109,8 +109,7 @@ def _months(now_ns: int) -> list[Period]:
     return months
 
 
-# --- storing
-# -------------------------------------------------------------------------------------------------
+# --- storing ------------------------------------------------------------------------------------------------
 
 
 async def fill(client: AsyncClient, now_ns: int) -> None:
@@ -214,8 +213,7 @@ async def _create_plans(client: AsyncClient, start_ns: int) -> None:
             await client.subscribe(account, PAID.get(account, FREE).name, when=start_ns)
 
 
-# --- queries
-# -------------------------------------------------------------------------------------------------
+# --- queries ------------------------------------------------------------------------------------------------
 
 
 async def show(client: AsyncClient, now_ns: int) -> Outcome:

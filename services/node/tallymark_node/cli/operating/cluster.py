@@ -147,8 +147,7 @@ async def replace(
     return await _change(options, call, wait=wait, within=within, done=f"{node} is replaced")
 
 
-# --- the gateway
-# ---------------------------------------------------------------------------------------------
+# --- the gateway --------------------------------------------------------------------------------------------
 
 
 class _Gateway:
@@ -240,8 +239,7 @@ async def end_restore(options: Options) -> int | None:
     return STATUS_REFUSED if left else None
 
 
-# --- changes
-# -------------------------------------------------------------------------------------------------
+# --- changes ------------------------------------------------------------------------------------------------
 
 
 async def _change(options: Options, call: Call, *, wait: bool, within: float | None, done: str) -> int | None:

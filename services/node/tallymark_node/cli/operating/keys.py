@@ -6,10 +6,12 @@ import click
 
 from tallymark_node import output
 from tallymark_node.cli import parse
-from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected, report
+from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
+from tallymark_node.cli.results import print_json, report
 from tallymark_protocol.permissions import Right
 
 _RIGHTS = ", ".join(f"{right.value} ({right.description})" for right in Right)
+_OPEN = "the cluster serves everybody who can reach it"
 _COLUMNS = ("name", "allows", "accounts", "metrics", "created", "expires")
 
 
@@ -47,30 +49,23 @@ async def create(
 
     The secret can't be shown again later.
     """
-    from tallymark_node.cli import json_output
-
     rights = [right.strip() for right in ",".join(allow).split(",") if right.strip()]
     expires_in = None if expires is None else parse.duration_seconds(expires)
     async with connected(options) as client:
         made = await client.keys.create(
             name, rights, accounts=accounts, metric_codes=codes, expires_in=expires_in
         )
-    if options.as_json:
-        output.document(json_output.key(made))
-    else:
-        output.line(made.secret)
+    report(options, made, made.secret)
 
 
 @keys.command("list")
 @client_command
 async def list_(options: Options) -> None:
     """List all keys."""
-    from tallymark_node.cli import json_output
-
     async with connected(options) as client:
         found = await client.keys.list()
     if options.as_json:
-        output.document(json_output.keys(found))
+        print_json(found)
         return
     rows = [
         (
@@ -85,9 +80,7 @@ async def list_(options: Options) -> None:
     ]
     if rows:
         output.table(_COLUMNS, rows)
-    output.line(
-        "the cluster requires a key" if found.required else "the cluster serves everybody who can reach it"
-    )
+    output.line("the cluster requires a key" if found.required else _OPEN)
 
 
 @keys.command()
@@ -113,12 +106,8 @@ async def require(options: Options, off: bool) -> None:
     """
     async with connected(options) as client:
         found = await client.keys.require(not off)
-    if options.as_json:
-        output.document({"required": found.required})
-    elif found.required:
-        output.line("the cluster requires a key: set TALLYMARK_KEY for further commands")
-    else:
-        output.line("the cluster serves everybody who can reach it")
+    text = "the cluster requires a key: set TALLYMARK_KEY for further commands" if found.required else _OPEN
+    report(options, {"required": found.required}, text)
 
 
 @keys.command(short_help="Create a customer token for one account.")

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tallymark_node import output
 from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected, tell
+from tallymark_node.cli.results import report_table
 
 if TYPE_CHECKING:
     from tallymark import Operation
@@ -28,24 +28,21 @@ async def operations(
 
     The server finishes an operation by itself, even after the command that submitted the operation exits.
     """
+    from tallymark_documents.fields.conversion import convert
+    from tallymark_documents.operations import OperationOut
+
     found: list[Operation] = []
     async with connected(options) as client:
         async for one in client.operations.list(account=account, key=key, running=running):
             found.append(one)
             if len(found) > limit:
                 break
-    if options.as_json:
-        from tallymark_documents.fields.conversion import convert
-        from tallymark_documents.operations import OperationOut
-
-        output.document([convert(OperationOut, one) for one in found[:limit]])
-    elif found:
-        output.table(
-            ("when (UTC)", "change", "of", "accounts", "key", "reason", "state"), [*map(_row, found[:limit])]
-        )
-    else:
-        such = "" if account is None and key is None else "such "
-        output.line(f"no {such}operation is running" if running else f"the audit log has no {such}entry")
+    such = "" if account is None and key is None else "such "
+    empty = f"no {such}operation is running" if running else f"the audit log has no {such}entry"
+    columns = ("when (UTC)", "change", "of", "accounts", "key", "reason", "state")
+    shown = found[:limit]
+    documents = (convert(OperationOut, one) for one in shown)
+    report_table(options, documents, columns, map(_row, shown), empty=empty)
     if len(found) > limit:
         tell("there are older entries: raise --limit")
 

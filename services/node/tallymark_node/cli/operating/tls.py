@@ -47,4 +47,4 @@ def init(folder: Path, nodes: tuple[str, ...]) -> None:
     except OSError as error:
         raise Failure(f"{error.filename}: {error.strerror}", STATUS_REFUSED) from error
     for path in written:
-        output.line(output.printable(str(path)))
+        output.safe_line(str(path))

@@ -7,20 +7,11 @@ from typing import TYPE_CHECKING
 import click
 
 from tallymark_node import output
-from tallymark_node.cli.common import (
-    ACCOUNT,
-    SCALED,
-    YES,
-    Options,
-    Units,
-    client_command,
-    confirm,
-    connected,
-    report,
-)
+from tallymark_node.cli.common import ACCOUNT, SCALED, YES, Options, Units, client_command, confirm, connected
+from tallymark_node.cli.results import print_json, report, report_table
 
 if TYPE_CHECKING:
-    from tallymark import DeadLetter, Webhook
+    from tallymark import Webhook
 
 LIMIT = 100
 LIMIT_MAX = 1_000
@@ -65,8 +56,6 @@ async def create(
     Each alert is delivered at least once. The command prints the signing secret with which the receiver
     verifies alerts. The secret can't be shown again later.
     """
-    from tallymark_node.cli import json_output
-
     async with connected(options) as client:
         made = await client.webhooks.create(
             url,
@@ -77,7 +66,7 @@ async def create(
             from_start=from_start,
         )
     if options.as_json:
-        output.document(json_output.webhook(made))
+        print_json(made)
         return
     output.line(f"created webhook {made.id}")
     output.facts([("url", made.url), ("secret", made.secret)])
@@ -87,32 +76,23 @@ async def create(
 @client_command
 async def list_webhooks(options: Options) -> None:
     """List all webhooks, oldest first."""
-    from tallymark_node.cli import json_output
-
     async with connected(options) as client:
         found = await client.webhooks.list()
-    if options.as_json:
-        output.document([json_output.webhook(webhook) for webhook in found])
-        return
-    if not found:
-        output.line("there are no webhooks yet; create one with `tallymark webhooks create URL`")
-        return
-    output.table(
-        ("webhook", "url", "accounts", "metrics", "pending", "dead", "state"),
-        [
-            (
-                webhook.id,
-                webhook.url,
-                _some(webhook.accounts),
-                _some(webhook.metric_codes),
-                f"{webhook.pending:,}",
-                f"{webhook.dead:,}",
-                _state(webhook),
-            )
-            for webhook in found
-        ],
-        numbers={4, 5},
+    rows = (
+        (
+            webhook.id,
+            webhook.url,
+            _some(webhook.accounts),
+            _some(webhook.metric_codes),
+            f"{webhook.pending:,}",
+            f"{webhook.dead:,}",
+            _state(webhook),
+        )
+        for webhook in found
     )
+    columns = ("webhook", "url", "accounts", "metrics", "pending", "dead", "state")
+    empty = "there are no webhooks yet; create one with `tallymark webhooks create URL`"
+    report_table(options, found, columns, rows, empty=empty, numbers={4, 5})
 
 
 @webhooks.command(short_help="Delete a webhook and its undelivered alerts.")
@@ -151,35 +131,24 @@ async def dead_letters(options: Options, webhook_id: str, limit: int | None, sca
         limit = limit or (LIMIT_MAX if options.as_json else LIMIT)
         letters = await client.webhooks.dead_letters(webhook_id, limit=limit)
         units = Units(await client.metrics.list(), scaled=scaled)
-    if options.as_json:
-        output.document([json_output.dead_letter(letter, units) for letter in letters])
-    elif not letters:
-        output.line("there are no dead letters")
-    else:
-        _letter_table(letters)
+    documents = (json_output.dead_letter(letter, units) for letter in letters)
+    rows = (
+        (
+            letter.alert.id,
+            letter.alert.account,
+            letter.alert.metric_code,
+            letter.alert.threshold_code,
+            f"{letter.attempts:,}",
+            f"{letter.first_at:%Y-%m-%d %H:%M:%S}",
+            f"{letter.last_at:%Y-%m-%d %H:%M:%S}",
+            letter.error,
+        )
+        for letter in letters
+    )
+    columns = ("alert", "account", "metric", "threshold", "attempts", "first (UTC)", "last (UTC)", "error")
+    report_table(options, documents, columns, rows, empty="there are no dead letters", numbers={1, 4})
     if letters.total > len(letters):
         output.say_more(f"there are {letters.total:,} dead letters: see --limit", as_json=options.as_json)
-
-
-def _letter_table(letters: list[DeadLetter]) -> None:
-
-    output.table(
-        ("alert", "account", "metric", "threshold", "attempts", "first (UTC)", "last (UTC)", "error"),
-        [
-            (
-                letter.alert.id,
-                letter.alert.account,
-                letter.alert.metric_code,
-                letter.alert.threshold_code,
-                f"{letter.attempts:,}",
-                f"{letter.first_at:%Y-%m-%d %H:%M:%S}",
-                f"{letter.last_at:%Y-%m-%d %H:%M:%S}",
-                letter.error,
-            )
-            for letter in letters
-        ],
-        numbers={1, 4},
-    )
 
 
 @webhooks.command(short_help="Retry the delivery of a webhook's dead letters.")
@@ -188,16 +157,10 @@ def _letter_table(letters: list[DeadLetter]) -> None:
 @client_command
 async def redeliver(options: Options, webhook_id: str, alert_ids: tuple[str, ...]) -> None:
     """Retry the delivery of WEBHOOK's dead letters: the given ALERT ids, or all of them."""
-    from tallymark_node.cli import json_output
-
     async with connected(options) as client:
         webhook = await client.webhooks.redeliver(webhook_id, list(alert_ids) or None)
-    if options.as_json:
-        output.document(json_output.webhook(webhook))
-    else:
-        output.line(
-            f"webhook {webhook.id}: {_state(webhook)}, {webhook.pending:,} pending, {webhook.dead:,} dead"
-        )
+    text = f"webhook {webhook.id}: {_state(webhook)}, {webhook.pending:,} pending, {webhook.dead:,} dead"
+    report(options, webhook, text)
 
 
 def _state(webhook: Webhook) -> str:

@@ -17,9 +17,9 @@ from tallymark_node.cli.common import (
     connected,
     metric,
 )
+from tallymark_node.cli.results import report
 from tallymark_node.cli.text.allowances import feature_measures
 from tallymark_node.cli.text.amounts import Measure, amount_text
-from tallymark_protocol.periods.instants import to_ns
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, Receipt, Taken
@@ -144,7 +144,6 @@ def _show_receipt(options: Options, receipt: Receipt) -> int | None:
 def _show_taken(options: Options, taken: Taken, measure: Measure) -> int | None:
     from tallymark_node.cli import json_output
 
-    retry_ns = None if taken.retry_at is None else to_ns(taken.retry_at)
     if options.as_json:
         output.document(json_output.take(taken, measure))
     else:
@@ -153,7 +152,9 @@ def _show_taken(options: Options, taken: Taken, measure: Measure) -> int | None:
             outcome += f"; {amount_text(taken.cap_left, measure)} left of the cap"
         elif taken.left is not None and taken.cap is None:
             outcome += f"; {amount_text(taken.left, measure)} left"
-        output.line(outcome + ("" if retry_ns is None else f"; retry at {output.moment(retry_ns)} UTC"))
+        if taken.retry_at is not None:
+            outcome += f"; retry at {output.moment(taken.retry_at)} UTC"
+        output.line(outcome)
     return None if taken else STATUS_REFUSED
 
 
@@ -189,11 +190,10 @@ async def _set_level(
         decimals = (await metric(client, code)).places or 0
         wanted = scale(value, decimals)
         change = await client.set_level(account, code, wanted, timestamp=time_ns, properties=properties)
-    if options.as_json:
-        output.document(
-            {"account": str(account), "metric": code, **output.exact(change=output.plain(change, decimals))}
-        )
-    else:
-        output.line(
-            f"the level is {output.number(wanted, decimals)}: a change of {output.number(change, decimals)}"
-        )
+    document = {
+        "account": str(account),
+        "metric": code,
+        **output.exact(change=output.plain(change, decimals)),
+    }
+    text = f"the level is {output.number(wanted, decimals)}: a change of {output.number(change, decimals)}"
+    report(options, document, text)

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 from tallymark_node import output
 from tallymark_node.cli.text.amounts import Measure, amount_text
-from tallymark_protocol.periods.instants import to_ns
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -35,11 +34,11 @@ def show_refusals(refusals: Refusals | None, measure: Measure) -> None:
     if refusals is None or not refusals.count:
         return
     output.line(
-        f"refusals of {refusals.feature} since {output.moment(to_ns(refusals.since))} UTC: {refusals.count:,}"
+        f"refusals of {refusals.feature} since {output.moment(refusals.since)} UTC: {refusals.count:,}"
     )
     rows = [
         (
-            output.moment(to_ns(one.at)),
+            output.moment(one.at),
             ("reservation" if one.is_reservation else "take")
             + (f", by the cap {one.cap}" if one.cap else "")
             + (f" for {one.cap_value}" if one.cap_value else ""),
