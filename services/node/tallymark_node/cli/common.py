@@ -24,7 +24,7 @@ import click
 
 from tallymark_node import output
 from tallymark_node.cli import parse
-from tallymark_node.cli.operation_progress import OperationProgress
+from tallymark_node.cli.progress import OperationProgress
 from tallymark_protocol.errors import (
     BackpressureError,
     ErrorCode,

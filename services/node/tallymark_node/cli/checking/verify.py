@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import sys
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -13,6 +12,7 @@ import msgspec
 
 from tallymark_node import output
 from tallymark_node.cli.common import STATUS_REFUSED, STATUS_USAGE, Failure, current_options, global_options
+from tallymark_node.cli.progress import ProgressLine
 from tallymark_node.data_folder import holds_store, store_count, store_folder
 from tallymark_protocol.errors import RemoteProtocolError, UnavailableError
 from tallymark_protocol.limits import DEDUP_WINDOW_NS
@@ -70,7 +70,7 @@ def verify(
 
     allow_most_open_files()  # a partition may map hundreds
     try:
-        report = verify_directory(data_dir, dedup_window_seconds, Progress())
+        report = verify_directory(data_dir, dedup_window_seconds, ProgressLine())
     except (UnavailableError, DiskError, OSError) as error:
         raise Failure(f"can't verify {data_dir}: {error}", STATUS_REFUSED, as_json=options.as_json) from error
     _show(report, as_json=options.as_json)
@@ -78,27 +78,7 @@ def verify(
         click.get_current_context().exit(STATUS_REFUSED)
 
 
-class Progress:
-    """One line of progress on a terminal's standard error, written over and over."""
-
-    def __init__(self) -> None:
-        self._is_terminal = sys.stderr.isatty()
-        self._said = ""
-
-    def __call__(self, what: str) -> None:
-        """Show what is being checked."""
-        if self._is_terminal and what != self._said:
-            self._said = what
-            sys.stderr.write(f"\r\x1b[K{what}")
-            sys.stderr.flush()
-
-    def end(self) -> None:
-        """Clear the line."""
-        if self._said:
-            sys.stderr.write("\r\x1b[K")
-
-
-def verify_directory(data_dir: Path, dedup_window_seconds: int | None, progress: Progress) -> Report:
+def verify_directory(data_dir: Path, dedup_window_seconds: int | None, progress: ProgressLine) -> Report:
     """Verify the coordinator's state, if it is embedded, and the stores' folders.
 
     Raises:

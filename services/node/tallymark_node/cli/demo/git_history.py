@@ -37,7 +37,9 @@ from tallymark_node import output
 from tallymark_node.cli.demo import git_log
 from tallymark_node.cli.demo.git_log import Change
 from tallymark_node.cli.demo.server import Outcome, ServerOptions, bar, serve, show_alerts
+from tallymark_node.cli.progress import ProgressBar
 from tallymark_node.cli.querying.usage import group_text
+from tallymark_node.output import many
 from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.system.clock import RealClock
@@ -279,18 +281,11 @@ class _Progress:
         self._loaded = loaded
         self._clock = RealClock()
         self._started = self._told = self._clock.monotonic_ns()
-        self._bar: Any = None
-        self._task: Any = None
+        self._bar: ProgressBar | None = None
 
     def __enter__(self) -> _Progress:
         if sys.stdout.isatty():
-            from rich.progress import Progress, SpinnerColumn, TextColumn
-
-            self._bar = Progress(
-                SpinnerColumn(), TextColumn("{task.description}"), console=output.console(), transient=True
-            )
-            self._task = self._bar.add_task(self._text(), total=None)
-            self._bar.start()
+            self._bar = ProgressBar(("spinner", "text"), self._text(), stderr=False)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -302,7 +297,7 @@ class _Progress:
         """Show the progress."""
         now = self._clock.monotonic_ns()
         if self._bar is not None:
-            self._bar.update(self._task, description=self._text())
+            self._bar.update(self._text())
         elif now - self._told >= _PLAIN_SECONDS * 10**9:
             self._told = now
             output.line(self._text())
@@ -311,7 +306,7 @@ class _Progress:
         loaded = self._loaded
         seconds = (self._clock.monotonic_ns() - self._started) / 1e9
         text = (
-            f"{_many(loaded.changes, 'change')} by {_many(len(loaded.names), 'author')} "
+            f"{many(loaded.changes, 'change')} by {many(len(loaded.names), 'author')} "
             f"as {loaded.events:,} events (five metrics each), stored in {seconds:.1f} s"
         )
         if loaded.duplicates:
@@ -428,10 +423,6 @@ async def _show_breakdown(client: AsyncClient, loaded: Loaded, account: str) -> 
         title=f"{_name(loaded, account)}: by top folder and file type, all time",
         numbers={2, 3},
     )
-
-
-def _many(count: int, name: str) -> str:
-    return f"{count:,} {name}" if count == 1 else f"{count:,} {name}s"
 
 
 def _name(loaded: Loaded, account: str) -> str:

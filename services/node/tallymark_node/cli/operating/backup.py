@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 import click
 
 from tallymark_node import output
-from tallymark_node.cli.checking.verify import Progress
 from tallymark_node.cli.common import (
     STATUS_INCOMPLETE,
     STATUS_REFUSED,
@@ -26,6 +25,7 @@ from tallymark_node.cli.common import (
     probe,
     tell,
 )
+from tallymark_node.cli.progress import ProgressLine
 from tallymark_node.output import iso, printable
 from tallymark_protocol.errors import (
     InvalidRequestError,
@@ -100,7 +100,7 @@ async def backup(
     from tallymark_runtime.system.randomness import new_random
 
     shown = without_secrets(target)
-    progress = Progress()
+    progress = ProgressLine()
     found = await find_coordinator(options, coordinator, coordinator_prefix)
     try:
         with interruptible():  # an interruption ends a running upload
@@ -314,7 +314,7 @@ def restore(
 
     if data_dir is None and not only_list:
         raise click.UsageError("give --data-dir DIR for the new data directory, or --list to see the backups")
-    progress = Progress()
+    progress = ProgressLine()
     try:
         storage = open_target(target)
         known = layout.numbers(storage)

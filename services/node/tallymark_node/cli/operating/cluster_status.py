@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from tallymark_node import output
 from tallymark_node.cli.common import tell
-from tallymark_node.output import console
+from tallymark_node.cli.progress import ProgressBar
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -57,23 +57,11 @@ class Progress:
     def __init__(self) -> None:
         self._total = 0
         self._told: tuple[int, int] | None = None
-        self._bar: Any = None
-        self._task: Any = None
+        self._bar: ProgressBar | None = None
 
     def __enter__(self) -> Progress:
         if sys.stderr.isatty():
-            from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
-
-            self._bar = Progress(
-                SpinnerColumn(),
-                BarColumn(),
-                TextColumn("{task.description}"),
-                TimeElapsedColumn(),
-                console=console(stderr=True),
-                transient=True,
-            )
-            self._task = self._bar.add_task("", total=None)
-            self._bar.start()
+            self._bar = ProgressBar(("spinner", "bar", "text", "elapsed"))
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -85,8 +73,7 @@ class Progress:
         self._total = max(self._total, sum(left))
         text = f"{left[0]:,} replicas and {left[1]:,} leaders to move"
         if self._bar is not None:
-            moved = self._total - sum(left)
-            self._bar.update(self._task, total=self._total or 1, completed=moved, description=text)
+            self._bar.update(text, self._total - sum(left), self._total or 1)
         elif left != self._told:
             tell(text)
         self._told = left

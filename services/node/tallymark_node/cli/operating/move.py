@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from tallymark_node import output
-from tallymark_node.cli.checking.verify import Progress
 from tallymark_node.cli.common import (
     STATUS_REFUSED,
     STATUS_STOPPED,
@@ -24,6 +23,7 @@ from tallymark_node.cli.common import (
     tell,
 )
 from tallymark_node.cli.operating.backup import coordinator_options, find_coordinator
+from tallymark_node.cli.progress import ProgressLine
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.limits import PARTITIONS_MAX
 
@@ -107,7 +107,7 @@ async def move(
     if new_coordinator is not None and not is_etcd(new_coordinator):
         raise InvalidRequestError(f"--new-coordinator must be etcd://…, not {new_coordinator!r}")
     given = {"node_id": node_id, "coordinator": new_coordinator, "coordinator_prefix": new_coordinator_prefix}
-    settings, progress = load(None, os.environ, given), Progress()
+    settings, progress = load(None, os.environ, given), ProgressLine()
 
     # An embedded coordinator comes back at another address, so waiting at the old one is of no use.
     impatient = dataclasses.replace(options, timeout=min(options.timeout, _COORDINATOR_S))

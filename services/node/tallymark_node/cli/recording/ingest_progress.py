@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from tallymark_node.cli.common import tell
-from tallymark_node.output import console
+from tallymark_node.cli.progress import ProgressBar
 
 if TYPE_CHECKING:
     from tallymark_files.ingestion.loader import Tally
     from tallymark_files.streams.compression import SourceFile
 
+_COLUMNS: Final = ("spinner", "bar", "text", "elapsed", "remaining")
 _PLAIN_SECONDS = 5  # between two lines of progress where there is no terminal
 
 
@@ -24,30 +25,11 @@ class Progress:
         self._clock = clock
         self._started = clock.monotonic_ns()
         self._told = self._started
-        self._bar: Any = None
-        self._task: Any = None
+        self._bar: ProgressBar | None = None
 
     def __enter__(self) -> Progress:
         if sys.stderr.isatty():
-            from rich.progress import (
-                BarColumn,
-                SpinnerColumn,
-                TextColumn,
-                TimeElapsedColumn,
-                TimeRemainingColumn,
-            )
-            from rich.progress import Progress as Bar
-
-            self._bar = Bar(
-                SpinnerColumn(),
-                BarColumn(),
-                TextColumn("{task.description}"),
-                TimeElapsedColumn(),
-                TimeRemainingColumn(),
-                console=console(stderr=True),
-            )
-            self._task = self._bar.add_task(self._text(0.0), total=self._source.size)
-            self._bar.start()
+            self._bar = ProgressBar(_COLUMNS, self._text(0.0), total=self._source.size, stays=True)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -64,7 +46,7 @@ class Progress:
         now = self._clock.monotonic_ns()
         seconds = (now - self._started) / 1e9
         if self._bar is not None:
-            self._bar.update(self._task, completed=self._source.position(), description=self._text(seconds))
+            self._bar.update(self._text(seconds), self._source.position())
         elif now - self._told >= _PLAIN_SECONDS * 10**9:
             self._told = now
             tell(self._text(seconds) + self._remaining(seconds))
