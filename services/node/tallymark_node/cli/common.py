@@ -224,10 +224,10 @@ def ignore_unread() -> Iterator[None]:
         _silence(sys.stdout)
 
 
-def confirm(question: str) -> None:
-    """Ask at a terminal before a step that can't be undone. Scripts use --yes."""
+def confirm(question: str, *, instead: str = "--yes") -> None:
+    """Ask at a terminal before a step that can't be undone. Scripts give the options `instead`."""
     if not sys.stdin.isatty():
-        raise click.UsageError("there is no terminal to ask for confirmation: give --yes")
+        raise click.UsageError(f"there is no terminal to ask for confirmation: give {instead}")
     ask(question)
 
 

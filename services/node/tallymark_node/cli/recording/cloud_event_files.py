@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+import shlex
+from typing import TYPE_CHECKING, Final
 
 from tallymark_node import output
 from tallymark_node.cli.common import STATUS_REFUSED, Options, ignore_unread, tell
-from tallymark_node.cli.recording.ingest_outcome import differing_note, warn
-from tallymark_node.cli.recording.staged_loads import StagedLoads
+from tallymark_node.cli.recording.ingest_outcome import confirm_load, differing_note, warn
+from tallymark_node.cli.recording.ingest_request import IN_FLIGHT, Request, saved_selection
 from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.messages import MetricList, MetricsResult
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, MetricSchema
-    from tallymark_files.formats.detection import Form
     from tallymark_files.formats.tables import BadRow
     from tallymark_files.ingestion.cloud_events import CloudPreview, CloudTable, CountedLines, Counting
     from tallymark_files.streams.compression import SourceFile
@@ -22,45 +22,23 @@ if TYPE_CHECKING:
 _TYPES_SHOWN: Final = 20
 
 
-class Choices(NamedTuple):
-    """What the command line says about a load."""
-
-    is_look: bool  # store nothing
-    confirm: Callable[[int], None]  # asks whether to load so many events, and raises if not
-    rejects_path: str | None
-    default_rejects: str
-    saved_options: str  # for loading the rejected lines later
-    where: tuple[str, ...]  # the conditions that an event must meet
-    in_flight: int
-    load_name: str | None
-    load_marker: str  # of the load's version; "": any
-    replaces: bool
-    applies: bool
-    has_rest: bool  # whether the file has the corrected lines of an earlier load
-
-
-class Done(NamedTuple):
-    """A load that has ended."""
-
-    status: int | None
-
-
 async def load_cloud_events(
     options: Options,
     client: AsyncClient,
     source: SourceFile,
-    form: Form,
-    choices: Choices,
+    request: Request,
     existing: dict[str, MetricSchema],
-) -> Done | None:
-    """Load a file of CloudEvents for which there are metrics; return None for any other file."""
+) -> int | None:
+    """Load a file of CloudEvents for which there are metrics, and return the exit status.
+
+    Return None for any other file.
+    """
     from tallymark import internal
 
-    table = None if source.is_live else await asyncio.to_thread(_table_of, source, form, choices.where)
+    table = None if source.is_live else await asyncio.to_thread(_table_of, source, request)
     if table is None:
         return None
     from tallymark_files.ingestion.cloud_events import check_loads, counting_of, preview_types
-    from tallymark_protocol.messages import MetricList, MetricsResult
 
     counting = counting_of(existing.values())
     look = await asyncio.to_thread(preview_types, table, counting)
@@ -71,35 +49,32 @@ async def load_cloud_events(
     await internal.call(
         client, MetricList(types=[kind for kind in look.types if kind in counting]), MetricsResult, None
     )
-    if choices.load_name is not None:
+    if request.load_name is not None:
         check_loads(existing[code] for code in look.counted)
     if not options.as_json:
         _show(source.name, look, counting, table.filtered)
-    if choices.is_look:
+    if request.is_look:
         warn((), table.warnings)
         if options.as_json:
-            _document(
-                types=dict(look.types),
-                counts_for=dict(look.counted),
-                rows=look.lines + table.filtered,
-                filtered=table.filtered,
-            )
-        return Done(None)
-    choices.confirm(look.counted.total())
-    return Done(await _Load(options, client, table, counting, choices, list(look.counted)).run())
+            counts = {"rows": look.lines + table.filtered, "filtered": table.filtered}
+            output.document({"types": dict(look.types), "counts_for": dict(look.counted), **counts})
+        return 0
+    if not request.is_sure:
+        confirm_load(look.counted.total())
+    return await _Load(options, client, table, counting, request).run(list(look.counted))
 
 
-def _table_of(source: SourceFile, form: Form, where: tuple[str, ...]) -> CloudTable | None:
+def _table_of(source: SourceFile, request: Request) -> CloudTable | None:
     """Return the file's table if it has CloudEvents."""
     from tallymark_files.cells.columns import UnclearError
     from tallymark_files.formats.detection import open_table
     from tallymark_files.ingestion.cloud_events import cloud_table
 
     try:
-        table = open_table(source, form)
+        table = open_table(source, request.form)
     except (InvalidRequestError, UnclearError):
         return None  # the other way to load it says what is wrong
-    return cloud_table(table, where)
+    return cloud_table(table, request.said.where)
 
 
 def _show(name: str, look: CloudPreview, counting: Counting, filtered: int) -> None:
@@ -122,50 +97,28 @@ class _Load:
     """Sends a file's events, several requests at a time."""
 
     def __init__(
-        self,
-        options: Options,
-        client: AsyncClient,
-        table: CloudTable,
-        counting: Counting,
-        choices: Choices,
-        metrics: list[str],
+        self, options: Options, client: AsyncClient, table: CloudTable, counting: Counting, request: Request
     ) -> None:
-        from tallymark_files.ingestion.rejects import Rejects
 
         self._options = options
         self._client = client
         self._table = table
         self._counting = counting
-        self._choices = choices
-        self._metrics = metrics
-        path = choices.rejects_path
-        self._rejects = Rejects(
-            path or choices.default_rejects,
-            table.header,
-            options=choices.saved_options,
-            replaces=path is not None,
-        )
-        self._staged = None
-        if choices.load_name is not None:
-            self._staged = StagedLoads(
-                client,
-                choices.load_name,
-                replaces=choices.replaces,
-                adds=choices.has_rest,
-                marker=choices.load_marker,
-            )
+        self._request = request
+        self._rejects = request.rejects(table.header, shlex.join(["--yes", *saved_selection(request)]))
+        self._staged = request.staged_loads(client)
         self.rows = self.stored = self.duplicates = self.differing = self.left_out = 0
         self._accounts: set[int | str] = set()  # at most about `ACCOUNTS_MAX`
 
-    async def run(self) -> int | None:
-        """Load the file; return the exit status."""
+    async def run(self, metrics: list[str]) -> int:
+        """Load the file, whose events count for `metrics`. Return the exit status."""
         from tallymark_files.ingestion.cloud_events import counted_lines
 
         pending: list[asyncio.Task[list[BadRow]]] = []
         parts = counted_lines(self._table, self._counting)
         try:
             while (usage := await asyncio.to_thread(next, parts, None)) is not None:
-                if len(pending) >= self._choices.in_flight:
+                if len(pending) >= (self._request.in_flight or IN_FLIGHT):
                     self._reject(await pending.pop(0))
                 pending.append(asyncio.create_task(self._send(usage)))
             while pending:
@@ -181,12 +134,12 @@ class _Load:
             self._report()
         if self._staged is not None:
             await self._staged.finish(
-                applies=self._choices.applies,
+                applies=self._request.applies,
                 rejected=self._rejects.count,
                 as_json=self._options.as_json,
-                metrics=self._metrics,
+                metrics=metrics,
             )
-        return STATUS_REFUSED if self._rejects.count else None
+        return STATUS_REFUSED if self._rejects.count else 0
 
     def _reject(self, rows: list[BadRow]) -> None:
         for row in rows:
@@ -211,16 +164,17 @@ class _Load:
 
         rejects, filtered = self._rejects, self._table.filtered
         if self._options.as_json:
-            _document(
-                rows=self.rows + filtered,
-                stored=self.stored,
-                duplicates=self.duplicates,
-                differing=self.differing,
-                rejected=rejects.count,
-                left_out=self.left_out + filtered,
-                filtered=filtered,
-                rejects_file=rejects.path if rejects.count else None,
-            )
+            document = {
+                "rows": self.rows + filtered,
+                "stored": self.stored,
+                "duplicates": self.duplicates,
+                "differing": self.differing,
+                "rejected": rejects.count,
+                "left_out": self.left_out + filtered,
+                "filtered": filtered,
+                "rejects_file": rejects.path if rejects.count else None,
+            }
+            output.document(document)
             return
         facts = [
             ("events in the file", f"{self.rows + filtered:,}"),
@@ -234,8 +188,3 @@ class _Load:
         output.facts(facts)
         for line, reason in rejects.first:
             tell(f"  line {line}: {output.printable(reason)}")
-
-
-def _document(**values: Any) -> None:
-
-    output.document(values)

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tallymark_node.cli.common import INSTANT, Options, client_command, connected
-from tallymark_node.cli.recording.ingest_request import KINDS, Request, as_before, request_of
-from tallymark_node.cli.recording.ingest_run import IN_FLIGHT, IngestRun
+from tallymark_node.cli.recording.ingest_request import IN_FLIGHT, KINDS, Request, as_before, request_of
+from tallymark_node.cli.recording.ingest_run import IngestRun
 from tallymark_protocol.errors import InvalidRequestError
 
 if TYPE_CHECKING:

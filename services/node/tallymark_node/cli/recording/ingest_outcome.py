@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from tallymark_node import output
-from tallymark_node.cli.common import Options, tell
+from tallymark_node.cli.common import Options, confirm, tell
 from tallymark_node.output import many
 
 if TYPE_CHECKING:
@@ -19,6 +19,11 @@ if TYPE_CHECKING:
     from tallymark_files.recognition.plan import FilePlan
 
 FILTER_ADVICE = "if such rows repeat other usage, leave them out with --where 'COLUMN!=TEXT'"
+
+
+def confirm_load(events: int) -> None:
+    """Ask whether to load so many events."""
+    confirm(f"load {many(events, 'event')}?", instead="--yes, or --metric and the columns")
 
 
 def differing_note(differing: int) -> str:

@@ -4,26 +4,31 @@ from __future__ import annotations
 
 import secrets
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
 
 from tallymark_node.cli import parse
+from tallymark_node.cli.recording.staged_loads import StagedLoads
 from tallymark_protocol.definitions.loads import FILE_MARK, MARK_DIGITS
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import transitions
 
 if TYPE_CHECKING:
+    from tallymark import AsyncClient
     from tallymark_files.formats.detection import Form
+    from tallymark_files.ingestion.rejects import Rejects
     from tallymark_files.mapping import Manner
     from tallymark_files.recognition.plan import FilePlan, Said
     from tallymark_files.streams.compression import SourceFile
 
+_TABS = {"\\t": "\t", "tab": "\t"}  # spellings of --delimiter
 _KINDS = {"csv": "csv", "json": "json", "jsonl": "json"}
 KINDS = tuple(_KINDS)
+IN_FLIGHT = 4  # the default of --in-flight
 
 
 class Request:
@@ -79,7 +84,7 @@ class Request:
         self.form = Form(
             kind=_KINDS.get(given["form"] or ""),
             encoding=given["encoding"],
-            delimiter={"\\t": "\t", "tab": "\t"}.get(delimiter, delimiter),
+            delimiter=_TABS.get(delimiter, delimiter),
             sheet=given["sheet"],
             member=given["member"],
             rows=given["rows"],
@@ -89,6 +94,26 @@ class Request:
     def says_metric(self) -> bool:
         """Whether the caller knows what to load: then there is no question."""
         return self.said.metric is not None or self.said.metric_column is not None
+
+    def rejects(self, header: Sequence[str], options: str) -> Rejects:
+        """Return the file for rejected rows, which remembers the `options` that load them."""
+        from tallymark_files.ingestion.rejects import Rejects
+
+        path = self.rejects_path
+        return Rejects(path or _rejects_path(self.file), header, options=options, replaces=path is not None)
+
+    def staged_loads(self, client: AsyncClient) -> StagedLoads | None:
+        """Return the loads that receive the events; None without --load."""
+        if self.load_name is None:
+            return None
+        return StagedLoads(
+            client,
+            self.load_name,
+            replaces=self.replaces,
+            adds=self.has_rest,
+            marker=self.load_marker,
+            metric=self.said.metric or "",
+        )
 
     def answered(self, option: str, answer: str) -> None:
         """Take the answer to a question as if the command line had it."""
@@ -119,10 +144,7 @@ def request_of(file: str, given: dict[str, Any]) -> Request:
         )
     if given["time"] is not None and given["at"] is not None:
         raise click.UsageError("give either --time (a column) or --at (one time for all rows), not both")
-    if (
-        given["delimiter"] is not None
-        and len(given["delimiter"].replace("\\t", "\t").replace("tab", "\t")) != 1
-    ):
+    if given["delimiter"] not in {None, *_TABS} and len(given["delimiter"]) != 1:
         raise click.BadParameter("must be one character", param_hint="--delimiter")
     if given["zone"] is not None:
         try:
@@ -243,3 +265,13 @@ def _properties(items: tuple[str, ...]) -> tuple[tuple[str, str], ...] | None:
             raise click.BadParameter(f"property {key!r:.80} is given twice", param_hint="--property")
         found[key] = column or key
     return tuple(found.items()) or None
+
+
+def _rejects_path(file: str) -> str:
+    """Return the name of an input's file of rejected rows; different inputs have different ones."""
+    if file == "-":
+        return "rejects.csv"
+    if file.endswith(".csv"):
+        return f"{file.removesuffix('.csv')}.rejects.csv"
+    # Keep the name of `usage` apart from that of `usage.csv`.
+    return f"{file}{'.' if '.' in file.rpartition('/')[2] else '-'}rejects.csv"

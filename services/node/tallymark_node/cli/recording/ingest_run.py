@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shlex
 import sys
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -12,17 +11,17 @@ import click
 import msgspec
 
 from tallymark_node.cli import parse
-from tallymark_node.cli.common import STATUS_REFUSED, Options, answerable, ask, failure, ignore_unread, tell
+from tallymark_node.cli.common import STATUS_REFUSED, Options, answerable, failure, ignore_unread, tell
 from tallymark_node.cli.recording.ingest_outcome import (
+    confirm_load,
     report,
     tell_of_repeats,
     warn,
     warn_of_repeats,
     warn_of_source,
 )
-from tallymark_node.cli.recording.ingest_request import Request, saved, saved_selection
+from tallymark_node.cli.recording.ingest_request import IN_FLIGHT, Request, saved
 from tallymark_node.cli.recording.staged_loads import StagedLoads
-from tallymark_node.output import many
 from tallymark_protocol.errors import ErrorCode, NotAllowedError, NotFoundError, TallymarkError
 from tallymark_protocol.periods.boundaries import ALL_TIME
 
@@ -33,10 +32,6 @@ if TYPE_CHECKING:
     from tallymark_files.recognition.plan import FilePlan
     from tallymark_files.rows.notations import Forms
     from tallymark_files.streams.compression import SourceFile
-    from tallymark_node.cli.recording.cloud_event_files import Choices
-
-
-IN_FLIGHT = 4
 
 
 class IngestRun:
@@ -62,11 +57,9 @@ class IngestRun:
         existing = {schema.code: schema for schema in await self._client.metrics.list()}
         self._check_metric(existing)
         if not request.says_metric:
-            done = await load_cloud_events(
-                self._options, self._client, self._source, request.form, self._choices(), existing
-            )
-            if done is not None:
-                return done.status
+            status = await load_cloud_events(self._options, self._client, self._source, request, existing)
+            if status is not None:
+                return status
         found = await self._planned(existing)
         if found is None:
             report(self._options, Tally(), None, 0.0, is_derived=False)
@@ -87,7 +80,7 @@ class IngestRun:
             if not any(metric.events for metric in look.metrics.values()):
                 raise click.ClickException("the file has no event that could be loaded")
             if not request.is_sure:
-                self._confirm(sum(metric.events for metric in look.metrics.values()))
+                confirm_load(sum(metric.events for metric in look.metrics.values()))
         for schema in plan.new:
             await self._client.metrics.create(schema)
         return await self._load(table, await self._with_decimals(plan), forms)
@@ -101,26 +94,6 @@ class IngestRun:
             await staged.finish(
                 applies=request.applies, rejected=0, as_json=self._options.as_json, metrics=metrics
             )
-
-    def _choices(self) -> Choices:
-        """Return what the command line says about any load."""
-        from tallymark_node.cli.recording.cloud_event_files import Choices
-
-        request = self._request
-        return Choices(
-            is_look=request.is_look,
-            confirm=lambda events: None if request.is_sure else self._confirm(events),
-            rejects_path=request.rejects_path,
-            default_rejects=_rejects_path(request.file),
-            saved_options=shlex.join(["--yes", *saved_selection(request)]),
-            where=request.said.where,
-            in_flight=request.in_flight or IN_FLIGHT,
-            load_name=request.load_name,
-            load_marker=request.load_marker,
-            replaces=request.replaces,
-            applies=request.applies,
-            has_rest=request.has_rest,
-        )
 
     def _check_metric(self, existing: dict[str, MetricSchema]) -> None:
 
@@ -221,13 +194,6 @@ class IngestRun:
                 self._ask(error)
                 forms.manner = self._request.manner
 
-    def _confirm(self, events: int) -> None:
-        if not sys.stdin.isatty():
-            raise click.UsageError(
-                "there is no terminal to ask for confirmation: give --yes, or --metric and the columns"
-            )
-        ask(f"load {many(events, 'event')}?")
-
     async def _with_decimals(self, plan: FilePlan) -> FilePlan:
         """Record in an unused metric that its values are scaled by 10^6, for later runs without --scaled."""
         from tallymark.reading.kept_time import unless_deleted
@@ -253,7 +219,6 @@ class IngestRun:
 
         from tallymark_files.cells.columns import UnclearError
         from tallymark_files.ingestion.loader import Tally, load_table
-        from tallymark_files.ingestion.rejects import Rejects
         from tallymark_node.cli.recording.ingest_progress import Progress
         from tallymark_node.input_files import Pipe
         from tallymark_runtime.system.clock import RealClock
@@ -262,23 +227,9 @@ class IngestRun:
         path = request.rejects_path
         if path is not None and _is_same_file(request.file, path):
             raise click.UsageError("--rejects names the input file itself: choose another file")
-        rejects = Rejects(
-            path or _rejects_path(request.file),
-            table.header,
-            options=saved(plan, forms.settled(), request),
-            replaces=path is not None,
-        )
+        rejects = request.rejects(table.header, saved(plan, forms.settled(), request))
         is_ordered = any(schema.aggregation.needs_order for schema in plan.schemas.values())
-        staged = None
-        if request.load_name is not None:
-            staged = StagedLoads(
-                self._client,
-                request.load_name,
-                replaces=request.replaces,
-                adds=request.has_rest,
-                marker=request.load_marker,
-                metric=request.said.metric or "",
-            )
+        staged = request.staged_loads(self._client)
         warn_of_source(plan, request.manner)
         # With a column of metrics, the rows show which metrics the file has.
         warn_of_repeats(plan, request.manner, {measure.metric for measure in plan.mapping.measures})
@@ -349,16 +300,6 @@ def _has_terminal() -> bool:
 
 def _quoted(value: str) -> str:
     return "''" if not value else f"'{value}'" if not value.isalnum() else value
-
-
-def _rejects_path(file: str) -> str:
-    """Return the name of an input's file of rejected rows; different inputs have different ones."""
-    if file == "-":
-        return "rejects.csv"
-    if file.endswith(".csv"):
-        return f"{file.removesuffix('.csv')}.rejects.csv"
-    # Keep the name of `usage` apart from that of `usage.csv`.
-    return f"{file}{'.' if '.' in file.rpartition('/')[2] else '-'}rejects.csv"
 
 
 def _is_same_file(file: str, path: str) -> bool:
