@@ -18,7 +18,7 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
@@ -132,32 +132,38 @@ def global_options(*, at_group: bool) -> Callable[[F], F]:
     )
 
 
-def current_options(server: str | None, as_json: bool, timeout: float | None) -> Options:
-    """Combine a command's own global options with the ones before its name."""
-    outer = click.get_current_context().find_object(Options) or Options()
-    return Options(
-        server=server if server is not None else outer.server,
-        as_json=as_json or outer.as_json,
-        timeout=timeout if timeout is not None else outer.timeout,
-    )
+def with_options(function: Callable[..., int | None]) -> Callable[..., None]:
+    """Make a command of a function whose first argument is its `Options`, and which returns its exit status.
 
-
-def client_command(
-    function: Callable[..., Coroutine[Any, Any, int | None]],
-) -> Callable[..., None]:
-    """Make a command of an async function whose first argument is its `Options`."""
+    The command's own global options win over the ones before its name.
+    """
 
     @functools.wraps(function)
     def run(server: str | None, as_json: bool, timeout: float | None, **arguments: Any) -> None:
-        options = current_options(server, as_json, timeout)
-        status = execute(options, lambda: function(options, **arguments))
-        if status:
-            click.get_current_context().exit(status)
+        context = click.get_current_context()
+        outer = context.find_object(Options) or Options()
+        options = Options(
+            server=outer.server if server is None else server,
+            as_json=as_json or outer.as_json,
+            timeout=outer.timeout if timeout is None else timeout,
+        )
+        if status := function(options, **arguments):
+            context.exit(status)
 
     return global_options(at_group=False)(run)
 
 
-def execute(options: Options, make: Callable[[], Coroutine[Any, Any, int | None]]) -> int | None:
+def client_command(function: Callable[..., Coroutine[Any, Any, int | None]]) -> Callable[..., None]:
+    """Like `with_options`, for an async function that runs with the environment's credentials."""
+
+    @functools.wraps(function)
+    def run(options: Options, **arguments: Any) -> int | None:
+        return _execute(options, lambda: function(options, **arguments))
+
+    return with_options(run)
+
+
+def _execute(options: Options, make: Callable[[], Coroutine[Any, Any, int | None]]) -> int | None:
     """Run a coroutine and return its status.
 
     Raises:
@@ -404,43 +410,28 @@ async def clocks(client: AsyncClient, schemas: Iterable[MetricSchema]) -> dict[s
     return await client.metrics.zones(elsewhere) if elsewhere else {}
 
 
-class Account(click.ParamType[int | str]):
-    """An account on the command line: a number or a name."""
+class Parsed(click.ParamType[T]):
+    """A value on the command line that a function reads. The function raises InvalidRequestError."""
 
-    name = "account"
+    def __init__(self, name: str, read: Callable[[str], T]) -> None:
+        self.name = name
+        self._read = read
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int | str:
-        """Read it."""
-        if isinstance(value, int):
-            return value
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> T:
+        """Read a text. A default is a value already."""
         try:
-            return parse.account(value)
+            return self._read(value) if isinstance(value, str) else cast("T", value)
         except InvalidRequestError as error:
             self.fail(error.message, param, ctx)
 
 
-class Instant(click.ParamType[int]):
-    """An instant on the command line, as nanoseconds since the Unix epoch."""
-
-    name = "when"
-
-    def __init__(self, advice: str = parse.INSTANT_HELP) -> None:
-        self._advice = advice  # the valid forms, for errors
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """Read it."""
-        if isinstance(value, int):
-            return value
-        try:
-            return parse.instant_ns(value, self._advice)
-        except InvalidRequestError as error:
-            self.fail(error.message, param, ctx)
-
-
-ACCOUNT = Account()
-INSTANT = Instant()
-LOCAL_INSTANT = Instant(parse.LOCAL_HELP)
+ACCOUNT = Parsed("account", parse.account)
+INSTANT = Parsed("when", parse.instant_ns)
+LOCAL_INSTANT = Parsed("when", functools.partial(parse.instant_ns, advice=parse.LOCAL_HELP))
 YES = click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
 SCALED = click.option(
     "--scaled", is_flag=True, help="Show values with six decimals. [default: the metric's decimals]"
+)
+BY = click.option(
+    "--by", multiple=True, metavar="KEY", help="Group by this dimension, with one row per value; repeatable."
 )

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import errno
 import os
 import signal
+import socket
 import sys
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -11,10 +15,9 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from tallymark_node.cli.common import STATUS_REFUSED, STATUS_UNAVAILABLE, Failure, failure
+from tallymark_protocol.errors import TallymarkError
 
 if TYPE_CHECKING:
-    import asyncio
-
     from tallymark_node.config import Settings
 
 
@@ -37,10 +40,8 @@ def run_server(
     from tallymark_runtime.system.process import tune
 
     tune()
-    import asyncio
 
     from tallymark_core import CoreMissingError
-    from tallymark_protocol.errors import TallymarkError
     from tallymark_runtime.disk import DiskError
     from tallymark_runtime.system.loops import run as run_loop
 
@@ -68,10 +69,6 @@ def run_server(
 
 def _check_port(host: str, port: int) -> None:
     """Raise the OSError for a port that is in use, before anything is written."""
-    import contextlib
-    import errno
-    import socket
-
     if not port:
         return
     # Other problems with the address are reported when the server listens.
@@ -97,9 +94,6 @@ def _stop_early() -> None:
 
 
 def _start_problem(error: Exception, settings: Settings | None, role: str | None) -> str:
-    import errno
-    import socket
-
     number = getattr(error, "errno", None)
     path = getattr(error, "filename", None)
     where = f"{settings.host}:{settings.port}" if settings is not None else "that port"
@@ -125,7 +119,7 @@ async def until(
     needs_recovery: Callable[[], bool] = lambda: False,
 ) -> int:
     """Wait until one of the events is set. Return the exit status: 0 unless it was one of `failed`."""
-    import asyncio
+    from tallymark_runtime.system.tasks import stop_tasks
 
     waiting = [asyncio.ensure_future(event.wait()) for event in (stop, *failed, *also)]
     done = asyncio.get_running_loop().create_future()
@@ -139,9 +133,7 @@ async def until(
     try:
         await done
     finally:
-        for task in waiting:
-            task.cancel()
-        await asyncio.gather(*waiting, return_exceptions=True)
+        await stop_tasks(*waiting)
     if any(event.is_set() for event in failed):
         from tallymark_runtime.recovery.records import HOW_TO_RECOVER
 

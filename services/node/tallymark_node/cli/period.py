@@ -72,7 +72,12 @@ def period_options(
 
 
 def choose_period(
-    period: str | None, start_ns: int | None, end_ns: int | None, *, with_units: bool, zone: str | None = None
+    period: str | None,
+    start_ns: int | None,
+    end_ns: int | None,
+    *,
+    with_units: bool = False,
+    zone: str | None = None,
 ) -> Period | PeriodSpec:
     """Turn the period options into a period.
 

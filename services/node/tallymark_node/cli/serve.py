@@ -18,11 +18,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tallymark_node.cli.common import current_options, failure, global_options
+from tallymark_node.cli.common import Options, with_options
 from tallymark_node.cli.definitions.commands import apply_at_start, read_file
 from tallymark_node.cli.launcher import print_progress, run_server, until
 from tallymark_node.data_folder import store_count
-from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.limits import PARTITIONS_MAX
 
 if TYPE_CHECKING:
@@ -30,9 +29,10 @@ if TYPE_CHECKING:
     from tallymark_node.config import Settings
     from tallymark_runtime.cluster.move_switch import MoveCatalog, Switch
 
-_LAST_NEWS_S = (
-    0.5  # a role waits so long after a move: other roles may follow a coordinator that its process embeds
-)
+# How long a role waits after a move: other roles may follow a coordinator that its process embeds.
+_LAST_NEWS_S = 0.5
+_FILE = click.Path(dir_okay=False, path_type=Path)
+_CONFIG = click.option("--config", type=_FILE, metavar="FILE", help="TOML file with settings.")
 
 
 @click.command()
@@ -59,12 +59,7 @@ _LAST_NEWS_S = (
     help="Number of processes, or auto for one per core. [default: 1, or the number that last served this "
     "data directory]",
 )
-@click.option(
-    "--config",
-    type=click.Path(dir_okay=False, path_type=Path),
-    metavar="FILE",
-    help="TOML file with settings.",
-)
+@_CONFIG
 @click.option(
     "--test-clock",
     is_flag=False,
@@ -76,7 +71,7 @@ _LAST_NEWS_S = (
 @click.option(
     "--apply",
     "definitions",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=_FILE,
     metavar="FILE",
     help="Apply this definitions file before `ready`, without asking. Nothing that the file lacks is "
     "deleted.",
@@ -88,10 +83,7 @@ def dev(config: Path | None, definitions: Path | None, **given: Any) -> None:
     Ctrl-C stops the server. The data stays in the data directory for the next start.
     """
     settings = _settings(config, given)
-    try:
-        file = None if definitions is None else read_file(definitions)
-    except TallymarkError as error:
-        raise failure(error) from error
+    file = None if definitions is None else read_file(definitions)
     data_dir = Path(settings.data_dir).resolve()
     run_server(settings, lambda stop: _dev(settings, data_dir, file, stop))
 
@@ -103,12 +95,7 @@ def dev(config: Path | None, definitions: Path | None, **given: Any) -> None:
     required=True,
     help="Role to run; ingest is the gateway.",
 )
-@click.option(
-    "--config",
-    type=click.Path(dir_okay=False, path_type=Path),
-    metavar="FILE",
-    help="TOML file with settings.",
-)
+@_CONFIG
 def run(role: str, config: Path | None) -> None:
     """Run one role of a cluster in its own process.
 
@@ -151,41 +138,26 @@ def run(role: str, config: Path | None) -> None:
     metavar="N",
     help="Meter only the newest N file changes. Without --git, uses Tallymark's own repository.",
 )
-@global_options(at_group=False)
-def demo(
-    path: Path | None,
-    port: int,
-    api_port: int | None,
-    data_dir: str | None,
-    limit: int | None,
-    server: str | None,
-    as_json: bool,
-    timeout: float | None,
-) -> None:
+@with_options
+def demo(options: Options, path: Path | None, limit: int | None, **given: Any) -> None:
     """Run a demo with four months of usage of a fictional service, including plans, limits and alerts.
 
     With --git, the demo meters a repository's history instead: every changed file of every commit is an
     event, and authors are accounts. In a terminal, the server keeps running until Ctrl-C, so that you can try
     your own queries.
     """
-    options = current_options(server, as_json, timeout)
-    if server is not None:
+    if click.get_current_context().params["server"] is not None:
         raise click.UsageError("the demo starts its own server and takes no --server")
     from tallymark_node.cli.demo import git_history as history_demo
     from tallymark_node.cli.demo import service
     from tallymark_node.cli.demo.server import ServerOptions
 
     stay = sys.stdin.isatty() and sys.stdout.isatty()
-    serving = ServerOptions(
-        port=port, api_port=api_port, data_dir=data_dir, stay=stay, timeout=options.timeout
-    )
+    serving = ServerOptions(**given, stay=stay, timeout=options.timeout)
     if path is None and limit is None:
         run_server(None, lambda stop: service.run(serving, stop, print_progress))
         return
-    try:
-        repository = history_demo.repository(path)
-    except TallymarkError as error:
-        raise failure(error) from error
+    repository = history_demo.repository(path)
     run_server(None, lambda stop: history_demo.run(serving, repository, limit, stop, print_progress))
 
 
@@ -208,10 +180,7 @@ def bench(arguments: tuple[str, ...]) -> None:
 def _settings(config: Path | None, overrides: dict[str, Any]) -> Settings:
     from tallymark_node.config import load, unknown_variables
 
-    try:
-        settings = load(config, os.environ, overrides)
-    except TallymarkError as error:
-        raise failure(error) from error
+    settings = load(config, os.environ, overrides)
     for warning in unknown_variables(os.environ):
         print_progress(f"warning: {warning}")
     return settings
@@ -268,7 +237,8 @@ async def _role(role: str, settings: Settings, stop: asyncio.Event) -> int:
         while True:
             async with role_module.running(role, settings, report, stop) as running:
                 settle()
-                click.echo(f"ready {role}={running.address} {_telemetry(running.monitor.address)}".rstrip())
+                telemetry = f" telemetry={running.monitor.address}" if running.monitor.address else ""
+                click.echo(f"ready {role}={running.address}{telemetry}")
                 _end_once_moved(running.moving, report, after_s=_LAST_NEWS_S)
                 status = await until(
                     stop,
@@ -302,7 +272,3 @@ def _end_once_moved(moving: MoveCatalog, report: Callable[[str], object], after_
     moving.on_ended = lambda switch: asyncio.get_running_loop().call_later(after_s, end, switch)
     if moving.switch is not None:
         moving.use(moving.switch)  # the cluster may have moved while the roles started
-
-
-def _telemetry(address: str) -> str:
-    return f"telemetry={address} " if address else ""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -23,6 +23,7 @@ from tallymark_node.cli.catalog.plans import plans
 from tallymark_node.cli.checking.compare import compare
 from tallymark_node.cli.checking.recount import recount
 from tallymark_node.cli.checking.verify import verify
+from tallymark_node.cli.common import failure
 from tallymark_node.cli.correcting.corrections import corrections, explain, voided
 from tallymark_node.cli.correcting.loads import loads
 from tallymark_node.cli.correcting.outbox import outbox
@@ -50,6 +51,7 @@ from tallymark_node.cli.recording.ingest import ingest
 from tallymark_node.cli.recording.send import level, send
 from tallymark_node.cli.serve import bench, demo, dev, run
 from tallymark_node.cli.servers_for_tests import servers_for_tests
+from tallymark_protocol.errors import TallymarkError
 
 _GRANTS: Final = click.Group("grants", help="Grant accounts allowances and credits.")
 _CHECK: Final = click.Group("check", help="Verify stored data, totals and statements.")
@@ -118,6 +120,13 @@ _HIDDEN: Final = (
 
 class RootCommand(click.Group):
     """The `tallymark` command, whose help lists commands by section."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run a command, and report an error of the project's tree as one line."""
+        try:
+            return super().invoke(ctx)
+        except TallymarkError as error:
+            raise failure(error) from error
 
     def format_commands(self, _: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the sections."""

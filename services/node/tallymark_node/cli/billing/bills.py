@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from tallymark_node import output
-from tallymark_node.cli.common import ACCOUNT, STATUS_REFUSED, Options, ask, client_command, connected
+from tallymark_node.cli.common import ACCOUNT, BY, STATUS_REFUSED, Options, ask, client_command, connected
 from tallymark_node.cli.correcting.effects import cause_of
 from tallymark_node.cli.text.amounts import amount_text, measure_of, unit_names
 from tallymark_node.output import many
@@ -25,9 +25,7 @@ if TYPE_CHECKING:
 @click.command(short_help="Show an account's bill: usage, overage and adjustments.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("period", default="current")
-@click.option(
-    "--by", multiple=True, metavar="KEY", help="Group by this dimension, with one row per value; repeatable."
-)
+@BY
 @client_command
 async def bill(options: Options, account: int | str, period: str, by: tuple[str, ...]) -> None:
     """Show the bill of ACCOUNT for PERIOD: current (the default), last, or a month such as 2026-11.

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import click
 
-from tallymark_node.cli.common import Options, client_command, connected, metric, tell
+from tallymark_node.cli.common import BY, Options, client_command, connected, metric, tell
 from tallymark_node.output import many
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.limits import DECIMALS_MAX
@@ -52,9 +52,7 @@ _ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
     is_flag=True,
     help="With --feature: add a column for the overage that occurred under a hard limit or in a trial.",
 )
-@click.option(
-    "--by", multiple=True, metavar="KEY", help="Group by this dimension, with one row per value; repeatable."
-)
+@BY
 @click.option(
     "--adjustments",
     "invoice",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -47,7 +47,11 @@ def senders() -> None:
 )
 @click.option("--kind", type=click.Choice(KINDS), help="With --url: the kind of API that the URL accepts.")
 @click.option(
-    "--account", "accounts", type=ACCOUNT, multiple=True, help="Report only this account's usage; repeatable."
+    "--account",
+    "account_ids",
+    type=ACCOUNT,
+    multiple=True,
+    help="Report only this account's usage; repeatable.",
 )
 @click.option(
     "--start",
@@ -72,36 +76,14 @@ def senders() -> None:
     "account.",
 )
 @client_command
-async def create(
-    options: Options,
-    metric: str,
-    secret: str,
-    event_name: str,
-    url: str,
-    kind: str | None,
-    accounts: tuple[int | str, ...],
-    start: int | None,
-    report_time: str | None,
-    in_units: bool,
-    name: str,
-) -> None:
+async def create(options: Options, metric: str, start: int | None, **terms: Any) -> None:
     """Create a sender that reports the usage of METRIC per hour, each unit exactly once.
 
     METRIC must be a count or a sum.
     """
     async with connected(options) as client:
-        made = await client.senders.create(
-            metric,
-            secret=secret,
-            kind=kind,
-            url=url,
-            event_name=event_name,
-            name=name,
-            account_ids=accounts,
-            start=await instant_by_clocks(client, metric, start),
-            report_time=report_time,
-            in_units=in_units,
-        )
+        start = await instant_by_clocks(client, metric, start)
+        made = await client.senders.create(metric, start=start, **terms)
     if options.as_json:
         print_json(made)
         return
@@ -307,8 +289,7 @@ def _say(options: Options, sender: Sender) -> None:
 
 
 def _backlog(backlog: Backlog) -> str:
-    accounts = f"{many(backlog.accounts, 'account')}"
-    return f"{backlog.amount:,} from {accounts}" if backlog.accounts else "nothing"
+    return f"{backlog.amount:,} from {many(backlog.accounts, 'account')}" if backlog.accounts else "nothing"
 
 
 def _state(sender: Sender) -> str:

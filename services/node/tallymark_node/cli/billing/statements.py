@@ -163,24 +163,16 @@ async def settle(
 @period_options("last")
 @click.option("--output", "path", metavar="FILE", help="File to write. [default: standard output]")
 @client_command
-async def create(
-    options: Options,
-    account: int | str,
-    code: str,
-    period: str | None,
-    start_ns: int | None,
-    end_ns: int | None,
-    path: str | None,
-) -> None:
+async def create(options: Options, account: int | str, code: str, path: str | None, **when: Any) -> None:
     """Write a statement of ACCOUNT's usage of METRIC: a document that never changes.
 
     The period must be on a closed bill, or sealed after the metric's grace period.
     """
     async with connected(options) as client:
         schema = await metric(client, code)
-        if period is None and start_ns is None and end_ns is None:
-            period = "last"
-        bounds = choose_period(period, start_ns, end_ns, with_units=False, zone=schema.time_zone)
+        if all(value is None for value in when.values()):
+            when["period"] = "last"
+        bounds = choose_period(**when, zone=schema.time_zone)
         found = await client.statement(account, code, bounds)
     if path is None:
         sys.stdout.write(found.text + "\n")

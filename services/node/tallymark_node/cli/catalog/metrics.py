@@ -24,7 +24,7 @@ from tallymark_node.output import number
 from tallymark_protocol.arithmetic.aggregations import AGGREGATION_NAMES
 from tallymark_protocol.errors import AlreadyExistsError, InvalidRequestError
 from tallymark_protocol.limits import DECIMALS_MAX
-from tallymark_protocol.model import TIME_UNITS, TimeUnit
+from tallymark_protocol.model import TIME_UNITS
 
 if TYPE_CHECKING:
     from tallymark import Backfilled, DimensionFilter, MetricSchema
@@ -146,8 +146,6 @@ async def create(
     options: Options,
     code: str,
     agg: str,
-    time_unit: TimeUnit | None,
-    ends_with_period: bool,
     period: str,
     cycle_day: int | None,
     zone: str,
@@ -155,13 +153,11 @@ async def create(
     threshold: tuple[str, ...],
     grace: str | None,
     unique: str | None,
-    retain_raw_days: int | None,
     decimals: int | None,
     also: str | None,
     counted: str | None,
-    name: str,
-    description: str,
     scaled: bool,
+    **fields: Any,
 ) -> None:
     """Create the metric CODE.
 
@@ -184,13 +180,9 @@ async def create(
         time_zone=zone,
         unique_type=UniqueType[(unique or "uint64").upper()],
         grace_seconds=None if grace is None else parse.duration_seconds(grace),
-        name=name,
-        description=description,
-        retain_raw_days=retain_raw_days,
         decimals=decimals,
         source=None if source is None else EventSource(metric=source),
-        time_unit=time_unit,
-        ends_with_period=ends_with_period,
+        **fields,
     )
     # Events of sealed periods are refused, so the periods of a metric are sealed once it has its earlier
     # events.
@@ -303,13 +295,10 @@ async def update(
     dimension: tuple[str, ...],
     threshold: tuple[str, ...],
     retire: tuple[str, ...],
-    name: str | None,
-    description: str | None,
-    retain_raw_days: int | None,
-    decimals: int | None,
     grace: str | None,
     scaled: bool,
-) -> int | None:
+    **given: Any,
+) -> None:
     """Update the metric CODE.
 
     You can add thresholds and dimension values, retire thresholds, and set the name, description, retention,
@@ -317,37 +306,31 @@ async def update(
     metric already has is ignored.
     """
     additions = parse.added_dimension_values(dimension)
-    values = (name, description, retain_raw_days, decimals, grace)
-    if not additions and not threshold and not retire and values == (None,) * len(values):
+    fields = {name: value for name, value in given.items() if value is not None}
+    if not (additions or threshold or retire or fields) and grace is None:
         raise InvalidRequestError(
             "nothing to change: give --dimension, --threshold, --retire, --name, --description, "
             "--retain-raw-days, --decimals or --grace"
         )
-    grace_seconds = None if grace is None else parse.duration_seconds(grace)
+    if grace is not None:
+        fields["grace_seconds"] = parse.duration_seconds(grace)
+    if fields.get("retain_raw_days") == 0:  # forever
+        fields["retain_raw_days"] = None
     parse.thresholds(threshold, SCALED_DECIMALS)  # refuse nonsense without asking a server
     async with connected(options) as client:
         before = await metric(client, code)
 
         def edited(schema: MetricSchema) -> MetricSchema:
-            if decimals is not None:
-                schema = msgspec.structs.replace(schema, decimals=decimals)
+            schema = msgspec.structs.replace(schema, **fields)
             kept = _retired(schema, retire)
             added = parse.thresholds(threshold, Units([schema], scaled=scaled).of(code))
+            thresholds = [*kept, *(item for item in added if item not in kept)]
             return msgspec.structs.replace(
-                schema,
-                filters=_with_values(schema, additions),
-                thresholds=[*kept, *(item for item in added if item not in kept)],
-                name=schema.name if name is None else name,
-                description=schema.description if description is None else description,
-                retain_raw_days=schema.retain_raw_days
-                if retain_raw_days is None
-                else retain_raw_days or None,
-                grace_seconds=schema.grace_seconds if grace_seconds is None else grace_seconds,
+                schema, filters=_with_values(schema, additions), thresholds=thresholds
             )
 
         changed = await client.metrics.edit(code, edited)
     report(options, changed, f"updated metric {code}" if changed != before else f"metric {code} is unchanged")
-    return None
 
 
 def _with_values(schema: MetricSchema, additions: dict[str, list[str]]) -> list[DimensionFilter]:

@@ -80,17 +80,14 @@ def differences_from_archive(
             "arrived after the closing: verify it with a server"
         )
     out = set() if corrected is None else _taken_out(corrected)
-    for _ in range(_ATTEMPTS - 1):
+    for _ in range(_ATTEMPTS):
         try:
             return _differences(statement, folder, out)
-        except FileNotFoundError:
-            continue  # a server has merged the file with others meanwhile
-    try:
-        return _differences(statement, folder, out)
-    except FileNotFoundError as error:
-        raise InvalidRequestError(
-            f"the archive lacks the file {error.filename}: copy it there from the archive's remote storage"
-        ) from None
+        except FileNotFoundError as error:  # a server may have merged the file with others meanwhile
+            lacking = error.filename
+    raise InvalidRequestError(
+        f"the archive lacks the file {lacking}: copy it there from the archive's remote storage"
+    )
 
 
 def _taken_out(listed: Path) -> set[tuple[int, int]]:

@@ -153,11 +153,8 @@ async def _timeline_of(client: AsyncClient, schema: MetricSchema, answer: Usage)
     """Return the timeline of an answer, as of the moment at which the store has worked it out."""
     from tallymark import internal
 
-    zone, held, period = (
-        (await client.metrics.zones([schema.code]))[schema.code],
-        answer.value.held,
-        answer.period,
-    )
+    zone = (await client.metrics.zones([schema.code]))[schema.code]
+    held, period = answer.value.held, answer.period
     now_ns = (
         internal.server_ns(client)
         if held is None or held == NOTHING_HELD
@@ -198,14 +195,7 @@ _COUNTS = frozenset({"count", "unique"})  # fields without a unit
 @SCALED
 @client_command
 async def recount(
-    options: Options,
-    account: int | str,
-    code: str,
-    period: str | None,
-    start_ns: int | None,
-    end_ns: int | None,
-    with_events: bool,
-    scaled: bool,
+    options: Options, account: int | str, code: str, with_events: bool, scaled: bool, **when: Any
 ) -> int | None:
     """Recount ACCOUNT's total of METRIC from raw events, and compare the result with the running total.
 
@@ -217,10 +207,10 @@ async def recount(
     """
     from tallymark_node.cli import json_output
 
-    choose_period(period, start_ns, end_ns, with_units=False)  # as in `usage`
+    choose_period(**when)  # as in `usage`
     async with connected(options) as client:
         schema = await metric(client, code)
-        bounds = choose_period(period, start_ns, end_ns, with_units=False, zone=schema.time_zone)
+        bounds = choose_period(**when, zone=schema.time_zone)
         answer = await client.query(account, code, bounds, alone=True)
         number = await client.account_number(account)
         units = Units([schema], scaled=scaled)
@@ -312,9 +302,9 @@ def _both_facts(
         recounted |= {name: None for name in recounted if getattr(value, name) is None}
     # Without events a field may be 0 or None.
     found = {name: getattr(value, name) for name in recounted}
-    return found if recounted["count"] else {
-        name: found[name] or recounted[name] for name in found
-    }, recounted
+    if not recounted["count"]:
+        found = {name: found[name] or recounted[name] for name in found}
+    return found, recounted
 
 
 def _told(refused: Refused) -> str:

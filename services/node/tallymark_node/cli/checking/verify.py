@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from tallymark_node import output
-from tallymark_node.cli.common import STATUS_REFUSED, STATUS_USAGE, Failure, current_options, global_options
+from tallymark_node.cli.common import STATUS_REFUSED, STATUS_USAGE, Failure, Options, with_options
 from tallymark_node.cli.progress import ProgressLine
 from tallymark_node.data_folder import holds_store, store_count, store_folder
 from tallymark_protocol.errors import RemoteProtocolError, UnavailableError
@@ -42,14 +42,8 @@ _SHOWN_MAX = 100  # findings; all are in the JSON document
     help="How long the cluster remembers event ids; needed only if the coordinator isn't in this directory. "
     "[default: 35 days]",
 )
-@global_options(at_group=False)
-def verify(
-    data_dir: Path,
-    dedup_window_seconds: int | None,
-    server: str | None,
-    as_json: bool,
-    timeout: float | None,
-) -> None:
+@with_options
+def verify(options: Options, data_dir: Path, dedup_window_seconds: int | None) -> int | None:
     """Verify all data in a stopped server's directory, and recount its totals.
 
     The command verifies the checksums of the log, the checkpoints and the archive, compares the archive with
@@ -64,7 +58,6 @@ def verify(
 
     Exit status: 0 if there are no findings; 1 if there are findings; 2 if a store's folder is missing.
     """
-    options = current_options(server, as_json, timeout)
     from tallymark_runtime.disk import DiskError
     from tallymark_runtime.system.system_calls import allow_most_open_files
 
@@ -74,8 +67,7 @@ def verify(
     except (UnavailableError, DiskError, OSError) as error:
         raise Failure(f"can't verify {data_dir}: {error}", STATUS_REFUSED, as_json=options.as_json) from error
     _show(report, as_json=options.as_json)
-    if report.count:
-        click.get_current_context().exit(STATUS_REFUSED)
+    return STATUS_REFUSED if report.count else None
 
 
 def verify_directory(data_dir: Path, dedup_window_seconds: int | None, progress: ProgressLine) -> Report:
@@ -145,25 +137,18 @@ def _coordinator(folder: Path, report: Report) -> Cluster | None:
     if not folder.is_dir():
         report.note("the coordinator's state is not in this directory, and was not checked")
         return None
-    path = "coordinator/coordinator.state"
     try:
         image = read_image(folder)
-    except DamagedStateError as error:
-        report.find(error.message, file=path)
-        report.advise(advice.DIRECTORY)
-        return None
-    report.looked_at("coordinator states")
-    found = [item for item in image.items if item.key == CLUSTER] if image is not None else []
-    if not found:
-        report.find("the coordinator's state has no cluster", file=path)
-        report.advise(advice.DIRECTORY)
-        return None
-    try:
-        return decode_value(Cluster, found[0])
-    except RemoteProtocolError as error:
-        report.find(error.message, file=path)
-        report.advise(advice.DIRECTORY)
-        return None
+        report.looked_at("coordinator states")
+        for item in () if image is None else image.items:
+            if item.key == CLUSTER:
+                return decode_value(Cluster, item)
+        problem = "the coordinator's state has no cluster"
+    except (DamagedStateError, RemoteProtocolError) as error:
+        problem = error.message
+    report.find(problem, file="coordinator/coordinator.state")
+    report.advise(advice.DIRECTORY)
+    return None
 
 
 def _show(report: Report, *, as_json: bool) -> None:

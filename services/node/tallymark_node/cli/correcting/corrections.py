@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -36,20 +36,13 @@ _STATES = {"in_force": "in force", "reverted": "reverted", "incomplete": "incomp
 @click.argument("code", metavar="METRIC")
 @period_options()
 @client_command
-async def explain(
-    options: Options,
-    account: int | str,
-    code: str,
-    period: str | None,
-    start_ns: int | None,
-    end_ns: int | None,
-) -> None:
+async def explain(options: Options, account: int | str, code: str, **when: Any) -> None:
     """Break ACCOUNT's total of METRIC down into events, loads and voided events, and show any refusals."""
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         schema = await metric(client, code)
-        bounds = choose_period(period, start_ns, end_ns, with_units=False, zone=schema.time_zone)
+        bounds = choose_period(**when, zone=schema.time_zone)
         found = await client.explain(account, code, bounds)
         made = await _corrections_in(client, account, code, found.period)
         adjustments = await client.adjustments.list(code, account=account, settled=True) if made else ()

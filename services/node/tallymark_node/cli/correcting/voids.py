@@ -209,14 +209,8 @@ async def amend(
         schema = await metric(client, request.code)
         right = None if value is None else scale(value, schema.places or 0)
         if request.is_correction:
-            return await _correct(
-                options,
-                client,
-                schema,
-                request,
-                {"value": right, "factor": factor, "properties": properties},
-                "",
-            )
+            amendment = {"value": right, "factor": factor, "properties": properties}
+            return await _correct(options, client, schema, request, amendment)
         assert request.account is not None, "one event is of one account"
         found = await client.amend(
             request.account,
@@ -237,7 +231,7 @@ async def _correct(
     schema: MetricSchema,
     request: _Request,
     amendment: dict[str, Any],
-    with_load: str,
+    with_load: str = "",
 ) -> int | None:
     """Show what a correction would change, ask, and apply it."""
     shown, preview = await EffectShown.of(client), await _preview(client, schema, request, amendment)
@@ -287,9 +281,7 @@ async def _preview(
         where.setdefault(key, []).append(value)
     return await client.corrections.preview(
         request.code,
-        choose_period(
-            request.period, request.start_ns, request.end_ns, with_units=False, zone=schema.time_zone
-        ),
+        choose_period(request.period, request.start_ns, request.end_ns, zone=schema.time_zone),
         account=request.account,
         where=where,
         id_prefix=request.id_prefix,

@@ -19,38 +19,33 @@ if TYPE_CHECKING:
 from tallymark_node.cli.text.allowances import EVERY, feature_measures, limit_terms
 from tallymark_node.cli.text.amounts import UNLIMITED, InUnit, Measure, amount_text, decimals_of, parse_amount
 
+_OVERAGE = click.option(
+    "--overage", metavar="AMOUNT", help="Make the limit soft, with at most this much overage, or `unlimited`."
+)
+
 
 @click.command(short_help="Grant an account an amount of a feature.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("feature")
 @click.argument("amount")
 @click.option(
-    "--id",
-    "grant_id",
-    metavar="ID",
-    help="Idempotency key: retries with the same ID create the grant only once.",
+    "--id", metavar="ID", help="Idempotency key: retries with the same ID create the grant only once."
 )
 @click.option(
     "--every",
     type=click.Choice(EVERY),
     help="Make the grant recurring: it resets every day, month or year. [default: one-time]",
 )
-@click.option("--starts", type=INSTANT, metavar="WHEN", help="When the grant starts. [default: now]")
-@click.option("--expires", type=INSTANT, metavar="WHEN", help="When the grant expires. [default: never]")
 @click.option(
-    "--overage", metavar="AMOUNT", help="Make the limit soft, with at most this much overage, or `unlimited`."
+    "--starts", "starts_at", type=INSTANT, metavar="WHEN", help="When the grant starts. [default: now]"
 )
+@click.option(
+    "--expires", "expires_at", type=INSTANT, metavar="WHEN", help="When the grant expires. [default: never]"
+)
+@_OVERAGE
 @client_command
 async def grant(
-    options: Options,
-    account: int | str,
-    feature: str,
-    amount: str,
-    grant_id: str | None,
-    every: Any,
-    starts: int | None,
-    expires: int | None,
-    overage: str | None,
+    options: Options, account: int | str, feature: str, amount: str, overage: str | None, **terms: Any
 ) -> None:
     """Grant ACCOUNT an AMOUNT of FEATURE.
 
@@ -59,16 +54,7 @@ async def grant(
     async with connected(options) as client:
         measure = (await feature_measures(client)).get(feature)
         stored = parse_amount(amount, measure)
-        made = await client.grant(
-            account,
-            feature,
-            stored,
-            id=grant_id,
-            every=every,
-            starts_at=starts,
-            expires_at=expires,
-            **limit_terms(overage, measure),
-        )
+        made = await client.grant(account, feature, stored, **terms, **limit_terms(overage, measure))
     shown = amount_text(stored, measure) if isinstance(measure, InUnit) else amount
     text = f"granted {shown} of {feature}" if made else "the account already has this grant"
     report(options, {"granted": made}, text)
@@ -118,9 +104,7 @@ def _cell(amount: int | None, in_document: str | None, measure: Measure) -> str:
 @click.argument("feature")
 @click.argument("grant_id", metavar="ID")
 @click.option("--amount", metavar="AMOUNT", help="New amount, or `unlimited`.")
-@click.option(
-    "--overage", metavar="AMOUNT", help="Make the limit soft, with at most this much overage, or `unlimited`."
-)
+@_OVERAGE
 @click.option("--hard", is_flag=True, help="Make the limit hard, which allows no overage.")
 @click.option("--expires", type=INSTANT, metavar="WHEN", help="New expiry time.")
 @click.option("--never-expires", is_flag=True, help="Remove the expiry time.")

@@ -8,7 +8,7 @@ import click
 
 from tallymark_node import output
 from tallymark_node.cli import parse
-from tallymark_node.cli.common import ACCOUNT, INSTANT, Instant, Options, client_command, connected
+from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, Parsed, client_command, connected
 from tallymark_node.cli.text import allowances
 from tallymark_node.cli.text.allowances import allowances_text, feature_measures
 from tallymark_node.cli.text.amounts import Measures, decimals_by_feature
@@ -21,20 +21,16 @@ if TYPE_CHECKING:
     from tallymark import Subscription
 
 
-class _When(click.ParamType[int | str]):
-    """When a change takes effect: `now`, `term_end`, `month_end`, or an instant."""
-
-    name = "when"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int | str:
-        """Read it."""
-        if value in {"now", "term_end", "month_end"}:
-            return str(value)
-        return Instant(f"now, term_end, month_end, or {parse.INSTANT_HELP}").convert(value, param, ctx)
+def _parse_when(text: str) -> int | str:
+    """Read when a change takes effect: `now`, `term_end`, `month_end`, or an instant."""
+    if text in {"now", "term_end", "month_end"}:
+        return text
+    return parse.instant_ns(text, f"now, term_end, month_end, or {parse.INSTANT_HELP}")
 
 
 def _when(text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    return click.option("--when", type=_When(), metavar="[now|term_end|month_end|WHEN]", help=text)
+    kind = Parsed("when", _parse_when)
+    return click.option("--when", type=kind, metavar="[now|term_end|month_end|WHEN]", help=text)
 
 
 _CHANGE_WHEN = (

@@ -146,9 +146,8 @@ class _Comparison:
                 continue
             old, new, notes = present.get(code), changed[code], []
             if old is not None:
-                new = replace(
-                    new, version=old.version
-                )  # so the server refuses to overwrite a concurrent change
+                # With the version, the server refuses to overwrite a concurrent change.
+                new = replace(new, version=old.version)
                 count = sum(self._present.subscribers.get(code, {}).values())
                 notes.append(
                     f"a new version; {migration_advice(code, count) if count else 'it has no subscribers'}"

@@ -99,9 +99,8 @@ async def _accounts_of(client: AsyncClient, code: str, period: Period) -> set[in
 
 
 async def _has_uncounted_events(client: AsyncClient, code: str) -> bool:
-    parts: LoadsResult = await internal.call(
-        client, LoadList(code), LoadsResult, None
-    )  # `loads.list` omits the voided events
+    # `loads.list` omits the voided events.
+    parts: LoadsResult = await internal.call(client, LoadList(code), LoadsResult, None)
     return bool(parts.loads or await client.corrections.list(code))
 
 

@@ -19,7 +19,7 @@ from tallymark import AsyncClient, MetricSchema
 from tallymark_node import output
 from tallymark_node.cli.common import Units, clocks
 from tallymark_node.cli.launcher import until
-from tallymark_node.cli.querying.alerts import ALERT_COLUMNS, alert_row, all_alerts
+from tallymark_node.cli.querying.alerts import ALERT_COLUMNS, alert_row, read_alerts
 from tallymark_node.config import load
 
 ALERTS_SHOWN: Final = 6
@@ -100,7 +100,7 @@ def bar(value: int, *, most: int) -> str:
 
 async def show_alerts(client: AsyncClient, schemas: list[MetricSchema]) -> None:
     """Print the number of alerts, and some of them."""
-    alerts = await all_alerts(client, None, None, ALERTS_READ_MAX)
+    alerts = [alert async for alert in read_alerts(client, ALERTS_READ_MAX)]
     zones = await clocks(client, schemas)
     # Show the latest periods first, and in each the highest values first.
     alerts.sort(key=lambda alert: (-alert.period.start_ns, -alert.value_at_cross, alert.id))

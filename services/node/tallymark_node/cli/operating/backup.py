@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,12 +17,12 @@ from tallymark_node.cli.common import (
     Failure,
     Options,
     client_command,
-    current_options,
     failure,
-    global_options,
     interruptible,
     probe,
+    stacked,
     tell,
+    with_options,
 )
 from tallymark_node.cli.progress import ProgressLine
 from tallymark_node.output import iso, printable
@@ -35,6 +34,7 @@ from tallymark_protocol.errors import (
     TallymarkError,
     UnavailableError,
 )
+from tallymark_protocol.messages import ClusterInfo, ClusterStatus
 
 if TYPE_CHECKING:
     from tallymark_node.backup.layout import Backup
@@ -43,25 +43,26 @@ if TYPE_CHECKING:
     from tallymark_runtime.object_stores.targets import Target
 
 
-def coordinator_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the options that name a running cluster's coordinator, for `find_coordinator`."""
-    url = click.option(
+COORDINATOR_PREFIX = click.option(
+    "--coordinator-prefix",
+    metavar="TEXT",
+    help="Prefix of the cluster's keys in etcd. [default: the setting `coordinator_prefix`]",
+)
+# The options that name a running cluster's coordinator, for `find_coordinator`.
+COORDINATOR = stacked(
+    click.option(
         "--coordinator",
         metavar="URL",
         help="The cluster's coordinator, in the format of the setting `coordinator`. [default: the "
         "coordinator embedded in a store of --server]",
-    )
-    prefix = click.option(
-        "--coordinator-prefix",
-        metavar="TEXT",
-        help="Prefix of the cluster's keys in etcd. [default: the setting `coordinator_prefix`]",
-    )
-    return url(prefix(command))
+    ),
+    COORDINATOR_PREFIX,
+)
 
 
 @click.command(short_help="Back up a running cluster to a folder or a bucket.")
 @click.argument("target")
-@coordinator_options
+@COORDINATOR
 @click.option(
     "--digests",
     is_flag=True,
@@ -139,14 +140,12 @@ async def backup(
             "TALLYMARK_CLUSTER_SECRET_FILE for this command"
         )
     for lacking in summary.incomplete:
-        click.echo(
-            printable(_incomplete(lacking.partition, lacking.reason, lacking.raw_events_from)), err=True
-        )
+        click.echo(_incomplete(lacking.partition, lacking.reason, lacking.raw_events_from), err=True)
     return STATUS_INCOMPLETE if summary.incomplete else None
 
 
 def _incomplete(partition: int, reason: str, raw_events_from: int) -> str:
-    return (
+    return printable(
         f"incomplete: partition {partition} without its archive: {reason}; its totals are complete, and its "
         f"raw events start at offset {raw_events_from}"
     )
@@ -161,8 +160,7 @@ async def find_coordinator(options: Options, url: str | None, prefix: str | None
     from tallymark_runtime.coordinator.factory import EMBEDDED
     from tallymark_runtime.system.randomness import new_random
 
-    given = {"coordinator": url, "coordinator_prefix": prefix}
-    settings = load(None, os.environ, {name: value for name, value in given.items() if value is not None})
+    settings = load(None, os.environ, {"coordinator": url, "coordinator_prefix": prefix})
     if settings.coordinator != EMBEDDED:
         return open_coordinator_of(settings, new_random())
     return await _embedded(options)
@@ -173,7 +171,6 @@ async def _embedded(options: Options) -> Coordinator:
 
     A gateway knows the stores, and one of them has the coordinator.
     """
-    from tallymark_protocol.messages import ClusterInfo, ClusterStatus
     from tallymark_runtime.cluster.records import CLUSTER
     from tallymark_runtime.coordinator.remote import RemoteCoordinator
     from tallymark_runtime.network.peer import PeerClient
@@ -262,8 +259,9 @@ async def _embedded(options: Options) -> Coordinator:
     "`erasure_list`]",
 )
 @click.option("--list", "only_list", is_flag=True, help="List the backups instead of restoring.")
-@global_options(at_group=False)
+@with_options
 def restore(
+    options: Options,
     target: str,
     data_dir: Path | None,
     number: int | None,
@@ -274,9 +272,6 @@ def restore(
     is_separate: bool,
     erasure_list: str | None,
     only_list: bool,
-    server: str | None,
-    as_json: bool,
-    timeout: float | None,
 ) -> None:
     """Restore a backup into a new data directory.
 
@@ -300,7 +295,6 @@ def restore(
     If a restore into etcd fails partway, retry it with the same backup and node id. If the command then
     reports that a cluster already exists, choose another --coordinator-prefix.
     """
-    options = current_options(server, as_json, timeout)
     from tallymark_node.backup import layout
     from tallymark_node.backup.restore import Restorer
     from tallymark_node.config import load
@@ -349,8 +343,7 @@ def restore(
         else:
             asyncio.run(_restore_into(restorer, coordinator, settings.coordinator_prefix))
     except TallymarkError as error:
-        problem = failure(error, as_json=options.as_json)
-        raise problem from error
+        raise failure(error, as_json=options.as_json) from error
     except (DiskError, OSError, CheckpointError) as error:
         raise Failure(f"can't restore: {error}", STATUS_REFUSED, as_json=options.as_json) from error
     finally:
@@ -373,7 +366,7 @@ def restore(
             "end-restore`"
         )
     for part in backup.incomplete:
-        click.echo(printable(_incomplete(part.partition, part.archive_problem, part.raw_start)), err=True)
+        click.echo(_incomplete(part.partition, part.archive_problem, part.raw_start), err=True)
 
 
 def _erased_accounts(location: str) -> list[int]:
@@ -389,8 +382,7 @@ def _erased_accounts(location: str) -> list[int]:
     if location and not found:
         raise NotFoundError(
             f"{without_secrets(location)} lists no erased account: give the correct location, or "
-            "--erasure-list "
-            "'' if no account was erased"
+            "--erasure-list '' if no account was erased"
         )
     return found
 
@@ -427,9 +419,7 @@ def _list(target: str, storage: Target, known: list[int], *, as_json: bool) -> N
         for backup in backups:
             output.line(_told(backup) + f", of cluster {backup.cluster.cluster_id}" * has_several)
             for part in backup.incomplete:
-                output.line(
-                    f"    {printable(_incomplete(part.partition, part.archive_problem, part.raw_start))}"
-                )
+                output.line(f"    {_incomplete(part.partition, part.archive_problem, part.raw_start)}")
         for sentence in damaged:
             output.line(sentence)
     if damaged:

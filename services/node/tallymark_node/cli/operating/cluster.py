@@ -8,14 +8,14 @@ change.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from tallymark_node import output
-from tallymark_node.cli.common import STATUS_REFUSED, Options, client_command, failure, probe, tell
+from tallymark_node.cli.common import STATUS_REFUSED, Options, client_command, failure, probe, stacked, tell
 from tallymark_node.cli.operating.cluster_status import (
     Progress,
     blockers,
@@ -28,9 +28,16 @@ from tallymark_node.cli.operating.cluster_status import (
     show_status,
 )
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError
-
-if TYPE_CHECKING:
-    from tallymark_protocol.messages import Call, ClusterInfo
+from tallymark_protocol.messages import (
+    Call,
+    ClusterChange,
+    ClusterDrain,
+    ClusterEndRestore,
+    ClusterInfo,
+    ClusterRebalance,
+    ClusterReplace,
+    ClusterStatus,
+)
 
 POLL_SECONDS = 0.5
 SAY_SECONDS = 1.0  # after so long a wait, the command says what it waits for
@@ -42,19 +49,20 @@ def cluster() -> None:
     """Back up, restore and grow a server or a cluster, and place replicas on its stores."""
 
 
-def _waiting(function: Callable[..., Any]) -> Callable[..., Any]:
-    function = click.option(
-        "--within",
-        type=click.FloatRange(min=0.0),
-        metavar="SECONDS",
-        help="Stop waiting after this many seconds, and exit with status 1.",
-    )(function)
-    return click.option(
+_WAITING = stacked(
+    click.option(
         "--wait/--no-wait",
         default=True,
         show_default=True,
         help="Wait until all replicas and leaders are in place.",
-    )(function)
+    ),
+    click.option(
+        "--within",
+        type=click.FloatRange(min=0.0),
+        metavar="SECONDS",
+        help="Stop waiting after this many seconds, and exit with status 1.",
+    ),
+)
 
 
 @cluster.command(short_help="Show stores, partitions, leaders and replicas.")
@@ -75,7 +83,7 @@ async def status(options: Options, check: bool) -> int | None:
 
 @cluster.command()
 @click.argument("node")
-@_waiting
+@_WAITING
 @client_command
 async def drain(options: Options, node: str, wait: bool, within: float | None) -> int | None:
     """Move all replicas off a store.
@@ -83,8 +91,6 @@ async def drain(options: Options, node: str, wait: bool, within: float | None) -
     When the command finishes, the store NODE is empty and you can stop it. The store gets no new replicas
     until you run `tallymark cluster undrain`.
     """
-    from tallymark_protocol.messages import ClusterDrain
-
     return await _change(options, ClusterDrain(node), wait=wait, within=within, done=f"{node} is empty")
 
 
@@ -96,8 +102,6 @@ async def undrain(options: Options, node: str) -> int | None:
 
     Run `tallymark cluster rebalance` to move replicas to the store.
     """
-    from tallymark_protocol.messages import ClusterDrain
-
     done = f"{node} can receive replicas again; `tallymark cluster rebalance` gives it its share"
     return await _change(options, ClusterDrain(node, undo=True), wait=False, within=None, done=done)
 
@@ -108,7 +112,7 @@ async def undrain(options: Options, node: str) -> int | None:
     type=click.IntRange(min=1),
     help="New number of replicas per partition. [default: unchanged]",
 )
-@_waiting
+@_WAITING
 @client_command
 async def rebalance(options: Options, copies: int | None, wait: bool, within: float | None) -> int | None:
     """Spread replicas and leaders evenly over the stores, with as few moves as possible.
@@ -117,8 +121,6 @@ async def rebalance(options: Options, copies: int | None, wait: bool, within: fl
     `tallymark cluster replace`), unless you reduce the number of replicas: those replicas are then removed
     first.
     """
-    from tallymark_protocol.messages import ClusterRebalance
-
     call = ClusterRebalance(copies or 0)
     return await _change(options, call, wait=wait, within=within, done="the cluster is balanced")
 
@@ -132,7 +134,7 @@ async def rebalance(options: Options, copies: int | None, wait: bool, within: fl
     metavar="NODE",
     help="Store that receives the replicas. [default: the stores with the fewest replicas]",
 )
-@_waiting
+@_WAITING
 @client_command
 async def replace(
     options: Options, node: str, successor: str, wait: bool, within: float | None
@@ -141,8 +143,6 @@ async def replace(
 
     If NODE comes back, it gets no new replicas until you run `tallymark cluster undrain`.
     """
-    from tallymark_protocol.messages import ClusterReplace
-
     call = ClusterReplace(node, successor)
     return await _change(options, call, wait=wait, within=within, done=f"{node} is replaced")
 
@@ -192,10 +192,7 @@ class _Gateway:
 
     async def status(self) -> ClusterInfo:
         """Ask for the cluster's status."""
-        from tallymark_protocol.messages import ClusterInfo, ClusterStatus
-
-        info = await self.call(ClusterStatus(), ClusterInfo)
-        assert isinstance(info, ClusterInfo)
+        info: ClusterInfo = await self.call(ClusterStatus(), ClusterInfo)
         return info
 
 
@@ -223,8 +220,6 @@ async def end_restore(options: Options) -> int | None:
 
     Exit status: 1 if some partitions couldn't be reached; the command lists them.
     """
-    from tallymark_protocol.messages import ClusterEndRestore, ClusterInfo
-
     async with open_gateway(options) as gateway:
         info = await gateway.call(ClusterEndRestore(), ClusterInfo)
     left = [item for item in info.partitions if item.restored_ns >= 0]
@@ -244,8 +239,6 @@ async def end_restore(options: Options) -> int | None:
 
 async def _change(options: Options, call: Call, *, wait: bool, within: float | None, done: str) -> int | None:
     """Make a change, wait until it is carried out, and report it. Return the exit status."""
-    from tallymark_protocol.messages import ClusterChange
-
     async with open_gateway(options) as gateway:
         change = await gateway.call(call, ClusterChange)
         if not options.as_json:

@@ -22,7 +22,7 @@ from tallymark_node.cli.common import (
     probe,
     tell,
 )
-from tallymark_node.cli.operating.backup import coordinator_options, find_coordinator
+from tallymark_node.cli.operating.backup import COORDINATOR, find_coordinator
 from tallymark_node.cli.progress import ProgressLine
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.limits import PARTITIONS_MAX
@@ -49,7 +49,7 @@ _PORT_FREE_S: Final = 3.0  # for which the command waits for the old server's en
     required=True,
     help="Data directory to create; it must be new or empty.",
 )
-@coordinator_options
+@COORDINATOR
 @click.option("--node-id", help="Id of the node that receives the data. [default: the setting `node_id`]")
 @click.option(
     "--new-coordinator",

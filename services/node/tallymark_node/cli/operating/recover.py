@@ -11,8 +11,10 @@ import click
 
 from tallymark_node import output
 from tallymark_node.cli.common import YES, Options, ask, client_command, tell
+from tallymark_node.cli.operating.backup import COORDINATOR_PREFIX
 from tallymark_node.cli.operating.cluster import POLL_SECONDS, open_gateway
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
+from tallymark_protocol.messages import ClusterChange, ClusterRecover
 
 if TYPE_CHECKING:
     from tallymark_runtime.coordinator import Coordinator
@@ -23,11 +25,7 @@ if TYPE_CHECKING:
 @click.option(
     "--coordinator", metavar="URL", help="The etcd://… URL of the cluster's etcd, which may be empty."
 )
-@click.option(
-    "--coordinator-prefix",
-    metavar="TEXT",
-    help="Prefix of the cluster's keys in etcd. [default: the setting `coordinator_prefix`]",
-)
+@COORDINATOR_PREFIX
 @click.option("--without", multiple=True, metavar="STORE", help="Don't wait for this store. Repeatable.")
 @click.option(
     "--keys",
@@ -82,8 +80,7 @@ async def recover(
     if coordinator is None:
         await _begin_at_gateway(options)
         return
-    given = {"coordinator": coordinator, "coordinator_prefix": coordinator_prefix}
-    settings = load(None, os.environ, {name: value for name, value in given.items() if value is not None})
+    settings = load(None, os.environ, {"coordinator": coordinator, "coordinator_prefix": coordinator_prefix})
     etcd = open_coordinator_of(settings, new_random())
     try:
         if not report:
@@ -96,7 +93,6 @@ async def recover(
 
 
 async def _begin_at_gateway(options: Options) -> None:
-    from tallymark_protocol.messages import ClusterChange, ClusterRecover
 
     async with open_gateway(options) as gateway:
         change = await gateway.call(ClusterRecover(), ClusterChange)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tallymark_node.cli.common import unless_unknown
+from tallymark_protocol.messages import RetentionGet, RetentionInfo
 from tallymark_protocol.periods.bill_periods import month_name
 from tallymark_protocol.periods.horizons import Horizons
 from tallymark_protocol.periods.instants import SECOND_NS, rfc3339
@@ -16,7 +17,6 @@ if TYPE_CHECKING:
 async def retention_status(client: AsyncClient) -> tuple[str, list[str]]:
     """Return what is kept, and what holds retention back. Raises TallymarkError."""
     from tallymark import internal
-    from tallymark_protocol.messages import RetentionGet, RetentionInfo
 
     def kept(horizons: Horizons) -> str:
         rest = f"everything from {month_name(horizons.month)}" if horizons.month else "all billing periods"

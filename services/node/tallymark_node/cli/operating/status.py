@@ -145,9 +145,9 @@ async def status(options: Options) -> int | None:
                 return await _LINES[name](options, client)
         except TimeoutError:
             return _Summary("unknown", [f"{name}: the server didn't answer in time"])
+        except NotAllowedError:
+            return _Summary("not covered by your key", [])
         except TallymarkError as error:
-            if isinstance(error, NotAllowedError):
-                return _Summary("not covered by your key", [])
             return _Summary("unknown", [f"{name}: {error.message}"])
         except click.ClickException as error:
             if isinstance(error.__cause__, NotAllowedError):

@@ -10,8 +10,7 @@ from pathlib import Path
 import click
 
 from tallymark_node import output
-from tallymark_node.cli.common import STATUS_REFUSED, Failure, failure
-from tallymark_protocol.errors import TallymarkError
+from tallymark_node.cli.common import STATUS_REFUSED, Failure
 from tallymark_protocol.periods.boundaries import from_ns
 
 
@@ -42,8 +41,6 @@ def init(folder: Path, nodes: tuple[str, ...]) -> None:
 
     try:
         written = make(folder, nodes or ("localhost=127.0.0.1,::1",), from_ns(RealClock().now_ns()))
-    except TallymarkError as error:
-        raise failure(error) from error
     except OSError as error:
         raise Failure(f"{error.filename}: {error.strerror}", STATUS_REFUSED) from error
     for path in written:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -32,39 +32,28 @@ def webhooks() -> None:
     "generated] [env: TALLYMARK_WEBHOOK_SECRET]",
 )
 @click.option(
-    "--account", "accounts", type=ACCOUNT, multiple=True, help="Only alerts for this account; repeatable."
+    "--account", "account_ids", type=ACCOUNT, multiple=True, help="Only alerts for this account; repeatable."
 )
 @click.option(
-    "--metric", "codes", multiple=True, metavar="METRIC", help="Only alerts for this metric; repeatable."
+    "--metric",
+    "metric_codes",
+    multiple=True,
+    metavar="METRIC",
+    help="Only alerts for this metric; repeatable.",
 )
 @click.option("--description", default="", help="Free-text description.")
 @click.option(
     "--from-start", is_flag=True, help="Also deliver all earlier alerts. [default: only new alerts]"
 )
 @client_command
-async def create(
-    options: Options,
-    url: str,
-    secret: str | None,
-    accounts: tuple[int | str, ...],
-    codes: tuple[str, ...],
-    description: str,
-    from_start: bool,
-) -> None:
+async def create(options: Options, url: str, **terms: Any) -> None:
     """Create a webhook that posts alerts to URL.
 
     Each alert is delivered at least once. The command prints the signing secret with which the receiver
     verifies alerts. The secret can't be shown again later.
     """
     async with connected(options) as client:
-        made = await client.webhooks.create(
-            url,
-            secret,
-            account_ids=accounts,
-            metric_codes=codes,
-            description=description,
-            from_start=from_start,
-        )
+        made = await client.webhooks.create(url, **terms)
     if options.as_json:
         print_json(made)
         return

@@ -11,6 +11,7 @@ import json
 import os
 import sys
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -35,7 +36,7 @@ from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.periods.instants import to_ns
 
 if TYPE_CHECKING:
-    from tallymark import Alert, AlertSubscription, AsyncClient
+    from tallymark import Alert, AlertSubscription, AsyncClient, MetricSchema
     from tallymark_protocol.periods.zones import ZoneTable
 
 LIMIT = 1_000
@@ -84,7 +85,7 @@ async def alerts(
     since: Path | None,
     limit: int | None,
     scaled: bool,
-) -> int | None:
+) -> None:
     """List raised alerts, or follow new ones.
 
     Shows the alerts for ACCOUNT, or for all accounts. With --json, prints all alerts as one list. If --limit
@@ -93,107 +94,70 @@ async def alerts(
     With --follow, prints new alerts as they are raised; with --json, one document per line. Each alert is
     printed at least once: if a run with --since FILE is killed, the next run may repeat the last few alerts.
     """
+    from tallymark_node.cli import json_output
+
     if follow:
         if start_ns is not None or end_ns is not None:
             raise InvalidRequestError("--follow prints new alerts only: it takes no --from or --to")
-        return await _follow(options, account, code, since, limit, scaled=scaled)
+        await _follow(options, account, code, since, limit, scaled=scaled)
+        return
     if since is not None:
         raise InvalidRequestError("--since requires --follow; to select alerts by time, use --from")
-    return await _list(options, account, code, start_ns, end_ns, limit, scaled=scaled)
-
-
-# ---------------------------------------------------------------- existing alerts
-
-
-async def _list(
-    options: Options,
-    account: int | str | None,
-    code: str | None,
-    start_ns: int | None,
-    end_ns: int | None,
-    limit: int | None,
-    *,
-    scaled: bool,
-) -> int | None:
-    from tallymark_node.cli import json_output
-
     parse.check_range(start_ns or 0, 2**63 - 1 if end_ns is None else end_ns)
+    limit = limit or (None if options.as_json else LIMIT)
+    found, listed, count = [], output.LongList(), 0
     async with connected(options) as client:
-        if code is not None:
-            await metric(client, code)
-        schemas = await client.metrics.list()
-        units = Units(schemas, scaled=scaled, names=await unit_names(client))
-        if options.as_json:
-            listed = output.LongList()
-            count, more = 0, False
-            async for page in alert_pages(
-                client, account, code, None if limit is None else limit + 1, start_ns=start_ns, end_ns=end_ns
-            ):
-                for alert in page:
-                    if count == limit:
-                        more = True
-                        break
-                    count += 1
-                    listed.add(json_output.alert(alert, units))
-            listed.end()
-        else:
-            limit = limit or LIMIT
-            found = await all_alerts(client, account, code, limit + 1, start_ns=start_ns, end_ns=end_ns)
-            more = len(found) > limit
-            found = found[:limit]
-            if not found:
-                output.line("no alerts were raised")
-                return None
-            zones = await clocks(client, schemas)
-            rows = [alert_row(alert, zones, units) for alert in found]
-            output.table(ALERT_COLUMNS, rows, numbers={0, 4})
-    if more:
-        output.say_more(
-            f"showing only the first {limit:,} alerts: see --from and --limit",
-            as_json=options.as_json,
-        )
-    return None
+        schemas, units = await _metrics(client, code, scaled=scaled)
+        # Ask for one more than is shown, to know whether there are more.
+        async for alert in read_alerts(client, limit and limit + 1, account, code, start_ns, end_ns):
+            count += 1
+            if limit is not None and count > limit:
+                break
+            if options.as_json:
+                listed.add(json_output.alert(alert, units))
+            else:
+                found.append(alert)
+        zones = await clocks(client, schemas) if found else {}
+    if options.as_json:
+        listed.end()
+    elif found:
+        output.table(ALERT_COLUMNS, [alert_row(alert, zones, units) for alert in found], numbers={0, 4})
+    else:
+        output.line("no alerts were raised")
+    if limit is not None and count > limit:
+        more = f"showing only the first {limit:,} alerts: see --from and --limit"
+        output.say_more(more, as_json=options.as_json)
 
 
-async def all_alerts(
+async def _metrics(
+    client: AsyncClient, code: str | None, *, scaled: bool
+) -> tuple[list[MetricSchema], Units]:
+    """Return all metrics and their units. Raises NotFoundError if `code` is given, and no metric's."""
+    if code is not None:
+        await metric(client, code)
+    schemas = await client.metrics.list()
+    return schemas, Units(schemas, scaled=scaled, names=await unit_names(client))
+
+
+async def read_alerts(
     client: AsyncClient,
-    account: int | str | None,
-    code: str | None,
-    limit: int,
-    *,
-    start_ns: int | None = None,
-    end_ns: int | None = None,
-) -> list[Alert]:
-    """Read alerts, in order within each partition, up to `limit`."""
-    found: list[Alert] = []
-    async for page in alert_pages(client, account, code, limit, start_ns=start_ns, end_ns=end_ns):
-        found += page
-    return found
-
-
-async def alert_pages(
-    client: AsyncClient,
-    account: int | str | None,
-    code: str | None,
     limit: int | None,
-    *,
+    account: int | str | None = None,
+    code: str | None = None,
     start_ns: int | None = None,
     end_ns: int | None = None,
-) -> AsyncIterator[list[Alert]]:
+) -> AsyncIterator[Alert]:
     """Read alerts page by page, in order within each partition, up to `limit`."""
     count = 0
     since: dict[int, int] = {}
     while limit is None or count < limit:
+        size = _PAGE if limit is None else min(_PAGE, limit - count)
         page = await client.list_alerts(
-            account,
-            metric_code=code,
-            since=since,
-            start=start_ns,
-            end=end_ns,
-            limit=_PAGE if limit is None else min(_PAGE, limit - count),
+            account, metric_code=code, since=since, start=start_ns, end=end_ns, limit=size
         )
         count += len(page)
-        yield page
+        for alert in page:
+            yield alert
         if not page.more or page.next == since:
             return
         since = page.next
@@ -210,26 +174,19 @@ async def _follow(
     limit: int | None,
     *,
     scaled: bool,
-) -> int | None:
+) -> None:
 
     offsets = _Offsets(file)
-    with interruptible():
-        try:
-            async with connected(options) as client:
-                if code is not None:
-                    await metric(client, code)
-                schemas = await client.metrics.list()
-                zones = {} if options.as_json else await clocks(client, schemas)
-                units = Units(schemas, scaled=scaled, names=await unit_names(client))
-                subscription = client.alerts.subscribe(
-                    account_ids=account, metric_codes=code, since=offsets.read()
-                )
-                async with subscription:
-                    offsets.write(subscription)
-                    await _print(options, subscription, zones, units, offsets, limit)
-        except asyncio.CancelledError:
-            return 0  # Ctrl-C, or SIGTERM: the way to end following
-    return None
+    with interruptible(), suppress(asyncio.CancelledError):  # Ctrl-C, or SIGTERM: the way to end following
+        async with connected(options) as client:
+            schemas, units = await _metrics(client, code, scaled=scaled)
+            zones = {} if options.as_json else await clocks(client, schemas)
+            subscription = client.alerts.subscribe(
+                account_ids=account, metric_codes=code, since=offsets.read()
+            )
+            async with subscription:
+                offsets.write(subscription)
+                await _print(options, subscription, zones, units, offsets, limit)
 
 
 async def _print(

@@ -95,11 +95,10 @@ async def events(
             cursor = page.next
             if not cursor:
                 break
-    if not count and not options.as_json:
-        output.line(f"account {output.printable(str(account))} has no events in this range")
-        return
-    if not options.as_json:
+    if rows:
         output.table(("time (UTC)", "metric", "value", "properties", "id", "place"), rows, numbers={2})
+    elif not options.as_json:
+        output.safe_line(f"account {account} has no events in this range")
     if more:
         output.say_more(
             f"there are more than {count:,} events: see --limit, --from and --to", as_json=options.as_json

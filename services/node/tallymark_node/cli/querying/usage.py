@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, get_args
 
 import click
 
@@ -12,6 +12,7 @@ from tallymark_node import output
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import (
     ACCOUNT,
+    BY,
     SCALED,
     Options,
     Units,
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from tallymark import AsyncClient, MetricSchema
     from tallymark_protocol.periods.zones import ZoneTable
 
-CONSISTENCIES = ("leader", "stale", "quorum")
+Consistency = Literal["leader", "stale", "quorum"]
 TOP_LIMIT_MAX = 10_000
 
 _SELECTION = stacked(
@@ -40,7 +41,7 @@ _SELECTION = stacked(
     ),
     click.option(
         "--consistency",
-        type=click.Choice(CONSISTENCIES),
+        type=click.Choice(get_args(Consistency)),
         default="leader",
         show_default=True,
         help="Which replica responds: the leader, any replica (stale), or the leader after a quorum confirms "
@@ -61,13 +62,7 @@ _SELECTION = stacked(
 @click.argument("account", type=ACCOUNT)
 @click.argument("code", metavar="METRIC")
 @_SELECTION
-@click.option(
-    "--by",
-    "group_by",
-    multiple=True,
-    metavar="KEY",
-    help="Group by this dimension, with one row per value; repeatable.",
-)
+@BY
 @click.option(
     "--unit", type=click.Choice(("hour", "day", "month")), help="Show one row per hour, day or month."
 )
@@ -91,8 +86,8 @@ async def usage(
     start_ns: int | None,
     end_ns: int | None,
     where: tuple[str, ...],
-    consistency: Literal["leader", "stale", "quorum"],
-    group_by: tuple[str, ...],
+    consistency: Consistency,
+    by: tuple[str, ...],
     unit: str | None,
     realtime: bool,
     alone: bool,
@@ -104,11 +99,9 @@ async def usage(
     metric, it covers the level during the period.
     """
     wanted = parse.filters(where)
-    if group_by and unit:
+    if by and unit:
         raise InvalidRequestError("--by and --unit don't go together: give one or the other")
-    if realtime and (
-        alone or period or wanted or group_by or unit or start_ns is not None or end_ns is not None
-    ):
+    if realtime and (alone or period or wanted or by or unit or start_ns is not None or end_ns is not None):
         raise InvalidRequestError(
             "--now shows the whole running total: it takes no period, filter, --by, --unit or --alone"
         )
@@ -117,39 +110,23 @@ async def usage(
     async with connected(options) as client:
         schema = await metric(client, code)
         bounds = choose_period(period, start_ns, end_ns, with_units=unit is not None, zone=schema.time_zone)
-        _check_dimensions(schema, [*wanted, *group_by])
+        _check_dimensions(schema, [*wanted, *by])
         zones = {} if options.as_json else await clocks(client, [schema])
         number = await client.account_number(account)
         show = _Shown(
             options, schema, (str(account), number), zones.get(code), Units([schema], scaled=scaled).of(code)
         )
-        if group_by:
-            rows = await client.breakdown(
-                account,
-                code,
-                bounds,
-                group_by=list(group_by),
-                filters=wanted,
-                alone=alone,
-                consistency=consistency,
-            )
-            whole = await client.query(
-                account, code, bounds, filters=wanted, alone=alone, consistency=consistency
-            )
-            show.breakdown(rows, list(group_by), whole)
+        scope: dict[str, Any] = {"filters": wanted, "alone": alone, "consistency": consistency}
+        if by:
+            rows = await client.breakdown(account, code, bounds, group_by=list(by), **scope)
+            show.breakdown(rows, list(by), await client.query(account, code, bounds, **scope))
         elif unit:
-            series = await client.series(
-                account, code, bounds, unit=unit, filters=wanted, alone=alone, consistency=consistency
-            )
+            series = await client.series(account, code, bounds, unit=unit, **scope)
             show.series(series, unit, trim=period == "all" or start_ns is None or end_ns is None)
         elif realtime:
             show.total(await client.query_realtime(account, code, consistency=consistency))
         else:
-            show.total(
-                await client.query(
-                    account, code, bounds, filters=wanted, alone=alone, consistency=consistency
-                )
-            )
+            show.total(await client.query(account, code, bounds, **scope))
         if period not in {None, "current", "last", "all"} and not options.as_json:
             await _name_bill(client, account)
 
@@ -179,22 +156,20 @@ async def _name_bill(client: AsyncClient, account: int | str) -> None:
 async def top(
     options: Options,
     code: str,
-    period: str | None,
-    start_ns: int | None,
-    end_ns: int | None,
     where: tuple[str, ...],
-    consistency: Literal["leader", "stale", "quorum"],
+    consistency: Consistency,
     limit: int,
     scaled: bool,
+    **when: Any,
 ) -> None:
     """Show the accounts with the highest usage of METRIC."""
     from tallymark_node.cli import json_output
 
     wanted = parse.filters(where)
-    choose_period(period, start_ns, end_ns, with_units=False)  # as in `usage`
+    choose_period(**when)  # as in `usage`
     async with connected(options) as client:
         schema = await metric(client, code)
-        bounds = choose_period(period, start_ns, end_ns, with_units=False, zone=schema.time_zone)
+        bounds = choose_period(**when, zone=schema.time_zone)
         _check_dimensions(schema, list(wanted))
         # Ask for one more than is shown, to know whether there are more.
         rows = await client.top_accounts(
@@ -374,19 +349,11 @@ class _Shown:
         if not series:
             output.line(f"{title}: no usage")
             return
-        output.table(
-            (unit, self._schema.code, "events"),
-            [
-                (
-                    label,
-                    self._number(self._value(stats)),
-                    output.number(stats.count),
-                )
-                for label, (_, stats) in zip(labels, series, strict=True)
-            ],
-            title=title,
-            numbers={1, 2},
-        )
+        rows = [
+            (label, self._number(self._value(stats)), output.number(stats.count))
+            for label, (_, stats) in zip(labels, series, strict=True)
+        ]
+        output.table((unit, self._schema.code, "events"), rows, title=title, numbers={1, 2})
         self._tell_age(silence_ms)
 
     def _tell_age(self, silence_ms: dict[int, int]) -> None:
