@@ -6,13 +6,13 @@ import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from tallymark_node.cli.common import tell
-from tallymark_node.cli.progress import ProgressBar
+from tallymark_node.cli.progress import Column, ProgressBar
 
 if TYPE_CHECKING:
     from tallymark_files.ingestion.loader import Tally
     from tallymark_files.streams.compression import SourceFile
 
-_COLUMNS: Final = ("spinner", "bar", "text", "elapsed", "remaining")
+_COLUMNS: Final[tuple[Column, ...]] = ("spinner", "bar", "text", "elapsed", "remaining")
 _PLAIN_SECONDS = 5  # between two lines of progress where there is no terminal
 
 
