@@ -1,4 +1,4 @@
-"""Detects the encoding of a text file and converts it to UTF-8.
+"""Detects the encoding of a text file.
 
 If the bytes don't reveal the encoding, the user is asked.
 """
@@ -6,12 +6,10 @@ If the bytes don't reveal the encoding, the user is asked.
 from __future__ import annotations
 
 import codecs
-import io
 import re
 from typing import Final
 
 from tallymark_files.cells.columns import UnclearError
-from tallymark_files.streams.derived import stream_of
 from tallymark_protocol.errors import InvalidRequestError
 
 UTF8: Final = "utf-8"
@@ -104,21 +102,3 @@ def _is_western(text: str) -> bool:
         if len(word) > 2 and 2 * accented > len(word):
             return False  # such as Cyrillic letters read as Western ones
     return True
-
-
-def as_utf8(stream: io.BufferedReader, encoding: str) -> io.BufferedReader:
-    """Return a stream of UTF-8, without a byte-order mark. Bytes that the encoding lacks become U+FFFD."""
-    if encoding == UTF8:
-        return stream
-    if encoding == "utf-8-sig":
-        stream.read(len(codecs.BOM_UTF8))
-        return stream
-    decoder = codecs.getincrementaldecoder(encoding)("replace")
-
-    def read(size: int) -> bytes:
-        while True:
-            data = stream.read1(size)
-            if (text := decoder.decode(data, final=not data)) or not data:
-                return text.encode()
-
-    return stream_of(read)

@@ -11,7 +11,7 @@ from typing import Any, BinaryIO, Final, cast
 import msgspec
 
 from tallymark_files.cells.columns import UnclearError
-from tallymark_files.cells.text_encoding import UTF8, as_utf8, check_encoding, encoding_of
+from tallymark_files.cells.text_encoding import UTF8, check_encoding, encoding_of
 from tallymark_files.formats.csv_table import CsvTable, is_rejected
 from tallymark_files.formats.json_limits import with_limits
 from tallymark_files.formats.json_table import (
@@ -27,6 +27,7 @@ from tallymark_files.formats.pivots import PivotTable, periods_of
 from tallymark_files.formats.tables import Table
 from tallymark_files.formats.typed_tables import ParquetTable, WorkbookTable
 from tallymark_files.streams.compression import SourceFile, kind_of, member_of, unpacked, unpacked_head
+from tallymark_files.streams.derived import as_utf8
 from tallymark_files.streams.size_limit import check_archive, limited, too_much
 from tallymark_protocol.errors import InvalidRequestError
 

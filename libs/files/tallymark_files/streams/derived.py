@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import io
 from collections.abc import Callable
 from typing import Any, Final
@@ -10,7 +11,7 @@ _BUFFER_BYTES: Final = 1024 * 1024
 
 
 def stream_of(read: Callable[[int], bytes]) -> io.BufferedReader:
-    """Return a stream of what `read` returns when asked for a size: fewer or more bytes, and b"" at the end."""
+    """Return a stream of the data from `read(size)`, which may have any length, and is b"" at the end."""
     return io.BufferedReader(_Derived(read), _BUFFER_BYTES)
 
 
@@ -21,6 +22,24 @@ def checked(stream: io.BufferedReader, check: Callable[[bytes], None]) -> io.Buf
         data = stream.read1(size)
         check(data)
         return data
+
+    return stream_of(read)
+
+
+def as_utf8(stream: io.BufferedReader, encoding: str) -> io.BufferedReader:
+    """Return a stream of UTF-8, without a byte-order mark. Bytes that the encoding lacks become U+FFFD."""
+    if encoding == "utf-8":
+        return stream
+    if encoding == "utf-8-sig":
+        stream.read(len(codecs.BOM_UTF8))
+        return stream
+    decoder = codecs.getincrementaldecoder(encoding)("replace")
+
+    def read(size: int) -> bytes:
+        while True:
+            data = stream.read1(size)
+            if (text := decoder.decode(data, final=not data)) or not data:
+                return text.encode()
 
     return stream_of(read)
 
