@@ -64,7 +64,7 @@ class FeatureLine(FeatureShare):
 
 
 @mirrors(tallymark.AdjustmentLine, without=["change", "settled_at"])
-class AdjustmentLine(AdjustmentOut):
+class AdjustmentLine(AdjustmentOut, frozen=True):
     """A change of an earlier bill's line.
 
     For a feature, `before`, `after` and `difference` are those of its overage.

@@ -335,7 +335,10 @@ class _Shown:
             used = [number for number, (_, stats) in enumerate(series) if stats.has_usage]
             series = series[used[0] : used[-1] + 1] if used else []
         if self._as_json:
-            buckets = [json_output.bucket_row(*one, self._aggregation, self._decimals) for one in series]
+            buckets = [
+                json_output.bucket_row(bounds, stats, self._aggregation, self._decimals)
+                for bounds, stats in series
+            ]
             output.document(json_output.usage_rows(self._account, self._schema, buckets, unit=unit, **origin))
             return
         title = f"account {self._account}, {self._schema.code} by {unit} ({output.zone_name(self._zone)})"
