@@ -270,7 +270,7 @@ async def test_a_partition_that_gets_another_leader_is_lent_again(
     """The store that has pinned the partition might lack events that another one has acknowledged."""
     monkeypatch.setattr(writer, "RETRY_S", 0.05)
     target = tmp_path / "target"
-    monkeypatch.setattr(waiting_times, "resigned_ns", lambda _: 0)
+    monkeypatch.setattr(waiting_times, "resigned_backoff_ns", lambda _: 0)
     async with dev.running(settings_of(tmp_path / "first")) as node, AsyncClient([node.address]) as client:
         store = node._store.store
         await client.metrics.create(MetricSchema(code="calls"))

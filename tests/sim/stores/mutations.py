@@ -354,7 +354,7 @@ def miss_the_end_of_a_metric() -> list[Patch]:
     mean_ms=200,
 )
 def vote_with_a_wiped_copy() -> list[Patch]:
-    original = HostedReplicas._add
+    original = HostedReplicas._start_replica
 
     def add(self: Any, number: int, state: Any, founding: Any, damage: str) -> None:
         if damage:
@@ -362,7 +362,7 @@ def vote_with_a_wiped_copy() -> list[Patch]:
             self._store.replicating.persist(number, state)
         original(self, number, state, founding, "")
 
-    return [(HostedReplicas, "_add", add)]
+    return [(HostedReplicas, "_start_replica", add)]
 
 
 @_mutation("a copy that was discarded keeps its id", "wipe", "kill_all", "power", "isolate", mean_ms=200)

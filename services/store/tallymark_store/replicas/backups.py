@@ -73,7 +73,7 @@ class Backups:
             DiskError: a file can't be read.
         """
         if call.is_kept:
-            return await self._list_checkpoint(self._asked(call.token))
+            return await self._list_checkpoint(self._active_pin_set(call.token))
         number = call.partition
         if len(call.token) > _TOKEN_CHARACTERS_MAX or self._pin_sets.get(call.token) is not None:
             raise InvalidRequestError("the backup token is too long or already in use")
@@ -120,7 +120,7 @@ class Backups:
             log_end=pin_set.log_end,
             checkpoint=b"" if manifest is None else msgspec.msgpack.encode(manifest),
             archive=b"" if archive is None else msgspec.json.encode(archives.versioned(archive)),
-            files=_listed(pin_set.files),
+            files=_as_backup_files(pin_set.files),
             digest=digest,
             archive_problem=problem,
             now_ns=self._store.clock.now_ns(),
@@ -143,7 +143,7 @@ class Backups:
                 raise UnavailableError("the cluster isn't closed")
         partition = store.serving(call.partition, also_closed=True)
         if call.log_from < partition.index.log_start:
-            raise _gone(call.partition)
+            raise _log_gone_error(call.partition)
         pin_set = self._begin_pin_set(call.token, partition, call.log_from)
         try:
             await store.wait_committed(partition, partition.log_end)
@@ -159,7 +159,7 @@ class Backups:
     async def _list_checkpoint(self, pin_set: PinSet) -> BackupPlan:
         """Verify and list the checkpoint files of a pin set. Raises as `begin`."""
         await self._pin_sets.check(pin_set, is_incremental=True)
-        files = _listed(file for file in pin_set.files if file.is_of_checkpoint)
+        files = _as_backup_files(file for file in pin_set.files if file.is_of_checkpoint)
         return BackupPlan(
             pin_set.name, pin_set.log_start, pin_set.log_end, checkpoint=b"", archive=b"", files=files
         )
@@ -189,7 +189,7 @@ class Backups:
             DamagedError: the log is damaged, or a file of the archive is missing or can't be read.
             DiskError: another file can't be read.
         """
-        pin_set = self._asked(call.token)
+        pin_set = self._active_pin_set(call.token)
         if call.length == 0:
             self._pin_sets.end(pin_set)
             return BackupPiece(b"")
@@ -208,8 +208,8 @@ class Backups:
             )
         return BackupPiece(await self._read_file(pin_set, file, call.position, length))
 
-    def _asked(self, token: str) -> PinSet:
-        pin_set = self._pin_sets.asked(token, PIN_LIMITS)
+    def _active_pin_set(self, token: str) -> PinSet:
+        pin_set = self._pin_sets.touch(token, PIN_LIMITS)
         if pin_set is None:
             raise UnavailableError(
                 "the files of this backup are not pinned any more: begin again", retriable=False
@@ -256,17 +256,19 @@ class Backups:
         if partition is None or index is None or not pin_set.log_start <= offset <= pin_set.log_end:
             raise InvalidRequestError("the offset is outside the log of this backup")
         if offset < index.log_start:
-            raise _gone(number)
+            raise _log_gone_error(number)
         if not index.is_boundary(offset):
             raise InvalidRequestError("no record begins at that offset")
         epoch, append_ns = index.epoch_before(offset), index.append_ns_before(offset)
         data, next_offset, next_skip = await self._offload(
-            self._packed, number, offset, pin_set.log_end, call.skip, length
+            self._read_packed_records, number, offset, pin_set.log_end, call.skip, length
         )
         self._store.folding.check_kept(partition)
         return BackupPiece(data, next_offset, next_skip, epoch, append_ns)
 
-    def _packed(self, number: int, offset: int, end: int, skip: int, length: int) -> tuple[bytes, int, int]:
+    def _read_packed_records(
+        self, number: int, offset: int, end: int, skip: int, length: int
+    ) -> tuple[bytes, int, int]:
         """Return up to `length` bytes of packed records, and the `offset` and `skip` of the next piece.
 
         The bytes start `skip` bytes into the record at `offset`.
@@ -276,7 +278,7 @@ class Backups:
         while offset < end and left > 0:
             found = self._store.wal.read(number, offset)
             if found is None:
-                raise _gone(number)
+                raise _log_gone_error(number)
             packed = pack_record(found[0], found[1].tobytes())
             part = packed[skip : skip + left]
             parts.append(part)
@@ -288,7 +290,7 @@ class Backups:
         return b"".join(parts), offset, skip
 
 
-def _gone(number: int) -> UnavailableError:
+def _log_gone_error(number: int) -> UnavailableError:
     """Return the error for a pinned log that was released, or replaced by a snapshot."""
     return UnavailableError(
         f"partition {number}: the log of this backup is gone: begin again",
@@ -297,7 +299,7 @@ def _gone(number: int) -> UnavailableError:
     )
 
 
-def _listed(files: Iterable[PinnedFile]) -> list[BackupFile]:
+def _as_backup_files(files: Iterable[PinnedFile]) -> list[BackupFile]:
     return [
         BackupFile("checkpoint" if file.is_of_checkpoint else "archive", file.name, file.size, file.crc32c)
         for file in files

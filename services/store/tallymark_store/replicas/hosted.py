@@ -83,13 +83,15 @@ class HostedReplicas:
                     "the data directory is older than this store's record at the coordinator: "
                     "it was restored from a backup"
                 )
-            self._add(number, state, foundings.get(number), damage)
+            self._start_replica(number, state, foundings.get(number), damage)
 
-    def _add(self, number: int, state: DurableState, founding: Membership | None, damage: str) -> None:
+    def _start_replica(
+        self, number: int, state: DurableState, founding: Membership | None, damage: str
+    ) -> None:
         store = self._store
         partition = store.partitions[number]
         if damage and partition.error is None:
-            self._refuse(partition, damage)
+            self._flag_damaged(partition, damage)
         known = msgspec.structs.replace(
             state, high_watermark=max(state.high_watermark, partition.high_watermark)
         )
@@ -103,11 +105,11 @@ class HostedReplicas:
         replica = store.replicas[number]
         if replica.role is Role.DAMAGED:
             if partition.error is None:
-                self._refuse(partition, replica.why)
+                self._flag_damaged(partition, replica.why)
             assert partition.error is not None
             partition.error = store.damage_error(number, partition.error)
 
-    def _refuse(self, partition: Partition, why: str) -> None:
+    def _flag_damaged(self, partition: Partition, why: str) -> None:
         message = f"partition {partition.partition}: {why}; {DAMAGE_ADVICE}"
         partition.error = WireError(int(ErrorCode.PARTITION_DAMAGED), False, message)
         self._report(message)
@@ -123,7 +125,7 @@ class HostedReplicas:
 
     async def _host(self, number: int) -> None:
         store, coordination = self._store, self._coordination
-        if number in store.replicas and not await self._settle_removal(number):
+        if number in store.replicas and not await self._finish_or_undo_removal(number):
             raise UnavailableError(f"partition {number}: the removed replica is still present")
         item = await coordination.registration(number)
         copy = None if item is None else decode_value(ReplicaRecord, item)
@@ -133,7 +135,7 @@ class HostedReplicas:
             if registered != replica.copy_id:  # the process ended before it registered the replica
                 await coordination.register_copy(number, replica.copy_id)
             return
-        await coordination.know_foundings()
+        await coordination.catch_up_on_foundings()
         founding = coordination.founding(number)
         damage = ""
         # An earlier attempt may have registered this replica without getting a response, or its request may
@@ -157,14 +159,14 @@ class HostedReplicas:
                 raise UnavailableError(
                     f"partition {number}: its founding members or its replicas just changed"
                 )
-        self._add(number, state, founding, damage)
+        self._start_replica(number, state, founding, damage)
         replica = store.replicas[number]
         store.replicating.call(number, replica.set_assignment, coordination.assignment(number))
         store.replicating.call(number, replica.set_registered, coordination.registered(number))
         late = coordination.founding(number)
         if late is not None and founding is None:
             store.replicating.call(number, replica.set_founding, late)
-        coordination.tell_leader(number)
+        coordination.report_leader(number)
 
     async def _is_registered(self, number: int, copy_id: str) -> bool:
         item = await self._coordination.registration(number)
@@ -200,11 +202,11 @@ class HostedReplicas:
                         )
                 for number in self._coordination.removed_copies():
                     async with self._snapshots.installer.changing(number):
-                        await self._settle_removal(number)
+                        await self._finish_or_undo_removal(number)
             except (TallymarkError, DiskError) as error:
                 _log.warning("removed replicas can't be deleted yet: %s", error)
 
-    async def _settle_removal(self, number: int) -> bool:
+    async def _finish_or_undo_removal(self, number: int) -> bool:
         """Discard a replica that a leader has flagged as removed, or clear a stale flag.
 
         Returns False if the caller must try again.
@@ -227,7 +229,7 @@ class HostedReplicas:
             or replica.copy_id != removal.copy.copy_id
             or replica.promised > removal.copy.removed_at
         ):
-            return await coordination.take_back_removal(removal, replica.copy_id)
+            return await coordination.clear_removal(removal, replica.copy_id)
         if replica.is_contending:
             store.replicating.call(number, replica.resign, "this replica was removed")
             return False
@@ -239,7 +241,7 @@ class HostedReplicas:
             store.replicating.speak(number)
         store.forget(number)
         self._report(f"partition {number}: this replica was removed")
-        coordination.tell_leader(number)  # releases this node's leader key, if it holds one
+        coordination.report_leader(number)  # releases this node's leader key, if it holds one
         return await coordination.unregister_copy(removal)
 
     # ------------------------------------------------------------ watermarks

@@ -168,7 +168,7 @@ class PinSets:
         lasting = (*manifest.cell_files, *manifest.alert_files, *manifest.month_files)
         self._sound[fold] = {name: found[name] for name in lasting}
 
-    async def _check_again(self, pin_set: PinSet, file: PinnedFile) -> None:
+    async def _verify_file_again(self, pin_set: PinSet, file: PinnedFile) -> None:
         """Verify that a file still has the size and checksum found earlier. Raises as `check`."""
         with self._reporting_damage(pin_set):
             found = await self._offload(measure, self._manifests.folder(pin_set.number), file.name)
@@ -211,7 +211,7 @@ class PinSets:
         """Return the pin set with this name, whether or not it is ready."""
         return self._pin_sets.get(name)
 
-    def asked(self, name: str, pin_limits: PinLimits) -> PinSet | None:
+    def touch(self, name: str, pin_limits: PinLimits) -> PinSet | None:
         """Return the ready pin set with this name and purpose, or None, and reset its idle time."""
         pin_set = self._pin_sets.get(name)
         if pin_set is None or pin_set.pin_limits is not pin_limits or not pin_set.is_ready:
@@ -233,7 +233,7 @@ class PinSets:
             return file.content[position : position + length]
         if file.archived is None:
             if file.name in pin_set.unchecked:
-                await self._check_again(pin_set, file)
+                await self._verify_file_again(pin_set, file)
             disk = self._manifests.folder(pin_set.number)
             data = await self._offload(read_piece, disk, file.name, position, length)
             return data

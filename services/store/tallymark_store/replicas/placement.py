@@ -57,7 +57,7 @@ class Placement:
             while not self.is_complete:
                 changed.clear()
                 try:
-                    await self._establish()
+                    await self._establish_partitions()
                 except (TallymarkError, DiskError) as error:
                     _log.warning("the assigned partitions could not be hosted yet: %s", error)
                 if not changed.is_set():
@@ -92,17 +92,17 @@ class Placement:
         self._assigned = assigned
         return found
 
-    async def _establish(self) -> None:
+    async def _establish_partitions(self) -> None:
         """Write the assignments and founding members that can be written now. Raises TallymarkError."""
         if not await establish_assignments(
             self._coordinator, self._partition_count, self._replication_factor
         ):
             return
-        await self._coordination.know_assignments()
+        await self._coordination.catch_up_on_assignments()
         assigned = self._coordination.own_assignments()
         await asyncio.gather(*(self._copies.host(number) for number in assigned))
         self._assigned = assigned
         if not await found_partitions(self._coordinator, self._partition_count):
-            await self._coordination.know_foundings()
+            await self._coordination.catch_up_on_foundings()
             self.is_complete = True
             self._coordination.changed.set()  # an assignment may have changed meanwhile

@@ -21,7 +21,7 @@ from tallymark_store.checkpoints.incoming_checkpoint import incoming_name
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.engine.disk_reserve import DiskReserve
 from tallymark_store.replicas.snapshot_sender import PIECE_BYTES, PIN_LIMITS
-from tallymark_store.replicas.transfers import GivenUpError, Transfer, piece_count
+from tallymark_store.replicas.transfers import Transfer, TransferAbandonedError, piece_count
 from tallymark_store.replication.messages import Ask
 from tallymark_store.replication.ports import ReplicaConfig
 
@@ -69,7 +69,7 @@ class Fetcher:
         size, crc = offer.archive
         first = len(offer.files)  # the index of the archive's manifest; the archive's files follow
         await self.fetch(transfer, disk, {first: (_ARCHIVE_MANIFEST, size)})
-        manifest = await self._offload(_offered_archive, disk, size, crc, number, offer.offset)
+        manifest = await self._offload(_read_offered_manifest, disk, size, crc, number, offer.offset)
         missing = await archiver.snapshots.files_to_fetch(number, manifest, offer.offset)
         transfer.check()
         files = {first + 1 + index: manifest.files[index] for index in missing}
@@ -92,7 +92,7 @@ class Fetcher:
         Raises:
             DiskFullError: the files don't fit beside the log and other incoming snapshots.
             DiskError: a write has failed.
-            GivenUpError: the snapshot isn't needed any more, or the sender has stopped sending.
+            TransferAbandonedError: the snapshot isn't needed any more, or the sender has stopped sending.
         """
         if wanted:
             free_bytes = await self._offload(disk.free_bytes)
@@ -133,8 +133,8 @@ class Fetcher:
 
     async def _wait_pieces(self, transfer: Transfer) -> None:
         """Request pieces, and wait briefly for one to arrive."""
-        for piece_id in transfer.to_ask(self._clock.monotonic_ns()):
-            self._ask(transfer, piece_id.file, piece_id.position)
+        for piece_id in transfer.pieces_to_request(self._clock.monotonic_ns()):
+            self._request_piece(transfer, piece_id.file, piece_id.position)
         if not transfer.arrived and not transfer.is_dropped:
             news = self._running[transfer]
             news.clear()
@@ -143,20 +143,20 @@ class Fetcher:
                     await news.wait()
             except TimeoutError:
                 if transfer.is_silent(self._clock.monotonic_ns()):
-                    raise GivenUpError(f"{transfer.leader} stopped sending the snapshot") from None
+                    raise TransferAbandonedError(f"{transfer.leader} stopped sending the snapshot") from None
         transfer.check()
 
-    def _ask(self, transfer: Transfer, file: int, position: int) -> None:
+    def _request_piece(self, transfer: Transfer, file: int, position: int) -> None:
         ask = Ask(transfer.number, transfer.offer.snapshot, file, position)
         self._store.replicating.send(transfer.number, transfer.leader, ask)
 
     @contextlib.asynccontextmanager
-    async def keeping(self, transfer: Transfer) -> AsyncIterator[None]:
+    async def keeping_alive(self, transfer: Transfer) -> AsyncIterator[None]:
         """Send keep-alives during the block, so that the sender keeps its files and log pinned."""
 
         async def keep() -> None:
             while True:
-                self._ask(transfer, -1, 0)
+                self._request_piece(transfer, -1, 0)
                 await asyncio.sleep(PIN_LIMITS.idle_ns / 4e9)
 
         task = asyncio.get_running_loop().create_task(keep())
@@ -166,7 +166,7 @@ class Fetcher:
             task.cancel()
 
 
-def _offered_archive(disk: Disk, size: int, crc: int, number: int, offset: int) -> archives.Manifest:
+def _read_offered_manifest(disk: Disk, size: int, crc: int, number: int, offset: int) -> archives.Manifest:
     """Read and verify the fetched manifest of the archive."""
     with contextlib.closing(disk.open(_ARCHIVE_MANIFEST)) as file:
         data = file.read(0, size).tobytes()

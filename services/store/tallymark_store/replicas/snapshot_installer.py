@@ -29,7 +29,7 @@ from tallymark_store.checkpoints.loader import restore
 from tallymark_store.checkpoints.snapshot_publisher import publish_late, publish_snapshot
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.partition.partition import Partition
-from tallymark_store.replicas.transfers import GivenUpError, Transfer
+from tallymark_store.replicas.transfers import Transfer, TransferAbandonedError
 from tallymark_store.replication.ports import Member, Membership
 
 _log = logging.getLogger(__name__)
@@ -84,19 +84,19 @@ class Installer:
         Raises:
             CheckpointError, RemoteProtocolError: the files aren't this partition's checkpoint at the offset.
             DiskError: a read or a write has failed.
-            GivenUpError: the replica doesn't need the snapshot any more, or the log stayed full.
+            TransferAbandonedError: the replica doesn't need the snapshot any more, or the log stayed full.
         """
         disk = self._manifests.folder(transfer.number)
-        partition: Partition = await self._offload(self._load, transfer, disk)
+        partition: Partition = await self._offload(self._load_snapshot, transfer, disk)
         transfer.check()
         await self._offload(incoming_checkpoint.complete, disk, transfer.manifest, transfer.offer)
         for _ in range(_FULL_LOG_ATTEMPTS):
-            if await self._try(transfer, disk, partition):
+            if await self._try_install(transfer, disk, partition):
                 return
             await asyncio.sleep(_FULL_LOG_RETRY_S)
-        raise GivenUpError("the log has no space to install the snapshot")
+        raise TransferAbandonedError("the log has no space to install the snapshot")
 
-    def _load(self, transfer: Transfer, disk: Disk) -> Partition:
+    def _load_snapshot(self, transfer: Transfer, disk: Disk) -> Partition:
         """Load a snapshot into a new `Partition`, without touching the replica's current state."""
         manifest, staged = transfer.manifest, incoming_checkpoint.staged(transfer.manifest)
         incoming_checkpoint.check_offered(disk, transfer.offer)
@@ -118,20 +118,20 @@ class Installer:
         partition.high_watermark = transfer.offer.offset
         return partition
 
-    async def _try(self, transfer: Transfer, disk: Disk, partition: Partition) -> bool:
+    async def _try_install(self, transfer: Transfer, disk: Disk, partition: Partition) -> bool:
         """Install a loaded snapshot. Return False if the log is full."""
         async with self._manifests.lock, self.changing(transfer.number):
             is_complete = await self._offload(incoming_checkpoint.is_complete, disk, transfer.manifest)
-            # No await from here to `_replace`, so that these checks still hold there.
+            # No await from here to `_replace_log_and_state`, so that these checks still hold there.
             transfer.check()
             if not self._is_wanted(transfer):
                 await self._offload(incoming_checkpoint.clear, disk)
                 await self.clear_archive(transfer.number)
-                raise GivenUpError("the replica doesn't need the snapshot any more")
+                raise TransferAbandonedError("the replica doesn't need the snapshot any more")
             if not is_complete:
                 raise checkpoint.CheckpointError("files of the received snapshot are missing")
             try:
-                self._replace(transfer, partition)
+                self._replace_log_and_state(transfer, partition)
             except BackpressureError as error:
                 _log.warning(
                     "partition %d: no space to install a snapshot: %s", transfer.number, error.message
@@ -150,7 +150,7 @@ class Installer:
             and replica.lacks(offer.offset, offer.last_epoch)
         )
 
-    def _replace(self, transfer: Transfer, partition: Partition) -> None:
+    def _replace_log_and_state(self, transfer: Transfer, partition: Partition) -> None:
         """Replace the replica's log and state in one step.
 
         Raises:

@@ -27,7 +27,7 @@ PIN_LIMITS: Final = PinLimits(count_max=8, idle_ns=30_000_000_000)
 _READS_MAX: Final = 16  # the most concurrent reads of pieces
 
 
-class Sending:
+class SnapshotSender:
     """Offers snapshots, and sends their pieces. `spawn` runs a coroutine as a background task.
 
     Attributes:
@@ -66,7 +66,7 @@ class Sending:
         self._offered[number, to] = pin_set.name
         manifest = pin_set.manifest
         members_offset, members = manifest.memberships[-1] if manifest.memberships else (-1, [])
-        files, archive = _split(pin_set)
+        files, archive = _checkpoint_and_archive_files(pin_set)
         offer = Offer(
             partition=number,
             epoch=epoch,
@@ -117,7 +117,7 @@ class Sending:
 
     def on_ask(self, sender: str, message: Ask) -> None:
         """Send the requested piece of a pinned snapshot. Never waits."""
-        pin_set = self._pin_sets.asked(message.snapshot, PIN_LIMITS)
+        pin_set = self._pin_sets.touch(message.snapshot, PIN_LIMITS)
         if pin_set is None or pin_set.number != message.partition or self._reads >= _READS_MAX:
             return
         if not 0 <= message.file < len(pin_set.files):  # the index -1 is a keep-alive
@@ -146,11 +146,11 @@ class Sending:
         piece = Piece(pin_set.number, pin_set.name, ask.file, ask.position, data, google_crc32c.value(data))
         self._store.replicating.send(pin_set.number, to, piece)
         self.sent_bytes += length
-        if file is _split(pin_set)[0][-1] and ask.position + length == file.size:
+        if file is _checkpoint_and_archive_files(pin_set)[0][-1] and ask.position + length == file.size:
             self.sent += 1
 
 
-def _split(pin_set: PinSet) -> tuple[list[PinnedFile], list[PinnedFile]]:
+def _checkpoint_and_archive_files(pin_set: PinSet) -> tuple[list[PinnedFile], list[PinnedFile]]:
     """Return a snapshot's checkpoint files, and its archive files with the archive's manifest first."""
     for index, file in enumerate(pin_set.files):
         if file.content is not None:

@@ -22,8 +22,8 @@ from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.replicas.pin_sets import PinSets
 from tallymark_store.replicas.snapshot_fetcher import Fetcher
 from tallymark_store.replicas.snapshot_installer import Installer
-from tallymark_store.replicas.snapshot_sender import Sending
-from tallymark_store.replicas.transfers import GivenUpError, Transfer
+from tallymark_store.replicas.snapshot_sender import SnapshotSender
+from tallymark_store.replicas.transfers import Transfer, TransferAbandonedError
 from tallymark_store.replication.background import Background
 from tallymark_store.replication.messages import Ask, Offer, Piece
 from tallymark_store.replication.ports import ReplicaConfig
@@ -62,7 +62,7 @@ class Snapshots:
     ) -> None:
         self.installed = self.received_bytes = 0
         self._background = Background()
-        self.sending = Sending(files, pin_sets, self._background.spawn)
+        self.sending = SnapshotSender(files, pin_sets, self._background.spawn)
         self.installer = Installer(files, id_bytes)
         self._store = files.store
         self._manifests = files.manifests
@@ -74,7 +74,7 @@ class Snapshots:
         self._fetcher = Fetcher(files, config)
         self._transfers: dict[int, Transfer] = {}  # by partition
         # Guards each partition's incoming files.
-        self._coming: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._incoming_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         # By partition: the number of consecutive failed snapshots, and the time until which offers are
         # ignored.
         self._failed: dict[int, tuple[int, int]] = {}
@@ -82,7 +82,7 @@ class Snapshots:
 
     def is_receiving(self) -> bool:
         """Return whether a snapshot is being received."""
-        return bool(self._transfers) or any(lock.locked() for lock in self._coming.values())
+        return bool(self._transfers) or any(lock.locked() for lock in self._incoming_locks.values())
 
     def start(self) -> None:
         """Begin to send and accept offers of snapshots."""
@@ -137,11 +137,11 @@ class Snapshots:
             return
         before = self._transfers.get(number)
         if before is not None:
-            if not before.hear(offer, now_ns):
+            if not before.handle_offer(offer, now_ns):
                 return
             self._drop(before)
         transfer = self._transfers[number] = Transfer(leader, offer, manifest, self._config, now_ns)
-        self._background.spawn(self._run(transfer))
+        self._background.spawn(self._run_transfer(transfer))
 
     def forget(self, number: int) -> None:
         """Stop receiving and sending the snapshots of a discarded replica."""
@@ -160,10 +160,10 @@ class Snapshots:
 
     # ------------------------------------------------------------ one snapshot
 
-    async def _run(self, transfer: Transfer) -> None:
+    async def _run_transfer(self, transfer: Transfer) -> None:
         number = transfer.number
         # One transfer at a time: a dropped transfer must close its files before the next one starts.
-        async with self._coming[number]:
+        async with self._incoming_locks[number]:
             if transfer.is_dropped:
                 return
             offset = transfer.offer.offset
@@ -171,10 +171,10 @@ class Snapshots:
                 "partition %d: getting the snapshot of offset %d from %s", number, offset, transfer.leader
             )
             try:
-                await self._get(transfer)
+                await self._fetch_and_install(transfer)
                 self.installed += 1
                 self._failed.pop(number, None)
-            except GivenUpError as error:
+            except TransferAbandonedError as error:
                 _log.warning("partition %d: no snapshot was installed: %s", number, error)
             except (DiskError, TallymarkError, CheckpointError, ArchiveError) as error:
                 _log.warning("partition %d: no snapshot was installed: %s", number, error)
@@ -189,13 +189,13 @@ class Snapshots:
             finally:
                 self._drop(transfer)
 
-    async def _get(self, transfer: Transfer) -> None:
+    async def _fetch_and_install(self, transfer: Transfer) -> None:
         """Fetch a snapshot, and install it."""
         number = transfer.number
         await self.installer.clear(transfer)
         await self._fetcher.fetch_checkpoint(transfer, self._manifests.folder(number))
         async with contextlib.AsyncExitStack() as stack:
-            await stack.enter_async_context(self._fetcher.keeping(transfer))
+            await stack.enter_async_context(self._fetcher.keeping_alive(transfer))
             if self._archiving.archiver is not None:  # this replica's archiving pauses meanwhile
                 await stack.enter_async_context(self._archiving.archiver.snapshots.receiving(number))
             await self._fetcher.fetch_archive(transfer)
@@ -207,7 +207,7 @@ class Snapshots:
 
         The next attempt deletes any file that can't be deleted now.
         """
-        with contextlib.suppress(GivenUpError, DiskError, TallymarkError):
+        with contextlib.suppress(TransferAbandonedError, DiskError, TallymarkError):
             await self.installer.clear(transfer)
             await self.installer.clear_archive(transfer.number)
 

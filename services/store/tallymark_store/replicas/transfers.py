@@ -21,7 +21,7 @@ _SILENCE_LEASES: Final = 5  # a transfer is abandoned after this many lease time
 _BURST_NS: Final = 250_000_000  # the rate limit saves unused capacity for at most this long
 
 
-class GivenUpError(Exception):
+class TransferAbandonedError(Exception):
     """The snapshot was abandoned; the next offer may be accepted immediately."""
 
 
@@ -93,7 +93,7 @@ class Transfer:
     def _piece_bytes(self, piece_id: PieceId) -> int:
         return min(PIECE_BYTES, self._sizes[piece_id.file] - piece_id.position)
 
-    def to_ask(self, now_ns: int) -> list[PieceId]:
+    def pieces_to_request(self, now_ns: int) -> list[PieceId]:
         """Return the pieces to request now: overdue pieces, and new ones that window and rate allow."""
         rate = self._config.catch_up_bytes_per_s
         elapsed_ns = min(now_ns - self._allowance_ns, _BURST_NS)
@@ -134,13 +134,13 @@ class Transfer:
     def check(self) -> None:
         """Raise GivenUpError if the transfer was dropped. Call this after each await."""
         if self.is_dropped:
-            raise GivenUpError("the snapshot is not needed any more")
+            raise TransferAbandonedError("the snapshot is not needed any more")
 
     def is_silent(self, now_ns: int) -> bool:
         """Return whether the sender has been silent for so long that the transfer must be abandoned."""
         return now_ns - self.heard_ns > _SILENCE_LEASES * self._config.lease_ns
 
-    def hear(self, offer: Offer, now_ns: int) -> bool:
+    def handle_offer(self, offer: Offer, now_ns: int) -> bool:
         """Handle a further offer, and return whether its snapshot replaces this transfer.
 
         It does if the offer has a newer epoch, or if this transfer has received nothing for a lease time.

@@ -64,7 +64,7 @@ _log = logging.getLogger(__name__)
 RETRY_S: Final = 0.2  # seconds between two attempts
 
 
-class RecordNews(Protocol):
+class RecordListener(Protocol):
     """Is notified of changed coordinator records; see `coordinator_listener.CoordinatorListener`."""
 
     def on_leader(self, partition: int, holder: str, epoch: int) -> None:
@@ -96,7 +96,7 @@ class Removal(NamedTuple):
     assignment: KeyValue | None  # the older assignment without this node; None if the flag is stale
 
 
-class _Followed(Catalog):
+class _PartitionWatch(Catalog):
     """Watches a prefix whose keys begin with a partition's number."""
 
     def __init__(
@@ -113,13 +113,13 @@ class _Followed(Catalog):
 
     def on_put(self, item: KeyValue) -> None:
         """Call the callback for a key that was set."""
-        self._tell(self._put, item)
+        self._notify(self._put, item)
 
     def on_delete(self, item: KeyValue) -> None:
         """Call the callback for a key that was deleted."""
-        self._tell(self._deleted, item)
+        self._notify(self._deleted, item)
 
-    def _tell(self, callback: Callable[[int, KeyValue], None], item: KeyValue) -> None:
+    def _notify(self, callback: Callable[[int, KeyValue], None], item: KeyValue) -> None:
         name = item.key[self._skip :].split(b"/")[0]
         if not name.isdigit():
             return
@@ -129,7 +129,7 @@ class _Followed(Catalog):
             _log.warning("ignoring a coordinator record: %s", error.message)
 
 
-class _FollowedBase(Catalog):
+class _EpochBaseWatch(Catalog):
     """Watches the epoch base."""
 
     def __init__(self, coordinator: Coordinator, on_change: Callable[[int], None]) -> None:
@@ -150,7 +150,7 @@ class Coordination:
     """
 
     def __init__(
-        self, coordinator: Coordinator, *, node_id: str, partition_count: int, news: RecordNews
+        self, coordinator: Coordinator, *, node_id: str, partition_count: int, news: RecordListener
     ) -> None:
         self.changed = asyncio.Event()
         self.removed = asyncio.Event()
@@ -160,37 +160,37 @@ class Coordination:
         self._news = news
         self._background = Background()
         self._registered: dict[int, frozenset[str]] = {}  # by partition, the nodes that have a replica
-        self._leaders = _Followed(
+        self._leaders = _PartitionWatch(
             coordinator,
             LEADERS,
-            self.tell_key,
+            self.report_leader_key,
             lambda number, item: news.on_leader(number, "", epoch_of(item)),
         )
-        self._assignments = _Followed(coordinator, ASSIGNMENTS, self._assigned)
-        self._foundings = _Followed(
+        self._assignments = _PartitionWatch(coordinator, ASSIGNMENTS, self._on_assignment)
+        self._foundings = _PartitionWatch(
             coordinator, FOUNDING, lambda number, item: news.on_founded(number, founding_of(item))
         )
-        self._copies = _Followed(coordinator, COPIES, self._copy_put, self._copy_deleted)
-        self._followed: tuple[Catalog, ...] = (
+        self._copies = _PartitionWatch(coordinator, COPIES, self._on_replica_put, self._on_replica_deleted)
+        self._watches: tuple[Catalog, ...] = (
             self._leaders,
             self._assignments,
             self._foundings,
             self._copies,
-            _FollowedBase(coordinator, news.on_epoch_base),
+            _EpochBaseWatch(coordinator, news.on_epoch_base),
         )
 
     async def start(self) -> None:
         """Start the watches, and return once all existing records are loaded."""
-        for followed in self._followed:
-            await followed.start()
+        for watch in self._watches:
+            await watch.start()
         for partition in range(self._partition_count):
-            self.tell_leader(partition)  # a watch doesn't report absent keys
+            self.report_leader(partition)  # a watch doesn't report absent keys
 
     async def close(self) -> None:
         """Stop the watches."""
         await self._background.close()
-        for followed in self._followed:
-            await followed.close()
+        for watch in self._watches:
+            await watch.close()
 
     # ------------------------------------------------------------ leaders
 
@@ -198,25 +198,25 @@ class Coordination:
         """Return whether any node holds the partition's leader key, as far as this store knows."""
         return self._leaders.item(leader_key(partition)) is not None
 
-    async def know_leaders(self) -> None:
+    async def catch_up_on_leaders(self) -> None:
         """Wait until the watch has all current leader keys. Raises TallymarkError."""
         await self._leaders.catch_up()
 
-    def tell_leader(self, partition: int) -> None:
+    def report_leader(self, partition: int) -> None:
         """Notify the listener again of the leader key's holder, for a replica that was just created."""
         item = self._leaders.item(leader_key(partition))
         if item is None:
             self._news.on_leader(partition, "", 0)
         else:
-            self.tell_key(partition, item)
+            self.report_leader_key(partition, item)
 
-    def tell_key(self, partition: int, item: KeyValue) -> None:
+    def report_leader_key(self, partition: int, item: KeyValue) -> None:
         """Notify the listener of the holder of this leader key."""
         self._news.on_leader(partition, decode_value(Leader, item).node_id, epoch_of(item))
 
     # ------------------------------------------------------------ members
 
-    def _assigned(self, partition: int, item: KeyValue) -> None:
+    def _on_assignment(self, partition: int, item: KeyValue) -> None:
         self._news.on_assigned(partition, decode_value(Assignment, item).nodes)
         self.changed.set()
 
@@ -234,7 +234,7 @@ class Coordination:
                 found[partition] = item.mod_revision
         return found
 
-    async def know_assignments(self) -> None:
+    async def catch_up_on_assignments(self) -> None:
         """Wait until the watch has all current assignments. Raises TallymarkError."""
         await self._assignments.catch_up()
 
@@ -243,21 +243,21 @@ class Coordination:
         item = self._foundings.item(founding_key(partition))
         return None if item is None else founding_of(item)
 
-    async def know_foundings(self) -> None:
+    async def catch_up_on_foundings(self) -> None:
         """Wait until the watch has all current founding records. Raises TallymarkError."""
         await self._foundings.catch_up()
 
-    def _copy_put(self, partition: int, item: KeyValue) -> None:
+    def _on_replica_put(self, partition: int, item: KeyValue) -> None:
         self.changed.set()
         is_removed = decode_value(ReplicaRecord, item).is_removed
         if is_removed and item.key == copy_key(partition, self._node_id):
             self.removed.set()
-        self._note_copy(partition, item.key, is_there=not is_removed)
+        self._update_registered(partition, item.key, is_there=not is_removed)
 
-    def _copy_deleted(self, partition: int, item: KeyValue) -> None:
-        self._note_copy(partition, item.key, is_there=False)
+    def _on_replica_deleted(self, partition: int, item: KeyValue) -> None:
+        self._update_registered(partition, item.key, is_there=False)
 
-    def _note_copy(self, partition: int, key: bytes, *, is_there: bool) -> None:
+    def _update_registered(self, partition: int, key: bytes, *, is_there: bool) -> None:
         before = self.registered(partition)
         node = key.removeprefix(copy_key(partition, "")).decode("utf-8", "replace")
         after = before | {node} if is_there else before - {node}
@@ -308,7 +308,7 @@ class Coordination:
         key = copy_key(partition, self._node_id)
         await self._coordinator.put(key, msgspec.msgpack.encode(ReplicaRecord(copy_id)))
 
-    def register_copy_soon(self, partition: int, copy_id: str) -> None:
+    def register_copy_in_background(self, partition: int, copy_id: str) -> None:
         """Register this node's replica in the background, and retry until that succeeds."""
 
         async def register() -> None:
@@ -396,7 +396,7 @@ class Coordination:
         # operations.
         return (await self._coordinator.txn(compares, [Get(removal.item.key)])).succeeded
 
-    async def take_back_removal(self, removal: Removal, copy_id: str) -> bool:
+    async def clear_removal(self, removal: Removal, copy_id: str) -> bool:
         """Replace a stale removal flag with this replica's registration, and return whether that succeeded.
 
         Raises TallymarkError.

@@ -231,7 +231,7 @@ class Replicating:
             is_damaged=is_damaged,
             now_ns=self._clock.monotonic_ns(),
         )
-        self._arm(number)
+        self._arm_timer(number)
 
     def silence(self, number: int) -> None:
         """Isolate a replica until `speak`: it exchanges no messages, and doesn't run for leader."""
@@ -310,7 +310,11 @@ class Replicating:
 
     def _call(self, number: int, method: Callable[..., None], args: tuple[Any, ...]) -> None:
         try:
-            if number in self._reset_due and not self._reset(number) and not _is_coordinator_event(method):
+            if (
+                number in self._reset_due
+                and not self._reset_log(number)
+                and not _is_coordinator_event(method)
+            ):
                 return
             method(*args, self._clock.monotonic_ns())
             replica = self.replicas.get(number)
@@ -320,7 +324,7 @@ class Replicating:
             for effect in effects:
                 _HANDLERS[type(effect)](self, number, effect)
         except DamagedError as error:
-            self._damaged(number, error.message)
+            self._report_damage(number, error.message)
         except LogFailedError:
             return  # the store already knows of the failure, and exits
         except RemoteProtocolError as error:
@@ -328,9 +332,9 @@ class Replicating:
         except Exception as error:
             self._leadership.log_failed(error)  # after a programming error the state can't be trusted
             raise
-        self._arm(number)
+        self._arm_timer(number)
 
-    def _damaged(self, number: int, reason: str) -> None:
+    def _report_damage(self, number: int, reason: str) -> None:
         replica = self.replicas[number]
         if replica.role is not Role.DAMAGED:
             self._calls.appendleft((number, replica.damaged, (reason,)))
@@ -430,9 +434,9 @@ class Replicating:
     def _on_discarded(self, number: int, effect: Discarded) -> None:
         self._reset_due[number] = effect.copy_id
         self._state_dropped.pop(number, None)
-        self._reset(number)
+        self._reset_log(number)
 
-    def _reset(self, number: int) -> bool:
+    def _reset_log(self, number: int) -> bool:
         """Reset the log of a discarded replica, and return whether that succeeded."""
         try:
             if number not in self._state_dropped:
@@ -448,7 +452,7 @@ class Replicating:
         self._emptying.add(number)
         return True
 
-    def _emptied(self, number: int) -> None:
+    def _on_reset_durable(self, number: int) -> None:
         """Clear the new replica's damage flag, now that the reset of the old log is durable."""
         self._emptying.discard(number)
         state = self.file.states.get(number)
@@ -462,7 +466,7 @@ class Replicating:
         grown, self.grown = self.grown, {}
         for number in grown:
             replica = self.replicas.get(number)
-            if replica is not None and replica.role in LEADING and replica.has_to_tell:
+            if replica is not None and replica.role in LEADING and replica.has_replication_work:
                 self.call(number, replica.appended)
         if self._outbox:
             self.flush_outbox()
@@ -485,7 +489,7 @@ class Replicating:
         if replica is None or durable_end is None:
             return
         if self._emptying and number in self._emptying and replica.role is not Role.DAMAGED:
-            self._emptied(number)
+            self._on_reset_durable(number)
         replica.synced(durable_end, now_ns)
 
     # ------------------------------------------------------------ messages
@@ -508,7 +512,7 @@ class Replicating:
         self.fitness.heard(bundle.sender, bundle.status)
         if self.fitness.rules_known is not known:
             for number in self.replicas:
-                self._note_outdated(number)
+                self._update_outdated_nodes(number)
         for message, records in bundle.messages:
             replica = self.replicas.get(message.partition)
             if isinstance(message, Ask | Piece):
@@ -519,7 +523,7 @@ class Replicating:
                 if replica.leader == bundle.sender:
                     self.heard_ns[message.partition] = self._clock.monotonic_ns()
 
-    def _note_outdated(self, number: int) -> None:
+    def _update_outdated_nodes(self, number: int) -> None:
         """Tell a replica which stores can't read its log, because it has records of newer rules."""
         version = self._partitions[number].judged.rules.version
         self.replicas[number].outdated = self.fitness.outdated(version) if version > 1 else frozenset()
@@ -542,7 +546,7 @@ class Replicating:
 
     # ------------------------------------------------------------ time
 
-    def _arm(self, number: int) -> None:
+    def _arm_timer(self, number: int) -> None:
         """Move the timer forward to this replica's next deadline, if that is earlier."""
         replica = self.replicas.get(number)
         if replica is None or self._closed:
@@ -562,7 +566,7 @@ class Replicating:
 
     def _on_timer(self) -> None:
         self._timer = None
-        self._timer_ns = 0  # keeps `_arm` from setting the timer during this method
+        self._timer_ns = 0  # keeps `_arm_timer` from setting the timer during this method
         now_ns = self._clock.monotonic_ns()
         # Also tick the replicas that are due soon. That aligns all replicas' ticks, so that their heartbeats
         # share bundles.
@@ -570,7 +574,7 @@ class Replicating:
         self.fitness.consider(now_ns)
         for number in sorted(self.replicas):
             replica = self.replicas[number]
-            self._note_outdated(number)
+            self._update_outdated_nodes(number)
             if replica.next_deadline() <= soon_ns or number in self._reset_due:
                 self.call(number, replica.tick)
             if replica.role is Role.LEADER and self._partitions[number].judged.rules.version < RULES_VERSION:

@@ -46,14 +46,14 @@ def _tick_candidate(replica: ReplicaState, now_ns: int) -> None:
         replica.step_down(
             f"no majority answered within the lease time; missing: {', '.join(missing) or 'none'}",
             now_ns,
-            backoff_ns=waiting_times.unanswered_ns(replica.config, replica.rank()),
+            backoff_ns=waiting_times.unanswered_backoff_ns(replica.config, replica.rank()),
         )
         return
     if now_ns >= replica.announce_due_ns:
         _announce(replica, now_ns)
     if now_ns >= replica.fetch_due_ns:
         replica.fetching = ""
-        _evaluate(replica, now_ns)
+        _fetch_or_lead(replica, now_ns)
 
 
 def on_hand_over(replica: ReplicaState, sender: str, message: HandOver, now_ns: int) -> None:
@@ -88,7 +88,7 @@ def key_created(replica: ReplicaState, epoch: int, now_ns: int) -> None:
     replica.promises = {}
     replica.verified_epoch = replica.verified_end = 0
     _announce(replica, now_ns)
-    _evaluate(replica, now_ns)
+    _fetch_or_lead(replica, now_ns)
 
 
 def key_refused(replica: ReplicaState, now_ns: int) -> None:
@@ -149,10 +149,10 @@ def on_promised(replica: ReplicaState, sender: str, message: Promised, now_ns: i
         replica.fetching = ""  # the sender has since dropped the requested records
         replica.fetch_due_ns = NEVER
     replica.promises[sender] = message
-    _evaluate(replica, now_ns)
+    _fetch_or_lead(replica, now_ns)
 
 
-def _evaluate(replica: ReplicaState, now_ns: int) -> None:
+def _fetch_or_lead(replica: ReplicaState, now_ns: int) -> None:
     """Once a majority has promised, fetch the records that this log lacks, then become the leader."""
     while replica.role is Role.CANDIDATE and not replica.fetching:
         membership = replica.membership
@@ -176,7 +176,7 @@ def _evaluate(replica: ReplicaState, now_ns: int) -> None:
             if at > best_at:
                 best, best_at = node, at
         if not best:
-            _begin(replica, granted, now_ns)
+            _become_leader(replica, granted, now_ns)
             return
         promise = replica.promises[best]
         point = divergence_point(
@@ -188,7 +188,7 @@ def _evaluate(replica: ReplicaState, now_ns: int) -> None:
                 "begins at "
                 f"{promise.log_start}: that node must lead",
                 now_ns,
-                backoff_ns=waiting_times.resigned_ns(replica.config),
+                backoff_ns=waiting_times.resigned_backoff_ns(replica.config),
             )
             return
         replica.fetching = best
@@ -201,7 +201,7 @@ def _evaluate(replica: ReplicaState, now_ns: int) -> None:
         )
 
 
-def _begin(replica: ReplicaState, granted: list[tuple[str, Promised]], now_ns: int) -> None:
+def _become_leader(replica: ReplicaState, granted: list[tuple[str, Promised]], now_ns: int) -> None:
     known = max((promise.high_watermark for _, promise in granted), default=0)
     if known > replica.log.log_end:
         # The majority lacks committed records, and leading would lose them silently.
@@ -230,7 +230,7 @@ def on_fetched(
     if not records:
         return  # the timer repeats the request
     end = replica.log.log_end
-    if not follower.take(replica, records, base, now_ns):
+    if not follower.append_from_leader(replica, records, base, now_ns):
         return
     replica.fetching = ""
     replica.fetch_due_ns = NEVER
@@ -238,7 +238,7 @@ def on_fetched(
         replica.step_down(
             "there is no space for the records that this log lacks",
             now_ns,
-            backoff_ns=waiting_times.resigned_ns(replica.config),
+            backoff_ns=waiting_times.resigned_backoff_ns(replica.config),
         )
         return
-    _evaluate(replica, now_ns)
+    _fetch_or_lead(replica, now_ns)

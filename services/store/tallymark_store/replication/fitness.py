@@ -13,7 +13,12 @@ from typing import Any
 from tallymark_runtime.system.clock import Clock
 from tallymark_store.fold.rules import VERSION as RULES_VERSION
 from tallymark_store.replication.effects import LEADING, Role
-from tallymark_store.replication.peer_states import PeerStates, differs, outvoted_by_ns, unfit_to_begin_by_ns
+from tallymark_store.replication.peer_states import (
+    PeerStates,
+    is_any_clock_skewed,
+    skew_from_majority_ns,
+    skew_of_new_leader_ns,
+)
 from tallymark_store.replication.replica import Replica
 from tallymark_store.replication.wire import StoreStatus
 from tallymark_store.wal import Wal
@@ -102,7 +107,9 @@ class Fitness:
         replica = self._replicas.get(number)
         if replica is None or len(replica.membership.members) == 1:
             return ""
-        by_ns = outvoted_by_ns(self._differences(replica, wall_ns, now_ns), len(replica.membership.members))
+        by_ns = skew_from_majority_ns(
+            self._differences(replica, wall_ns, now_ns), len(replica.membership.members)
+        )
         return _clock_skew_message(by_ns, "a majority of members")
 
     def may_begin(self, number: int, *, must_decide: bool) -> bool:
@@ -115,12 +122,12 @@ class Fitness:
         replica = self._replicas[number]
         members = len(replica.membership.members)
         differences = self._differences(replica, self._clock.now_ns(), self._clock.monotonic_ns())
-        if not differs(differences):
+        if not is_any_clock_skewed(differences):
             return True
-        by_ns = outvoted_by_ns(differences, members)
+        by_ns = skew_from_majority_ns(differences, members)
         if not by_ns and len(differences) + 1 < members and not must_decide:
             return False
-        by_ns = by_ns or unfit_to_begin_by_ns(differences)
+        by_ns = by_ns or skew_of_new_leader_ns(differences)
         if by_ns:
             self._call(number, replica.resign, _clock_skew_message(by_ns, "the reachable members"))
             return False
@@ -150,7 +157,7 @@ class Fitness:
     def consider(self, now_ns: int) -> None:
         """Give up the leaderships for which this node is unfit, and tell its leaders the unfit members."""
         self._check_space(now_ns)
-        some_differ = self._lacks_space or not self.peers.all_are_alike(self._clock.now_ns(), now_ns)
+        some_differ = self._lacks_space or not self.peers.all_are_fit(self._clock.now_ns(), now_ns)
         if not some_differ and not self._some_differ:
             return
         self._some_differ = some_differ
@@ -182,7 +189,7 @@ class Fitness:
         unfit = {node for node in nodes if self.peers.is_full(node, now_ns)}
         for node, own_ns in found.items():
             others = [other_ns - own_ns for other, other_ns in found.items() if other != node]
-            if outvoted_by_ns(others, len(nodes)) or unfit_to_begin_by_ns(others):
+            if skew_from_majority_ns(others, len(nodes)) or skew_of_new_leader_ns(others):
                 unfit.add(node)
         return frozenset(unfit)
 

@@ -78,7 +78,7 @@ def on_append(
 ) -> None:
     """Handle a leader's records and high watermark."""
     if replica.role is Role.DAMAGED or not replica.may_promise(message.epoch, message.instance):
-        _refuse(replica, sender, message, is_obeyed=False)
+        _send_mismatch(replica, sender, message, is_obeyed=False)
         return
     if replica.epoch == message.epoch:
         return  # this replica holds that epoch, so no other node can send messages in it
@@ -88,14 +88,14 @@ def on_append(
     end = records[-1].end if records else message.base
     replica.leader_end = max(end, message.high_watermark)
     if message.base > replica.log.log_end or replica.log.epoch_before(message.base) != message.prev_epoch:
-        _refuse(replica, sender, message, is_obeyed=True)
+        _send_mismatch(replica, sender, message, is_obeyed=True)
         return
     if replica.verified_epoch != message.epoch:
         replica.verified_epoch = message.epoch
         replica.verified_end = 0
         replica.acknowledged_end = -1
     replica.verified_end = max(replica.verified_end, message.base)
-    if records and not take(replica, records, message.base, now_ns):
+    if records and not append_from_leader(replica, records, message.base, now_ns):
         return
     replica.commit(min(message.high_watermark, replica.verified_end))
     if replica.verified_end >= message.high_watermark:
@@ -104,7 +104,7 @@ def on_append(
         acknowledge(replica)
 
 
-def take(replica: ReplicaState, records: list[Record], base: int, now_ns: int) -> bool:
+def append_from_leader(replica: ReplicaState, records: list[Record], base: int, now_ns: int) -> bool:
     """Make the log match a leader's records from `base` on. Return False if that is impossible."""
     log = replica.log
     at = base
@@ -124,14 +124,14 @@ def take(replica: ReplicaState, records: list[Record], base: int, now_ns: int) -
         replica.append(records[fresh:])
     except BackpressureError:
         # The log is full. The records that were written count, and the leader resends the others later.
-        if log.log_end >= at and _is_written(replica, records, log.log_end):
+        if log.log_end >= at and _log_ends_with_any(replica, records, log.log_end):
             replica.verified_end = max(replica.verified_end, log.log_end)
         return True
     replica.verified_end = max(replica.verified_end, records[-1].end)
     return True
 
 
-def _is_written(replica: ReplicaState, records: list[Record], end: int) -> bool:
+def _log_ends_with_any(replica: ReplicaState, records: list[Record], end: int) -> bool:
     """Return whether the log ends with one of these records."""
     return any(record.end == end and replica.log.epoch_before(end) == record.meta.epoch for record in records)
 
@@ -147,7 +147,7 @@ def acknowledge(replica: ReplicaState) -> None:
         )
 
 
-def _refuse(replica: ReplicaState, sender: str, message: Append, *, is_obeyed: bool) -> None:
+def _send_mismatch(replica: ReplicaState, sender: str, message: Append, *, is_obeyed: bool) -> None:
     replica.send(
         sender,
         Mismatch(

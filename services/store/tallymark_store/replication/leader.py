@@ -11,7 +11,9 @@ from tallymark_store.replication.replica_state import ReplicaState, divergence_p
 _BURST_NS = 250_000_000  # a learner's rate limit saves unused capacity for at most this long
 _PASSIVE = (Role.FOLLOWER, Role.DAMAGED)
 
-_Read = dict[int, tuple[list[Record], int]]  # by start offset: the records of one message, and their size
+_RecordCache = dict[
+    int, tuple[list[Record], int]
+]  # by start offset: the records of one message, and their size
 
 
 # ------------------------------------------------------------ the leader's log
@@ -21,7 +23,7 @@ def appended(replica: ReplicaState, now_ns: int) -> None:
     """Replicate what the driver has appended: events, schemas, an epoch start, a membership."""
     assert replica.role in LEADING, "only a leader's log grows by itself"
     if replica.membership_due is not None:
-        membership_changes.note_own_membership(replica, now_ns)
+        membership_changes.apply_proposed_membership(replica, now_ns)
     replicate_all(replica, now_ns)
 
 
@@ -63,12 +65,14 @@ def lead(replica: ReplicaState, granted: list[tuple[str, Promised]], now_ns: int
 
 def replicate_all(replica: ReplicaState, now_ns: int) -> None:
     """Send each follower the records that it lacks."""
-    read: _Read = {}  # followers at the same offset share one read of the log
+    read: _RecordCache = {}  # followers at the same offset share one read of the log
     for progress in replica.followers.values():
         _replicate(replica, progress, now_ns, read)
 
 
-def _replicate(replica: ReplicaState, progress: Progress, now_ns: int, read: _Read | None = None) -> None:
+def _replicate(
+    replica: ReplicaState, progress: Progress, now_ns: int, read: _RecordCache | None = None
+) -> None:
     """Send a follower the records that it lacks, as far as its window of unacknowledged bytes allows."""
     if progress.is_damaged or (progress.is_probing and progress.in_flight):
         return
@@ -154,7 +158,7 @@ def _send_append(
 
 def on_appended(replica: ReplicaState, sender: str, message: Appended, now_ns: int) -> None:
     """Handle a follower's acknowledgement."""
-    progress = _heard(replica, sender, message.epoch, message.copy_id, now_ns)
+    progress = _record_response(replica, sender, message.epoch, message.copy_id, now_ns)
     if progress is None:
         return
     progress.is_damaged = False
@@ -176,7 +180,7 @@ def on_appended(replica: ReplicaState, sender: str, message: Appended, now_ns: i
         _replicate(replica, progress, now_ns)
         if replica.target == sender:
             membership_changes.consider_hand_over(replica, now_ns)
-        elif not membership_changes.is_settled(replica, progress) and replica.membership_is_due:
+        elif not membership_changes.is_settled(replica, progress) and replica.may_change_membership:
             membership_changes.consider_membership(replica, now_ns)
 
 
@@ -193,7 +197,7 @@ def on_mismatch(replica: ReplicaState, sender: str, message: Mismatch, now_ns: i
         and now_ns - progress.heard_ns <= replica.config.lease_ns
     ):
         return  # a late message from a replica that has since been discarded
-    progress = _heard(replica, sender, message.epoch, message.copy_id, now_ns)
+    progress = _record_response(replica, sender, message.epoch, message.copy_id, now_ns)
     if progress is None:
         return
     progress.is_damaged = message.is_damaged
@@ -221,7 +225,9 @@ def _probe(replica: ReplicaState, progress: Progress, now_ns: int) -> None:
         _send_append(replica, progress, progress.next_offset, [], now_ns)
 
 
-def _heard(replica: ReplicaState, sender: str, epoch: int, copy_id: str, now_ns: int) -> Progress | None:
+def _record_response(
+    replica: ReplicaState, sender: str, epoch: int, copy_id: str, now_ns: int
+) -> Progress | None:
     """Record a follower's response, and return its progress.
 
     Returns None for a response to an earlier epoch, or from a discarded replica.
@@ -290,19 +296,19 @@ def tick_leader(replica: ReplicaState, now_ns: int) -> None:
         replica.step_down(
             "no majority responded within the lease time",
             now_ns,
-            backoff_ns=waiting_times.unanswered_ns(
+            backoff_ns=waiting_times.unanswered_backoff_ns(
                 replica.config, replica.rank() if replica.is_member else 0
             ),
         )
         return
-    membership_changes.note_own_membership(replica, now_ns)
+    membership_changes.apply_proposed_membership(replica, now_ns)
     for progress in list(replica.followers.values()):
         _tick_follower(replica, progress, now_ns)
         if replica.role not in LEADING:
             return  # a read found damage
     if replica.target:
         membership_changes.consider_hand_over(replica, now_ns)
-    elif replica.membership_is_due:
+    elif replica.may_change_membership:
         membership_changes.consider_membership(replica, now_ns)
         membership_changes.consider_preference(replica, now_ns)
 
@@ -335,7 +341,7 @@ def _hears_majority(replica: ReplicaState, now_ns: int) -> bool:
         return True
     heard = sum(
         membership_changes.is_alive(replica, progress, now_ns)
-        for progress in membership_changes.member_copies(replica)
+        for progress in membership_changes.member_followers(replica)
     )
     if any(member.node_id == replica.node_id for member in replica.membership.members):
         heard += 1

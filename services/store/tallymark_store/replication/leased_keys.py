@@ -37,7 +37,7 @@ CALL_S: Final = 5.0  # the timeout of one call to the coordinator
 CREATING_MAX: Final = 16
 
 
-class KeyNews(Protocol):
+class KeyListener(Protocol):
     """Is notified of the results of key requests; see `coordinator_listener.CoordinatorListener`."""
 
     def seen(self, partition: int) -> int:
@@ -77,7 +77,7 @@ class LeasedKeys:
         moving: Moving,
         lease: LeaseKeeper,
         requests: KeyRequests,
-        news: KeyNews,
+        news: KeyListener,
     ) -> None:
         self._coordinator = coordinator
         self._coordination = coordination
@@ -97,7 +97,7 @@ class LeasedKeys:
         await self._lease.grant()
         await self._register()
         self._background.spawn(self._keep_lease())
-        self._background.spawn(self._carry_out())
+        self._background.spawn(self._serve_requests())
 
     async def close(self) -> None:
         """Stop, and revoke the lease, so that the coordinator deletes all keys attached to it."""
@@ -156,14 +156,14 @@ class LeasedKeys:
 
     # ------------------------------------------------------------ leader keys
 
-    async def _carry_out(self) -> None:
+    async def _serve_requests(self) -> None:
         """Start a task for each request as it arrives."""
         while True:
             request = await self._requests.next()
             if isinstance(request, CreateKey):
                 self._background.spawn(self._create(request))
             elif isinstance(request, RegisterCopy):
-                self._coordination.register_copy_soon(request.partition, request.copy_id)
+                self._coordination.register_copy_in_background(request.partition, request.copy_id)
             elif self._deleting.get(request.partition) != request.epoch:
                 self._deleting[request.partition] = request.epoch
                 self._background.spawn(self._delete(request.partition, request.epoch))
@@ -198,7 +198,7 @@ class LeasedKeys:
                         await self._moving.renew()
                     else:
                         # Wait for the existing key, or the replica would request it again.
-                        await self._coordination.know_leaders()
+                        await self._coordination.catch_up_on_leaders()
                     epoch = created
             except (TallymarkError, TimeoutError) as error:
                 # The key may exist all the same. This store then sees it and deletes it, or it expires with
@@ -226,7 +226,7 @@ class LeasedKeys:
                         found = epoch_of(item)
                         if found != epoch:
                             if found > epoch:
-                                self._coordination.tell_key(partition, item)
+                                self._coordination.report_leader_key(partition, item)
                             return
                         is_unchanged = Compare(key, Target.CREATE_REVISION, "=", item.create_revision)
                         if (await self._coordinator.txn([is_unchanged], [Delete(key)])).succeeded:

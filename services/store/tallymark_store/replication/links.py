@@ -69,14 +69,14 @@ class Peers:
                 return True
         self.dropped += 1
         if link is None and node_id not in self._tasks and not self._closed:
-            self._tasks[node_id] = asyncio.get_running_loop().create_task(self._keep(node_id))
+            self._tasks[node_id] = asyncio.get_running_loop().create_task(self._maintain_link(node_id))
         return False
 
     def unsent_bytes(self) -> dict[str, int]:
         """Return the unsent bytes of each open link, by node id."""
         return {node_id: link.unwritten_bytes for node_id, link in self._links.items()}
 
-    async def _keep(self, node_id: str) -> None:
+    async def _maintain_link(self, node_id: str) -> None:
         """Keep a link to a node for as long as the node is registered."""
         wait_s = BACKOFF_MIN_S
         try:
@@ -89,7 +89,7 @@ class Peers:
                     wait_s = BACKOFF_MIN_S
                     self._links[node_id] = link
                     try:
-                        await self._wait_end(node_id, address, link)
+                        await self._wait_link_end(node_id, address, link)
                     finally:
                         self._links.pop(node_id, None)
                         link.abort_transport()
@@ -117,7 +117,7 @@ class Peers:
         link.abort_transport()
         return None
 
-    async def _wait_end(self, node_id: str, address: str, link: Link) -> None:
+    async def _wait_link_end(self, node_id: str, address: str, link: Link) -> None:
         """Return when a link is closed, or the node is registered under another address."""
         while not link.closed.done() and self._address_of(node_id) == address:
             try:

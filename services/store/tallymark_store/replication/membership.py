@@ -58,17 +58,17 @@ def next_membership(
     for member in members:
         view = copies.get(member.node_id)
         if member.node_id != own_node and view is not None and view.copy_id not in ("", member.copy_id):
-            return _if_safe(tuple(m for m in members if m != member), own_node, copies)
+            return _if_majority_ready(tuple(m for m in members if m != member), own_node, copies)
     for node in assignment:
         view = copies.get(node)
         if node not in nodes and view is not None and view.copy_id and view.is_alive and view.has_caught_up:
-            return _if_safe((*members, Member(node, view.copy_id)), own_node, copies)
+            return _if_majority_ready((*members, Member(node, view.copy_id)), own_node, copies)
     if assignment and all(node in nodes for node in assignment):
         surplus = [m for m in members if m.node_id not in assignment and m.node_id != own_node]
         if surplus:
             # Remove a member that isn't ready first, which leaves more ready members for the quorum.
             leaving = min(surplus, key=lambda member: _is_ready(member, own_node, copies))
-            return _if_safe(tuple(m for m in members if m != leaving), own_node, copies)
+            return _if_majority_ready(tuple(m for m in members if m != leaving), own_node, copies)
     return None
 
 
@@ -79,7 +79,7 @@ def _is_ready(member: Member, own_node: str, copies: Mapping[str, ReplicaView]) 
     )
 
 
-def _if_safe(
+def _if_majority_ready(
     members: tuple[Member, ...], own_node: str, copies: Mapping[str, ReplicaView]
 ) -> tuple[Member, ...] | None:
     ready = sum(_is_ready(member, own_node, copies) for member in members)

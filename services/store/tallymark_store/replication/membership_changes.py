@@ -37,7 +37,7 @@ def is_alive(replica: ReplicaState, progress: Progress, now_ns: int) -> bool:
     )
 
 
-def member_copies(replica: ReplicaState) -> list[Progress]:
+def member_followers(replica: ReplicaState) -> list[Progress]:
     """Return the progress of the followers that are members.
 
     A replica with a different id on a member's node isn't a member, and counts for no quorum.
@@ -109,7 +109,7 @@ def _has_caught_up(replica: ReplicaState, progress: Progress) -> bool:
     )
 
 
-def note_own_membership(replica: ReplicaState, now_ns: int) -> None:
+def apply_proposed_membership(replica: ReplicaState, now_ns: int) -> None:
     """Put the proposed membership into force if the driver has appended its record."""
     due = replica.membership_due
     if due is None:
@@ -132,7 +132,7 @@ def consider_rebuild(replica: ReplicaState, progress: Progress, now_ns: int) -> 
     if replica.role is not Role.LEADER:
         return
     there = 1 if replica.is_member else 0
-    for other in member_copies(replica):
+    for other in member_followers(replica):
         if (
             other is not progress
             and other.match_end >= replica.high_watermark
@@ -195,5 +195,5 @@ def consider_hand_over(replica: ReplicaState, now_ns: int) -> None:
     epoch, target = replica.epoch, replica.target
     replica.send(target, HandOver(replica.partition, epoch))
     replica.step_down(
-        f"handed over to {target}", now_ns, backoff_ns=waiting_times.resigned_ns(replica.config)
+        f"handed over to {target}", now_ns, backoff_ns=waiting_times.resigned_backoff_ns(replica.config)
     )

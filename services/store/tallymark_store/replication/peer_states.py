@@ -122,7 +122,7 @@ class PeerStates:
         peer = self._peers.get(node_id)
         return 0 if peer is None or now_ns - peer.heard_ns > HEARD_NS else peer.rules_version
 
-    def all_are_alike(self, wall_ns: int, now_ns: int) -> bool:
+    def all_are_fit(self, wall_ns: int, now_ns: int) -> bool:
         """Return whether all recently heard peers have free space, and clocks close to this node's."""
         for node_id, peer in self._peers.items():
             difference_ns = self.difference_ns(node_id, wall_ns, now_ns)
@@ -133,7 +133,7 @@ class PeerStates:
         return True
 
 
-def outvoted_by_ns(differences: Iterable[int], member_count: int) -> int:
+def skew_from_majority_ns(differences: Iterable[int], member_count: int) -> int:
     """Return how far a majority's clocks are ahead of this node's; negative if they are behind.
 
     Returns 0 unless a majority of all members differs in the same direction by more than the limit.
@@ -142,7 +142,7 @@ def outvoted_by_ns(differences: Iterable[int], member_count: int) -> int:
         differences: how far each other member's clock is ahead of this node's, where that is known.
         member_count: the number of members, including this node.
     """
-    ahead, behind = _far(differences)
+    ahead, behind = _skews_beyond_limit(differences)
     quorum = member_count // 2 + 1
     if len(ahead) >= quorum:
         return min(ahead)
@@ -151,14 +151,14 @@ def outvoted_by_ns(differences: Iterable[int], member_count: int) -> int:
     return 0
 
 
-def unfit_to_begin_by_ns(differences: Iterable[int]) -> int:
-    """Like `outvoted_by_ns`, but for a new leader: a majority of the known clocks suffices.
+def skew_of_new_leader_ns(differences: Iterable[int]) -> int:
+    """Like `skew_from_majority_ns`, but for a new leader: a majority of the known clocks suffices.
 
     In a tie the slower clocks win, because log time that lags can catch up, while log time that ran ahead
     can't be rolled back. At least one member is therefore always fit to lead.
     """
     known = list(differences)
-    ahead, behind = _far(known)
+    ahead, behind = _skews_beyond_limit(known)
     if 2 * len(behind) >= len(known) + 1:
         return max(behind)
     if 2 * len(ahead) > len(known) + 1:
@@ -166,12 +166,12 @@ def unfit_to_begin_by_ns(differences: Iterable[int]) -> int:
     return 0
 
 
-def differs(differences: Iterable[int]) -> bool:
+def is_any_clock_skewed(differences: Iterable[int]) -> bool:
     """Return whether any clock differs from this node's by more than the limit."""
     return any(abs(difference) > CLOCK_DIFFERENCE_MAX_NS for difference in differences)
 
 
-def _far(differences: Iterable[int]) -> tuple[list[int], list[int]]:
+def _skews_beyond_limit(differences: Iterable[int]) -> tuple[list[int], list[int]]:
     ahead, behind = [], []
     for difference in differences:
         if difference > CLOCK_DIFFERENCE_MAX_NS:

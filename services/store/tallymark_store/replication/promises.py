@@ -200,13 +200,13 @@ class ReplicasFile:
             if sequence <= self._written:
                 return  # a later write has superseded this one, or the file is closed
             if self._file is None:
-                self._make(slot)
+                self._create_file(slot)
             else:
                 self._file.write_sync(0, [slot])
                 self._file.write_sync(SLOT_BYTES, [slot])
             self._written = sequence
 
-    def _make(self, slot: bytes) -> None:
+    def _create_file(self, slot: bytes) -> None:
         temporary = NAME + ".new"
         file = self._disk.create(temporary)
         padded = slot + bytes(SLOT_BYTES - len(slot))

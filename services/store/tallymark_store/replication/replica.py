@@ -121,7 +121,7 @@ class Replica(ReplicaState):
     def resign(self, reason: str, now_ns: int) -> None:
         """Stop leading or campaigning for at least a lease time, because this node is unfit to lead."""
         if self.epoch:
-            self.step_down(reason, now_ns, backoff_ns=waiting_times.resigned_ns(self.config))
+            self.step_down(reason, now_ns, backoff_ns=waiting_times.resigned_backoff_ns(self.config))
 
     # ------------------------------------------------------------ the coordinator
 

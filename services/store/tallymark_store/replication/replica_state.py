@@ -167,12 +167,12 @@ class ReplicaState:
         return self.role is Role.LEADER and not self.target
 
     @property
-    def has_to_tell(self) -> bool:
+    def has_replication_work(self) -> bool:
         """Whether `appended` has anything to do: there are followers, or a membership was written."""
         return bool(self.followers) or self.membership_due is not None
 
     @property
-    def membership_is_due(self) -> bool:
+    def may_change_membership(self) -> bool:
         """Whether this leader may propose a membership change: its previous change is committed."""
         return (
             self.role is Role.LEADER
@@ -326,9 +326,9 @@ class ReplicaState:
         try:
             self.log.append(records)
         finally:
-            self.note_memberships(records)  # even after a failure, some records may have been written
+            self.apply_memberships(records)  # even after a failure, some records may have been written
 
-    def note_memberships(self, records: list[Record]) -> None:
+    def apply_memberships(self, records: list[Record]) -> None:
         """Add the membership records that were written to the history."""
         for record in records:
             if record.meta.kind == RecordKind.MEMBERSHIP and record.end <= self.log.log_end:

@@ -17,7 +17,7 @@ DEPOSED_NS: Final = 0
 KEY_REFUSED_NS: Final = 50_000_000
 
 
-def resigned_ns(config: ReplicaConfig) -> int:
+def resigned_backoff_ns(config: ReplicaConfig) -> int:
     """Return the backoff of a replica that has handed over, or is unfit to lead.
 
     Other replicas have a whole lease time to take over.
@@ -25,6 +25,6 @@ def resigned_ns(config: ReplicaConfig) -> int:
     return config.lease_ns
 
 
-def unanswered_ns(config: ReplicaConfig, rank: int) -> int:
+def unanswered_backoff_ns(config: ReplicaConfig, rank: int) -> int:
     """Return the backoff of a replica that no majority answered. It grows with the replica's rank."""
     return config.lease_ns // 2 * (1 + rank)

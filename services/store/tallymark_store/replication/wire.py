@@ -146,7 +146,7 @@ def encode(
             or head_bytes + room > HEAD_BYTES_MAX // 2
             or len(entries) >= MESSAGES_MAX
         ):
-            bundles.append(_close(cluster_id, sender, receiver, status, entries, payloads))
+            bundles.append(_finish_bundle(cluster_id, sender, receiver, status, entries, payloads))
             entries, payloads, head_bytes, body_bytes = [], [], 0, 0
         entries.append((message, metas))
         for record in records:
@@ -154,7 +154,7 @@ def encode(
         head_bytes += room
         body_bytes += payload_bytes
     if entries:
-        bundles.append(_close(cluster_id, sender, receiver, status, entries, payloads))
+        bundles.append(_finish_bundle(cluster_id, sender, receiver, status, entries, payloads))
     return bundles
 
 
@@ -186,7 +186,7 @@ _encode_head = msgspec.msgpack.Encoder().encode
 _decode_head = msgspec.msgpack.Decoder(Envelope).decode
 
 
-def _close(
+def _finish_bundle(
     cluster_id: str,
     sender: str,
     receiver: str,
@@ -225,10 +225,10 @@ def decode(data: bytes) -> Bundle:
         raise RemoteProtocolError(f"malformed bundle: the sender's clock is at {envelope.status.wall_ns}")
     messages: list[tuple[AnyMessage, list[Record]]] = []
     for message, metas in envelope.messages:
-        _check(message, metas)
+        _check_message(message, metas)
         records: list[Record] = []
         for fields in _META.iter_unpack(metas):
-            record, at = _record(message.partition, fields, view, at)
+            record, at = _decode_record(message.partition, fields, view, at)
             records.append(record)
         messages.append((message, records))
     if at != len(data):
@@ -236,7 +236,7 @@ def decode(data: bytes) -> Bundle:
     return Bundle(envelope.cluster_id, envelope.sender, envelope.receiver, envelope.status, messages)
 
 
-def _check(message: AnyMessage, metas: bytes) -> None:
+def _check_message(message: AnyMessage, metas: bytes) -> None:
     """Raise RemoteProtocolError if a message has a number out of range."""
     count, rest = divmod(len(metas), _META.size)
     if rest or count != getattr(message, "record_count", 0):
@@ -277,7 +277,7 @@ _TAIL_MAX: Final = 1_024
 _KINDS: Final = frozenset(RecordKind) - INTERNAL_KINDS
 
 
-def _record(
+def _decode_record(
     partition: int, fields: tuple[int, ...], view: np.ndarray[tuple[int], np.dtype[np.uint8]], at: int
 ) -> tuple[Record, int]:
     epoch, base, count, kind, append_ns, low_ns, high_ns, length, checksum = fields

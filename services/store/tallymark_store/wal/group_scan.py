@@ -204,26 +204,28 @@ class Scan:
             if segment not in self._limits or (segment == first and limit < position and self._number):
                 self._gap.regions.append(Region(segment, limit, position, missing=True))
             else:
-                self._segment(segment, position, limit)
+                self._scan_segment(segment, position, limit)
         return self._finish()
 
     def _read(self, segment: int) -> ByteArray:
         with contextlib.closing(self._disk.open(segment_name(segment))) as file:
             return file.read(0, self._limits[segment])
 
-    def _segment(self, segment: int, position: int, limit: int) -> None:
+    def _scan_segment(self, segment: int, position: int, limit: int) -> None:
         data = self._read(segment)
         salt = salt_of(self._log_id, segment)
         while True:
             group = read_group(salt, data, segment, position, limit)
             if group is None or group.header.number < self._number:
-                group = self._search(salt, data, segment, position, limit)
+                group = self._find_next_group(salt, data, segment, position, limit)
             if group is None:
                 return
-            self._found(group)
+            self._add_group(group)
             position = group.header.end
 
-    def _search(self, salt: int, data: ByteArray, segment: int, start: int, limit: int) -> FoundGroup | None:
+    def _find_next_group(
+        self, salt: int, data: ByteArray, segment: int, start: int, limit: int
+    ) -> FoundGroup | None:
         """Return the next intact group after the bad bytes at `start`, and add those bytes to the gap."""
         bad = first_nonzero(data, start, limit)
         if bad == limit:
@@ -243,7 +245,7 @@ class Scan:
         self._gap.regions.append(Region(segment, start, limit))
         return None
 
-    def _found(self, group: FoundGroup) -> None:
+    def _add_group(self, group: FoundGroup) -> None:
         number = group.header.number
         # If the group has the expected number, the skipped bytes held no group.
         gap = None if number == self._number else self._gap
@@ -256,7 +258,7 @@ class Scan:
             if gap is not None:
                 if not self._is_damage(gap):
                     break
-                self._damaged(gap, waiting)
+                self._salvage_gap(gap, waiting)
             self._apply(waiting)
             del self._held[0]
 
@@ -274,7 +276,7 @@ class Scan:
         self._kept = [kept for kept in self._kept if Position(*kept[:2]) >= self._synced]
         self._kept.append((segment, header.position, header.end))
 
-    def _damaged(self, gap: Gap, following: FoundGroup | None) -> None:
+    def _salvage_gap(self, gap: Gap, following: FoundGroup | None) -> None:
         """Replay the records salvaged from a damaged gap, and report whether others may be lost."""
         whole = len(gap.regions) == 1 and following is not None and following.header.number == gap.number + 1
         location, what = gap.start, f"nothing is left at position {gap.start.position}"
@@ -289,7 +291,7 @@ class Scan:
             data = self._read(region.segment)
             salt = salt_of(self._log_id, region.segment)
             records = salvage(salt, data, region.start, region.end)
-            whole = whole and _is_whole(
+            whole = whole and _all_records_found(
                 parse_group_header(salt, data, region.start), records, region, following
             )
             for record, position, good in records:
@@ -305,13 +307,13 @@ class Scan:
         if any(self._is_damage(gap) for gap in (*gaps, self._gap)):
             for gap, group in self._held:
                 if gap is not None:
-                    self._damaged(gap, group)
+                    self._salvage_gap(gap, group)
                 self._apply(group)
             gaps = []
         last = gaps[0] if gaps else self._gap
         damaged = self._is_damage(last)
         if damaged:
-            self._damaged(last, None)
+            self._salvage_gap(last, None)
         self._replay.finish()
         return ScanEnd(
             end=last.start,
@@ -324,7 +326,7 @@ class Scan:
         )
 
 
-def _is_whole(
+def _all_records_found(
     header: GroupHeader | None,
     records: Sequence[tuple[RecordHeader, int, bool]],
     region: Region,

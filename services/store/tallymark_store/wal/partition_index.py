@@ -68,14 +68,14 @@ class PartitionIndex:
         self.cut_group = 0
         self._first = 0  # rows [_first, _last) of the columns are in use
         self._last = 0
-        self._use(np.empty((len(_COLUMNS), _ROWS_MIN), np.int64))
+        self._set_columns(np.empty((len(_COLUMNS), _ROWS_MIN), np.int64))
 
     @property
     def memory_bytes(self) -> int:
         """The memory that the rows take, including spare capacity."""
         return self._columns.nbytes
 
-    def _use(self, columns: IntArray) -> None:
+    def _set_columns(self, columns: IntArray) -> None:
         self._columns = columns
         self._bases = columns[0]
         # These memoryviews read and write single numbers in half of numpy's time.
@@ -110,7 +110,7 @@ class PartitionIndex:
         used = len(self)
         fresh = np.empty((len(_COLUMNS), max(_ROWS_MIN, used * 2)), np.int64)
         fresh[:, :used] = self.columns()
-        self._use(fresh)  # a new array, so that slices returned earlier stay valid
+        self._set_columns(fresh)  # a new array, so that slices returned earlier stay valid
         self._first, self._last = 0, used
 
     def find(self, offset: int) -> int:
@@ -277,5 +277,5 @@ class PartitionIndex:
         index.start_epoch, index.start_append_ns = epoch, append_ns
         index._last = len(bases)
         if len(bases):
-            index._use(np.array(columns))
+            index._set_columns(np.array(columns))
         return index

@@ -150,7 +150,7 @@ def recover(disk: Disk, *, new_log_id: bytes, start: WalStart | None = None) -> 
     function modifies, the log is read from that position on, and must have every record that `start` lists. A
     `start` of another log is ignored. Raises DiskError if the disk fails, LogVersionError, and MixedLogError.
     """
-    segments = _list(disk)
+    segments = _list_segments(disk)
     ids = _log_ids(segments)
     foreign = start is not None and bool(ids) and start.log_id not in ids
     if foreign:
@@ -161,15 +161,15 @@ def recover(disk: Disk, *, new_log_id: bytes, start: WalStart | None = None) -> 
     mixed = any(header.log_id != log_id for header in headers if header) or (foreign and None in headers)
     unnamed = bool(segments) and not ids
     for segment in segments.values():
-        segment.front = _own(segment.front, segment.number, log_id)
-        segment.back = _own(segment.back, segment.number, log_id)
+        segment.front = _header_if_own(segment.front, segment.number, log_id)
+        segment.back = _header_if_own(segment.back, segment.number, log_id)
     limits = {number: segment.limit for number, segment in segments.items()}
     replay = Replay({} if start is None else start.partitions, unproven=start is not None and start.unproven)
     if start is None:
         location, number = Position(min(segments, default=0), SEGMENT_HEADER_BYTES), 0
     else:
         location, number = start.position, start.number
-        _check_rows(replay, limits)
+        _check_checkpointed_records(replay, limits)
     end = Scan(disk, log_id, limits, location, number, replay).run()
     if unnamed and not end.damaged and (end.dirty or start is not None):
         # No header is readable, so these files may be an entire log. Keep them, and treat every partition as
@@ -178,7 +178,7 @@ def recover(disk: Disk, *, new_log_id: bytes, start: WalStart | None = None) -> 
         replay.finish()
         end = msgspec.structs.replace(end, damaged=True)
     if mixed and not end.damaged:
-        _refuse_to_remove(segments, log_id, end)
+        _check_tail_is_own(segments, log_id, end)
     if foreign:
         where = Position(min(segments), 0)
         replay.finding(
@@ -192,12 +192,12 @@ def recover(disk: Disk, *, new_log_id: bytes, start: WalStart | None = None) -> 
         )
         if broken and segment.number >= location.segment and not segment.good:
             replay.finding(Position(segment.number, 0), "the segment's header or length is bad")
-    recovered = _settle(disk, log_id, segments, replay, end)
+    recovered = _repair_files(disk, log_id, segments, replay, end)
     recovered.recovery = msgspec.structs.replace(recovered.recovery, start_ignored=foreign)
     return recovered
 
 
-def _list(disk: Disk) -> dict[int, _Segment]:
+def _list_segments(disk: Disk) -> dict[int, _Segment]:
     segments: dict[int, _Segment] = {}
     for name in disk.list():
         number = segment_number(name)
@@ -229,9 +229,9 @@ def _log_ids(segments: dict[int, _Segment]) -> Counter[bytes]:
     return votes
 
 
-def _refuse_to_remove(segments: dict[int, _Segment], log_id: bytes, end: ScanEnd) -> None:
+def _check_tail_is_own(segments: dict[int, _Segment], log_id: bytes, end: ScanEnd) -> None:
     """Raise MixedLogError if the bytes that recovery would delete may belong to another log."""
-    # `_own` has already replaced the headers of other logs with None.
+    # `_header_if_own` has already replaced the headers of other logs with None.
     strange = [number for number, segment in segments.items() if segment.header is None]
     if end.dirty or any(number >= end.end.segment for number in strange):
         names = ", ".join(segment_name(number) for number in sorted(strange)[:10])
@@ -244,12 +244,12 @@ def _refuse_to_remove(segments: dict[int, _Segment], log_id: bytes, end: ScanEnd
         )
 
 
-def _own(header: SegmentHeader | None, number: int, log_id: bytes) -> SegmentHeader | None:
+def _header_if_own(header: SegmentHeader | None, number: int, log_id: bytes) -> SegmentHeader | None:
     """Return the header if it belongs to this segment of this log."""
     return header if header is not None and (header.segment, header.log_id) == (number, log_id) else None
 
 
-def _check_rows(replay: Replay, limits: dict[int, int]) -> None:
+def _check_checkpointed_records(replay: Replay, limits: dict[int, int]) -> None:
     """Flag as damaged each partition whose checkpointed records are in missing or truncated files."""
     for index in replay.partitions.values():
         rows = index.column("segment")
@@ -264,7 +264,7 @@ def _check_rows(replay: Replay, limits: dict[int, int]) -> None:
             replay.damage(index, location, "the file that holds its records is missing or truncated")
 
 
-def _settle(
+def _repair_files(
     disk: Disk, log_id: bytes, segments: dict[int, _Segment], replay: Replay, end: ScanEnd
 ) -> Recovered:
     """Repair the files according to the scan, in the order given in the module's docstring."""
@@ -277,9 +277,9 @@ def _settle(
     if end.damaged:
         ready = _trailing_empty(segments, end)
     else:
-        ready = _remove_behind(disk, segments, end)
+        ready = _remove_after_end(disk, segments, end)
         if end.dirty and last_segment is not None:
-            tail_bytes = _wipe(disk, end.end, last_segment)
+            tail_bytes = _zero_torn_tail(disk, end.end, last_segment)
     used = [number for number in segments if number not in ready]
     goes_on = (
         last_segment is not None and last_segment.good and last_segment.number in used and not end.damaged
@@ -321,7 +321,7 @@ def _trailing_empty(segments: dict[int, _Segment], end: ScanEnd) -> list[int]:
     return ready
 
 
-def _remove_behind(disk: Disk, segments: dict[int, _Segment], end: ScanEnd) -> list[int]:
+def _remove_after_end(disk: Disk, segments: dict[int, _Segment], end: ScanEnd) -> list[int]:
     """Delete the files after the log's end, but keep and return the empty ones that directly follow it."""
     ready: list[int] = []
     following = end.end.segment + 1
@@ -339,7 +339,7 @@ def _remove_behind(disk: Disk, segments: dict[int, _Segment], end: ScanEnd) -> l
     return ready
 
 
-def _wipe(disk: Disk, end: Position, segment: _Segment) -> int:
+def _zero_torn_tail(disk: Disk, end: Position, segment: _Segment) -> int:
     """Overwrite a torn tail with zeros, durably; return its length."""
     with contextlib.closing(disk.open(segment_name(segment.number))) as file:
         behind = _tail_end(file, end.position, segment.limit)

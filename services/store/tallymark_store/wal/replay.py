@@ -92,9 +92,9 @@ class Replay:
             return
         if index.damaged:
             return
-        problem = self._problem(index, header, payload_good)
+        problem = self._record_problem(index, header, payload_good)
         if problem:
-            self._lost(index, location, problem)
+            self._flag_lost_records(index, location, problem)
             return
         index.next_sequence += 1
         self._proven[meta.partition] = len(self._gaps)
@@ -106,7 +106,7 @@ class Replay:
             )
 
     @staticmethod
-    def _problem(index: PartitionIndex, header: RecordHeader, payload_good: bool) -> str:
+    def _record_problem(index: PartitionIndex, header: RecordHeader, payload_good: bool) -> str:
         meta = header.meta
         if header.sequence != index.next_sequence:
             return (
@@ -139,7 +139,7 @@ class Replay:
             if entry.flags & ENTRY_DAMAGED:
                 self.damage(index, location, "was recorded as damaged before")
             elif (entry.next_sequence, entry.log_end) != (index.next_sequence, index.log_end):
-                self._lost(
+                self._flag_lost_records(
                     index,
                     location,
                     f"the log was recorded to end at offset {entry.log_end} and record "
@@ -154,13 +154,13 @@ class Replay:
         """Flag as damaged each partition that isn't proven intact. Call it once, at the log's end."""
         for index in self.partitions.values():
             if not index.damaged and self._proven.get(index.partition, 0) < len(self._gaps):
-                self._lost(
+                self._flag_lost_records(
                     index,
                     self._gaps[-1][0],
                     f"nothing proves that no record after offset {index.log_end} was lost",
                 )
 
-    def _lost(self, index: PartitionIndex, location: Position, sentence: str) -> None:
+    def _flag_lost_records(self, index: PartitionIndex, location: Position, sentence: str) -> None:
         """Flag a partition as damaged, at the first gap since it was proven intact, or else at `location`."""
         proven = self._proven.get(index.partition, 0)
         if proven < len(self._gaps):

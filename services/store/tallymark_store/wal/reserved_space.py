@@ -28,7 +28,7 @@ DISK_BYTES_MAX = 16 * 1024 * 1024
 _PARTS = 16  # a part is this fraction of a segment
 FILE_ALIGN = 4096  # the size of a segment file is a multiple of this
 # The kinds of record that callers can cause in any number.
-OF_CALLERS = frozenset(
+CALLER_KINDS = frozenset(
     {RecordKind.EVENTS, RecordKind.NAMES, RecordKind.LEDGER, RecordKind.CORRECTION, RecordKind.THRESHOLDS}
 )
 
@@ -38,14 +38,14 @@ def part_bytes(segment_bytes: int) -> int:
     return min(segment_bytes // _PARTS, PART_BYTES_MAX)
 
 
-def left_by_new_events(segment_bytes: int) -> int:
+def reserve_for_new_events(segment_bytes: int) -> int:
     """Return how many bytes of the last segment a leader's new events leave free."""
     return 2 * part_bytes(segment_bytes)
 
 
-def left_by(kind: int, segment_bytes: int) -> int:
+def reserve_for(kind: int, segment_bytes: int) -> int:
     """Return how many bytes of the last segment a record of this kind leaves free."""
-    if kind in OF_CALLERS:
+    if kind in CALLER_KINDS:
         return part_bytes(segment_bytes)
     if kind == RecordKind.SCHEMA:
         return part_bytes(segment_bytes) // 2
@@ -57,17 +57,17 @@ def disk_bytes(segment_bytes: int) -> int:
     return min(segment_bytes // 4, DISK_BYTES_MAX)
 
 
-def left_on_disk_by(kind: int, segment_bytes: int) -> int:
+def disk_reserve_for(kind: int, segment_bytes: int) -> int:
     """Return how many bytes of a copy-on-write disk a record of this kind must leave free."""
     kept = disk_bytes(segment_bytes)
-    if kind in OF_CALLERS:
+    if kind in CALLER_KINDS:
         return kept
     return kept // (2 if kind == RecordKind.SCHEMA else 16)
 
 
 def overdraft_bytes(segment_bytes: int) -> int:
     """Return by how many bytes control records may take the log above `log_bytes_max`."""
-    return max(left_by_new_events(segment_bytes), 2 * FILE_ALIGN)
+    return max(reserve_for_new_events(segment_bytes), 2 * FILE_ALIGN)
 
 
 def overdraft_segment_bytes(bytes_min: int, segment_bytes: int) -> int:

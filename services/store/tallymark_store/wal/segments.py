@@ -143,7 +143,9 @@ class SegmentStore:
                 # The ready segment is too small: replace it with a larger one of the same number.
                 if not self._prepare(self.ready[0], size):
                     raise LogFullError(self.full_reason)
-            elif not self._prepare_next(size) and not (is_control and self._overdraw(bytes_min)):
+            elif not self._prepare_next(size) and not (
+                is_control and self._prepare_overdraft_segment(bytes_min)
+            ):
                 raise LogFullError(self.full_reason)
             return self._pop()
 
@@ -158,7 +160,7 @@ class SegmentStore:
         self._next += 1
         return True
 
-    def _overdraw(self, bytes_min: int) -> bool:
+    def _prepare_overdraft_segment(self, bytes_min: int) -> bool:
         """Create a small segment for control records, although a full-size segment doesn't fit.
 
         The segment may exceed `log_bytes_max`. Returns False if there is no space even for it.
@@ -188,7 +190,7 @@ class SegmentStore:
                 self.full_reason = "the log's disk is full"
                 return False
             with contextlib.closing(self._disk.create(temporary)) as file:
-                self._fill(file, number, size)
+                self._write_empty_segment(file, number, size)
                 view = file.map()
             self._disk.rename(temporary, segment_name(number))
             self._disk.sync_dir()
@@ -209,7 +211,7 @@ class SegmentStore:
         except FileMissingError:
             return
 
-    def _fill(self, file: File, number: int, size: int) -> None:
+    def _write_empty_segment(self, file: File, number: int, size: int) -> None:
         paced = PacedFile(file)
         for start in range(0, size, ZERO_BYTES):
             paced.write(start, _ZEROS[: size - start])

@@ -59,7 +59,12 @@ from tallymark_store.wal.format import (
 )
 from tallymark_store.wal.partition_index import PartitionIndex
 from tallymark_store.wal.recovery import Recovered
-from tallymark_store.wal.reserved_space import OF_CALLERS, left_by, left_by_new_events, left_on_disk_by
+from tallymark_store.wal.reserved_space import (
+    CALLER_KINDS,
+    disk_reserve_for,
+    reserve_for,
+    reserve_for_new_events,
+)
 from tallymark_store.wal.segments import SegmentStore
 
 BUFFER_BYTES_MAX = 256 * 1024 * 1024  # the limit for appended bytes that aren't synced yet
@@ -148,8 +153,8 @@ class WalWriter:
         # The unsynced records, by (segment, position), so that they can be read.
         self._unsynced: dict[tuple[int, int], tuple[RecordMeta, Sequence[BytesLike]]] = {}
         # By kind of record, how many bytes of the last segment it must leave free.
-        self._left_by = {int(kind): left_by(kind, segment_bytes) for kind in RecordKind}
-        self._marked = -1  # the number of partitions for which `_marker_bytes` was computed
+        self._left_by = {int(kind): reserve_for(kind, segment_bytes) for kind in RecordKind}
+        self._marker_partitions = -1  # the number of partitions for which `_marker_bytes` was computed
         self._marker_bytes = 0  # the space reserved for a marker after each record
 
     # ------------------------------------------------------------ records
@@ -174,10 +179,10 @@ class WalWriter:
             if self._is_copy_on_write:
                 self._check_disk(meta.kind, length)
             with self._lock:
-                index = self._writable(meta.partition)
+                index = self._writable_index(meta.partition)
                 log_end = 0 if index is None else index.log_end
                 assert meta.base_offset == log_end, f"record at {meta.base_offset}, log end is {log_end}"
-                group, position = self._store(meta, parts, length, index)
+                group, position = self._add_to_group(meta, parts, length, index)
                 if index is None:
                     index = self.partitions[meta.partition]
                 index.append(meta, segment=group.segment, position=position, length=length)
@@ -197,12 +202,12 @@ class WalWriter:
             if self._is_copy_on_write:
                 self._check_disk(RecordKind.TRUNCATION)
             with self._lock:
-                index = self._writable(partition)
+                index = self._writable_index(partition)
                 assert index is not None, "only a log that exists can be cut"
                 assert index.log_start <= new_end <= index.log_end, "a log is cut inside itself"
                 assert index.is_boundary(new_end), "a log is cut between records"
                 meta = RecordMeta(partition, RecordKind.TRUNCATION, epoch, new_end, 0, append_ns)
-                group, _ = self._store(meta, (), 0, index)
+                group, _ = self._add_to_group(meta, (), 0, index)
                 index.truncate(new_end)
                 index.cut_group = group.number
                 group.log_ends[partition] = new_end
@@ -222,7 +227,7 @@ class WalWriter:
             with self._lock:
                 self._check_alive()
                 meta = RecordMeta(partition, RecordKind.RESET, epoch, log_start, 0, append_ns)
-                group, _ = self._store(meta, (), 0, self.partitions.get(partition))
+                group, _ = self._add_to_group(meta, (), 0, self.partitions.get(partition))
                 index = self.partitions[partition]
                 index.reset(log_start, epoch=epoch, append_ns=append_ns)
                 index.cut_group = group.number
@@ -240,10 +245,10 @@ class WalWriter:
             index.damaged = True
             self._damage_due = True
 
-    def _busy(self) -> LogBusyError:
+    def _busy_error(self) -> LogBusyError:
         return LogBusyError(f"{self.buffer_bytes} bytes are waiting for the log's disk")
 
-    def _writable(self, partition: int) -> PartitionIndex | None:
+    def _writable_index(self, partition: int) -> PartitionIndex | None:
         """Return a partition's index, or None for a new partition. Raise if it accepts no records."""
         if self._failure is not None:
             self._check_alive()
@@ -252,13 +257,13 @@ class WalWriter:
             raise DamagedError(f"this replica of partition {partition} is damaged", partition=partition)
         return index
 
-    def _store(
+    def _add_to_group(
         self, meta: RecordMeta, parts: Sequence[BytesLike], length: int, index: PartitionIndex | None
     ) -> tuple[Group, int]:
         """Add a record with a payload of `length` bytes to the open group; return the group and position."""
         assert length <= PAYLOAD_BYTES_MAX, f"payload of {length} bytes"
         if self.buffer_bytes + length > self._buffer_bytes_max and self.buffer_bytes:
-            raise self._busy()
+            raise self._busy_error()
         pad = -length % RECORD_ALIGN
         size = RECORD_HEADER_BYTES + length + pad
         group = self._group_with_space(size, meta.kind)
@@ -297,7 +302,7 @@ class WalWriter:
         WouldWaitError shortly before `append` would block to preallocate the next segment.
         """
         if self.buffer_bytes and self.buffer_bytes + payload_bytes > self._buffer_bytes_max:
-            raise self._busy()
+            raise self._busy_error()
         if self._refused is not None:
             raise LogFullError(_DISK_FULL)
         if self._is_copy_on_write:
@@ -306,12 +311,14 @@ class WalWriter:
             with self._lock:
                 reserve = marker_bytes(len(self.partitions) + MARKER_SLACK)
                 start = align(self._position) + GROUP_HEADER_BYTES
-                left = left_by_new_events(self.segment_bytes)
+                left = reserve_for_new_events(self.segment_bytes)
                 if start + record_bytes(payload_bytes) + reserve + left > self._limit:
                     raise LogFullError(self.segments.full_reason)
         elif not may_wait and not self.segments.ready:
             reserve = marker_bytes(len(self.partitions) + MARKER_SLACK)
-            reserve += left_by_new_events(self.segment_bytes)  # for records whose append can't be postponed
+            reserve += reserve_for_new_events(
+                self.segment_bytes
+            )  # for records whose append can't be postponed
             if (
                 align(self._position) + GROUP_HEADER_BYTES + record_bytes(payload_bytes) + reserve
                 > self._limit
@@ -335,7 +342,7 @@ class WalWriter:
         room = self._disk.overwrite_bytes()
         if room is None:
             return True
-        return room >= self.buffer_bytes + payload_bytes + left_on_disk_by(kind, self.segment_bytes)
+        return room >= self.buffer_bytes + payload_bytes + disk_reserve_for(kind, self.segment_bytes)
 
     def _group_with_space(self, size: int, kind: int) -> Group:
         """Return an open group with space for a record of `size` bytes, followed by a marker.
@@ -343,9 +350,9 @@ class WalWriter:
         Raises LogFullError, with nothing changed, if there is no space, or if the remaining space is reserved
         for other kinds of record.
         """
-        if self._marked != len(self.partitions):
-            self._marked = len(self.partitions)
-            self._marker_bytes = marker_bytes(self._marked + MARKER_SLACK)
+        if self._marker_partitions != len(self.partitions):
+            self._marker_partitions = len(self.partitions)
+            self._marker_bytes = marker_bytes(self._marker_partitions + MARKER_SLACK)
         left = self._left_by.get(kind, 0)
         group = self._open
         if group is not None and (group.end - group.start + size <= GROUP_BYTES_MAX or group.count == 0):
@@ -359,7 +366,7 @@ class WalWriter:
         if group is not None and end <= self._limit:
             return group
         room = GROUP_HEADER_BYTES + size + self._marker_bytes
-        return self._open_group(room, left=left, is_control=kind not in OF_CALLERS)
+        return self._open_group(room, left=left, is_control=kind not in CALLER_KINDS)
 
     def _open_group(self, room: int, *, left: int = 0, is_control: bool = False) -> Group:
         """Close the open group and begin the next, in a new segment if fewer than `room` bytes remain.

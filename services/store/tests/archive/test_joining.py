@@ -26,7 +26,7 @@ from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 from tallymark_store.queries.scan.record_source import WalSource
-from tallymark_store.replicas.snapshot_sender import Sending
+from tallymark_store.replicas.snapshot_sender import SnapshotSender
 from tallymark_store.replication.effects import OfferSnapshot
 from tallymark_store.wal import WalConfig
 
@@ -184,13 +184,13 @@ async def test_a_damaged_own_file_becomes_a_gap(late: Cluster) -> None:
 
 def send_the_state_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """Send further snapshots without an archive."""
-    lend = Sending._pin_checkpoint
+    lend = SnapshotSender._pin_checkpoint
 
     def alone(self: Any, number: int, copy_id: str) -> Any:
         self._archiving = Archiving()
         return lend(self, number, copy_id)
 
-    monkeypatch.setattr(Sending, "_pin_checkpoint", alone)
+    monkeypatch.setattr(SnapshotSender, "_pin_checkpoint", alone)
 
 
 @pytest.mark.ci
@@ -334,7 +334,7 @@ async def test_nothing_is_offered_before_the_archive_is_at_hand(
     late: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A store may lead again before it has started altogether: a snapshot would go without its archive."""
-    open_all, offer = Archives.open_all, Sending.offer
+    open_all, offer = Archives.open_all, SnapshotSender.offer
     opened: set[Any] = set()  # stores
     offering: set[Any] = set()
 
@@ -350,7 +350,7 @@ async def test_nothing_is_offered_before_the_archive_is_at_hand(
         offer(self, *about)
 
     monkeypatch.setattr(Archives, "open_all", opening)
-    monkeypatch.setattr(Sending, "offer", offered)
+    monkeypatch.setattr(SnapshotSender, "offer", offered)
     await late.start()
     assert len(opened) == 3
     assert not offering

@@ -22,7 +22,7 @@ from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.replicas import snapshots
 from tallymark_store.replicas.snapshot_installer import Installer
-from tallymark_store.replicas.snapshot_sender import Sending
+from tallymark_store.replicas.snapshot_sender import SnapshotSender
 from tallymark_store.replicas.snapshots import Snapshots
 from tallymark_store.replication.effects import Role
 from tallymark_store.wal import WalConfig
@@ -470,7 +470,7 @@ async def test_a_file_that_arrives_damaged_is_not_installed(
     """A verified file may rot before it is sent; the next try verifies it again."""
     leader, name, sequence = await behind(cluster)
     flipped: list[str] = []
-    real = Sending._send_piece
+    real = SnapshotSender._send_piece
 
     async def send_piece(self: Any, to: str, pin_set: Any, ask: Any, file: Any) -> None:
         if file.archived is not None and not flipped:
@@ -481,7 +481,7 @@ async def test_a_file_that_arrives_damaged_is_not_installed(
             return
         await real(self, to, pin_set, ask, file)
 
-    monkeypatch.setattr(Sending, "_send_piece", send_piece)
+    monkeypatch.setattr(SnapshotSender, "_send_piece", send_piece)
     await cluster.start(name)
     await installed(cluster, name)
     assert flipped

@@ -613,7 +613,7 @@ def test_rot_does_not_come_in_with_a_snapshot(kind: str) -> None:
     )
     taker: Any = SimpleNamespace(_store=driver, _id_bytes=0)
     with pytest.raises(DamagedFileError):
-        Installer._load(taker, transfer, disk)
+        Installer._load_snapshot(taker, transfer, disk)
 
 
 async def test_rot_is_neither_sent_nor_backed_up(cluster: Cluster) -> None:

@@ -99,13 +99,13 @@ async def test_a_copy_that_is_a_member_again_is_kept(
     leaving, staying, copy_id = await removed_while_down(cluster)
     await cluster.assign(0, *staying, leaving)
     may_settle = asyncio.Event()
-    settle = HostedReplicas._settle_removal
+    settle = HostedReplicas._finish_or_undo_removal
 
     async def late(self: HostedReplicas, number: int) -> bool:
         await may_settle.wait()
         return await settle(self, number)
 
-    monkeypatch.setattr(HostedReplicas, "_settle_removal", late)
+    monkeypatch.setattr(HostedReplicas, "_finish_or_undo_removal", late)
     await cluster.start(leaving)
     replica = cluster.nodes[leaving].store.replicas[0]
     await wait_members(cluster, *staying, leaving)
@@ -154,19 +154,19 @@ async def test_a_mark_from_before_the_wish_is_taken_back(cluster: Cluster) -> No
     await cluster.assign(0, *staying, leaving)
     await cluster.assign(0, *staying, "d")
     taken_back: list[str] = []
-    take_back = Coordination.take_back_removal
+    take_back = Coordination.clear_removal
 
     async def spy(self: Coordination, removal: Any, registered: str) -> bool:
         taken_back.append(registered)
         return await take_back(self, removal, registered)
 
-    Coordination.take_back_removal = spy  # type: ignore[method-assign]
+    Coordination.clear_removal = spy  # type: ignore[method-assign]
     try:
         await cluster.start(leaving)
         # The leader, which knows that it is no member, marks it anew, and that mark stands.
         await cluster.until(lambda: registration(cluster, leaving) is None)
     finally:
-        Coordination.take_back_removal = take_back  # type: ignore[method-assign]
+        Coordination.clear_removal = take_back  # type: ignore[method-assign]
     assert taken_back == [copy_id]
 
 
@@ -277,7 +277,7 @@ async def test_a_copy_is_not_removed_while_it_asks_for_the_key(cluster: Cluster)
     replica.creating_key = True
     await cluster.assign(0, *staying, "d")
     await cluster.until(lambda: is_marked(cluster, leaving))
-    assert not await node.copies._settle_removal(0)
+    assert not await node.copies._finish_or_undo_removal(0)
     assert node.store.replicas[0] is replica
     # It gets the key, just when the leader has given it up: it can't lead, and lets go of it in the end.
     del requests.create  # type: ignore[method-assign]
@@ -299,7 +299,7 @@ async def test_a_contending_copy_gives_up_before_it_is_removed(cluster: Cluster)
     node.store.replicating.call(0, replica.key_created, replica.promised + 1)
     assert replica.role is Role.CANDIDATE
     await mark(cluster, name, ReplicaRecord(replica.copy_id, True, replica.promised))
-    assert not await node.copies._settle_removal(0)
+    assert not await node.copies._finish_or_undo_removal(0)
     assert replica.role is Role.FOLLOWER
     assert node.store.replicas[0] is replica
     await cluster.until(lambda: 0 not in node.store.replicas)

@@ -33,7 +33,7 @@ from tallymark_store.replicas import snapshots as snapshots_module
 from tallymark_store.replicas.snapshot_fetcher import Fetcher
 from tallymark_store.replicas.snapshot_installer import Installer
 from tallymark_store.replicas.snapshot_sender import PIECE_BYTES, PIN_LIMITS
-from tallymark_store.replicas.transfers import WINDOW, GivenUpError, PieceId, Transfer
+from tallymark_store.replicas.transfers import WINDOW, PieceId, Transfer, TransferAbandonedError
 from tallymark_store.replication.effects import Role
 from tallymark_store.replication.messages import Offer, Piece
 from tallymark_store.replication.ports import ReplicaConfig
@@ -297,7 +297,7 @@ def at_complete(stop: Stop, patch: pytest.MonkeyPatch) -> None:
 
 
 def before_the_reset(stop: Stop, patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Installer, "_replace", stop)
+    patch.setattr(Installer, "_replace_log_and_state", stop)
 
 
 def at_the_reset(stop: Stop, patch: pytest.MonkeyPatch) -> None:
@@ -802,11 +802,11 @@ def test_pieces_are_asked_for_a_few_at_a_time_at_a_rate_and_again() -> None:
     transfer = transfer_of(offer(), 4 * PIECE_BYTES, now)
     transfer.expect({0: 40 * PIECE_BYTES + 5}, now)
     assert transfer.left == 41
-    first = transfer.to_ask(now)
+    first = transfer.pieces_to_request(now)
     assert 0 < len(first) <= WINDOW
-    assert transfer.to_ask(now) == []
+    assert transfer.pieces_to_request(now) == []
     now += ReplicaConfig().resend_ns
-    assert transfer.to_ask(now)[0] == first[0], "a piece that does not come is asked for again"
+    assert transfer.pieces_to_request(now)[0] == first[0], "a piece that does not come is asked for again"
     data, place = bytes(PIECE_BYTES), first[0]
     for wrong in (
         piece(place, data[1:]),
@@ -826,7 +826,7 @@ def test_pieces_are_asked_for_a_few_at_a_time_at_a_rate_and_again() -> None:
         for place in list(transfer._asked):
             assert transfer.take(piece(place, bytes(transfer._piece_bytes(place))), now)
         now += 10_000_000
-        asked |= set(transfer.to_ask(now))
+        asked |= set(transfer.pieces_to_request(now))
         assert len(transfer._asked) + len(transfer.arrived) <= WINDOW
     assert 3 * 4 * 0.8 <= len(asked) <= 3 * 4 + WINDOW + 2
 
@@ -852,7 +852,7 @@ async def test_snapshots_that_come_in_together_have_to_fit_together() -> None:
     assert not sent
     disk.capacity = 2 * PIECE_BYTES + 100
     transfer.is_dropped = True  # as soon as anything was asked for
-    with pytest.raises(GivenUpError):
+    with pytest.raises(TransferAbandonedError):
         await fetcher.fetch(transfer, disk, {0: ("in-0", PIECE_BYTES)})
     assert sent
 
@@ -865,9 +865,9 @@ def test_a_snapshot_is_waited_for_while_it_is_offered() -> None:
     transfer, now = transfer_of(offer(archive=(100, 1)), PIECE_BYTES), 0
     for _ in range(6):
         now += ReplicaConfig().lease_ns
-        assert not transfer.hear(offer(archive=(100, 1), epoch=6), now)
+        assert not transfer.handle_offer(offer(archive=(100, 1), epoch=6), now)
         assert not transfer.is_silent(now)
     for _ in range(6):
         now += ReplicaConfig().lease_ns
-        assert not transfer.hear(offer(archive=(100, 2)), now)
+        assert not transfer.handle_offer(offer(archive=(100, 2)), now)
     assert transfer.is_silent(now)

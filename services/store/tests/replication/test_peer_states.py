@@ -9,9 +9,9 @@ import pytest
 from tallymark_store.replication.peer_states import (
     HEARD_NS,
     PeerStates,
-    differs,
-    outvoted_by_ns,
-    unfit_to_begin_by_ns,
+    is_any_clock_skewed,
+    skew_from_majority_ns,
+    skew_of_new_leader_ns,
 )
 
 S = 1_000_000_000
@@ -42,7 +42,7 @@ def test_a_step_of_the_own_clock_shows_at_once() -> None:
     peers.heard("b", wall_ns=WALL, is_full=False, now_ns=50 * S)
     assert peers.difference_ns("b", WALL + 90 * S, 50 * S) == -90 * S
     for ahead, is_alike in ((90 * S, False), (-11 * S, False), (9 * S, True), (-9 * S, True)):
-        assert peers.all_are_alike(WALL + ahead, 50 * S) == is_alike
+        assert peers.all_are_fit(WALL + ahead, 50 * S) == is_alike
         assert none_differs(peers, WALL + ahead, 50 * S) == is_alike
 
 
@@ -72,9 +72,9 @@ def test_room_is_known_for_a_while() -> None:
     peers.heard("b", wall_ns=WALL, is_full=True, now_ns=50 * S)
     assert peers.is_full("b", 50 * S)
     assert not peers.has_space("b", 50 * S)
-    assert not peers.all_are_alike(WALL, 50 * S)
+    assert not peers.all_are_fit(WALL, 50 * S)
     assert not peers.is_full("b", 51 * S + HEARD_NS)
-    assert peers.all_are_alike(WALL, 51 * S + HEARD_NS)
+    assert peers.all_are_fit(WALL, 51 * S + HEARD_NS)
     peers.heard("b", wall_ns=WALL, is_full=False, now_ns=60 * S)
     assert peers.has_space("b", 60 * S)
 
@@ -113,7 +113,7 @@ def test_a_majority_of_all_members_outvotes_a_leader(differences: list[int], mem
     """The members' clocks are on one side of the leader's, by more than 10 s; members that were not heard of
     don't count.
     """
-    assert outvoted_by_ns(differences, members) == by
+    assert skew_from_majority_ns(differences, members) == by
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_a_majority_of_all_members_outvotes_a_leader(differences: list[int], mem
 )
 def test_a_store_begins_by_the_known_clocks(differences: list[int], by: int) -> None:
     """If the clocks are split in halves, a store of the slower half may begin."""
-    assert unfit_to_begin_by_ns(differences) == by
+    assert skew_of_new_leader_ns(differences) == by
 
 
 def test_one_store_can_always_lead() -> None:
@@ -148,8 +148,8 @@ def test_one_store_can_always_lead() -> None:
         fit = []
         for i, own in enumerate(clocks):
             differences = [clock - own for j, clock in enumerate(clocks) if j != i]
-            if not differs(differences):
-                assert unfit_to_begin_by_ns(differences) == 0
-            if not unfit_to_begin_by_ns(differences) and not outvoted_by_ns(differences, members):
+            if not is_any_clock_skewed(differences):
+                assert skew_of_new_leader_ns(differences) == 0
+            if not skew_of_new_leader_ns(differences) and not skew_from_majority_ns(differences, members):
                 fit.append(own)
         assert fit, clocks

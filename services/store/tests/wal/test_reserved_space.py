@@ -10,7 +10,7 @@ import pytest
 
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.wal import LogFullError, RecordKind, RecordMeta, Wal, WalConfig, open_wal
-from tallymark_store.wal.reserved_space import left_by, left_by_new_events, overdraft_bytes
+from tallymark_store.wal.reserved_space import overdraft_bytes, reserve_for, reserve_for_new_events
 
 LOG_ID = bytes(range(16))
 SEGMENT = 512 * 1024
@@ -78,7 +78,7 @@ def test_a_leader_refuses_events_before_its_followers_do() -> None:
             wal.prepare_ahead()  # the log's thread does this
     put(wal, RecordKind.EVENTS, bytes(10_000))
     put(wal, RecordKind.EVENTS, bytes(10_000))
-    assert left_by_new_events(SEGMENT) - left_by(RecordKind.EVENTS, SEGMENT) > 20_000
+    assert reserve_for_new_events(SEGMENT) - reserve_for(RecordKind.EVENTS, SEGMENT) > 20_000
 
 
 def test_a_log_that_was_full_before_room_was_kept_grows_a_little(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,7 +87,7 @@ def test_a_log_that_was_full_before_room_was_kept_grows_a_little(monkeypatch: py
     """
     disk = MemoryDisk()
     with monkeypatch.context() as patched:
-        patched.setattr("tallymark_store.wal.writer.left_by", lambda *_: 0)
+        patched.setattr("tallymark_store.wal.writer.reserve_for", lambda *_: 0)
         wal, _ = open_wal(disk, new_log_id=LOG_ID, config=CONFIG)
         fill(wal)
     wal, recovery = open_wal(disk, new_log_id=LOG_ID, config=CONFIG)
