@@ -24,6 +24,7 @@ from tallymark_store.calls.bills.calls import BillCalls
 from tallymark_store.calls.dispatch import Calls
 from tallymark_store.calls.entitlements import EntitlementCalls
 from tallymark_store.calls.erasures import ErasureCalls
+from tallymark_store.calls.leader_parts import LeaderParts
 from tallymark_store.calls.names import NameCalls
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.reads import ReadCalls
@@ -323,11 +324,9 @@ def _make_checkpointing(
         reserve_bytes=config.wal.segment_bytes,
     )
     capacity = CapacityWatch(
-        files.store,
+        files,
         ports,
         opened.disk,
-        files.manifests,
-        files.archiving,
         memory_bytes=config.memory_bytes,
         set_spillable_bytes=partial(_divide_memory, spilling, id_budget, files.archiving),
         spawn=spawn,
@@ -374,19 +373,16 @@ def _make_calls(
 ) -> tuple[Calls, DedicatedThreads | None, ThresholdWatch, LedgerRecounts, ShiftedLevels]:
     """Make the handlers of calls, and the background work that reads partitions as they do."""
     config, ports, definitions, store = base.config, base.ports, base.definitions, base.files.store
-    clock, offload, partition_count = ports.clock, ports.offload, base.partition_count
+    partition_count = base.partition_count
+    names_max = -(-config.account_names_max // partition_count)
     read_threads = None if ports.dedicated_offload is not None else DedicatedThreads(_READ_THREADS, "reads")
     reads = PartitionReads(
-        store,
-        definitions.metrics,
-        clock,
-        archiving=base.files.archiving,
-        offload=offload,
-        aside=read_threads or ports.dedicated_offload or offload,
+        store, base.files.archiving, aside=read_threads or ports.dedicated_offload or ports.offload
     )
-    read_calls = ReadCalls(store, reads, definitions.metrics, clock, lease)
-    tools = Tools(store, reads, offload, ports.rng)
+    read_calls = ReadCalls(store, reads, lease)
+    tools = Tools(store, reads, ports.offload, ports.rng)
     recounts, corrections = LedgerRecounts(tools), CorrectionCalls(tools, lease)
+    parts = LeaderParts(store, lease, reads, recounts, corrections)
     single_changes = SingleChanges(store, read_calls, ports.rng)
     levels = ShiftedLevels(store, reads, single_changes.restore_levels)
     threshold_watch = ThresholdWatch(store, reads)
@@ -394,22 +390,16 @@ def _make_calls(
         store,
         definitions.sources,
         read_calls,
-        StatusCalls(store, checkpointer, base.files.pins, capacity, node_id=config.node_id, offload=offload),
-        EntitlementCalls(store, lease, recounts, reads, corrections, ports.rng),
+        StatusCalls(base.files, checkpointer, capacity, node_id=config.node_id),
+        EntitlementCalls(parts, ports.rng),
         ErasureCalls(store, *base.erasures, purger, partition_count=partition_count),
         reading_files=[corrections, single_changes],
         others=[
-            NameCalls(
-                store,
-                lease,
-                partition_count=partition_count,
-                names_max=-(-config.account_names_max // partition_count),
-                offload=offload,
-            ),
+            NameCalls(store, lease, partition_count=partition_count, names_max=names_max),
             backups,
             WithdrawalCalls(store, ports.rng),
-            BillCalls(store, lease, reads, read_calls, recounts, corrections, levels),
-            RetentionCalls(store, reads, corrections, config.retention, checkpointer.ask),
+            BillCalls(parts, read_calls, levels),
+            RetentionCalls(parts, config.retention, checkpointer.ask),
         ],
     )
     return calls, read_threads, threshold_watch, recounts, levels

@@ -46,7 +46,6 @@ from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths
 from tallymark_protocol.periods.boundaries import Period, month_of, resolve
 from tallymark_protocol.periods.names import OWN_KINDS, check_billing_day
 from tallymark_protocol.periods.zones import UTC
-from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.calls.audited_changes import AuditedChanges
 from tallymark_store.calls.billing_days import checked_billing, zone_of
@@ -56,11 +55,8 @@ from tallymark_store.calls.checks import check_still_leading, find_metric, requi
 from tallymark_store.calls.customer_calls import CustomerCalls
 from tallymark_store.calls.customer_lists import CustomerLists
 from tallymark_store.calls.deleted_months import check_feature_months_kept
-from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.calls.leader_parts import LeaderParts
 from tallymark_store.calls.subscriptions import SubscriptionCalls
-from tallymark_store.corrections.calls import CorrectionCalls
-from tallymark_store.corrections.ledger_recounts import LedgerRecounts
-from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import V9_MONTHLY_USAGE, V12_PLANS_AND_BILLS
 from tallymark_store.ledger.decisions.cap_changes import cap_change
 from tallymark_store.ledger.decisions.subscription_billings import with_waiting_changes
@@ -82,36 +78,16 @@ _MONTHS_MAX: Final = 12  # calendar months that a list of billing months may spa
 
 
 class EntitlementCalls:
-    """Answers calls about the ledger.
+    """Answers calls about the ledger. `rng` generates the producer id of audit entries."""
 
-    Args:
-        store: hosts the partitions.
-        lease: this store's lease.
-        recounts: recounts the ledger before a read or a change.
-        reads: computes totals.
-        corrections: has the lock that keeps bills from being closed during a backdated change.
-        rng: generates the producer id of audit entries.
-    """
-
-    def __init__(
-        self,
-        store: Store,
-        lease: LeaseKeeper,
-        recounts: LedgerRecounts,
-        reads: PartitionReads,
-        corrections: CorrectionCalls,
-        rng: random.Random,
-    ) -> None:
-        self._corrections = corrections
-        self._reads = reads
-        self._recounts = recounts
-        self._store = store
-        self._lease = lease
+    def __init__(self, parts: LeaderParts, rng: random.Random) -> None:
+        self._parts = parts
+        self._store = parts.store
         self._latest = LatestCalls()
-        self._lists = CustomerLists(store)
+        self._lists = CustomerLists(parts.store)
         self._customers = CustomerCalls()
-        self._changes = AuditedChanges(store, rng)
-        self._subscriptions = SubscriptionCalls(store, recounts, reads, corrections, self._changes)
+        self._changes = AuditedChanges(parts.store, rng)
+        self._subscriptions = SubscriptionCalls(parts, self._changes)
 
     @handles
     async def answer(
@@ -144,7 +120,7 @@ class EntitlementCalls:
         else:
             found = await self._subscriptions.answer(partition, call)
         await store.wait_committed(partition, partition.judged.end, generation)
-        check_still_leading(store, number, generation, is_valid=self._lease.is_valid)
+        check_still_leading(store, number, generation, is_valid=self._parts.lease.is_valid)
         if isinstance(found, MonthsPage):
             return msgspec.structs.replace(found, rows=named(partition.judged.names, found.rows))
         return found
@@ -171,10 +147,10 @@ class EntitlementCalls:
                 await self._store.features.catch_up()
                 entry = await self._changes.open(partition, entry)
                 feature_indexes = range(len(partition.judged.ledger.features))
-                await self._recounts.catch_up(
+                await self._parts.recounts.catch_up(
                     partition, [(call.account_id, feature_index) for feature_index in feature_indexes]
                 )
-                async with nullcontext() if call.since is None else self._corrections.locked(partition):
+                async with nullcontext() if call.since is None else self._parts.corrections.locked(partition):
                     await self._store.wait_applied(partition)
                     leading = self._store.leading(partition.partition)
                     if not self._changes.is_made(leading, entry):
@@ -210,7 +186,7 @@ class EntitlementCalls:
         )
         change = checked_billing(
             partition,
-            self._reads,
+            self._parts.reads,
             call.account_id,
             day,
             zone,
@@ -268,7 +244,7 @@ class EntitlementCalls:
         is_all = isinstance(call, CapList) and not call.feature
         codes = [record.feature.code for record in self._store.features.all()] if is_all else [call.feature]
         feature_indexes = [await self._feature_index_of(partition, code) for code in codes]
-        await self._recounts.catch_up(
+        await self._parts.recounts.catch_up(
             partition, [(call.account_id, feature_index) for feature_index in feature_indexes]
         )
         is_new = isinstance(call, CapSet) and self._set_cap(partition, call, feature_indexes[0], entry)
@@ -324,16 +300,16 @@ class EntitlementCalls:
         ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
         check_has_months(ledger.features[feature_index], call.feature)
         if isinstance(call, FeatureMonths):
-            await self._recounts.catch_up(partition, [(call.account_id, feature_index)])
+            await self._parts.recounts.catch_up(partition, [(call.account_id, feature_index)])
         elif not call.cursor:
-            await self._recounts.catch_up(partition, ledger.stale())
+            await self._parts.recounts.catch_up(partition, ledger.stale())
         ended = EndedMonths(ledger, partition.fold.month_records)
         starts = starts_of(ledger, feature_index, call.period, now_ns)
         if isinstance(call, FeatureMonths):
-            await ended.load(self._reads.offload, ended.shed_months(starts), call.account_id, call.account_id)
+            await ended.load(self._store.offload, ended.shed_months(starts), call.account_id, call.account_id)
             return months_of_account(ended, call.account_id, feature_index, call.period, now_ns)
         await ended.load(
-            self._reads.offload, ended.shed_months(starts), call.cursor, count=page_accounts(starts) + 1
+            self._store.offload, ended.shed_months(starts), call.cursor, count=page_accounts(starts) + 1
         )
         return months_with_usage(ended, feature_index, call.period, now_ns, call.cursor)
 

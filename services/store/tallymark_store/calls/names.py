@@ -22,31 +22,19 @@ from tallymark_protocol.values.account_names import encode_name
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.calls.checks import check_still_leading, require_rules
-from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import V3_ACCOUNT_NAMES
 from tallymark_store.partition.account_names import NamesChange, listed
 
 
 class NameCalls:
-    """Answers calls about account names.
+    """Answers calls about account names. A partition registers at most `names_max` names."""
 
-    Args:
-        store: hosts the partitions.
-        lease: this store's lease.
-        partition_count: the cluster's number of partitions.
-        names_max: the most names that a partition registers.
-        offload: runs slow work in a thread.
-    """
-
-    def __init__(
-        self, store: Store, lease: LeaseKeeper, *, partition_count: int, names_max: int, offload: Offload
-    ) -> None:
+    def __init__(self, store: Store, lease: LeaseKeeper, *, partition_count: int, names_max: int) -> None:
         self._store = store
         self._lease = lease
         self._partition_count = partition_count
         self._names_max = names_max
-        self._offload = offload
 
     @handles
     async def numbers(self, call: StoreNames) -> NamesResult:
@@ -115,7 +103,7 @@ class NameCalls:
             return AccountsResult([AccountInfo(number, name) for number, name in names if name])
         table = partition.judged.names.table()
         prefix, after = call.prefix.encode(), call.after.encode()
-        found = await self._offload(partial(listed, table, prefix, after, call.limit))
+        found = await self._store.offload(partial(listed, table, prefix, after, call.limit))
         self._check_leads(call.partition, generation)
         return AccountsResult([AccountInfo(number, name.decode()) for name, number in found])
 

@@ -30,8 +30,6 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.metric_kinds import AUDIT_CODE
 from tallymark_protocol.periods.account_months import base_of, is_monthly
 from tallymark_protocol.periods.boundaries import current_period, period_of
-from tallymark_runtime.catalogs.metrics import MetricCatalog
-from tallymark_runtime.system.clock import Clock
 from tallymark_store.archive.switch import Archiving
 from tallymark_store.calls.events_by_id import check_event_ids, narrowed
 from tallymark_store.calls.individual_accounts import with_accounts
@@ -63,30 +61,14 @@ STALE_FOLD_S: Final = 0.2  # time for the fold between two stale all-accounts re
 class PartitionReads:
     """Computes the results of reads, whether this store leads or follows the partition.
 
-    Args:
-        store: hosts the partitions.
-        catalog: the metrics' definitions.
-        clock: determines the current billing period.
-        archiving: provides the archives, if archiving is enabled.
-        offload: runs the steps that read files, in a thread.
-        aside: builds large results, in a dedicated thread.
+    `archiving` provides the archives, if archiving is enabled. `aside` builds large results in a dedicated
+    thread.
     """
 
-    def __init__(
-        self,
-        store: Store,
-        catalog: MetricCatalog,
-        clock: Clock,
-        *,
-        archiving: Archiving,
-        offload: Offload,
-        aside: Offload,
-    ) -> None:
+    def __init__(self, store: Store, archiving: Archiving, *, aside: Offload) -> None:
         self._store = store
-        self._catalog = catalog
-        self._clock = clock
         self._archiving = archiving
-        self.offload = offload
+        self.offload = store.offload  # runs the steps that read files, in a thread
         self._aside = aside
         self._reads: dict[int, tuple[Fold, Reads]] = {}  # by partition, with the fold that they read
 
@@ -108,14 +90,14 @@ class PartitionReads:
 
         It may be ahead of this store's clock, and therefore in a later billing period.
         """
-        return partition.judged.stamp(self._clock.now_ns())
+        return partition.judged.stamp(self._store.clock.now_ns())
 
     def knows(self, partition: Partition, code: str) -> bool:
         """Return whether the fold knows the current metric with this code, not just a deleted predecessor."""
         slot = partition.fold.schemas.slot_of(code)
         if slot < 0:
             return False
-        current = self._catalog.get(code)
+        current = self._store.catalog.get(code)
         # Uids increase. The log's metric may be newer than this node's catalog, if another leader wrote it.
         return current is None or current.uid <= partition.fold.schemas.record(slot).uid
 
@@ -206,7 +188,9 @@ class PartitionReads:
         months = partition.fold.billings.months_of(call.account_id)
         if not months.billings:
             return None
-        record = self._catalog.get(call.metric_code) or await self._catalog.fetch(call.metric_code)
+        record = self._store.catalog.get(call.metric_code) or await self._store.catalog.fetch(
+            call.metric_code
+        )
         base = None if record is None else base_of(record.schema, record.zone)
         if record is None or base is None:
             return None
@@ -235,7 +219,7 @@ class PartitionReads:
         self._store.folding.check_kept(partition)
         index = partition.index
         log_ns = partition.judged.rules.sealing_ns(index.append_ns_before(max(answer.as_of, index.log_start)))
-        record, sealed_ns = self._catalog.get(call.metric_code), 0
+        record, sealed_ns = self._store.catalog.get(call.metric_code), 0
         months = partition.fold.billings.months_of(call.account_id or 0)
         if record is not None and months.billings and call.buckets[-1][1] > 0:
             sealed_ns = months.sealed_after(record.schema, record.zone, call.buckets[-1][1])
@@ -371,7 +355,7 @@ class PartitionReads:
         """
         # Read the offsets first: the fold may advance while the coordinator is asked.
         as_of, alert_end = partition.applied, partition.fold.alerts.end
-        record = await self._catalog.fetch(code)
+        record = await self._store.catalog.fetch(code)
         if record is None:
             raise NotFoundError(f"there is no metric {code!r}", code=ErrorCode.UNKNOWN_METRIC)
         schema = record.schema
@@ -382,7 +366,7 @@ class PartitionReads:
                 rows = [Row(empty)] if single else []
                 return TotalsResult(rows, as_of, call.partition, record.uid)
             case StoreRealtime():
-                at_ns = self._clock.now_ns() if call.at_ns is None else call.at_ns
+                at_ns = self._store.clock.now_ns() if call.at_ns is None else call.at_ns
                 period = period_of(at_ns, schema.period_type, schema.billing_cycle_day, record.zone)
                 return RealtimeResult(
                     empty, period.start_ns, period.end_ns, as_of, call.partition, metric_uid=record.uid

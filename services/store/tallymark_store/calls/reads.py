@@ -22,10 +22,8 @@ from tallymark_protocol.messages import (
     StoreRealtime,
     TotalsResult,
 )
-from tallymark_runtime.catalogs.metrics import MetricCatalog
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.server.handlers import handles
-from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.loops import shared_task
 from tallymark_store.calls.checks import check_still_leading
 from tallymark_store.calls.partition_reads import PartitionReads, Read
@@ -39,23 +37,11 @@ from tallymark_store.wal.errors import WouldWaitError
 
 
 class ReadCalls:
-    """Answers reads.
+    """Answers reads, whose results `reads` computes."""
 
-    Args:
-        store: hosts the partitions.
-        reads: computes the results.
-        catalog: the metrics' definitions.
-        clock: determines the current billing period.
-        lease: this store's lease.
-    """
-
-    def __init__(
-        self, store: Store, reads: PartitionReads, catalog: MetricCatalog, clock: Clock, lease: LeaseKeeper
-    ) -> None:
+    def __init__(self, store: Store, reads: PartitionReads, lease: LeaseKeeper) -> None:
         self._store = store
         self._reads = reads
-        self._catalog = catalog
-        self._clock = clock
         self._lease = lease
         # By partition and generation, the leadership confirmations whose log record isn't written yet.
         self._confirmations: dict[tuple[int, int], asyncio.Task[None]] = {}
@@ -90,7 +76,7 @@ class ReadCalls:
         billings = partition.judged.ledger.billings
         if billings.count and billings.rows_of(call.account_id):
             return None
-        now_ns = partition.judged.stamp(self._clock.now_ns())
+        now_ns = partition.judged.stamp(self._store.clock.now_ns())
         try:
             if partition.fold.state.spilled.files:
                 check_cells(partition.fold, call, now_ns, self._store.check_pages)
@@ -124,7 +110,7 @@ class ReadCalls:
                     raise
                 # The call may name a dimension value that was just declared at another node. Refresh the
                 # catalog, and retry once.
-                await self._catalog.catch_up()
+                await self._store.catalog.catch_up()
                 await store.wait_committed(partition, partition.log_end, generation)
                 await store.wait_applied(partition)
                 answer = await self._reads.compute(partition, call)
@@ -186,4 +172,4 @@ class ReadCalls:
     def _silence_ms(self, number: int) -> int:
         """Return the milliseconds since this replica last heard from a leader, or -1 if it never has."""
         heard_ns = self._store.replicating.heard_ns.get(number)
-        return -1 if heard_ns is None else (self._clock.monotonic_ns() - heard_ns) // 1_000_000
+        return -1 if heard_ns is None else (self._store.clock.monotonic_ns() - heard_ns) // 1_000_000

@@ -25,9 +25,7 @@ from tallymark_protocol.periods.bill_periods import month_name, month_number
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.retention import NOTICE_NS, Retention, horizons_by_age
 from tallymark_runtime.server.handlers import handles
-from tallymark_store.calls.partition_reads import PartitionReads
-from tallymark_store.corrections.calls import CorrectionCalls
-from tallymark_store.engine.store import Store
+from tallymark_store.calls.leader_parts import LeaderParts
 from tallymark_store.fold.billing.late_events import earliest_of_load
 from tallymark_store.fold.retention import used_months
 from tallymark_store.fold.rules import V13_RETENTION, AnnounceHorizons, DeleteMonths
@@ -37,27 +35,16 @@ _ACCOUNTS_PER_ITERATION: Final = 2_000
 
 
 class RetentionCalls:
-    """Answers each `StoreRetention`.
+    """Answers each `StoreRetention`, by this store's `retention` settings.
 
-    Args:
-        store: hosts the partitions.
-        reads: finds a partition's first event.
-        corrections: has the lock on bills and adjustments.
-        retention: this store's retention settings.
-        ask_checkpoint: requests a partition's checkpoint, which removes the files of deleted months.
+    `ask_checkpoint` requests a partition's checkpoint, which removes the files of deleted months.
     """
 
     def __init__(
-        self,
-        store: Store,
-        reads: PartitionReads,
-        corrections: CorrectionCalls,
-        retention: Retention,
-        ask_checkpoint: Callable[[int], None],
+        self, parts: LeaderParts, retention: Retention, ask_checkpoint: Callable[[int], None]
     ) -> None:
-        self._store = store
-        self._reads = reads
-        self._corrections = corrections
+        self._parts = parts
+        self._store = parts.store
         self._retention = retention
         self._ask_checkpoint = ask_checkpoint
 
@@ -71,9 +58,9 @@ class RetentionCalls:
         """
         partition, call = self._store.serving(asked.partition), asked.call
         if isinstance(call, HorizonsSet):
-            async with self._corrections.locked(partition):
+            async with self._parts.corrections.locked(partition):
                 self._set(partition, call)
-                await self._corrections.wait_folded(partition)
+                await self._parts.corrections.wait_folded(partition)
             return self._horizons_of(partition)
         await self._store.wait_applied(partition)
         if isinstance(call, LoadsCheck):
@@ -111,7 +98,7 @@ class RetentionCalls:
 
     async def _first_ns(self, partition: Partition) -> int:
         """Return a lower bound on the times of the partition's events and subscriptions."""
-        first_ns, turns = self._reads.of(partition).first_event_ns(), Turns()
+        first_ns, turns = self._parts.reads.of(partition).first_event_ns(), Turns()
         subscriptions = partition.judged.ledger.subscriptions
         for done, account in enumerate(subscriptions.accounts, 1):
             timelines = subscriptions.of(account).values()

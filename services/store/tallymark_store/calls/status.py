@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from functools import partial
 
 import msgspec
@@ -13,10 +12,8 @@ from tallymark_runtime.cluster.assignments import NO_LEADER
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.capacity.watch import CapacityWatch
 from tallymark_store.checkpoints.checkpointer import Checkpointer
-from tallymark_store.checkpoints.pins import Pins
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.engine.logged_runs import replay
-from tallymark_store.engine.ports import Offload
-from tallymark_store.engine.store import Store
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.rules import EndRestore
 from tallymark_store.partition.partition import Partition, joined_digest
@@ -26,33 +23,17 @@ from tallymark_store.wal import DamagedError
 
 
 class StatusCalls:
-    """Handles calls about replicas.
-
-    Args:
-        store: hosts the replicas.
-        checkpointer: provides the number of checkpoints.
-        pins: keep a partition's log from being dropped during a recount.
-        capacity: measures memory and disk.
-        node_id: this store's id.
-        offload: runs slow work in a thread.
-    """
+    """Handles calls about the replicas of the store `node_id`."""
 
     def __init__(
-        self,
-        store: Store,
-        checkpointer: Checkpointer,
-        pins: Pins,
-        capacity: CapacityWatch,
-        *,
-        node_id: str,
-        offload: Offload,
+        self, files: StoreFiles, checkpointer: Checkpointer, capacity: CapacityWatch, *, node_id: str
     ) -> None:
-        self._store = store
+        self._store = files.store
         self._checkpointer = checkpointer
-        self._pins = pins
+        self._pins = files.pins  # keep a partition's log from being dropped during a recount
         self._capacity = capacity
         self._node_id = node_id
-        self._offload = offload
+        self._offload = files.store.offload
 
     async def status(self) -> StatusResult:
         """Return the status of the store and of each of its replicas."""
@@ -156,7 +137,7 @@ class StatusCalls:
             )
             try:
                 with self._pins.pinned(call.partition, log_start=0):
-                    await self._offload(functools.partial(replay, store.wal, counted, upto))
+                    await self._offload(partial(replay, store.wal, counted, upto))
             except DamagedError as error:
                 store.folding.check_kept(partition)
                 store.report_damage(partition, error)  # nothing else reads the log below the checkpoint

@@ -43,11 +43,8 @@ from tallymark_store.calls.audited_changes import AuditedChanges
 from tallymark_store.calls.backdating import check_backdated
 from tallymark_store.calls.billing_days import subscription_billing, zone_of
 from tallymark_store.calls.call_orders import LatestCalls
-from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.calls.leader_parts import LeaderParts
 from tallymark_store.calls.what_if.calls import WhatIfCalls
-from tallymark_store.corrections.calls import CorrectionCalls
-from tallymark_store.corrections.ledger_recounts import LedgerRecounts
-from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
 from tallymark_store.ledger.decisions.billing_changes import next_microsecond
 from tallymark_store.ledger.decisions.subscription_billings import subscribed
@@ -69,26 +66,14 @@ _STEP_S: Final = 0.5  # after this long, a migration step returns with a cursor
 
 
 class SubscriptionCalls:
-    """Answers calls about subscriptions as of the log's end.
+    """Answers calls about subscriptions as of the log's end. `changes` writes the changes to the log."""
 
-    `changes` writes the changes to the log. See `EntitlementCalls` for the other arguments.
-    """
-
-    def __init__(
-        self,
-        store: Store,
-        recounts: LedgerRecounts,
-        reads: PartitionReads,
-        corrections: CorrectionCalls,
-        changes: AuditedChanges,
-    ) -> None:
+    def __init__(self, parts: LeaderParts, changes: AuditedChanges) -> None:
+        self._parts = parts
+        self._store = parts.store
         self._changes = changes
-        self._store = store
-        self._recounts = recounts
-        self._reads = reads
-        self._corrections = corrections
         self._latest = LatestCalls()
-        self._what_if = WhatIfCalls(recounts, reads)
+        self._what_if = WhatIfCalls(parts.recounts, parts.reads)
 
     async def answer(self, partition: Partition, asked: StoreSubscriptions) -> Message:
         """Answer a call. Raises as `EntitlementCalls.answer`."""
@@ -181,12 +166,12 @@ class SubscriptionCalls:
         overrides = await self._overrides(partition, call)
         entry = await self._changes.open(partition, entry)
         await self._prepare(partition, record)
-        await self._recounts.catch_up(
+        await self._parts.recounts.catch_up(
             partition, [(account, feature_index) for feature_index in range(len(ledger.features))]
         )
         is_dated = not isinstance(call, SubscriptionWithdraw) and isinstance(call.when, int)
         # The lock keeps bills from being closed meanwhile.
-        async with self._corrections.locked(partition) if is_dated else nullcontext():
+        async with self._parts.corrections.locked(partition) if is_dated else nullcontext():
             await self._store.wait_applied(partition)
             if self._leading(partition).judged.erased.offset_of(account) >= 0:
                 raise InvalidRequestError(
@@ -253,7 +238,7 @@ class SubscriptionCalls:
             new_billing = partial(
                 subscription_billing,
                 partition,
-                self._reads,
+                self._parts.reads,
                 call.account_id,
                 now_ns=now_ns,
                 sealing_ns=sealing_ns,

@@ -17,15 +17,13 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_runtime.system.clock import TestClock
 from tallymark_store import memory_budget
-from tallymark_store.archive.switch import Archiving
 from tallymark_store.capacity import disk_use, forecast, rules
 from tallymark_store.capacity.known_accounts import find_accounts
 from tallymark_store.capacity.memory_use import MemoryUse, count_memory
 from tallymark_store.capacity.samples import Sample, Samples, load_samples, save_samples
-from tallymark_store.checkpoints.manifests import Manifests
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.engine.poll_interval import PollInterval, idle_factor
 from tallymark_store.engine.ports import Ports
-from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.restrictions import NOTHING, Restrictions
 
@@ -42,11 +40,9 @@ class CapacityWatch:
     """Measures one store's memory and disk, and applies the restrictions.
 
     Args:
-        store: the store to measure.
+        files: the store to measure, with its checkpoints and archives.
         ports: the store's I/O and clock.
         disk: the store's folder.
-        manifests: list the files of checkpoints.
-        archiving: provides the archives.
         memory_bytes: the setting of that name.
         set_spillable_bytes: receives the memory that is left for the budgets of spillable state.
         spawn: runs a coroutine until the store stops.
@@ -58,11 +54,9 @@ class CapacityWatch:
 
     def __init__(
         self,
-        store: Store,
+        files: StoreFiles,
         ports: Ports,
         disk: Disk,
-        manifests: Manifests,
-        archiving: Archiving,
         *,
         memory_bytes: int,
         set_spillable_bytes: Callable[[int], None],
@@ -71,11 +65,11 @@ class CapacityWatch:
         self.limit_bytes = memory_budget.unspillable_of(memory_bytes)
         self.refused = NOTHING
         self._free_memory_bytes = 0  # the headroom below the warning threshold, at the last count
-        self._store = store
+        self._store = files.store
         self._ports = ports
         self._disk = disk
-        self._manifests = manifests
-        self._archiving = archiving
+        self._manifests = files.manifests
+        self._archiving = files.archiving
         self._memory_bytes = memory_budget.memory_of(memory_bytes)
         self._set_spillable_bytes = set_spillable_bytes
         self._spawn = spawn

@@ -306,11 +306,9 @@ async def test_a_late_readers_error_does_not_condemn_a_new_archive() -> None:
     assert error.reader is earlier
     assert not world.archiver.files.damaged(0, error.message, error.reader)
     assert world.archiver.archives.end_offset(0) == world.end
-    store: Any = SimpleNamespace(folding=SimpleNamespace(check_kept=lambda _: None))
     unused: Any = None
-    reading: Any = PartitionReads(
-        store, unused, unused, archiving=Archiving(world.archiver), offload=unused, aside=unused
-    )
+    store: Any = SimpleNamespace(folding=SimpleNamespace(check_kept=lambda _: None), offload=unused)
+    reading: Any = PartitionReads(store, Archiving(world.archiver), aside=unused)
     reads = iter([error, "answer"])
 
     async def in_steps(*_: Any) -> Any:

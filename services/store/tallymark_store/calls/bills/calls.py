@@ -31,20 +31,16 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.metric_kinds import PLANS_UID
 from tallymark_protocol.periods.bill_periods import bill_at, line_ranges
-from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.calls.bills.layouts import Layouts, subjects_of, wanted_subjects
 from tallymark_store.calls.bills.legacy_shedding import BillShedding
 from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.calls.bills.stored_bills import last_closed
 from tallymark_store.calls.checks import check_still_leading
-from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.calls.leader_parts import LeaderParts
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
-from tallymark_store.corrections.calls import CorrectionCalls
-from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.corrections.postponed_adjustments import final_lines
-from tallymark_store.engine.store import Store
 from tallymark_store.fold.billing.adjustments import without_free_values
 from tallymark_store.fold.billing.bill_pages import page_of
 from tallymark_store.fold.billing.correction_steps import ClosedPage
@@ -62,33 +58,17 @@ class BillCalls:
     """Answers each `StoreBills`.
 
     Args:
-        store: hosts the partitions.
-        lease: this store's lease.
-        reads: computes totals.
+        parts: the store, and the objects that its handlers share.
         read_calls: confirms the leadership for quorum reads.
-        recounts: recounts the ledger before a read.
-        corrections: has the lock on adjustments and closed bills.
         levels: restores levels that a backdated change has shifted.
     """
 
-    def __init__(
-        self,
-        store: Store,
-        lease: LeaseKeeper,
-        reads: PartitionReads,
-        read_calls: ReadCalls,
-        recounts: LedgerRecounts,
-        corrections: CorrectionCalls,
-        levels: ShiftedLevels,
-    ) -> None:
-        self._store = store
-        self._lease = lease
-        self._reads = reads
+    def __init__(self, parts: LeaderParts, read_calls: ReadCalls, levels: ShiftedLevels) -> None:
+        self._parts = parts
+        self._store = parts.store
         self._read_calls = read_calls
-        self._recounts = recounts
-        self._corrections = corrections
         self._levels = levels
-        self._shedding = BillShedding(store, corrections)
+        self._shedding = BillShedding(parts.store, parts.corrections)
 
     @handles
     async def answer(self, asked: StoreBills) -> Message:
@@ -114,14 +94,14 @@ class BillCalls:
                 await store.wait_applied(partition)
                 found = self._open_since(partition, call.account_id)
             else:
-                async with self._corrections.locked(partition):
+                async with self._parts.corrections.locked(partition):
                     found = await self._change(partition, call)
         except DamagedError as error:
             refuse_damaged(store, partition, error)
             raise
         # The ledger may reflect uncommitted records.
         await store.wait_committed(partition, partition.judged.end, generation)
-        is_valid = store.serving(number) is partition and self._lease.is_valid
+        is_valid = store.serving(number) is partition and self._parts.lease.is_valid
         check_still_leading(store, number, generation, is_valid=is_valid)
         self._shedding.start(partition)
         return found
@@ -148,7 +128,7 @@ class BillCalls:
                 for feature_index in range(len(ledger.features))
             ]
         end, generation = partition.log_end, self._store.generation(partition.partition)
-        await self._recounts.catch_up(partition, chains)
+        await self._parts.recounts.catch_up(partition, chains)
         records = self._store.control_records
         if (final := final_lines(partition.fold, accounts, records.sealing_ns(partition))) is not None:
             records.append_correction(self._store.leading(partition.partition), final)
@@ -172,12 +152,12 @@ class BillCalls:
             partition,
             read,
             subjects,
-            self._reads.now_ns(partition),
+            self._parts.reads.now_ns(partition),
             store.control_records.sealing_ns(partition),
         )
         layouts.check_kept(read.accounts)
         horizons = fold.rules.horizons
-        found = await BillsPage(partition, self._reads, read, subjects[0], layouts).run(as_of)
+        found = await BillsPage(partition, self._parts.reads, read, subjects[0], layouts).run(as_of)
         store.folding.check_kept(partition)
         if fold.rules.horizons != horizons:
             raise UnavailableError("retention deleted months while the bills were being read: try again")
@@ -252,7 +232,7 @@ class BillCalls:
             )
         else:
             append(partition, call)
-        await self._corrections.wait_folded(partition)
+        await self._parts.corrections.wait_folded(partition)
         return BillsChanged(partition.applied, refused, is_new, partition.judged.last_append_ns)
 
     def _store_bills(self, partition: Partition, call: BillsStore) -> list[int]:
