@@ -80,11 +80,11 @@ class Levels:
         """
         if call.is_now:  # a future level would be missing from the next read, and undo the next event
             call = msgspec.structs.replace(call, time_ns=min(call.time_ns, self._now_ns(partition)))
-        group, disk_version = (
+        group, span = (
             _group_of(metric.schema, call.properties),
             self._amount_span(partition, metric, call.account_id, call.time_ns),
         )
-        name = _name_of(disk_version.start_ns, tuple(sorted(call.properties.items())))
+        name = _name_of(span.start_ns, tuple(sorted(call.properties.items())))
         account, code = call.account_id, call.metric_code
         seen, taken, properties = -1, 0, {**call.properties, LEVEL: str(call.level)}
         if (
@@ -94,17 +94,13 @@ class Levels:
             self._store.control_records.append_correction(partition, LevelsWatch(metric.uid))
         for _ in range(_ATTEMPTS_MAX):
             latest = None if group else self._latest(partition, metric, call)
-            count, amount = latest or await self._read(partition, call, group, disk_version)
+            count, amount = latest or await self._read(partition, call, group, span)
             change = call.level - amount
             # The id may be taken although the count is unchanged, because corrections reduce the count.
             seen, taken = count, taken + 1 if count == seen else 0
             event_id = f"level {name} {seen}.{taken}"
             events = [Event(account, code, change, call.time_ns, properties, id=event_id)]
-            if (
-                change
-                and latest is None
-                and (next_ns := await self._next_level(partition, call, name, disk_version))
-            ):
+            if change and latest is None and (next_ns := await self._next_level(partition, call, name, span)):
                 events.append(Event(account, code, -change, next_ns, call.properties, id=f"{event_id} ends"))
             if latest is None:  # the period may have been sealed during the reads
                 self._amount_span(partition, metric, account, call.time_ns)
@@ -123,8 +119,8 @@ class Levels:
 
         Raises as `set`.
         """
-        for disk_version, properties, changes in await self._amounts(partition, metric, account, since_ns):
-            name = _name_of(disk_version.start_ns, tuple(sorted(properties.items())))
+        for span, properties, changes in await self._amounts(partition, metric, account, since_ns):
+            name = _name_of(span.start_ns, tuple(sorted(properties.items())))
             levels = {
                 one.event_time_ns: one
                 for one, _ in changes
@@ -134,9 +130,7 @@ class Levels:
                 continue
             code, first_ns = metric.schema.code, min(levels)
             call = LevelSet(account, code, 0, first_ns, properties, CallOrder())
-            count, amount = await self._read(
-                partition, call, _group_of(metric.schema, properties), disk_version
-            )
+            count, amount = await self._read(partition, call, _group_of(metric.schema, properties), span)
             by_time: Counter[int] = Counter()
             for event, value in changes:
                 by_time[event.event_time_ns] += value if event.event_time_ns > first_ns else 0
@@ -169,7 +163,7 @@ class Levels:
         months = partition.judged.ledger.billings.months_of(account)
         found: dict[object, tuple[Period, dict[str, str], list[tuple[EventRecord, int]]]] = {}
         for event, sign in events:
-            disk_version = (
+            span = (
                 months.period_at(schema, metric.zone, event.event_time_ns)
                 if schema.ends_with_period
                 else ALL_TIME
@@ -177,8 +171,8 @@ class Levels:
             properties = {
                 one.key: event.properties[one.key] for one in schema.filters if one.key in event.properties
             }
-            key = disk_version.start_ns, *properties.items()
-            found.setdefault(key, (disk_version, properties, []))[2].append((event, sign * int(event.value)))
+            key = span.start_ns, *properties.items()
+            found.setdefault(key, (span, properties, []))[2].append((event, sign * int(event.value)))
         return [*found.values()]
 
     def _now_ns(self, partition: Partition) -> int:
@@ -232,7 +226,7 @@ class Levels:
         return found.earlier_events + found.changes.events, found.opening + found.changes.sum
 
     async def _read(
-        self, partition: Partition, call: LevelSet, group: dict[str, GroupValue], disk_version: Period
+        self, partition: Partition, call: LevelSet, group: dict[str, GroupValue], span: Period
     ) -> tuple[int, int]:
         """Return the number of an amount's changes, and the amount at the level's time."""
 
@@ -250,31 +244,27 @@ class Levels:
 
         await self._store.wait_applied(partition)
         count = _count_in_level_cells(partition.fold, call, group)
-        from_ns = disk_version.start_ns
+        from_ns = span.start_ns
         if count is None:
-            count = (await stats_in(disk_version.start_ns, disk_version.end_ns)).count
+            count = (await stats_in(span.start_ns, span.end_ns)).count
         else:  # any range gives the same amount, and a short range needs no earlier month
             from_ns = TIME_END_NS
         # A total's amount omits the changes with a time ahead of the store's clock. Those up to the level's
         # time are added separately.
-        passed_ns = max(min(call.time_ns + 1, self._now_ns(partition)), disk_version.start_ns)
+        passed_ns = max(min(call.time_ns + 1, self._now_ns(partition)), span.start_ns)
         amount = (
             held_of((await stats_in(min(from_ns, passed_ns - 1), passed_ns)).held).amount
-            if disk_version.start_ns < passed_ns
+            if span.start_ns < passed_ns
             else 0
         )
         if passed_ns <= call.time_ns:
             amount += int128.from_bytes((await stats_in(passed_ns, call.time_ns + 1)).sum)
         return count, amount
 
-    async def _next_level(
-        self, partition: Partition, call: LevelSet, name: str, disk_version: Period
-    ) -> int | None:
+    async def _next_level(self, partition: Partition, call: LevelSet, name: str, span: Period) -> int | None:
         """Return the time of the amount's next level after the call's level, or None."""
         events = StoredEvents(self._reads, partition.partition, call.account_id)
-        later = await events.read(
-            call.metric_code, times=(call.time_ns + 1, disk_version.end_ns), corrected=False
-        )
+        later = await events.read(call.metric_code, times=(call.time_ns + 1, span.end_ns), corrected=False)
         times = [
             event.event_time_ns
             for event in later
