@@ -7,6 +7,7 @@
     selection              selects events, and finds their copies in derived metrics
     plans                  plans the changes to events and to the ledger
     legacy_grants          the changes to features from before recounts
+    legacy_caps            hides corrections from before rules version 13 from caps
     settled_events         finds the reservation properties by which caps counted settled usage
     totals, amounts        compute totals with and without a correction; `amounts` for metrics over time
     unsealed_totals        computes an account's totals as if no period were sealed

@@ -17,6 +17,7 @@ from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import Amendment, CorrectionTerms, EventRecord
 from tallymark_protocol.model import Event, OperationType
 from tallymark_protocol.rules.corrections import amended_value, sealed_error
+from tallymark_store.corrections.legacy_caps import skipped_by_caps
 from tallymark_store.corrections.legacy_grants import LegacyUses
 from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 from tallymark_store.distinct_values import sorted_distinct
@@ -380,10 +381,8 @@ class LedgerEffects:
         plan, signed_values = self._plan, []
         remaining = [one for one in self._earlier if one is not plan.reverted]
         for overlay, earlier, sign in ((plan.before, self._earlier, -1), (plan.after, remaining, 1)):
-            counted = sorted_distinct(NO_OFFSETS, *(one.covered for one in earlier))
-            signed_values.append(
-                (OverlayValues(overlay._replace(skipped=without(overlay.skipped, counted))), sign)
-            )
+            skipped = skipped_by_caps(overlay.skipped, earlier)
+            signed_values.append((OverlayValues(overlay._replace(skipped=skipped)), sign))
         return signed_values
 
     @functools.cached_property
