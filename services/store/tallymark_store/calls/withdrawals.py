@@ -47,12 +47,7 @@ class _Record(NamedTuple):
 
 
 class WithdrawalCalls:
-    """Answers calls that withdraw events.
-
-    Args:
-        store: hosts the partitions.
-        rng: generates the producer ids of the chunks with voiding copies.
-    """
+    """Answers calls that withdraw events. `rng` generates the producer ids of the voiding copies' chunks."""
 
     def __init__(self, store: Store, rng: random.Random) -> None:
         self._store = store

@@ -13,12 +13,7 @@ from tallymark_store.split.successors import Successors
 
 
 class MonthsSplit:
-    """Splits one partition's month records.
-
-    Args:
-        successors: the partition's successors.
-        disks: the folder of each successor's checkpoint.
-    """
+    """Splits one partition's month records. `disks` has the folder of each successor's checkpoint."""
 
     def __init__(self, successors: Successors, disks: Sequence[Disk]) -> None:
         self._successors = successors

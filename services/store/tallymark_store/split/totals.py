@@ -61,12 +61,7 @@ class SuccessorTotals(NamedTuple):
 
 
 class TotalsSplit:
-    """Splits one partition's totals.
-
-    Args:
-        successors: the partition's successors.
-        disks: the folder of each successor's checkpoint.
-    """
+    """Splits one partition's totals. `disks` has the folder of each successor's checkpoint."""
 
     def __init__(self, successors: Successors, disks: Sequence[Disk]) -> None:
         self._successors = successors

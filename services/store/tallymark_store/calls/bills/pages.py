@@ -64,15 +64,7 @@ _ZERO: Final = int128.ZERO
 
 
 class BillsPage:
-    """Reads one page of bills. Call `run` once.
-
-    Args:
-        partition: a partition that this store leads.
-        reads: computes totals.
-        read: the call.
-        subjects: the requested metrics and features.
-        layouts: the call's layouts.
-    """
+    """Reads one page of bills for the requested `subjects`, at the partition's leader. Call `run` once."""
 
     def __init__(
         self,
