@@ -164,10 +164,11 @@ def is_wanted(source: LineSource, read: BillsRead) -> bool:
 async def wanted_subjects(
     store: Store, partition: Partition, read: BillsRead
 ) -> tuple[list[Subject], list[Subject]]:
-    """Mark the coordinator as outdated if a store's copy proves that it was rolled back.
+    """Return the subjects that a read asks for, and all subjects.
 
-    A copy from another cluster proves nothing. A copy from another store is compared with that store's
-    `Saved` record. Raises UnavailableError.
+    Raises:
+        NotFoundError: the read names a metric or a feature that doesn't exist.
+        InvalidRequestError: bills have no lines for such a metric or feature.
     """
     others = []
     for code in read.asked.metrics or ():
