@@ -451,7 +451,7 @@ def test_levels_hold_until_the_next_one_in_any_order(client, create, code, ends)
 
 
 def test_levels_whose_ids_have_the_same_digest_stay_apart(client, create, code, monkeypatch):
-    monkeypatch.setattr(levels, "_name_of", lambda *_: "0" * 16)
+    monkeypatch.setattr(levels, "_amount_hash", lambda *_: "0" * 16)
     create()
     for disk, level, number in (("a", 5, 2), ("b", 1, 0), ("a", 3, 1)):
         client.set_level(1, code, level, timestamp=day(number).start_ns, properties={"disk": disk})

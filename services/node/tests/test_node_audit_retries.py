@@ -67,8 +67,10 @@ def code(client, request):
 @pytest.fixture
 def forgetful(monkeypatch):
     """Have leaders remember of earlier attempts only what their logs say, as after a restart."""
-    monkeypatch.setattr(LatestCalls, "note", lambda _self, order, _subject, end: (order.sequence, end))
-    monkeypatch.setattr(LatestCalls, "change", lambda _self, _order, _subject, _what, write: write())
+    monkeypatch.setattr(LatestCalls, "record_call", lambda _self, order, _subject, end: (order.sequence, end))
+    monkeypatch.setattr(
+        LatestCalls, "write_unless_superseded", lambda _self, _order, _subject, _what, write: write()
+    )
 
 
 def lose_answer(monkeypatch, meanwhile=None):
@@ -132,7 +134,7 @@ def test_a_gateway_stores_the_entries_for_a_leader_of_an_earlier_release(client,
     async def ignore(*_):
         return None
 
-    monkeypatch.setattr(AuditedChanges, "open", ignore)
+    monkeypatch.setattr(AuditedChanges, "ensure_audit_metric", ignore)
     changes = leader_changes(client, code)
     for change in changes.values():
         change()

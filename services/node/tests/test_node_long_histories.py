@@ -12,7 +12,7 @@ from tallymark_framing import turns
 from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_store.calls.bills.layouts import Layouts
 from tallymark_store.corrections import ledger_recounts
-from tallymark_store.corrections.event_reader import Reader
+from tallymark_store.corrections.event_reader import EventReader
 from tallymark_store.engine import ledger_keeper
 from tallymark_store.ledger.grants.windows import GrantWindows
 from tallymark_store.ledger.storage import usage_rows
@@ -50,7 +50,7 @@ async def test_a_subscription_of_1970_rolls_over_without_going_through_its_month
 async def test_the_bills_of_all_time_are_made_one_at_a_time(site, monkeypatch):
     await site.client.ingest([Event("acme", "calls", 3, LONG_AGO), Event("acme", "calls", 4)])
     monkeypatch.setattr(turns, "TURN_SECONDS", 0)
-    slots, step, most = counted(monkeypatch, Layouts, "_slot"), turns.Turns.step, []
+    slots, step, most = counted(monkeypatch, Layouts, "_line_spec"), turns.Turns.step, []
 
     async def noting(self):
         most.append(len(slots))
@@ -100,7 +100,7 @@ async def test_a_correction_of_an_old_amount_reads_its_days_together(site, monke
     )
     await site.client.metrics.create(schema)
     await site.client.ingest(Event("acme", "held", 2, at(3, 1) - dt.timedelta(days=1_000)))
-    reads = counted(monkeypatch, Reader, "totals")
+    reads = counted(monkeypatch, EventReader, "totals")
     preview = await site.client.corrections.preview("held", ALL_TIME, account="acme", value=1)
     assert {(one.before, one.after) for one in preview.changes[:900]} == {(48_000_000, 24_000_000)}
     assert len(reads) == 3

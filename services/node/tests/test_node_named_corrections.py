@@ -38,7 +38,7 @@ from tallymark.history.corrections import copy_of
 from tallymark_protocol.messages import Amendment, LoadsResult, VoidsOpen
 from tallymark_protocol.periods.boundaries import ALL_TIME, DAY_NS
 from tallymark_store.corrections import work
-from tallymark_store.corrections.event_reader import Reader
+from tallymark_store.corrections.event_reader import EventReader
 
 HOUR_NS = DAY_NS // 24
 
@@ -321,9 +321,9 @@ def test_a_correction_whose_amended_events_are_refused_is_reverted(client, make,
     code = make()
     client.ingest([Event("acme", code, value, month.start_ns, id=str(value)) for value in (1, 2)])
     terms = client.corrections.preview(code, month, factor=10).terms
-    amended = work.amended
+    amended = work.replacement_event
     monkeypatch.setattr(
-        work, "amended", lambda *args: msgspec.structs.replace(amended(*args), timestamp=2**62)
+        work, "replacement_event", lambda *args: msgspec.structs.replace(amended(*args), timestamp=2**62)
     )
     with pytest.raises(
         InvalidRequestError,
@@ -336,7 +336,7 @@ def test_a_correction_whose_amended_events_are_refused_is_reverted(client, make,
 
 
 @pytest.mark.parametrize(
-    ("owner", "name"), [(work, "recounts_of"), (Reader, "voided_later")], ids=["early", "late"]
+    ("owner", "name"), [(work, "recount_cells"), (EventReader, "voided_after_end")], ids=["early", "late"]
 )
 @pytest.mark.ci
 def test_an_event_that_is_voided_during_its_correction_is_subtracted_once(
@@ -366,7 +366,7 @@ def test_an_event_that_is_voided_during_its_correction_is_subtracted_once(
 @pytest.fixture
 def seal_in_between(server, monkeypatch):
     """Have the metric's past periods sealed between a correction's step and its amended events."""
-    replace = work.CorrectionRun._replace
+    replace = work.CorrectionRun._store_replacements
 
     def seal_now(code):
         with Client([server]) as other:
@@ -375,10 +375,10 @@ def seal_in_between(server, monkeypatch):
     async def seal_first(self, reader, step, events):
         if events:
             await asyncio.to_thread(seal_now, step.terms.metric_code)
-            await self._begin()
+            await self._reader_at_log_end()
         await replace(self, reader, step, events)
 
-    monkeypatch.setattr(work.CorrectionRun, "_replace", seal_first)
+    monkeypatch.setattr(work.CorrectionRun, "_store_replacements", seal_first)
 
 
 @pytest.mark.usefixtures("seal_in_between")

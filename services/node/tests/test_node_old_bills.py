@@ -96,13 +96,13 @@ async def site(tmp_path):
 @pytest.fixture
 def visits(monkeypatch):
     """Return the list that gets the view, the month and the account of each bill that a store builds."""
-    found, original = [], BillsPage._bill
+    found, original = [], BillsPage._read_bill
 
     async def bill(self, account, layout, **options):
         found.append((self._read.view, layout.bill.month % 12 + 1, account))
         return await original(self, account, layout, **options)
 
-    monkeypatch.setattr(BillsPage, "_bill", bill)
+    monkeypatch.setattr(BillsPage, "_read_bill", bill)
     return found
 
 

@@ -29,7 +29,7 @@ from tallymark_store.cluster_id_file import HOW_TO_REFILL, check_cluster, has_cl
 from tallymark_store.config import StoreConfig
 from tallymark_store.coordinator_copy.file import Copy
 from tallymark_store.coordinator_copy.keeper import LOST
-from tallymark_store.coordinator_copy.logs import logged_in
+from tallymark_store.coordinator_copy.logs import collect_logged
 from tallymark_store.coordinator_copy.outdated import mark_if_outdated, mark_outdated
 from tallymark_store.coordinator_copy.recovery import StoreRecovery
 from tallymark_store.coordinator_listener import seen_revision
@@ -110,7 +110,7 @@ async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
                 is_protected=bool(ports.mark),
                 seen=max(map(seen_revision, recovered.partitions.values()), default=0),
             )
-            await recovering.take_part(offer, logged_in(recovered))
+            await recovering.take_part(offer, collect_logged(recovered))
             foundings = await _read_foundings(ports.coordinator, None)
         file.use_log(recovered.wal.log_id)
         histories = ports.histories(

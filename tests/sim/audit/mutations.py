@@ -23,7 +23,7 @@ async def _nothing(*_: Any) -> None:
 
 
 def _store_entries_after_the_answer() -> list[Patch]:
-    return [(AuditedChanges, "open", _nothing)]
+    return [(AuditedChanges, "ensure_audit_metric", _nothing)]
 
 
 def _store_no_entry_for_a_repeated_grant() -> list[Patch]:

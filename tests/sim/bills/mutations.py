@@ -35,7 +35,7 @@ def _forget_earlier_adjustments() -> list[Patch]:
 
 
 def _show_closed_bills_as_they_are_now() -> list[Patch]:
-    original = BillsPage._bill
+    original = BillsPage._read_bill
 
     async def bill(self: Any, account: int, layout: Any, *, keeps_empty: bool) -> Any:
         found = await original(self, account, layout, keeps_empty=keeps_empty)
@@ -43,7 +43,7 @@ def _show_closed_bills_as_they_are_now() -> list[Patch]:
             return found
         return replace(found, features=self._feature_lines(account, layout.features, keeps_empty=False)[1])
 
-    return [(BillsPage, "_bill", bill)]
+    return [(BillsPage, "_read_bill", bill)]
 
 
 def _settle_nothing_by_closing() -> list[Patch]:
@@ -154,7 +154,7 @@ ALL = [
         "leave_backfills_uncorrected",
         "BILL-",
         _SMALL,
-        lambda: [(AffectedMetrics, "backfills", lambda *_: [])],
+        lambda: [(AffectedMetrics, "backfill_slots", lambda *_: [])],
     ),
     Mutation("cap_only_the_newest_remainder", "BILL-", _PLANS, _cap_only_the_newest_remainder),
     Mutation("drop_rollover_on_a_change", "BILL-", _PLANS, _drop_rollover_on_a_change),

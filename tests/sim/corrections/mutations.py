@@ -7,7 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from tallymark_store.corrections import plans, work
-from tallymark_store.corrections.event_reader import Reader
+from tallymark_store.corrections.event_reader import EventReader
 from tallymark_store.corrections.metrics import AffectedMetrics
 from tallymark_store.fold import Fold
 from tallymark_store.fold.billing.corrections import NO_OFFSETS, Corrections
@@ -45,7 +45,7 @@ def _subtract_voided_events_again() -> list[Patch]:
     async def voided(_self: Any, _window: Any) -> set[int]:
         return set()
 
-    return [(Reader, "voided", voided)]
+    return [(EventReader, "voided_offsets", voided)]
 
 
 def _lose_events_that_came_during_the_recount() -> list[Patch]:
@@ -72,7 +72,7 @@ def _lose_amended_events_at_a_failover() -> list[Patch]:
         step = work.Step(correction.uid, correction.terms, is_last=correction.is_finished, replaced=replaced)
         self._store.control_records.append_correction(self._partition, step)
 
-    return [(work.CorrectionRun, "_store_due", store_due)]
+    return [(work.CorrectionRun, "_store_missing_replacements", store_due)]
 
 
 def _adjust_nothing_after_a_seal() -> list[Patch]:

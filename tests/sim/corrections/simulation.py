@@ -127,7 +127,7 @@ class CorrectionSimulation(CallSimulation):
             )
 
     def _run(self) -> None:
-        replace = CorrectionRun._replace
+        replace = CorrectionRun._store_replacements
 
         async def replace_or_die(work: CorrectionRun, reader: Any, step: Any, events: list[Any]) -> None:
             """Have a leader die between a committed step and its amended events, a moment that drawn faults
@@ -146,7 +146,7 @@ class CorrectionSimulation(CallSimulation):
                 await asyncio.sleep(0.01)
             await replace(work, reader, step, events)
 
-        with mock.patch.object(CorrectionRun, "_replace", replace_or_die):
+        with mock.patch.object(CorrectionRun, "_store_replacements", replace_or_die):
             self._correct_among_faults()
 
     def _kill(self, store: object) -> None:

@@ -33,7 +33,7 @@ from tallymark_store.partition.remembered_ids import RememberedIds
 from tallymark_store.wal import RecordKind
 
 
-def entry_offset(partition: Partition, entry: AuditEntry | None) -> int:
+def audit_entry_offset(partition: Partition, entry: AuditEntry | None) -> int:
     """Return the offset at which an earlier attempt at a call stored its audit entry, or -1."""
     schemas = partition.judged.schemas
     slot = schemas.slot_of(AUDIT_CODE)
@@ -49,9 +49,9 @@ class AuditedChanges:
 
     def __init__(self, store: Store, rng: random.Random) -> None:
         self._store = store
-        self._own = OwnEvents(store.appends, store.clock, rng)
+        self._own_events = OwnEvents(store.appends, store.clock, rng)
 
-    async def open(self, partition: Partition, entry: AuditEntry | None) -> AuditEntry | None:
+    async def ensure_audit_metric(self, partition: Partition, entry: AuditEntry | None) -> AuditEntry | None:
         """Make sure that the partition's fold knows the audit log's metric.
 
         Returns the entry, or None if the coordinator has no such metric.
@@ -73,18 +73,18 @@ class AuditedChanges:
         await store.wait_applied(leading)
         return entry
 
-    def is_made(self, partition: Partition, entry: AuditEntry | None) -> bool:
+    def is_already_written(self, partition: Partition, entry: AuditEntry | None) -> bool:
         """Return whether an earlier attempt at a call has written its change.
 
         The audit entry alone doesn't prove that: a leader may have failed between the two records.
         """
-        offset, wal = entry_offset(partition, entry), self._store.wal
+        offset, wal = audit_entry_offset(partition, entry), self._store.wal
         if entry is None or not 0 <= offset < partition.log_end - 1:
             return False
         found = wal.read(partition.partition, offset + 1)
         if found is None or found[0].kind != RecordKind.LEDGER:
             return False
-        return _account_of(decode_ledger_change(bytes(found[1]))) == entry.accounts[0]
+        return _changed_account(decode_ledger_change(bytes(found[1]))) == entry.accounts[0]
 
     def append(
         self,
@@ -101,7 +101,7 @@ class AuditedChanges:
         Raises:
             InvalidRequestError: the account is new, and the store's memory is nearly full.
         """
-        restrictions, account = partition.restrictions, _account_of(change)
+        restrictions, account = partition.restrictions, _changed_account(change)
         if restrictions is not None and account is not None and restrictions.refuses_account(account):
             raise InvalidRequestError(
                 outcome_text(Reason.MEMORY_FULL), details={"reason": int(Reason.MEMORY_FULL)}
@@ -113,13 +113,13 @@ class AuditedChanges:
             change = msgspec.structs.replace(change, frozen=frozen)
         if entry is not None:
             entry = audit.finished(msgspec.structs.replace(entry, requested_ns=now_ns), now_ns)
-            self._own.append_at(partition, audit.event_of(entry), now_ns)
+            self._own_events.append_at(partition, audit.event_of(entry), now_ns)
         self._store.control_records.append_ledger_change(partition, change, at_ns)
         if frozen:
             partition.frozen_end = partition.log_end
 
 
-def _account_of(change: LedgerChange) -> int | None:
+def _changed_account(change: LedgerChange) -> int | None:
     if isinstance(change, SubscriptionChanges):
         return change.changes[0].account
     return change.account if isinstance(change, SetBilling | SetCaps) else None

@@ -6,7 +6,7 @@ from typing import Final
 
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.periods.instants import rfc3339
-from tallymark_store.calls.bills.stored_bills import last_closed
+from tallymark_store.calls.bills.stored_bills import last_closed_bill
 from tallymark_store.fold.rules import V13_TERMS
 from tallymark_store.ledger.records import TimelineChange
 from tallymark_store.ledger.rules.phases import phases_from
@@ -27,7 +27,7 @@ def check_backdated(partition: Partition, change: TimelineChange, plans: Plans, 
     ledger, account = partition.judged.ledger, change.account
     partition.judged.rules.announced.check_change(change.from_ns, "the change of the subscription")
     if partition.judged.rules.version < V13_TERMS:
-        closed = last_closed(partition.fold, account, ledger.billings.months_of(account))
+        closed = last_closed_bill(partition.fold, account, ledger.billings.months_of(account))
         if closed is not None and change.from_ns < closed.end_ns:
             raise InvalidRequestError(
                 f"the account's bills are closed until {rfc3339(closed.end_ns)}, and a store in the cluster "
@@ -39,14 +39,14 @@ def check_backdated(partition: Partition, change: TimelineChange, plans: Plans, 
         *phases_from(ledger.subscriptions.of(account).get(change.group, ()), change.from_ns),
     ]
     ledger.sync_metrics(partition.judged.schemas)
-    starts, dropped = [change.from_ns, *(phase.start_ns for phase in change.phases)], []
+    starts, lacking_events = [change.from_ns, *(phase.start_ns for phase in change.phases)], []
     for uid in sorted({uid for phase in phases for uid in features_of(phase, plans)}):
         if (feature_index := ledger.feature_index_of(uid)) in ledger.versions.recount_starts:
             kept_ns = raw_events_ns(ledger, partition.judged.schemas, feature_index, now_ns)
             if any(one < kept_ns and ledger.needs_raw_events(account, feature_index, one) for one in starts):
-                dropped.append((kept_ns, ledger.features[feature_index].feature.code))
-    if dropped:
-        kept_ns, code = max(dropped)
+                lacking_events.append((kept_ns, ledger.features[feature_index].feature.code))
+    if lacking_events:
+        kept_ns, code = max(lacking_events)
         raise InvalidRequestError(
             f"the raw events of the feature {code!r} are kept from {rfc3339(kept_ns)} on: "
             "a subscription can't change earlier",

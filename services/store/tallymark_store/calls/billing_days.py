@@ -16,7 +16,7 @@ from tallymark_protocol.periods.bill_periods import bill_at, line_ranges
 from tallymark_protocol.periods.boundaries import day_of, month_of
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import ZoneTable, transitions
-from tallymark_store.calls.bills.stored_bills import last_closed
+from tallymark_store.calls.bills.stored_bills import last_closed_bill
 from tallymark_store.calls.earlier_usage import fixed_usage_until, may_have_usage, sealed_usage_until
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS, V13_TERMS
@@ -32,7 +32,7 @@ from tallymark_store.partition.partition import Partition
 zone_of: Final = functools.lru_cache(maxsize=1_024)(transitions)
 
 
-def checked_billing(
+def checked_billing_change(
     partition: Partition,
     reads: PartitionReads,
     account: int,
@@ -47,15 +47,17 @@ def checked_billing(
 
     Raises InvalidRequestError as `billing_change` does, and if a closed or sealed bill line would move.
     """
-    set_ns = _set_ns(partition, reads, account, now_ns if since_ns is None else min(since_ns, now_ns), now_ns)
+    set_ns = _billing_set_ns(
+        partition, reads, account, now_ns if since_ns is None else min(since_ns, now_ns), now_ns
+    )
     change = billing_change(partition.judged.ledger, account, day, zone, since_ns, now_ns, set_ns)
     if change is not None:
         partition.judged.rules.announced.check_change(change.from_ns, "the billing day")
-        _check_unclosed(partition, change, sealing_ns)
+        _check_moves_no_closed_line(partition, change, sealing_ns)
     return change
 
 
-def subscription_billing(
+def billing_for_subscription(
     partition: Partition,
     reads: PartitionReads,
     account: int,
@@ -91,7 +93,7 @@ def subscription_billing(
         elif (is_same and from_ns <= last.from_ns <= max(from_ns, at_once_ns)) or any(
             from_ns < one.from_ns <= now_ns and months.is_restart(one.from_ns) for one in months.billings[1:]
         ):
-            return None  # a retry, or a later restart has arrived first
+            return None  # this call is a retry, or a later restart has arrived first
         elif is_same and max(from_ns, last.from_ns) <= running.start_ns:
             return None
         else:
@@ -103,18 +105,23 @@ def subscription_billing(
         billing = Billing(from_ns, day, zone, clock_ns=clock_ns)
         from_ns = min(_earliest_start(partition, account, billing, now_ns, sealing_ns), at_once_ns)
     if set_ns is None:
-        set_ns = _set_ns(partition, reads, account, min(from_ns, now_ns), now_ns)
-        # Thresholds need a cell for the first billing month. Reads never treat the cell of a month that
-        # begins within `ahead_ns` of `set_ns` as complete, so it is harmless that the cell lacks the events
-        # of the few seconds by which the billing is backdated.
+        set_ns = _billing_set_ns(partition, reads, account, min(from_ns, now_ns), now_ns)
+        # Thresholds need a cell for the first billing month. That cell lacks the events of the few seconds
+        # by which the billing is backdated. This is harmless: if a month begins within `ahead_ns` of
+        # `set_ns`, reads never treat its cell as complete.
         ahead_ns, first = limits.TIME_FUTURE_NS_MAX, Anchor(0, day, clock_ns, zone).period_at(from_ns)
         if now_ns - ahead_ns <= from_ns and now_ns + ahead_ns < first.end_ns and from_ns > last_set_ns:
             set_ns = min(set_ns, from_ns)
     return SetBilling(account, from_ns, day, ledger.billings.zone_for_record(zone), set_ns, clock_ns)
 
 
-def _set_ns(partition: Partition, reads: PartitionReads, account: int, from_ns: int, now_ns: int) -> int:
-    """Return `SetBilling.set_ns` for a billing that begins now or earlier."""
+def _billing_set_ns(
+    partition: Partition, reads: PartitionReads, account: int, from_ns: int, now_ns: int
+) -> int:
+    """Return `SetBilling.set_ns`: now if the account may have usage from `from_ns` on, else 0.
+
+    Returns -1 before rules version 12.
+    """
     if partition.judged.rules.version < V12_PLANS_AND_BILLS:
         return -1
     return now_ns if may_have_usage(partition, reads, account, from_ns, now_ns) else 0
@@ -127,30 +134,30 @@ def _earliest_start(
     from_ns = max(billing.from_ns, partition.judged.rules.announced.sealed_ns)
     while True:
         until_ns = max(
-            _stored_until(partition, account, from_ns),
-            _closed_lines_until(partition, account),
+            _stored_bills_end_ns(partition, account, from_ns),
+            _closed_lines_end_ns(partition, account),
             sealed_usage_until(partition, account, from_ns, sealing_ns),
             fixed_usage_until(partition, account, from_ns, now_ns, sealing_ns),
         )
         if until_ns <= from_ns:
-            closing_ns = _closing_ns(partition, account, billing._replace(from_ns=from_ns))
+            closing_ns = _covering_cutoff_ns(partition, account, billing._replace(from_ns=from_ns))
             if closing_ns < from_ns:
                 return from_ns
-            # From the next day on, the bills may belong to other months.
+            # A billing that starts on a later day may create bills of a month that isn't closed.
             until_ns = min(closing_ns + 1, day_of(from_ns, billing.zone).end_ns)
         from_ns = next_microsecond(until_ns - 1)
 
 
-def _check_unclosed(partition: Partition, change: SetBilling, sealing_ns: int) -> None:
+def _check_moves_no_closed_line(partition: Partition, change: SetBilling, sealing_ns: int) -> None:
     """Refuse a billing day that would move a closed or sealed bill line, or the period of an adjustment."""
     advice = "which `since` would move: give a later date, or omit `since`"
     if sealed_ns := sealed_usage_until(partition, change.account, change.from_ns, sealing_ns):
         raise InvalidRequestError(f"the account has sealed usage until {rfc3339(sealed_ns)}, {advice}")
-    if change.from_ns < (closed_ns := _stored_until(partition, change.account, change.from_ns)):
+    if change.from_ns < (closed_ns := _stored_bills_end_ns(partition, change.account, change.from_ns)):
         raise InvalidRequestError(f"the account has a closed bill until {rfc3339(closed_ns)}, {advice}")
 
 
-def _stored_until(partition: Partition, account: int, from_ns: int) -> int:
+def _stored_bills_end_ns(partition: Partition, account: int, from_ns: int) -> int:
     """Return the end of an account's last stored bill or adjusted line; 0 if none can end after `from_ns`."""
     fold = partition.fold
     if from_ns >= fold.bills.flags.until_ns:
@@ -159,8 +166,8 @@ def _stored_until(partition: Partition, account: int, from_ns: int) -> int:
     return max([fold.bills.closed.stored_until(account), *ends])
 
 
-def _closing_ns(partition: Partition, account: int, billing: Billing) -> int:
-    """Return the latest cutoff of the closings that would cover a bill created by a new billing, or -1."""
+def _covering_cutoff_ns(partition: Partition, account: int, billing: Billing) -> int:
+    """If a new billing would create bills that a closing covers, return its latest cutoff; else -1."""
     closings, former = partition.fold.bills.closed.closings, partition.fold.billings.months_of(account)
     months = AccountMonths([*(one for one in former.billings if one.from_ns < billing.from_ns), billing])
     cut, first = bill_at(months, billing.from_ns - 1), bill_at(months, billing.from_ns)
@@ -169,10 +176,10 @@ def _closing_ns(partition: Partition, account: int, billing: Billing) -> int:
     return max((one.end.ended_ns for one in covering), default=-1)
 
 
-def _closed_lines_until(partition: Partition, account: int) -> int:
+def _closed_lines_end_ns(partition: Partition, account: int) -> int:
     """Return the end of an account's last closed bill, or of its last line, which may be in a later zone."""
     months, schemas = partition.fold.billings.months_of(account), partition.fold.schemas
-    bill = last_closed(partition.fold, account, months)
+    bill = last_closed_bill(partition.fold, account, months)
     if bill is None:
         return 0
     zones = [schemas.record(slot).zone for slot in range(schemas.count)]

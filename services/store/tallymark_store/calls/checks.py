@@ -9,7 +9,7 @@ from tallymark_store.partition.partition import Partition
 
 
 def check_still_leading(store: Store, number: int, generation: int, *, is_valid: bool = True) -> None:
-    """Raise UnavailableError unless the store has led a partition throughout `generation`.
+    """Raise UnavailableError unless the store has led a partition ever since `generation` was read.
 
     `is_valid` is a further condition of the caller, usually that the store's lease is valid.
     """
@@ -21,7 +21,7 @@ def check_still_leading(store: Store, number: int, generation: int, *, is_valid:
 
 
 def require_rules(store: Store, partition: Partition, version: int, problem: str) -> None:
-    """Raise a partition's rules to `version` if they are older, or raise UnavailableError with `problem`."""
+    """Upgrade a partition's rules if they are below `version`. Raises UnavailableError if that fails."""
     if partition.judged.rules.version < version:
         store.raise_rules(partition)
     if partition.judged.rules.version < version:

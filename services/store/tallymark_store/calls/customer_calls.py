@@ -1,4 +1,4 @@
-"""Rate-limits the changes that each account's customer makes to its own caps (ADR 44). Pure."""
+"""Rate-limits the changes that customers make to their own accounts' caps (ADR 44). Pure."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _HOUR_NS: Final = 3_600 * SECOND_NS
 _ORDERED_MAX: Final = 64  # calls per customer whose order is remembered
 
 
-class Customer:
+class CustomerUsage:
     """One customer's usage of the rate limit, in the hour that began with its first call.
 
     Attributes:
@@ -32,9 +32,9 @@ class CustomerCalls:
     """The customers that called this store in the last two hours. A change of leader resets the limits."""
 
     def __init__(self) -> None:
-        self._customers: dict[int, Customer] = {}  # by account, ordered by `end_ns`
+        self._customers: dict[int, CustomerUsage] = {}  # by account, ordered by `end_ns`
 
-    def admit(self, account: int, now_ns: int, *, removes: bool = False) -> Customer:
+    def admit(self, account: int, now_ns: int, *, removes: bool = False) -> CustomerUsage:
         """Count a call against the limit, and return the customer's state.
 
         The removal of a cap is never refused, or the cap could block the account for an hour. A removal
@@ -49,7 +49,7 @@ class CustomerCalls:
         customer = customers.get(account)
         if customer is None or customer.end_ns <= now_ns:
             latest = LatestCalls(_ORDERED_MAX) if customer is None else customers.pop(account).latest
-            customer = customers[account] = Customer(now_ns + _HOUR_NS, latest)
+            customer = customers[account] = CustomerUsage(now_ns + _HOUR_NS, latest)
         if not removes and (
             customer.calls >= limits.CUSTOMER_CHANGES_MAX
             or customer.written_bytes >= limits.CUSTOMER_CHANGES_BYTES_MAX

@@ -23,7 +23,7 @@ from tallymark_store.queries.customers import CustomerSelection
 from tallymark_store.queries.entitlements import entitlement_result
 
 _STEP_S: Final = 0.5  # after this long, a call returns a partial result with a cursor
-_COMPLETED_PER_ITERATION: Final = 8  # entitlements computed in Python: about a millisecond
+_COMPLETED_PER_ITERATION: Final = 8  # entitlements computed in Python; this many take about a millisecond
 _ROWS_PER_ITERATION: Final = 256
 
 
@@ -51,7 +51,7 @@ class CustomerLists:
                 one for one in refused if core.first_grant(ledger.tables.native, one, feature_index) < 0
             ]
             for first in range(0, len(rowless), _ROWS_PER_ITERATION):
-                await self._read(
+                await self._add_to_selection(
                     partition,
                     epoch,
                     feature_index,
@@ -60,7 +60,7 @@ class CustomerLists:
                 )
         while cursor >= 0 and (cursor == asked.cursor or loop.time() < until_s):
             accounts, cursor = accounts_from(partition, feature_index, cursor)
-            await self._read(partition, epoch, feature_index, selection, accounts)
+            await self._add_to_selection(partition, epoch, feature_index, selection, accounts)
         rows, positions = [], iter(selection.first_positions())
         while some := list(islice(positions, _ROWS_PER_ITERATION)):
             now_ns = self._now_ns(partition, epoch)
@@ -68,7 +68,7 @@ class CustomerLists:
             await self._yield_loop()
         return StoreCustomersResult(rows, selection.total, cursor)
 
-    async def _read(
+    async def _add_to_selection(
         self,
         partition: Partition,
         epoch: int,

@@ -48,8 +48,8 @@ from tallymark_protocol.periods.names import OWN_KINDS, check_billing_day
 from tallymark_protocol.periods.zones import UTC
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.calls.audited_changes import AuditedChanges
-from tallymark_store.calls.billing_days import checked_billing, zone_of
-from tallymark_store.calls.bills.layouts import check_has_months
+from tallymark_store.calls.billing_days import checked_billing_change, zone_of
+from tallymark_store.calls.bills.layouts import check_tracks_usage
 from tallymark_store.calls.call_orders import LatestCalls
 from tallymark_store.calls.checks import check_still_leading, find_metric, require_rules
 from tallymark_store.calls.customer_calls import CustomerCalls
@@ -83,7 +83,7 @@ class EntitlementCalls:
     def __init__(self, parts: LeaderParts, rng: random.Random) -> None:
         self._parts = parts
         self._store = parts.store
-        self._latest = LatestCalls()
+        self._latest_calls = LatestCalls()
         self._lists = CustomerLists(parts.store)
         self._customers = CustomerCalls()
         self._changes = AuditedChanges(parts.store, rng)
@@ -108,12 +108,12 @@ class EntitlementCalls:
         if isinstance(call, StoreEntitlement):
             found = (await self._entitlements(partition, call.account_id, [call.feature]))[call.feature]
         elif isinstance(call, StoreFeatureUsage):
-            found = await self._feature_usage(partition, call.call, call.audit)
+            found = await self._answer_usage_call(partition, call.call, call.audit)
         elif isinstance(call, StoreCustomers):
             feature_index = await self._feature_index_of(partition, call.call.feature)
             found = await self._lists.answer(partition, feature_index, call)
         elif isinstance(call, StoreCaps):
-            found = await self._caps(partition, call.call, call.audit)
+            found = await self._answer_cap_call(partition, call.call, call.audit)
         elif isinstance(call.call, EntitlementList):
             codes = [record.feature.code for record in store.features.all()]
             found = EntitlementsResult(await self._entitlements(partition, call.call.account_id, codes))
@@ -139,13 +139,13 @@ class EntitlementCalls:
     def _now_ns(self, partition: Partition) -> int:
         return partition.judged.stamp(self._store.clock.now_ns())
 
-    async def _feature_usage(
+    async def _answer_usage_call(
         self, partition: Partition, call: FeatureUsageCall, entry: AuditEntry | None
     ) -> Message:
         match call:
             case BillingSet():
                 await self._store.features.catch_up()
-                entry = await self._changes.open(partition, entry)
+                entry = await self._changes.ensure_audit_metric(partition, entry)
                 feature_indexes = range(len(partition.judged.ledger.features))
                 await self._parts.recounts.catch_up(
                     partition, [(call.account_id, feature_index) for feature_index in feature_indexes]
@@ -153,16 +153,16 @@ class EntitlementCalls:
                 async with nullcontext() if call.since is None else self._parts.corrections.locked(partition):
                     await self._store.wait_applied(partition)
                     leading = self._store.leading(partition.partition)
-                    if not self._changes.is_made(leading, entry):
+                    if not self._changes.is_already_written(leading, entry):
                         self._set_billing(leading, call, entry)
-                found = self._billing(partition, call.account_id)
+                found = self._billing_result(partition, call.account_id)
                 return msgspec.structs.replace(found, is_audited=entry is not None)
             case BillingGet():
-                return self._billing(partition, call.account_id, call.at_ns)
+                return self._billing_result(partition, call.account_id, call.at_ns)
             case BillingMonths():
-                return await self._billed_months(partition, call)
+                return await self._list_billing_months(partition, call)
             case RefusalList():
-                return await self._refusals(partition, call)
+                return await self._list_refusals(partition, call)
             case _:
                 page = await self._feature_months(partition, call)
                 account = call.account_id if isinstance(call, FeatureMonths) else None
@@ -184,7 +184,7 @@ class EntitlementCalls:
         since_ns = (
             None if call.since is None else resolve(call.since, now_ns, PeriodType.CALENDAR, 1, zone).start_ns
         )
-        change = checked_billing(
+        change = checked_billing_change(
             partition,
             self._parts.reads,
             call.account_id,
@@ -200,7 +200,7 @@ class EntitlementCalls:
             if partition.judged.ledger.features:
                 store.ledger_keeper.write_pending(partition)
 
-    def _billing(self, partition: Partition, account: int, at_ns: int | None = None) -> BillingResult:
+    def _billing_result(self, partition: Partition, account: int, at_ns: int | None = None) -> BillingResult:
         months = partition.judged.ledger.billings.months_of(account)
         if not months.billings:
             return BillingResult()
@@ -222,7 +222,7 @@ class EntitlementCalls:
             next_clock_ns=last.clock_ns,
         )
 
-    async def _billed_months(self, partition: Partition, call: BillingMonths) -> MonthsPage:
+    async def _list_billing_months(self, partition: Partition, call: BillingMonths) -> MonthsPage:
         record = await find_metric(self._store, call.metric_code)
         base, now_ns = base_of(record.schema, record.zone), self._now_ns(partition)
         if base is None and call.period.kind in OWN_KINDS:
@@ -239,8 +239,10 @@ class EntitlementCalls:
 
     # ------------------------------------------------------------ caps
 
-    async def _caps(self, partition: Partition, call: CapCall, entry: AuditEntry | None) -> CapsResult:
-        entry = await self._changes.open(partition, entry)
+    async def _answer_cap_call(
+        self, partition: Partition, call: CapCall, entry: AuditEntry | None
+    ) -> CapsResult:
+        entry = await self._changes.ensure_audit_metric(partition, entry)
         is_all = isinstance(call, CapList) and not call.feature
         codes = [record.feature.code for record in self._store.features.all()] if is_all else [call.feature]
         feature_indexes = [await self._feature_index_of(partition, code) for code in codes]
@@ -270,7 +272,7 @@ class EntitlementCalls:
             raise UnavailableError("a store in the cluster doesn't support caps yet: finish the upgrade")
         if partition.judged.erased.offset_of(call.account_id) >= 0:
             raise InvalidRequestError(f"account {call.account_id} was erased, so it has no caps")
-        if self._changes.is_made(partition, entry):
+        if self._changes.is_already_written(partition, entry):
             return True
         now_ns = partition.judged.stamp(store.wall_ns(partition.partition))
         customer = (
@@ -287,7 +289,7 @@ class EntitlementCalls:
                     customer.written_bytes += len(msgspec.msgpack.encode(change))
             return change is not None
 
-        return (self._latest if customer is None else customer.latest).change(
+        return (self._latest_calls if customer is None else customer.latest).write_unless_superseded(
             call.order, subject, "the cap", write
         )
 
@@ -298,7 +300,7 @@ class EntitlementCalls:
     ) -> MonthsPage:
         feature_index = await self._feature_index_of(partition, call.feature)
         ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
-        check_has_months(ledger.features[feature_index], call.feature)
+        check_tracks_usage(ledger.features[feature_index], call.feature)
         if isinstance(call, FeatureMonths):
             await self._parts.recounts.catch_up(partition, [(call.account_id, feature_index)])
         elif not call.cursor:
@@ -313,7 +315,7 @@ class EntitlementCalls:
         )
         return months_with_usage(ended, feature_index, call.period, now_ns, call.cursor)
 
-    async def _refusals(self, partition: Partition, call: RefusalList) -> RefusalsResult:
+    async def _list_refusals(self, partition: Partition, call: RefusalList) -> RefusalsResult:
         code = call.feature
         if call.metric_code:
             features = (record.feature for record in self._store.features.all())

@@ -33,12 +33,12 @@ from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)
 
-POLL_S: Final = 0.5  # between checks for erasures that a partition's log lacks
+POLL_S: Final = 0.5  # the pause between checks for erasures that a partition's log lacks
 _ERASED_MAX: Final = 10_000  # accounts per log record
 
 
 class ErasureCalls:
-    """Handles calls about erasures, and logs the erasures that a gateway's crash or a restore left out.
+    """Handles calls about erasures, and logs erasures that are missing after a gateway's crash or a restore.
 
     Args:
         store: hosts the partitions.
@@ -70,7 +70,7 @@ class ErasureCalls:
     async def answer(self, call: StoreErasureCall) -> AccountsResult | LeftResult:
         """Answer a call. Raises TallymarkError."""
         if isinstance(call, StoreErasable):
-            return await self._erasable(call)
+            return await self._find_erasable_account(call)
         account, number = call.account_id, partition_of(call.account_id, self._partition_count)
         if account not in self._catalog.found:
             await self._catalog.renew()
@@ -78,13 +78,13 @@ class ErasureCalls:
             raise UnavailableError(f"this store has no record of an erasure of account {account}")
         match call:
             case StoreErase():
-                await self._erase(number, [account])
+                await self._erase_accounts(number, [account])
                 return LeftResult([])
             case StoreLeft():
                 return LeftResult(await self._purger.left_of(number, account))
 
-    async def _erasable(self, call: StoreErasable) -> AccountsResult:
-        partition = self._leading(call.partition)
+    async def _find_erasable_account(self, call: StoreErasable) -> AccountsResult:
+        partition = self._partition_for_erasure(call.partition)
         generation = self._store.generation(call.partition)
         judged, account = partition.judged, plain_number(call.account)
         if account is None:
@@ -94,7 +94,7 @@ class ErasureCalls:
         await self._store.wait_committed(partition, judged.names.end, generation)
         return AccountsResult([AccountInfo(account, "")])
 
-    def _leading(self, number: int) -> Partition:
+    def _partition_for_erasure(self, number: int) -> Partition:
         """Return a partition that this store leads and whose rules version supports erasures.
 
         Raises UnavailableError otherwise, and the errors of `Store.leading`.
@@ -106,10 +106,10 @@ class ErasureCalls:
         require_rules(self._store, partition, V10_ERASURES, problem)
         return partition
 
-    async def _erase(self, number: int, accounts: list[int]) -> None:
+    async def _erase_accounts(self, number: int, accounts: list[int]) -> None:
         """Commit the erasure of accounts unless the log has it, and record that at the coordinator."""
         store = self._store
-        partition = self._leading(number)
+        partition = self._partition_for_erasure(number)
         generation = store.generation(number)
         new = [account for account in accounts if partition.judged.erased.offset_of(account) < 0]
         for first in range(0, len(new), _ERASED_MAX):
@@ -136,7 +136,7 @@ class ErasureCalls:
             try:
                 if due:
                     async with asyncio.timeout(4 * POLL_S):
-                        await self._erase(number, due)
+                        await self._erase_accounts(number, due)
                 self._logged[number] = epoch, count
             except (TallymarkError, TimeoutError) as error:
                 _log.info("partition %d: writing erasures is delayed: %r", number, error)

@@ -1,7 +1,7 @@
 """Narrows a query for events by id to the offsets at which those events can be.
 
 A leader remembers the id of every event from some offset on. For a remembered id, the query reads one record.
-For any other id, it scans only the events below that offset.
+For any other id, it scans only the older events, whose ids the leader has forgotten.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tallymark_store.queries.bound_queries import check_account
 _IDS_MAX: Final = 4  # per query: one for each encoding of an id
 
 
-def narrowed(partition: Partition, call: StoreEvents) -> StoreEvents:
+def narrow_by_event_ids(partition: Partition, call: StoreEvents) -> StoreEvents:
     """Return an equivalent query with a narrower range. Raises InvalidRequestError for malformed ids."""
     check_event_ids(call.event_ids)
     if not call.event_ids or call.account_id is None or call.consistency == Consistency.STALE:

@@ -17,16 +17,16 @@ from tallymark_protocol.totals.account_sums import add_rows
 _ACCOUNTS_PER_ITERATION: Final = 16
 
 
-async def with_accounts(
+async def merge_account_rows(
     call: StoreTotals,
     aggregation: Aggregation,
     others: list[Row],
     accounts: Sequence[int],
     rows_of: Callable[[int], Awaitable[list[Row]]],
 ) -> list[Row]:
-    """Return the rows of a list, a ranking or a sum over all accounts, for a metric over time.
+    """Add the rows of `accounts` to an all-accounts list, ranking or sum of a time-weighted metric.
 
-    `others` are the query's rows without `accounts`. `accounts` must be ascending; `rows_of` reads each.
+    `others` are the query's rows without `accounts`, which must be ascending. `rows_of` reads one account.
     """
     if call.after is not None:
         end = others[-1].account_id if others else limits.ACCOUNT_ID_MAX
@@ -35,7 +35,7 @@ async def with_accounts(
     count = 0
     for number, account in enumerate(accounts, 1):
         if own := await rows_of(account):
-            rows += [_of_account(row, account) for row in own]
+            rows += [_row_with_account(row, account) for row in own]
             count += 1
         if call.after is not None and (count == call.top or len(rows) >= limits.QUERY_ROWS_MAX):
             others = [row for row in others if row.account_id < account]
@@ -60,7 +60,7 @@ async def with_accounts(
     return [sums[key] for key in sorted(sums)]
 
 
-def _of_account(row: Row, account: int) -> Row:
+def _row_with_account(row: Row, account: int) -> Row:
     return msgspec.structs.replace(
         row, stats=msgspec.structs.replace(row.stats, alert_flags=0), account_id=account
     )

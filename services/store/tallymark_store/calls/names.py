@@ -71,8 +71,8 @@ class NameCalls:
                 found, is_known = known.find(name, self._partition_count, fresh)
                 if not is_known and not call.registers:
                     unregistered.append(position)
-                # An erased account's name gets its number but isn't registered, so the judge refuses its
-                # events.
+                # For an erased account, return the number without registering the name. The judge then
+                # rejects the account's events.
                 elif not is_known and partition.judged.erased.offset_of(found) < 0:
                     if partition.restrictions is not None and not known.ever_had(found):
                         refused[position] = int(Reason.MEMORY_FULL)
@@ -86,7 +86,7 @@ class NameCalls:
             require_rules(store, partition, V3_ACCOUNT_NAMES, problem)
             store.control_records.append_names(partition, NamesChange(list(fresh.items())))
         await store.wait_committed(partition, known.end, generation)
-        self._check_leads(number, generation)
+        self._check_still_leading(number, generation)
         return NamesResult(numbers, refused, unregistered)
 
     @handles
@@ -98,13 +98,13 @@ class NameCalls:
         generation = self._store.generation(call.partition)
         await self._store.wait_applied(partition)
         if call.numbers:
-            self._check_leads(call.partition, generation)
+            self._check_still_leading(call.partition, generation)
             names = ((number, partition.judged.names.name_of(number)) for number in call.numbers)
             return AccountsResult([AccountInfo(number, name) for number, name in names if name])
         table = partition.judged.names.table()
         prefix, after = call.prefix.encode(), call.after.encode()
         found = await self._store.offload(partial(listed, table, prefix, after, call.limit))
-        self._check_leads(call.partition, generation)
+        self._check_still_leading(call.partition, generation)
         return AccountsResult([AccountInfo(number, name.decode()) for name, number in found])
 
     @handles
@@ -117,9 +117,9 @@ class NameCalls:
         if is_known:
             self._store.control_records.append_names(partition, NamesChange(forgotten=[number]))
         await self._store.wait_committed(partition, known.end, generation)
-        self._check_leads(call.partition, generation)
+        self._check_still_leading(call.partition, generation)
         return AccountsResult([AccountInfo(number, call.name)] if is_known else [])
 
-    def _check_leads(self, number: int, generation: int) -> None:
-        """Raise UnavailableError unless this store has led the partition throughout `generation`."""
+    def _check_still_leading(self, number: int, generation: int) -> None:
+        """Raise UnavailableError unless this store has led the partition ever since `generation` was read."""
         check_still_leading(self._store, number, generation, is_valid=self._lease.is_valid)

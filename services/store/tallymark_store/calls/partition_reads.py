@@ -31,10 +31,10 @@ from tallymark_protocol.metric_kinds import AUDIT_CODE
 from tallymark_protocol.periods.account_months import base_of, is_monthly
 from tallymark_protocol.periods.boundaries import current_period, period_of
 from tallymark_store.archive.switch import Archiving
-from tallymark_store.calls.events_by_id import check_event_ids, narrowed
-from tallymark_store.calls.individual_accounts import with_accounts
-from tallymark_store.calls.spilled_reads import alerts_loader, check_cells
-from tallymark_store.corrections.unsealed_totals import unsealed
+from tallymark_store.calls.events_by_id import check_event_ids, narrow_by_event_ids
+from tallymark_store.calls.individual_accounts import merge_account_rows
+from tallymark_store.calls.spilled_reads import alerts_loader, check_spilled_cells
+from tallymark_store.corrections.unsealed_totals import unsealed_result
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
@@ -55,7 +55,7 @@ Read = StoreTotals | StoreRealtime | StoreEvents | StoreAlerts
 _DAMAGED_MAX: Final = 3  # damaged archive files that one read may work around
 _FIRST_EVENTS: Final = 20_000  # events in a read's first step, which is shorter than the others
 _LONG_ROWS: Final = 2_000  # a result with more rows is built in a thread
-STALE_FOLD_S: Final = 0.2  # time for the fold between two stale all-accounts reads, which pause it
+STALE_FOLD_S: Final = 0.2  # the fold's time to catch up between stale all-accounts reads, which pause it
 
 
 class PartitionReads:
@@ -78,11 +78,11 @@ class PartitionReads:
         if found is None or found[0] is not partition.fold:  # the fold was replaced
             number = partition.partition
             source = WalSource(self._store.wal, number)
-            reads = Reads(partition.fold, source, archive=lambda: self._archive(number))
+            reads = Reads(partition.fold, source, archive=lambda: self._archive_view(number))
             found = self._reads[partition.partition] = (partition.fold, reads)
         return found[1]
 
-    def _archive(self, number: int) -> Archived | None:
+    def _archive_view(self, number: int) -> Archived | None:
         return None if self._archiving.archiver is None else self._archiving.archiver.archives.view(number)
 
     def now_ns(self, partition: Partition) -> int:
@@ -92,7 +92,7 @@ class PartitionReads:
         """
         return partition.judged.stamp(self._store.clock.now_ns())
 
-    def knows(self, partition: Partition, code: str) -> bool:
+    def knows_metric(self, partition: Partition, code: str) -> bool:
         """Return whether the fold knows the current metric with this code, not just a deleted predecessor."""
         slot = partition.fold.schemas.slot_of(code)
         if slot < 0:
@@ -111,10 +111,10 @@ class PartitionReads:
             UnavailableError: the replica was discarded, or an archive file can't be fetched from remote
                 storage.
         """
-        found = await self._compute(partition, call)
+        found = await self._compute_result(partition, call)
         if isinstance(call, StoreTotals):
             if call.unsealed and isinstance(found, TotalsResult):
-                found = await unsealed(self, self.offload, partition, call, found)
+                found = await unsealed_result(self, self.offload, partition, call, found)
             if call.by_part:
                 found = self._with_log_time(partition, call, found)
             if call.metric_code == AUDIT_CODE and call.account_id is not None:
@@ -126,21 +126,21 @@ class PartitionReads:
                 )
         return with_names(partition.judged, found)
 
-    async def _compute(self, partition: Partition, call: Read) -> Message:
-        if (wait := self._loader_of(partition, call)) is not None:
+    async def _compute_result(self, partition: Partition, call: Read) -> Message:
+        if (wait := self._spilled_data_loader(partition, call)) is not None:
             await self.offload(wait)
             self._store.folding.check_kept(partition)
         if partition.judged.ledger.billings.count and isinstance(call, StoreTotals | StoreRealtime):
-            own = await self._in_own_month(partition, call)
+            own = await self._answer_by_billing_month(partition, call)
             if own is not None:
                 return own
         if isinstance(call, StoreEvents) and call.latest:  # includes the events of unknown metrics
             check_event_ids(call.event_ids)
-            return await self._in_steps(partition, self.of(partition).plan_latest(call))
-        if call.metric_code is not None and not self.knows(partition, call.metric_code):
+            return await self._run_in_steps(partition, self.of(partition).plan_latest(call))
+        if call.metric_code is not None and not self.knows_metric(partition, call.metric_code):
             nothing = await self._empty_result(partition, call, call.metric_code)
             if not (isinstance(call, StoreEvents) and call.refused):
-                return nothing  # but events may have been refused before the metric existed
+                return nothing  # otherwise go on: events may have been rejected before the metric existed
         reads = self.of(partition)
         match call:
             case StoreRealtime():
@@ -150,30 +150,34 @@ class PartitionReads:
                     return answer
                 return await self.run(partition, lambda: reads.plan_realtime(call, now_ns))
             case StoreTotals() if call.account_id is None:
-                return await self._of_all_accounts(partition, reads, call)
+                return await self._all_accounts_totals(partition, reads, call)
             case StoreTotals():
                 return await self.run(partition, lambda: reads.plan_totals(call, self.now_ns(partition)))
             case StoreEvents() if call.refused:
                 since_ns = partition.index.start_append_ns
-                return await self._in_steps(partition, reads.plan_refused(call, since_ns))
+                return await self._run_in_steps(partition, reads.plan_refused(call, since_ns))
             case StoreEvents():
-                return await self.run(partition, lambda: reads.plan_events(narrowed(partition, call)))
+                return await self.run(
+                    partition, lambda: reads.plan_events(narrow_by_event_ids(partition, call))
+                )
             case StoreAlerts():
                 as_of = partition.applied
                 return msgspec.structs.replace(reads.alerts(call), as_of=as_of)
 
-    def _loader_of(self, partition: Partition, call: Read) -> Callable[[], None] | None:
+    def _spilled_data_loader(self, partition: Partition, call: Read) -> Callable[[], None] | None:
         """Return a blocking function that loads a read's spilled data, or None if nothing needs loading."""
         if isinstance(call, StoreAlerts):
             return alerts_loader(partition.fold, call)
         if partition.fold.state.spilled.files and isinstance(call, StoreTotals | StoreRealtime):
             try:
-                check_cells(partition.fold, call, self.now_ns(partition), self._store.check_pages)
+                check_spilled_cells(partition.fold, call, self.now_ns(partition), self._store.check_pages)
             except WouldWaitError as error:
                 return error.wait
         return None
 
-    async def _in_own_month(self, partition: Partition, call: StoreTotals | StoreRealtime) -> Message | None:
+    async def _answer_by_billing_month(
+        self, partition: Partition, call: StoreTotals | StoreRealtime
+    ) -> Message | None:
         """Answer a query for a billing period by the account's billing month.
 
         Returns None if the metric's own period applies.
@@ -200,7 +204,7 @@ class PartitionReads:
             own = month.start_ns, month.end_ns, "" if billing is None else billing.zone.name
             return TotalsResult([], partition.applied, call.partition, record.uid, own_period=own)
         bounds = month.start_ns, month.end_ns
-        found = await self._compute(
+        found = await self._compute_result(
             partition, StoreTotals(call.partition, call.metric_code, call.account_id, [bounds])
         )
         assert isinstance(found, TotalsResult)
@@ -225,12 +229,12 @@ class PartitionReads:
             sealed_ns = months.sealed_after(record.schema, record.zone, call.buckets[-1][1])
         return msgspec.structs.replace(answer, log_ns=log_ns, sealed_ns=sealed_ns)
 
-    async def _of_all_accounts(self, partition: Partition, reads: Reads, call: StoreTotals) -> Message:
+    async def _all_accounts_totals(self, partition: Partition, reads: Reads, call: StoreTotals) -> Message:
         fold_s = STALE_FOLD_S if call.consistency == Consistency.STALE else None
         counted = 0
 
         def begin(lacking: IntArray) -> AllAccountsRead[TotalsResult]:
-            # Take the checksum of the loads when the read is planned, because those loads count.
+            # Compute the checksum of the loads now: the result includes the loads as of its planning.
             nonlocal counted
             schemas = partition.fold.schemas
             slot = schemas.slot_of(call.metric_code)
@@ -247,8 +251,8 @@ class PartitionReads:
         common = msgspec.structs.replace(call, without=[*call.without, *individual])
         found = await self.run_on_all_accounts(partition, begin, fold_s)
         if individual:
-            rows = await with_accounts(
-                call, schema.aggregation, found.rows, individual, partial(self._rows_of, partition, call)
+            rows = await merge_account_rows(
+                call, schema.aggregation, found.rows, individual, partial(self._account_rows, partition, call)
             )
             found = msgspec.structs.replace(found, rows=rows)
         return msgspec.structs.replace(found, counting=counted)
@@ -270,7 +274,7 @@ class PartitionReads:
         async with self._store.folding.held(partition, fold_s=None) as run:
             return await run(partial(active_accounts, partition.fold, slots, start_ns, end_ns, after))
 
-    async def _rows_of(self, partition: Partition, call: StoreTotals, account: int) -> list[Row]:
+    async def _account_rows(self, partition: Partition, call: StoreTotals, account: int) -> list[Row]:
         """Return one account's non-empty rows for an all-accounts query."""
         own = msgspec.structs.replace(call, account_id=account, top=0, after=None, without=[])
         found = await self.run(partition, lambda: self.of(partition).plan_totals(own, self.now_ns(partition)))
@@ -300,11 +304,11 @@ class PartitionReads:
         plan: Callable[[], SteppedRead[Answer]],
         first: SteppedRead[Answer] | None = None,
     ) -> Answer:
-        """Plan a read and run it. If an archive file is damaged, retry from another source of its events."""
+        """Plan a read and run it. If an archive file is damaged, retry with another copy of its events."""
         read = plan() if first is None else first
         for _ in range(_DAMAGED_MAX):
             try:
-                return await self._in_steps(partition, read)
+                return await self._run_in_steps(partition, read)
             except ArchiveDamagedError as error:
                 self._store.folding.check_kept(partition)  # raises if the replica was discarded meanwhile
                 assert self._archiving.archiver is not None, "the archive is the archiver's"
@@ -314,11 +318,11 @@ class PartitionReads:
                 if is_present and partition.index.log_start > 0:
                     raise
             read = plan()  # reads from the log, a newer archive or remote storage
-        return await self._in_steps(partition, read)
+        return await self._run_in_steps(partition, read)
 
-    async def _in_steps(self, partition: Partition, read: SteppedRead[Answer]) -> Answer:
+    async def _run_in_steps(self, partition: Partition, read: SteppedRead[Answer]) -> Answer:
         events_max = _FIRST_EVENTS  # a step that creates thousands of new rows is several times slower
-        while not await self._step(partition, read, events_max):
+        while not await self._run_step(partition, read, events_max):
             events_max = STEP_EVENTS
             await asyncio.sleep(0)
             self._store.folding.check_kept(partition)
@@ -327,7 +331,7 @@ class PartitionReads:
             return found
         return read.result()
 
-    async def _step(self, partition: Partition, read: SteppedRead[object], events_max: int) -> bool:
+    async def _run_step(self, partition: Partition, read: SteppedRead[object], events_max: int) -> bool:
         """Do one step; return whether it was the last one."""
         if not read.reads_files:
             if read.size > _LONG_ROWS:

@@ -27,7 +27,7 @@ from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.loops import shared_task
 from tallymark_store.calls.checks import check_still_leading
 from tallymark_store.calls.partition_reads import PartitionReads, Read
-from tallymark_store.calls.spilled_reads import check_cells
+from tallymark_store.calls.spilled_reads import check_spilled_cells
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.damage import refuse_damaged
@@ -43,7 +43,7 @@ class ReadCalls:
         self._store = store
         self._reads = reads
         self._lease = lease
-        # By partition and generation, the leadership confirmations whose log record isn't written yet.
+        # By partition and generation: the leadership confirmations that haven't written their log record yet.
         self._confirmations: dict[tuple[int, int], asyncio.Task[None]] = {}
         self._confirming: dict[int, asyncio.Lock] = {}  # by partition: one confirmation at a time
 
@@ -71,7 +71,7 @@ class ReadCalls:
         is_folded = self._store.folding.catch_up(partition)
         if not is_folded and not self._store.folding.can_skip(partition, call.account_id):
             return None
-        if not self._reads.knows(partition, call.metric_code):
+        if not self._reads.knows_metric(partition, call.metric_code):
             return None
         billings = partition.judged.ledger.billings
         if billings.count and billings.rows_of(call.account_id):
@@ -79,7 +79,7 @@ class ReadCalls:
         now_ns = partition.judged.stamp(self._store.clock.now_ns())
         try:
             if partition.fold.state.spilled.files:
-                check_cells(partition.fold, call, now_ns, self._store.check_pages)
+                check_spilled_cells(partition.fold, call, now_ns, self._store.check_pages)
             answer = self._reads.of(partition).realtime_now(call, now_ns)
         except (InvalidRequestError, DamagedError, WouldWaitError):
             return None  # `answer` meets the same error, and handles it
@@ -100,7 +100,7 @@ class ReadCalls:
         partition = store.serving(call.partition)
         generation = store.generation(call.partition)
         if call.consistency == Consistency.QUORUM:
-            await self.confirm(partition, generation)
+            await self.confirm_leadership(partition, generation)
         await store.wait_applied(partition)
         try:
             try:
@@ -122,7 +122,7 @@ class ReadCalls:
         self._check_lease()
         return answer
 
-    async def confirm(self, partition: Partition, generation: int) -> None:
+    async def confirm_leadership(self, partition: Partition, generation: int) -> None:
         """Have a quorum confirm that this store is still the leader.
 
         Reads that arrive during a confirmation share the next confirmation.
@@ -130,10 +130,12 @@ class ReadCalls:
         key = (partition.partition, generation)
         confirmation = self._confirmations.get(key)
         if confirmation is None:
-            confirmation = self._confirmations[key] = shared_task(self._commit_record(partition, generation))
+            confirmation = self._confirmations[key] = shared_task(
+                self._commit_confirmation(partition, generation)
+            )
         await shield(confirmation)
 
-    async def _commit_record(self, partition: Partition, generation: int) -> None:
+    async def _commit_confirmation(self, partition: Partition, generation: int) -> None:
         """Confirm the leadership by committing a record in the leader's epoch."""
         number = partition.partition
         async with self._confirming.setdefault(number, asyncio.Lock()):

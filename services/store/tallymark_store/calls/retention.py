@@ -59,22 +59,22 @@ class RetentionCalls:
         partition, call = self._store.serving(asked.partition), asked.call
         if isinstance(call, HorizonsSet):
             async with self._parts.corrections.locked(partition):
-                self._set(partition, call)
+                self._set_horizons(partition, call)
                 await self._parts.corrections.wait_folded(partition)
-            return self._horizons_of(partition)
+            return self._horizons_result(partition)
         await self._store.wait_applied(partition)
         if isinstance(call, LoadsCheck):
-            _check_loads(partition, call)
-            return self._horizons_of(partition)
+            _check_loads_unsealed(partition, call)
+            return self._horizons_result(partition)
         first_ns = partition.fold.rules.horizons.daily_start_ns
         if not first_ns and any(self._retention):
-            first_ns = await self._first_ns(partition)
+            first_ns = await self._earliest_data_ns(partition)
         used = await self._used_months(partition) if any(self._retention) else []
         self._store.serving(asked.partition)
         members = self._store.replicas[asked.partition].membership.members
         closings = partition.fold.bills.closed.closings
         return msgspec.structs.replace(
-            self._horizons_of(partition),
+            self._horizons_result(partition),
             first_ns=first_ns,
             used=used,
             closed=[month for month, own in closings.items() if any(one.end.has_calendar for one in own)],
@@ -87,7 +87,7 @@ class RetentionCalls:
             stores=[member.node_id for member in members],
         )
 
-    def _horizons_of(self, partition: Partition) -> PartitionRetention:
+    def _horizons_result(self, partition: Partition) -> PartitionRetention:
         rules = partition.fold.rules
         due_ns = rules.announced_ns + NOTICE_NS
         return PartitionRetention(rules.horizons, rules.announced, due_ns, self._store.clock.now_ns())
@@ -96,7 +96,7 @@ class RetentionCalls:
         async with self._store.folding.held(partition) as run:
             return await run(partial(used_months, partition.fold.state))
 
-    async def _first_ns(self, partition: Partition) -> int:
+    async def _earliest_data_ns(self, partition: Partition) -> int:
         """Return a lower bound on the times of the partition's events and subscriptions."""
         first_ns, turns = self._parts.reads.of(partition).first_event_ns(), Turns()
         subscriptions = partition.judged.ledger.subscriptions
@@ -107,8 +107,8 @@ class RetentionCalls:
                 await turns.step()
         return first_ns
 
-    def _set(self, partition: Partition, call: HorizonsSet) -> None:
-        """Write the record that announces or deletes up to the horizons, if it is both new and allowed.
+    def _set_horizons(self, partition: Partition, call: HorizonsSet) -> None:
+        """Write the record that announces new horizons or deletes the months before them, if that is allowed.
 
         The caller learns the outcome from the horizons in the response.
         """
@@ -168,7 +168,7 @@ def _holds_of(partition: Partition) -> Iterator[Hold]:
             yield Hold(one.times[0], f"the correction {one.terms.name!r} is incomplete: repeat or revert it")
 
 
-def _check_loads(partition: Partition, call: LoadsCheck) -> None:
+def _check_loads_unsealed(partition: Partition, call: LoadsCheck) -> None:
     fold = partition.fold
     for slot in map(fold.schemas.slot_of, call.versions):
         if slot >= 0:

@@ -18,7 +18,7 @@ from tallymark_store.queries.reads import FILED_ALERTS_SCANNED_MAX
 from tallymark_store.wal.pages import PageCheck
 
 
-def check_cells(fold: Fold, call: StoreTotals | StoreRealtime, now_ns: int, check: PageCheck) -> None:
+def check_spilled_cells(fold: Fold, call: StoreTotals | StoreRealtime, now_ns: int, check: PageCheck) -> None:
     """Pass the spilled cells that a read needs to `check`, and propagate its errors.
 
     Does nothing for an invalid read.

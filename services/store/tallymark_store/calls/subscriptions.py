@@ -41,7 +41,7 @@ from tallymark_protocol.model import Allowance
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.calls.audited_changes import AuditedChanges
 from tallymark_store.calls.backdating import check_backdated
-from tallymark_store.calls.billing_days import subscription_billing, zone_of
+from tallymark_store.calls.billing_days import billing_for_subscription, zone_of
 from tallymark_store.calls.call_orders import LatestCalls
 from tallymark_store.calls.leader_parts import LeaderParts
 from tallymark_store.calls.what_if.calls import WhatIfCalls
@@ -58,7 +58,7 @@ from tallymark_store.partition.subscription_states import (
     subscriptions_of,
 )
 
-_MIGRATED_PER_ITERATION: Final = 25  # accounts; this and the next two each take a few milliseconds
+_MIGRATED_PER_ITERATION: Final = 25  # accounts; each of these three batches takes a few milliseconds
 _LISTED_PER_ITERATION: Final = 500
 _COUNTED_PER_ITERATION: Final = 2_000
 _FEATURES_PER_ITERATION: Final = 200  # summed over the accounts that are migrated together
@@ -72,38 +72,38 @@ class SubscriptionCalls:
         self._parts = parts
         self._store = parts.store
         self._changes = changes
-        self._latest = LatestCalls()
+        self._latest_calls = LatestCalls()
         self._what_if = WhatIfCalls(parts.recounts, parts.reads)
 
     async def answer(self, partition: Partition, asked: StoreSubscriptions) -> Message:
         """Answer a call. Raises as `EntitlementCalls.answer`."""
         match call := asked.call:
             case SubscriptionList():
-                return _result(self._listed(partition, call.account_id))
+                return _subscriptions_result(self._account_subscriptions(partition, call.account_id))
             case SubscriberList():
-                return self._page(partition, call)
+                return self._subscriber_page(partition, call)
             case MigrationStep() if asked.plan is not None:
                 return await self._migrate(partition, call, asked.plan)
             case WhatIfStep() if asked.plan is not None:
-                await self._prepare(partition, asked.plan)
+                await self._prepare_log_for_plan(partition, asked.plan)
                 return await self._what_if.answer(
                     partition, call, asked.plan, partial(self._now_ns, partition)
                 )
             case _ if isinstance(call, SubscriptionChange):
-                return await self._change(partition, call, asked.plan, asked.audit)
+                return await self._change_subscription(partition, call, asked.plan, asked.audit)
             case _:
-                return await self._count(partition)
+                return await self._count_subscribers(partition)
 
     def _now_ns(self, partition: Partition) -> int:
         return partition.judged.stamp(self._store.wall_ns(partition.partition))
 
     # ------------------------------------------------------------ reading
 
-    def _listed(self, partition: Partition, account: int) -> list[SubscriptionInfo]:
+    def _account_subscriptions(self, partition: Partition, account: int) -> list[SubscriptionInfo]:
         now_ns = self._now_ns(partition)
         return default_subscription(partition, account, now_ns) + subscriptions_of(partition, account, now_ns)
 
-    def _page(self, partition: Partition, call: SubscriberList) -> SubscriptionsResult:
+    def _subscriber_page(self, partition: Partition, call: SubscriberList) -> SubscriptionsResult:
         accounts, now_ns = partition.judged.ledger.subscriptions.accounts, self._now_ns(partition)
         end = call.cursor + _LISTED_PER_ITERATION
         found = [
@@ -112,12 +112,12 @@ class SubscriptionCalls:
             for one in subscriptions_of(partition, account, now_ns)
             if call.plan in {"", one.plan, one.following and one.following.plan}
         ]
-        return replace(_result(found), cursor=end if end < len(accounts) else -1)
+        return replace(_subscriptions_result(found), cursor=end if end < len(accounts) else -1)
 
-    async def _count(self, partition: Partition) -> SubscriberCounts:
+    async def _count_subscribers(self, partition: Partition) -> SubscriberCounts:
         """Count the accounts per plan and version.
 
-        An account counts once for each current or scheduled plan, under the earliest such version in time.
+        An account counts once for each current or scheduled plan, under the version that it has first.
         """
         counts: dict[str, dict[int, int]] = {}
         now_ns = self._now_ns(partition)
@@ -136,7 +136,7 @@ class SubscriptionCalls:
 
     # ------------------------------------------------------------ changing
 
-    async def _prepare(self, partition: Partition, record: PlanRecord | None) -> None:
+    async def _prepare_log_for_plan(self, partition: Partition, record: PlanRecord | None) -> None:
         """Make sure that the log's rules support subscriptions, and that the log has a plan's features."""
         store = self._store
         if record is not None and any(
@@ -144,18 +144,18 @@ class SubscriptionCalls:
         ):
             await store.features.catch_up()
             partition.schemas_stale = True
-        store.raise_rules(self._leading(partition))
+        store.raise_rules(self._require_leading(partition))
         if partition.judged.rules.version < V12_PLANS_AND_BILLS:
             raise UnavailableError("a store in the cluster doesn't support plans yet: finish the upgrade")
         if partition.schemas_stale:
             store.control_records.refresh_schemas(partition)
 
-    def _leading(self, partition: Partition) -> Partition:
+    def _require_leading(self, partition: Partition) -> Partition:
         if self._store.leading(partition.partition) is not partition:
             raise UnavailableError("the partition's replica was replaced", code=ErrorCode.NOT_LEADER)
         return partition
 
-    async def _change(
+    async def _change_subscription(
         self,
         partition: Partition,
         call: SubscriptionChange,
@@ -163,9 +163,9 @@ class SubscriptionCalls:
         entry: AuditEntry | None,
     ) -> SubscriptionsResult:
         account, ledger = call.account_id, partition.judged.ledger
-        overrides = await self._overrides(partition, call)
-        entry = await self._changes.open(partition, entry)
-        await self._prepare(partition, record)
+        overrides = await self._overrides_by_uid(partition, call)
+        entry = await self._changes.ensure_audit_metric(partition, entry)
+        await self._prepare_log_for_plan(partition, record)
         await self._parts.recounts.catch_up(
             partition, [(account, feature_index) for feature_index in range(len(ledger.features))]
         )
@@ -173,14 +173,16 @@ class SubscriptionCalls:
         # The lock keeps bills from being closed meanwhile.
         async with self._parts.corrections.locked(partition) if is_dated else nullcontext():
             await self._store.wait_applied(partition)
-            if self._leading(partition).judged.erased.offset_of(account) >= 0:
+            if self._require_leading(partition).judged.erased.offset_of(account) >= 0:
                 raise InvalidRequestError(
                     f"account {account} was erased, so it has no subscriptions",
                     code=ErrorCode.EVENTS_DROPPED,
                     details={"erased_account": account},
                 )
-            write = partial(self._write_change, partition, call, record, overrides, entry)
-            is_new = self._changes.is_made(partition, entry) or self._latest.change(
+            write = partial(self._decide_and_write, partition, call, record, overrides, entry)
+            is_new = self._changes.is_already_written(
+                partition, entry
+            ) or self._latest_calls.write_unless_superseded(
                 call.order, account, "the account's subscription", write
             )
         timeline = (
@@ -190,13 +192,15 @@ class SubscriptionCalls:
         )
         subject = subscription_in(partition, account, timeline, self._now_ns(partition))
         return replace(
-            _result(self._listed(partition, account)),
+            _subscriptions_result(self._account_subscriptions(partition, account)),
             subject=subject if isinstance(call, Subscribe | SubscriptionUpdate) else None,
             is_new=is_new,
             is_audited=entry is not None,
         )
 
-    async def _overrides(self, partition: Partition, call: SubscriptionChange) -> dict[int, Allowance] | None:
+    async def _overrides_by_uid(
+        self, partition: Partition, call: SubscriptionChange
+    ) -> dict[int, Allowance] | None:
         if not isinstance(call, Subscribe | SubscriptionUpdate) or call.overrides is None:
             return None
         found = {}
@@ -209,7 +213,7 @@ class SubscriptionCalls:
             partition.schemas_stale |= partition.judged.ledger.feature_index_of(feature.uid) < 0
         return dict(sorted(found.items()))
 
-    def _write_change(
+    def _decide_and_write(
         self,
         partition: Partition,
         call: SubscriptionChange,
@@ -236,7 +240,7 @@ class SubscriptionCalls:
         else:
             sealing_ns = self._store.control_records.sealing_ns(partition)
             new_billing = partial(
-                subscription_billing,
+                billing_for_subscription,
                 partition,
                 self._parts.reads,
                 call.account_id,
@@ -247,12 +251,12 @@ class SubscriptionCalls:
         for change in changes:
             if change.from_ns <= now_ns:
                 check_backdated(partition, change, plans, now_ns)
-        self._write(
+        self._append_changes(
             partition, record if isinstance(call, Subscribe) else None, changes, billing, now_ns, entry
         )
         return bool(changes)
 
-    def _write(
+    def _append_changes(
         self,
         partition: Partition,
         record: PlanRecord | None,
@@ -274,7 +278,7 @@ class SubscriptionCalls:
     async def _migrate(
         self, partition: Partition, step: MigrationStep, record: PlanRecord
     ) -> MigrationResult:
-        await self._prepare(partition, record)
+        await self._prepare_log_for_plan(partition, record)
         loop, generation = asyncio.get_running_loop(), self._store.generation(partition.partition)
         ledger, group, until_s = partition.judged.ledger, group_of(record.plan), loop.time() + _STEP_S
         at_once, scheduled, cursor = Counter[int](), Counter[int](), step.cursor
@@ -282,7 +286,11 @@ class SubscriptionCalls:
         while accounts := ledger.subscriptions.accounts[cursor : cursor + count]:
             if loop.time() > until_s or self._store.generation(partition.partition) != generation:
                 break
-            now_ns, plans, changes = self._now_ns(self._leading(partition)), plans_with(ledger, record), []
+            now_ns, plans, changes = (
+                self._now_ns(self._require_leading(partition)),
+                plans_with(ledger, record),
+                [],
+            )
             at_ns = next_microsecond(now_ns)
             for account in accounts:
                 if found := Schedule(ledger, account, plans, at_ns).migrate(step, group):
@@ -291,7 +299,7 @@ class SubscriptionCalls:
                     if own[0].from_ns < TIME_END_NS:  # otherwise the subscription ends before the migration
                         (at_once if own[0].from_ns == at_ns else scheduled)[version] += 1
             if not step.is_preview:
-                self._write(partition, record, changes, None, now_ns)
+                self._append_changes(partition, record, changes, None, now_ns)
             cursor += len(accounts)
             await asyncio.sleep(0)
         size = len(ledger.subscriptions.accounts)
@@ -300,6 +308,6 @@ class SubscriptionCalls:
         )
 
 
-def _result(found: list[SubscriptionInfo]) -> SubscriptionsResult:
+def _subscriptions_result(found: list[SubscriptionInfo]) -> SubscriptionsResult:
     paused = [one for one in found if one.state == "paused"]
     return SubscriptionsResult([one for one in found if one.state != "paused"], paused=paused)

@@ -1,4 +1,4 @@
-"""Checks the thresholds of metrics over time at the leader, because their totals grow without new events.
+"""Checks the thresholds of time-weighted metrics at the leader: their totals grow without new events.
 
 The leader computes the totals of all accounts when amounts change, when a billing period begins, or when the
 previous check predicted that a threshold is due. It writes the totals that reached thresholds to the log, and
@@ -51,7 +51,7 @@ def is_watched(schema: MetricSchema) -> bool:
     return schema.aggregation.is_over_time and any(not threshold.retired for threshold in schema.thresholds)
 
 
-def _wait_ns(record: MetricRecord, held: Held, value: int, now_ns: int) -> int:
+def _ns_until_threshold(record: MetricRecord, held: Held, value: int, now_ns: int) -> int:
     """Return a lower bound on the time until an account's total reaches `value` at its current level."""
     if record.schema.time_unit is None:
         speed = held.amount - value
@@ -70,11 +70,11 @@ class _CheckState(msgspec.Struct):
     changes: int = -1  # the fold's counter of changes at the last check
     next_ns: int = 0
     own: dict[tuple[int, int], int] = {}  # like `written`, by account and start of its billing month
-    own_next_ns: int = TIME_END_NS  # when a billing month may next end or reach a threshold
+    own_next_ns: int = TIME_END_NS  # the earliest end of a billing month, or threshold crossing in one
 
 
 class ThresholdWatch:
-    """Checks the thresholds of metrics over time in the partitions that a store leads."""
+    """Checks the thresholds of time-weighted metrics in the partitions that a store leads."""
 
     def __init__(self, store: Store, reads: PartitionReads) -> None:
         self._store = store
@@ -99,7 +99,7 @@ class ThresholdWatch:
         async with self._checking:
             before, self._states = self._states, {}
             for number, partition in sorted(self._store.partitions.items()):
-                for record, period in self._watched(partition):
+                for record, period in self._periods_to_check(partition):
                     key = number, partition.epoch, record.uid, record.version, period
                     state = self._states[key] = before.get(key) or _CheckState()
                     try:
@@ -114,7 +114,7 @@ class ThresholdWatch:
                 [TIME_END_NS, *ends, *(min(one.next_ns, one.own_next_ns) for one in self._states.values())]
             )
 
-    def _watched(self, partition: Partition) -> list[tuple[MetricRecord, tuple[int, int]]]:
+    def _periods_to_check(self, partition: Partition) -> list[tuple[MetricRecord, tuple[int, int]]]:
         """Return the metrics and billing periods to check, each metric's earlier period first."""
         if not partition.epoch or partition.error is not None:
             return []
@@ -138,7 +138,7 @@ class ThresholdWatch:
             return
         self._store.leading(partition.partition)
         due = await self._reads.run_on_all_accounts(
-            partition, partial(self._begin, partition, record, period, state), None
+            partition, partial(self._begin_due_totals_read, partition, record, period, state), None
         )
         totals = list(due.totals.items())
         for first in range(0, len(totals), _TOTALS_MAX):
@@ -160,7 +160,7 @@ class ThresholdWatch:
     async def _check_own_months(
         self, partition: Partition, record: MetricRecord, period: tuple[int, int], state: _CheckState
     ) -> None:
-        """Write the totals that have reached thresholds in accounts' billing months, one query each.
+        """Write the totals that have reached thresholds in accounts' billing months. Queries each month.
 
         Raises TallymarkError.
         """
@@ -202,7 +202,7 @@ class ThresholdWatch:
         )
         total = min(dividend // divisor, TOTAL_MAX) if divisor else 0
         if (now_ns := self._reads.now_ns(partition)) < month.end_ns:
-            wait_ns = _wait_ns(record, held, next_value(record.schema.thresholds, total), now_ns)
+            wait_ns = _ns_until_threshold(record, held, next_value(record.schema.thresholds, total), now_ns)
             state.own_next_ns = min(state.own_next_ns, month.end_ns, now_ns + wait_ns)
         if total < next_value(record.schema.thresholds, state.own.get((account, month.start_ns), 0)):
             return
@@ -215,7 +215,7 @@ class ThresholdWatch:
             )
             state.own[account, month.start_ns] = total
 
-    def _begin(
+    def _begin_due_totals_read(
         self,
         partition: Partition,
         record: MetricRecord,

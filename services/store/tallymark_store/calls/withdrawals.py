@@ -1,6 +1,6 @@
-"""Voids stored events whose callers were given a refusal. The partition's leader handles these calls.
+"""Voids events that were stored although their senders were told of a refusal. Runs at the leader.
 
-The caller's client resends the chunk, which proves that the events are its own. The client does so only after
+The sender's client resends the chunk, which proves that the events are its own. The client does so only after
 the chunk is too old to be stored, so the partition either has the chunk already or will never store it.
 """
 
@@ -36,7 +36,7 @@ from tallymark_store.wal import RecordMeta
 from tallymark_store.wal.format import parse_batch
 
 
-class _Record(NamedTuple):
+class _EventsRecord(NamedTuple):
     """A parsed log record of events."""
 
     meta: RecordMeta
@@ -56,7 +56,7 @@ class WithdrawalCalls:
 
     @handles
     async def answer(self, call: StoreWithdraw) -> Withdrawn:
-        """Void those events of a chunk that were stored.
+        """Void a chunk's events, if they were stored.
 
         Raises:
             UnavailableError: this store doesn't lead the partition, or the chunk may still be stored. Retry.
@@ -66,13 +66,13 @@ class WithdrawalCalls:
         store, number = self._store, call.partition
         partition = store.leading(number)
         generation = store.generation(number)
-        done = await self._withdraw(partition, np.frombuffer(call.payload, np.uint8))
+        done = await self._withdraw_payload(partition, np.frombuffer(call.payload, np.uint8))
         if not done.voids:
             await store.wait_committed(partition, partition.log_end, generation)
         return done
 
-    async def _withdraw(self, partition: Partition, payload: Bytes) -> Withdrawn:
-        """Void the stored events of a payload with one chunk."""
+    async def _withdraw_payload(self, partition: Partition, payload: Bytes) -> Withdrawn:
+        """Void the stored events of a payload, which must have exactly one chunk."""
         columns = np.zeros(COLUMNS, np.int64)
         status = validate_payload(payload, 0, len(payload), columns)
         if status != OK:
@@ -89,7 +89,7 @@ class WithdrawalCalls:
         if verdict != REPEAT:
             return Withdrawn()
         first, base = int(found.first_offsets[0]), int(found.record_offsets[0])
-        record = self._record(partition, base)
+        record = self._read_record(partition, base)
         exceptions = exceptions_of(record.verdicts, record.originals, first - base, int(columns[C_EVENTS]))
         # Events that reused the id of a voided event were stored as a separate payload. Withdraw that too.
         slots = partition.judged.schemas.metrics_of(payload, columns).slots
@@ -102,18 +102,20 @@ class WithdrawalCalls:
                 stored[at] = original
         for at in (at for one in usage for at in one.positions):
             stored.pop(at, None)
-        copies, missing, is_needed = self._copies(
+        copies, missing, is_needed = self._voiding_copies(
             partition, {first + at: event for at, event in stored.items()}
         )
         if missing:
             return Withdrawn(missing)
         if copies:
-            await self._append(partition, copies)
+            await self._append_events(partition, copies)
         for one in usage:
-            is_needed |= (await self._withdraw(partition, one.payload)).is_needed
+            is_needed |= (await self._withdraw_payload(partition, one.payload)).is_needed
         return Withdrawn(is_needed=is_needed)
 
-    def _copies(self, partition: Partition, stored: dict[int, int]) -> tuple[list[Any], list[str], bool]:
+    def _voiding_copies(
+        self, partition: Partition, stored: dict[int, int]
+    ) -> tuple[list[Any], list[str], bool]:
         """Return the voiding copies, the metrics without a part for copies, and whether an event must stay.
 
         An event must stay if another call relies on it. `stored` maps the offset of each of the refused
@@ -134,7 +136,7 @@ class WithdrawalCalls:
             if not self._refused.covers(partition, event, caller):
                 is_needed = True
                 continue
-            record = self._record(partition, event)
+            record = self._read_record(partition, event)
             position = event - record.meta.base_offset
             counting = self._store.derived_metrics.counting
             positions = withdrawn_takes.with_derived_events(
@@ -146,7 +148,7 @@ class WithdrawalCalls:
             ]
         return copies, sorted(missing), is_needed
 
-    def _record(self, partition: Partition, offset: int) -> _Record:
+    def _read_record(self, partition: Partition, offset: int) -> _EventsRecord:
         """Return the record that contains an offset. Raises InvalidRequestError if the log has dropped it."""
         found = self._store.wal.read(partition.partition, offset)
         if found is None:
@@ -155,9 +157,9 @@ class WithdrawalCalls:
         view = parse_batch(body, 0, len(body))
         columns = np.zeros(COLUMNS, np.int64)
         locate_payload(view.data, view.payload_base, view.payload_length, columns)
-        return _Record(meta, view.data, columns, view.verdicts, view.originals)
+        return _EventsRecord(meta, view.data, columns, view.verdicts, view.originals)
 
-    async def _append(self, partition: Partition, events: list[Any]) -> None:
+    async def _append_events(self, partition: Partition, events: list[Any]) -> None:
         """Store events as if a gateway had sent them. Raises the errors of an append."""
         now_ns = self._store.clock.now_ns()
         (chunk,) = encode_events(events, self._rng.getrandbits(64), 1, now_ns).chunks

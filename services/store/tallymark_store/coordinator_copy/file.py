@@ -29,7 +29,7 @@ class Copy(msgspec.Struct, frozen=True, kw_only=True):
 
     items: list[KeyValue]
     generation: int
-    revision: int  # 0: a recovery created the records, and may not have written them back yet
+    revision: int  # 0 if a recovery created the records; it may not have written them back yet
     newest_uid: int  # `items` has every metric and feature up to this uid that isn't deleted
     number: int = 0  # the `Saved.number` of this save
     node_id: str = ""  # the store whose `Saved` record had that number

@@ -35,14 +35,14 @@ from tallymark_store.engine.ports import Ports
 
 _log = logging.getLogger(__name__)
 
-DELAY_S: Final = 1.0  # between checks of the coordinator, and between saves that nobody waits for
+DELAY_S: Final = 1.0  # the pause between checks of the coordinator, and between saves that nobody awaits
 LOST: Final = (
     "the coordinator has lost its state, or was restored from a snapshot: the store's copy of its records "
     f"is newer; {HOW_TO_RECOVER}"
 )
 
 
-class _Records(Catalog):
+class _RecordWatch(Catalog):
     """A watch on all of the coordinator's records. Calls `on_change` for each change that stores copy."""
 
     def __init__(self, coordinator: Coordinator, on_change: Callable[[KeyValue], None]) -> None:
@@ -76,9 +76,9 @@ class CopyKeeper:
         self._ports = ports
         self._disk = disk
         self._failed = failed
-        self._records = _Records(ports.coordinator, self._on_change)
-        self._has_changes = False  # whether the file lacks a change
-        self._is_awaited = asyncio.Event()  # set if a caller may be waiting for such a change to be saved
+        self._records = _RecordWatch(ports.coordinator, self._on_change)
+        self._has_changes = False  # whether some change isn't in the file yet
+        self._is_awaited = asyncio.Event()  # set if a caller may be waiting until an unsaved change is saved
         self._generation = 0
         self._number = 0  # the last `Saved.number` that this store set
         self._secrets: list[str] = []  # the cluster secrets with which the file was written
@@ -98,7 +98,7 @@ class CopyKeeper:
         """
         await self._records.start()
         self._generation = generation_of(recovery_in(self._records.items()))
-        self._number = _saved_in(self._records.item(self._key)).number
+        self._number = _decode_saved(self._records.item(self._key)).number
         # Ignore damage: `StoreRecovery` has already reported it.
         copy = await self._ports.offload(read_copy, self._disk, lambda _: None)
         if copy is not None and copy.is_ahead_of(self._generation, self._number):
@@ -114,7 +114,7 @@ class CopyKeeper:
         while True:
             await wait_event(self._is_awaited, DELAY_S)
             try:
-                if not await self._save():
+                if not await self._save_if_changed():
                     return
             except (TallymarkError, DiskError) as error:
                 _log.warning("the coordinator's records can't be copied yet: %s", error)
@@ -122,7 +122,7 @@ class CopyKeeper:
                 self._is_awaited.set()
                 await asyncio.sleep(DELAY_S / 5)
 
-    async def _save(self) -> bool:
+    async def _save_if_changed(self) -> bool:
         """Write the file if it is out of date.
 
         Returns False if the keeper must stop, because the coordinator lost its state or is being recovered.
@@ -131,7 +131,7 @@ class CopyKeeper:
         now = await coordinator.txn([], [Get(self._key), Get(RECOVERY), Get(CLUSTER)])
         saved_items, recoveries, clusters = now.results
         saved_item, recovery = next(iter(saved_items), None), recovery_in(recoveries)
-        saved = _saved_in(saved_item)
+        saved = _decode_saved(saved_item)
         if recovery is not None and not recovery.is_done:
             return False  # the process restarts, and then takes part in the recovery
         if generation_of(recovery) > self._generation:
@@ -153,15 +153,19 @@ class CopyKeeper:
             return True
         self._has_changes = False
         self._is_awaited.clear()
-        copy = self._copy(saved.number + 1)
+        copy = self._current_copy(saved.number + 1)
         unchanged = [as_read(self._key, saved_item), as_read(RECOVERY, next(iter(recoveries), None))]
-        if not (await coordinator.txn(unchanged, [self._put(Saved(copy.number, saved.revision))])).succeeded:
+        if not (
+            await coordinator.txn(unchanged, [self._put_saved(Saved(copy.number, saved.revision))])
+        ).succeeded:
             raise UnavailableError("the store's record at the coordinator has just changed")
         self._number = copy.number
         await self._ports.offload(write_copy, self._disk, copy, secrets)
         self._secrets = secrets
-        claimed = Compare(self._key, Target.VALUE, "=", self._put(Saved(copy.number, saved.revision)).value)
-        await coordinator.txn([claimed], [self._put(Saved(copy.number, copy.revision))])
+        claimed = Compare(
+            self._key, Target.VALUE, "=", self._put_saved(Saved(copy.number, saved.revision)).value
+        )
+        await coordinator.txn([claimed], [self._put_saved(Saved(copy.number, copy.revision))])
         if not secrets and not self._has_warned and encryption.count(copy.items):
             self._has_warned = True
             _log.warning(
@@ -170,10 +174,10 @@ class CopyKeeper:
             )
         return True
 
-    def _put(self, saved: Saved) -> Put:
+    def _put_saved(self, saved: Saved) -> Put:
         return Put(self._key, msgspec.msgpack.encode(saved))
 
-    def _copy(self, number: int) -> Copy:
+    def _current_copy(self, number: int) -> Copy:
         records = self._records
         base = records.item(EPOCH_BASE)
         return Copy(
@@ -186,5 +190,5 @@ class CopyKeeper:
         )
 
 
-def _saved_in(item: KeyValue | None) -> Saved:
+def _decode_saved(item: KeyValue | None) -> Saved:
     return Saved() if item is None else decode_value(Saved, item)

@@ -13,7 +13,7 @@ from tallymark_store.partition.account_names import decode_names
 from tallymark_store.wal import DamagedError, RecordKind
 
 
-def logged_in(recovered: Recovered) -> Logged:
+def collect_logged(recovered: Recovered) -> Logged:
     """Return the definitions and erasures in a store's logs.
 
     Records that aren't known to be committed count too, because their content came from the coordinator.
@@ -31,11 +31,11 @@ def logged_in(recovered: Recovered) -> Logged:
         for row in range(*partition.index.rows_of(judged.end, partition.log_end)):
             if (kind := partition.index.row(row).kind) != RecordKind.EVENTS:
                 with contextlib.suppress(DamagedError):  # if the record is committed, other stores have it
-                    _add(logged, kind, recovered.wal.read_record(number, row)[1].tobytes())
+                    _add_control_record(logged, kind, recovered.wal.read_record(number, row)[1].tobytes())
     return logged
 
 
-def _add(logged: Logged, kind: int, body: bytes) -> None:
+def _add_control_record(logged: Logged, kind: int, body: bytes) -> None:
     if kind == RecordKind.SCHEMA:
         logged.add_metric(shared_record(body))
     elif kind == RecordKind.FEATURE:

@@ -50,7 +50,7 @@ from tallymark_store.engine.ports import Ports
 _log = logging.getLogger(__name__)
 
 _POLL_S: Final = 0.2
-_NOTES_MAX: Final = 200  # kept in the recovery's record; the writer logs all notes
+_NOTES_MAX: Final = 200  # notes in the recovery's record; the writer logs all of them
 
 
 class StoreRecovery:
@@ -68,7 +68,7 @@ class StoreRecovery:
         self._ports = ports
         self._coordinator = ports.coordinator
         self._disk = disk
-        self._told = ""
+        self._reported_reason = ""
 
     async def is_due(self) -> bool:
         """Return whether a recovery is unfinished.
@@ -77,7 +77,7 @@ class StoreRecovery:
             UnavailableError: the coordinator has lost its state and no recovery has begun, or it has
                 another cluster.
         """
-        recovery, is_ahead = await self._compare()
+        recovery, is_ahead = await self._compare_with_coordinator()
         if recovery is not None and not recovery.is_done:
             return True
         if is_ahead:
@@ -86,14 +86,14 @@ class StoreRecovery:
             raise UnavailableError(LOST, retriable=False)
         return False
 
-    async def _compare(self) -> tuple[Recovery | None, bool]:
+    async def _compare_with_coordinator(self) -> tuple[Recovery | None, bool]:
         read = await self._coordinator.txn([], [Get(RECOVERY), Get(saved_key(self._node_id))])
         recovery = recovery_in(read.results[0])
         number = decode_value(Saved, read.results[1][0]).number if read.results[1] else 0
         return recovery, self.copy is not None and self.copy.is_ahead_of(generation_of(recovery), number)
 
     async def find_cluster(self, *, has_data: bool) -> Cluster:
-        """Return the cluster's constants during a recovery. A store without data waits for another's offer.
+        """Return the cluster's constants during a recovery. An empty store waits for another store's offer.
 
         Raises:
             UnavailableError: neither the coordinator nor a store has the constants.
@@ -106,13 +106,13 @@ class StoreRecovery:
                 return known[0]
             if has_data:
                 raise UnavailableError(NO_OWN_COPY, retriable=False)
-            await self._wait("no store with data has started yet")
+            await self._report_and_wait("no store with data has started yet")
         return self.copy.cluster
 
     async def take_part(self, offer: Offer, logged: Logged) -> None:
         """Take part in the recovery until it is done.
 
-        The fields of `offer` about the copy are filled in here.
+        This method fills in the fields of `offer` that describe the store's copy.
 
         Raises:
             UnavailableError: the coordinator has lost its state again.
@@ -128,7 +128,7 @@ class StoreRecovery:
                 record = next(item for item in items if item.key == RECOVERY)
                 offered = next((one for one in offers_in(items) if one.node_id == self._node_id), None)
                 if offered is None:
-                    own = Put(key, msgspec.msgpack.encode(await self._with_copy(offer)))
+                    own = Put(key, msgspec.msgpack.encode(await self._with_copy_details(offer)))
                     await put_all(self._coordinator, [*logged.puts(), own], [unchanged(record)])
                 elif offered.lacks_secret != self._lacks_secret():  # the store's secrets have changed
                     offered = msgspec.structs.replace(offered, lacks_secret=not offered.lacks_secret)
@@ -137,20 +137,20 @@ class StoreRecovery:
                 elif (step := next_step(recovery, items)).writer == self._node_id:
                     await self._write_back(record, offers_in(items), uses_copy=step.uses_copy)
                 else:
-                    await self._wait(step.waits or f"{step.writer} writes the records back")
+                    await self._report_and_wait(step.waits or f"{step.writer} writes the records back")
             except UnavailableError as error:
-                await self._wait(error.message)
+                await self._report_and_wait(error.message)
         if recovery is None:
             raise UnavailableError(LOST, retriable=False)
         self._ports.report("the coordinator's records are recovered")
 
-    async def _wait(self, reason: str) -> None:
-        if reason != self._told:
-            self._told = reason
+    async def _report_and_wait(self, reason: str) -> None:
+        if reason != self._reported_reason:
+            self._reported_reason = reason
             self._ports.report(f"the recovery waits: {reason}")
         await asyncio.sleep(_POLL_S)
 
-    async def _with_copy(self, offer: Offer) -> Offer:
+    async def _with_copy_details(self, offer: Offer) -> Offer:
         if (copy := self.copy) is None:
             return offer
         return msgspec.structs.replace(
@@ -158,7 +158,7 @@ class StoreRecovery:
             seen=max(offer.seen, copy.newest_uid),
             copied=(copy.generation, copy.revision),
             newest_uid=copy.newest_uid,
-            is_ahead=(await self._compare())[1],
+            is_ahead=(await self._compare_with_coordinator())[1],
             holders=holders_of(copy.items),
             lacks_secret=self._lacks_secret(),
         )
@@ -183,7 +183,7 @@ class StoreRecovery:
             return
         fence = [Compare(RECOVERY, Target.MOD_REVISION, "=", claimed.revision)]
         present = (await coordinator.range(b"")).items
-        copy = self._merged(recovery, offers, present, uses_copy=uses_copy)
+        copy = self._merge_records(recovery, offers, present, uses_copy=uses_copy)
         await self._ports.offload(write_copy, self._disk, copy, self._ports.secrets())
         self.copy = copy
         if any(item.key == CLUSTER for item in present):
@@ -206,7 +206,7 @@ class StoreRecovery:
         ]
         await coordinator.txn(fence, last)
 
-    def _merged(
+    def _merge_records(
         self, recovery: Recovery, offers: Sequence[Offer], present: list[KeyValue], *, uses_copy: bool
     ) -> Copy:
         """Return the records to write back, given the coordinator's present keys."""

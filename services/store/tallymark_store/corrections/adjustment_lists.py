@@ -1,6 +1,7 @@
 """Lists a metric's adjustments, and finds them by id.
 
-Open adjustments are in memory. Settled adjustments are in the month records of the month of their creation.
+Open adjustments are in memory. SettledUsage adjustments are in the month records of the month of their
+creation.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import msgspec
 from tallymark_framing.turns import Turns
 from tallymark_protocol.messages import AdjustmentLine, AdjustmentList
 from tallymark_protocol.periods.bill_periods import FIRST_MONTH, month_number
-from tallymark_store.corrections.month_accounts import recorded_accounts
+from tallymark_store.corrections.month_accounts import accounts_with_records
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold.billing.adjustments import ADJUSTMENT_KINDS, id_order
 from tallymark_store.fold.month_records import RecordKind
@@ -24,10 +25,10 @@ PAGE_ADJUSTMENTS: Final = 2_000  # a soft limit: a page never splits a log recor
 _ACCOUNTS_AT_ONCE: Final = 1_000
 # A cursor is a month (counted from 1) times this number, plus a log offset. A smaller cursor is the number of
 # adjustments to skip, which is the only form that a store of an older release understands.
-_OFFSETS: Final = 1 << 51
+_CURSOR_MONTH_FACTOR: Final = 1 << 51
 
 
-def shown(partition: Partition, line: AdjustmentLine, due_ns: int = 0) -> AdjustmentLine:
+def adjustment_for_response(partition: Partition, line: AdjustmentLine, due_ns: int = 0) -> AdjustmentLine:
     """Return an adjustment with the fields that a response adds, such as the account's name."""
     (change,) = named(partition.judged.names, [line.change])
     is_after_terms = change.end_ns > partition.fold.rules.terms_ns
@@ -52,15 +53,21 @@ class AdjustmentLists:
     async def page(self, call: AdjustmentList) -> tuple[list[AdjustmentLine], int]:
         """Return a page of adjustments, oldest first, and the next page's cursor, or 0 at the end."""
         cursor, end = max(call.cursor, 0), self._fold.applied
-        is_counted = not self._adjustments.has_records or 0 < cursor < _OFFSETS
-        skipped, (first_month, offset) = (cursor, (0, 0)) if is_counted else (0, divmod(cursor, _OFFSETS))
+        is_counted = not self._adjustments.has_records or 0 < cursor < _CURSOR_MONTH_FACTOR
+        skipped, (first_month, offset) = (
+            (cursor, (0, 0)) if is_counted else (0, divmod(cursor, _CURSOR_MONTH_FACTOR))
+        )
         count = skipped + PAGE_ADJUSTMENTS
         # Read memory before files. An adjustment that is settled in between moves to a month record, and is
         # then found twice instead of never.
-        found, recorded = self._in_memory(offset, count), 0
-        for month in self._months() if is_counted or not call.only_open else ():
+        found, recorded = self._adjustments_in_memory(offset, count), 0
+        for month in self._adjustment_months() if is_counted or not call.only_open else ():
             if month >= FIRST_MONTH + first_month - 1 and recorded <= count:
-                lines = [one for one in await self._created_in(month) if offset <= id_order(one.id)[0] < end]
+                lines = [
+                    one
+                    for one in await self._adjustments_created_in(month)
+                    if offset <= id_order(one.id)[0] < end
+                ]
                 found |= {one.id: one for one in lines}
                 recorded += len(lines)
         lines = [found[name] for name in sorted(found, key=id_order)]
@@ -71,26 +78,32 @@ class AdjustmentLists:
         else:
             last, month = id_order(lines[count - 1].id)[0], month_number(lines[count - 1].created_ns)
             lines = [one for one in lines if id_order(one.id)[0] <= last]
-            cursor = (month - FIRST_MONTH + 1) * _OFFSETS + last + 1
-        return [shown(self._partition, one) for one in lines], cursor
+            cursor = (month - FIRST_MONTH + 1) * _CURSOR_MONTH_FACTOR + last + 1
+        return [adjustment_for_response(self._partition, one) for one in lines], cursor
 
     async def by_id(self, ids: Collection[str]) -> dict[str, AdjustmentLine]:
         """Return the adjustments with the given ids, omitting unknown ids. Searches newest months first."""
         found = {name: line for name in ids if (line := self._adjustments.in_memory(name)) is not None}
         missing = set(ids).difference(found)
-        for month in reversed(self._months()):
+        for month in reversed(self._adjustment_months()):
             if missing:
-                found |= {one.id: one for one in await self._created_in(month) if one.id in missing}
+                found |= {
+                    one.id: one for one in await self._adjustments_created_in(month) if one.id in missing
+                }
                 missing.difference_update(found)
-        return {name: shown(self._partition, one) for name, one in found.items() if self._is_wanted(one)}
+        return {
+            name: adjustment_for_response(self._partition, one)
+            for name, one in found.items()
+            if self._is_wanted(one)
+        }
 
-    def _months(self) -> list[int]:
+    def _adjustment_months(self) -> list[int]:
         return list(self._fold.month_records.months(RecordKind.ADJUSTMENT))
 
     def _is_wanted(self, line: AdjustmentLine) -> bool:
         return line.uid == self._uid and self._account in {None, line.change.account_id}
 
-    def _in_memory(self, offset: int, count: int) -> dict[str, AdjustmentLine]:
+    def _adjustments_in_memory(self, offset: int, count: int) -> dict[str, AdjustmentLine]:
         """Return the adjustments in memory whose log records are at `offset` or later.
 
         Stops at the end of the first log record that brings their number above `count`.
@@ -106,13 +119,13 @@ class AdjustmentLists:
                 found[name] = line
         return found
 
-    async def _created_in(self, month: int) -> list[AdjustmentLine]:
+    async def _adjustments_created_in(self, month: int) -> list[AdjustmentLine]:
         """Return the settled adjustments that were created in a month."""
         records, after = self._fold.month_records, -1
         found: list[AdjustmentLine] = []
         while True:
             if self._account is None:
-                accounts = await recorded_accounts(
+                accounts = await accounts_with_records(
                     records, self._offload, RecordKind.ADJUSTMENT, month, after=after, count=_ACCOUNTS_AT_ONCE
                 )
             else:

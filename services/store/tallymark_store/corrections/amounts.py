@@ -1,4 +1,4 @@
-"""Computes the totals of a metric over time with and without a correction.
+"""Computes the totals of a time-weighted metric with and without a correction.
 
 The difference between the two totals comes from the raw events of the affected billing periods. If the
 metric's amounts carry over, every later period up to the current one changes too, and each total also depends
@@ -31,7 +31,7 @@ from tallymark_protocol.periods.timelines import (
     plus,
     with_change,
 )
-from tallymark_store.corrections.event_reader import Reader, rows_of
+from tallymark_store.corrections.event_reader import EventReader, scan_rows_of_accounts
 from tallymark_store.corrections.plans import CorrectionPlan, Overlay
 from tallymark_store.fold.billing.correction_steps import Ints
 from tallymark_store.fold.metrics.schemas import SlotPart
@@ -40,11 +40,11 @@ from tallymark_store.queries.time_weighted_totals import stats_of_total
 
 Bounds = tuple[int, int]
 Key = tuple[int, Bounds]  # an account and a billing period
-_PERIODS_PER_READ: Final = 500  # for a single account
+_PERIODS_PER_READ: Final = 500  # when one account has many
 
 
-async def amounts_of(
-    reader: Reader, slot: int, keys: list[Key], plan: CorrectionPlan
+async def amounts_before_and_after(
+    reader: EventReader, slot: int, keys: list[Key], plan: CorrectionPlan
 ) -> tuple[dict[Key, Stats], dict[Key, Stats]]:
     """Return the totals that a correction plan changes: first without the plan, then with it.
 
@@ -88,7 +88,7 @@ async def amounts_of(
 
 
 async def unsealed_amounts(
-    reader: Reader, slot: int, call: StoreTotals, stored: list[Row], overlay: Overlay
+    reader: EventReader, slot: int, call: StoreTotals, stored: list[Row], overlay: Overlay
 ) -> list[Row]:
     """Return the rows of a one-account query, updated by the corrections of sealed periods.
 
@@ -115,7 +115,7 @@ async def unsealed_amounts(
     touched = [reader.metrics.period_of(slot, account, max(start, 0)) for start, _ in timeline.pieces]
     as_stored = Overlay(reader.partition.fold.corrections.excluded, [])
     before, after = [await counting.totals([account], touched, one) for one in (as_stored, overlay)]
-    known = {row.bucket: _total_in(row) for row in stored}
+    known = {row.bucket: _total_of_row(row) for row in stored}
     found = []
     for number, bucket in enumerate(call.buckets):
         difference = plus(after.get((account, bucket), NO_TOTAL), before.get((account, bucket), NO_TOTAL), -1)
@@ -124,11 +124,11 @@ async def unsealed_amounts(
 
 
 class _TimelineCounter:
-    """Computes the totals of a metric over time in a timeline's periods, by scanning raw events."""
+    """Computes the totals of a time-weighted metric in a `Timeline`'s periods, by scanning raw events."""
 
     def __init__(
         self,
-        reader: Reader,
+        reader: EventReader,
         slot: int,
         timeline: Timeline,
         periods: list[Bounds],
@@ -156,7 +156,7 @@ class _TimelineCounter:
 
         def consume(slot: int, rows: Ints, spans: list[int], sign: int) -> None:
             changes: defaultdict[int, dict[int, Changes]] = defaultdict(dict)
-            for row in rows_of(rows, accounts, only):
+            for row in scan_rows_of_accounts(rows, accounts, only):
                 changes[row[ScanRow.ACCOUNT]][numbers[row[ScanRow.BUCKET]]] = Changes(
                     row[ScanRow.COUNT],
                     int128.from_words(row[ScanRow.LO], row[ScanRow.HI]),
@@ -180,7 +180,7 @@ class _TimelineCounter:
         return found
 
 
-async def _queried_totals(reader: Reader, code: str, keys: list[Key], now_ns: int) -> dict[Key, Total]:
+async def _queried_totals(reader: EventReader, code: str, keys: list[Key], now_ns: int) -> dict[Key, Total]:
     """Query the current totals of the given accounts and periods. The result may have further pairs."""
     accounts, number = {account for account, _ in keys}, reader.partition.partition
     periods, turns, found = sorted({period for _, period in keys}), Turns(), dict[Key, Total]()
@@ -188,7 +188,7 @@ async def _queried_totals(reader: Reader, code: str, keys: list[Key], now_ns: in
         for first in range(0, len(periods), _PERIODS_PER_READ):
             some = periods[first : first + _PERIODS_PER_READ]
             answer = await reader.totals(StoreTotals(number, code, min(accounts), some), now_ns)
-            found |= {(min(accounts), some[row.bucket]): _total_in(row) for row in answer.rows}
+            found |= {(min(accounts), some[row.bucket]): _total_of_row(row) for row in answer.rows}
             await turns.step()
         return found
     for period in periods:
@@ -197,10 +197,12 @@ async def _queried_totals(reader: Reader, code: str, keys: list[Key], now_ns: in
         while after < max(accounts):
             page = StoreTotals(number, code, None, [period], top=limits.QUERY_ROWS_MAX, after=after)
             rows = (await reader.totals(page, now_ns)).rows
-            found |= {(row.account_id, period): _total_in(row) for row in rows if row.account_id in accounts}
+            found |= {
+                (row.account_id, period): _total_of_row(row) for row in rows if row.account_id in accounts
+            }
             after = rows[-1].account_id if rows else max(accounts)
     return found
 
 
-def _total_in(row: Row) -> Total:
+def _total_of_row(row: Row) -> Total:
     return Total(row.stats.count, int128.from_bytes(row.stats.sum), held_of(row.stats.held))

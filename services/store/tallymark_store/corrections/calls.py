@@ -47,9 +47,9 @@ from tallymark_store.partition.partition import Partition
 T = TypeVar("T")
 
 _WAIT_S: Final = 1.0  # how long a call waits for its job before it answers "not done"
-_KEPT_S: Final = 60.0  # how long a finished job's result is kept for its caller
-_JOBS_MAX: Final = 1_024  # running, queued, or finished with an uncollected result
-_PAGE: Final = 200  # corrections per response
+_RESULT_KEPT_S: Final = 60.0  # how long a finished job's result is kept for its caller
+_JOBS_MAX: Final = 1_024  # jobs that are running, queued, or finished with an uncollected result
+_PAGE_CORRECTIONS: Final = 200  # corrections per response
 
 
 class _Job:
@@ -69,7 +69,7 @@ class CorrectionCalls:
         self._tools = tools
         self._store = tools.store
         self._jobs: dict[tuple[int, int], _Job] = {}  # by partition and token
-        # By partition, the locks that serialise jobs, and those that serialise changes to adjustments.
+        # By partition: the lock that serialises jobs, and the lock that serialises changes to adjustments.
         self._job_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._adjustment_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
@@ -83,18 +83,18 @@ class CorrectionCalls:
         partition = self._store.leading(call.partition)
         if isinstance(call, CorrectionPreview):
             check_terms(call.terms, is_preview=type(call) is CorrectionPreview)
-            await self._uid(call.terms.metric_code)
-            return await self._effect(call, asked)
+            await self._metric_uid(call.terms.metric_code)
+            return await self._poll_job(call, asked)
         is_of_plans = call.metric_code == PLANS_CODE and self._store.catalog.get(PLANS_CODE) is None
-        uid = PLANS_UID if is_of_plans else await self._uid(call.metric_code)
+        uid = PLANS_UID if is_of_plans else await self._metric_uid(call.metric_code)
         if isinstance(call, AdjustmentSettle):
             async with self.locked(partition):
-                return await self._settle(partition, call, uid)
+                return await self._settle_adjustments(partition, call, uid)
         await self._store.wait_applied(self._store.serving(call.partition))
         if not self._lease.is_valid:
             raise UnavailableError("this store's lease has expired", code=ErrorCode.NOT_LEADER)
         if isinstance(call, CorrectionList):
-            return _corrections(partition, call, uid)
+            return _list_corrections(partition, call, uid)
         page, cursor = await AdjustmentLists(partition, self._tools.offload, uid, call.account_id).page(call)
         return AdjustmentsPage(page, cursor, _is_review_due(partition, call.account_id))
 
@@ -110,7 +110,7 @@ class CorrectionCalls:
                 raise UnavailableError("the partition's replica was replaced", code=ErrorCode.NOT_LEADER)
             yield
 
-    async def _uid(self, code: str) -> int:
+    async def _metric_uid(self, code: str) -> int:
         record = await self._store.catalog.fetch(code)
         if record is None:
             raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
@@ -121,14 +121,14 @@ class CorrectionCalls:
         self._store.leading(partition.partition)
         await wait_folded(self._store, partition, self._store.generation(partition.partition))
 
-    async def _effect(self, call: CorrectionPreview, asked: StoreCorrections) -> CorrectionEffect:
+    async def _poll_job(self, call: CorrectionPreview, asked: StoreCorrections) -> CorrectionEffect:
         key, loop = (call.partition, call.token), asyncio.get_running_loop()
         job = self._jobs.get(key)
         if job is None:
             if len(self._jobs) >= _JOBS_MAX:
                 raise BackpressureError("too many corrections are in progress")
             job = self._jobs[key] = _Job()
-            self._store.appends.run(self._run(job, call, asked))
+            self._store.appends.run(self._run_job(job, call, asked))
         job.awaited_s = loop.time() + _WAIT_S
         try:
             with suppress(TimeoutError):
@@ -137,12 +137,12 @@ class CorrectionCalls:
         finally:
             job.awaited_s = loop.time()
         if job.ended.is_set():
-            self._forget(key, job)
+            self._forget_job(key, job)
         if isinstance(job.result, Exception):
             raise job.result
         return job.result
 
-    async def _run(self, job: _Job, call: CorrectionPreview, asked: StoreCorrections) -> None:
+    async def _run_job(self, job: _Job, call: CorrectionPreview, asked: StoreCorrections) -> None:
         """Run a job once the partition's earlier jobs are done, unless its caller has stopped polling."""
         loop = asyncio.get_running_loop()
         async with self._job_locks[call.partition]:
@@ -153,13 +153,15 @@ class CorrectionCalls:
             except Exception as error:
                 job.result = _with_advice(error)
         job.ended.set()
-        loop.call_later(_KEPT_S, self._forget, (call.partition, call.token), job)
+        loop.call_later(_RESULT_KEPT_S, self._forget_job, (call.partition, call.token), job)
 
-    def _forget(self, key: tuple[int, int], job: _Job) -> None:
+    def _forget_job(self, key: tuple[int, int], job: _Job) -> None:
         if self._jobs.get(key) is job:
             del self._jobs[key]
 
-    async def _settle(self, partition: Partition, call: AdjustmentSettle, uid: int) -> AdjustmentsPage:
+    async def _settle_adjustments(
+        self, partition: Partition, call: AdjustmentSettle, uid: int
+    ) -> AdjustmentsPage:
         check_settlement(call.settlement)
         if len(call.ids) > PAGE_ADJUSTMENTS:
             raise InvalidRequestError(
@@ -212,7 +214,7 @@ def _with_advice(error: Exception) -> Exception:
     )
 
 
-def _page(items: Sequence[T], cursor: int, size: int) -> tuple[Sequence[T], int]:
+def _slice_page(items: Sequence[T], cursor: int, size: int) -> tuple[Sequence[T], int]:
     first = max(cursor, 0)
     return items[first : first + size], first + size if first + size < len(items) else 0
 
@@ -247,7 +249,7 @@ def _count_erased(partition: Partition, accounts: Iterable[int]) -> int:
     return int((partition.fold.erased.offsets_of(np.fromiter(accounts, np.uint64)) >= 0).sum())
 
 
-def _corrections(partition: Partition, call: CorrectionList, uid: int) -> CorrectionsPage:
+def _list_corrections(partition: Partition, call: CorrectionList, uid: int) -> CorrectionsPage:
     account = call.account_id
     if call.cursor < 0:
         return CorrectionsPage(
@@ -260,7 +262,7 @@ def _corrections(partition: Partition, call: CorrectionList, uid: int) -> Correc
         and call.name in {"", one.terms.name}
         and (account is None or account in one.accounts or account == one.terms.choice.account_id)
     ]
-    page, cursor = _page(found, call.cursor, _PAGE)
+    page, cursor = _slice_page(found, call.cursor, _PAGE_CORRECTIONS)
     infos = [
         CorrectionInfo(
             one.terms if account in {None, one.terms.choice.account_id} else _without_conditions(one.terms),

@@ -1,4 +1,4 @@
-"""Computes how much of a feature raw events have used (their cost), vectorised over columns. Pure.
+"""Computes the cost of raw events: the amount of a feature that they used. Vectorised and pure.
 
 Events with the same rate are grouped, so that `Versions.charge_of` runs only once per group.
 """
@@ -33,18 +33,18 @@ class Costs(NamedTuple):
     sources: Ints
     precedes_feature: Ints
 
-    def only(self, chosen: npt.NDArray[np.bool_] | Ints | slice) -> Costs:
+    def select(self, chosen: npt.NDArray[np.bool_] | Ints | slice) -> Costs:
         """Return the events that a mask, an index array or a slice selects."""
         return Costs._make(column[chosen] for column in self)
 
     def where(self, is_chosen: npt.NDArray[np.bool_]) -> Costs:
         """Return the events that a mask selects, without copying if it selects all of them."""
-        return self if is_chosen.all() else self.only(is_chosen)
+        return self if is_chosen.all() else self.select(is_chosen)
 
 
-def as_counted(events: Values, overlay: Overlay) -> Values:
+def apply_overlay(events: Values, overlay: Overlay) -> Values:
     """Apply corrections to events: drop the excluded events, and substitute amended values."""
-    skipped = _between(overlay.skipped, events.offsets)
+    skipped = _within_range_of(overlay.skipped, events.offsets)
     if not len(skipped):
         return events
     values, counts = events.values.copy(), ~are_among(events.offsets, skipped)
@@ -57,7 +57,7 @@ def as_counted(events: Values, overlay: Overlay) -> Values:
     return Values._make(column[..., counts] for column in events._replace(values=values))
 
 
-def _between(ascending: Ints, numbers: Ints) -> Ints:
+def _within_range_of(ascending: Ints, numbers: Ints) -> Ints:
     """Return the elements of `ascending` between the minimum and the maximum of `numbers`, inclusive."""
     if not len(ascending) or not len(numbers):
         return ascending[:0]
@@ -66,7 +66,7 @@ def _between(ascending: Ints, numbers: Ints) -> Ints:
     ]
 
 
-def costs_of(versions: Versions, feature_index: int, slot: UsageSlot, events: Values) -> Costs:
+def event_costs_of(versions: Versions, feature_index: int, slot: UsageSlot, events: Values) -> Costs:
     """Return the costs of a slot's events, omitting the events that don't draw on the feature.
 
     `events.choices` must have been scanned with the dimension values of `Versions.rated_values`.
@@ -77,9 +77,9 @@ def costs_of(versions: Versions, feature_index: int, slot: UsageSlot, events: Va
     )
     traits = [*events.choices]
     for bounds, numbers in zip(versions.bounds(slot.metric_uid), (times_ns, events.offsets), strict=True):
-        if len(within := _between(np.array(bounds, np.int64), numbers)):
+        if len(within := _within_range_of(np.array(bounds, np.int64), numbers)):
             traits.append(within.searchsorted(numbers, side="right"))
-    kinds, samples = _kinds(traits, len(times_ns))
+    kinds, samples = _group_equal_events(traits, len(times_ns))
     charges = np.zeros((3, len(samples)), np.int64)  # rows: rate, source, precedes_feature
     for kind, sample in enumerate(samples.tolist()):
         when = events.offsets.item(sample), events.times_ns.item(sample), events.stored_ns.item(sample)
@@ -100,7 +100,7 @@ def costs_of(versions: Versions, feature_index: int, slot: UsageSlot, events: Va
     return Costs(events.accounts, times_ns, amounts, sources, precedes).where(amounts > 0)
 
 
-def _kinds(traits: Sequence[Ints], count: int) -> tuple[Ints, Ints]:
+def _group_equal_events(traits: Sequence[Ints], count: int) -> tuple[Ints, Ints]:
     """Group the events that are equal in all `traits`, which are columns of small integers.
 
     Returns each event's group number, and the index of one sample event per group.
@@ -143,25 +143,25 @@ def voided_costs(
     return Costs._make(np.array(found, np.int64).reshape(-1, len(Costs._fields)).T)
 
 
-def by_account(costs: Costs, times: Mapping[int, Period]) -> Iterator[tuple[int, Costs]]:
+def costs_by_account(costs: Costs, times: Mapping[int, Period]) -> Iterator[tuple[int, Costs]]:
     """Yield each account in `times` with its costs within its time range. The order is unspecified."""
-    for account, own in runs_of(costs, costs.accounts):
+    for account, own in group_costs(costs, costs.accounts):
         if (period := times.get(account & limits.ACCOUNT_ID_MAX)) is not None:
             is_within = (own.times_ns >= period.start_ns) & (own.times_ns < period.end_ns)
             yield account & limits.ACCOUNT_ID_MAX, own.where(is_within)
 
 
-def runs_of(costs: Costs, keys: Ints) -> Iterator[tuple[int, Costs]]:
+def group_costs(costs: Costs, keys: Ints) -> Iterator[tuple[int, Costs]]:
     """Group costs by `keys`, which has one element per event, and yield each key with its costs."""
     if (keys[1:] < keys[:-1]).any():
         order = keys.argsort(kind="stable")
-        costs, keys = costs.only(order), keys[order]
+        costs, keys = costs.select(order), keys[order]
     firsts = [0, *(np.flatnonzero(keys[1:] != keys[:-1]) + 1).tolist()] if len(keys) else []
     for first, end in itertools.pairwise([*firsts, len(keys)]):
-        yield keys.item(first), costs.only(slice(first, end))
+        yield keys.item(first), costs.select(slice(first, end))
 
 
-def by_interval(costs: Costs, end_at: Callable[[int], int]) -> Iterator[tuple[int, int, int]]:
+def sum_by_interval(costs: Costs, end_at: Callable[[int], int]) -> Iterator[tuple[int, int, int]]:
     """Yield the first event time, the last event time and the total cost of each interval with events.
 
     `end_at` returns the end of the interval that contains an instant.
@@ -170,16 +170,16 @@ def by_interval(costs: Costs, end_at: Callable[[int], int]) -> Iterator[tuple[in
         return
     first_ns, last_ns = int(costs.times_ns.min()), int(costs.times_ns.max())
     if last_ns < end_at(first_ns):  # fast path: a busy account's page is usually within one interval
-        yield first_ns, last_ns, _sum_of(costs.amounts)
+        yield first_ns, last_ns, _exact_sum(costs.amounts)
         return
     order = costs.times_ns.argsort()
     times_ns, amounts, first = costs.times_ns[order], costs.amounts[order], 0
     while first < len(times_ns):
         end = int(times_ns.searchsorted(end_at(times_ns.item(first))))
-        yield times_ns.item(first), times_ns.item(end - 1), _sum_of(amounts[first:end])
+        yield times_ns.item(first), times_ns.item(end - 1), _exact_sum(amounts[first:end])
         first = end
 
 
-def _sum_of(amounts: Ints) -> int:
+def _exact_sum(amounts: Ints) -> int:
     """Sum int64 amounts exactly, even if the sum overflows 64 bits."""
     return (int((amounts >> 32).sum()) << 32) + int((amounts & 0xFFFFFFFF).sum())

@@ -14,8 +14,13 @@ from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.definitions.voids import voided_place
 from tallymark_protocol.messages import EventRecord, StoreTotals, TotalsResult
 from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
-from tallymark_store.corrections.selection import backfilled_offset, check_count, copy_key, derived_copies
-from tallymark_store.corrections.settled_events import settled_among
+from tallymark_store.corrections.selection import (
+    backfilled_offset,
+    check_event_count,
+    copy_key,
+    derived_copies,
+)
+from tallymark_store.corrections.settled_events import settled_usage_among
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold.billing.correction_steps import Ints
 from tallymark_store.partition.partition import Partition
@@ -48,22 +53,22 @@ class StoreReads(Protocol):
         """
 
 
-def times_of(events: Iterable[SlotEvent]) -> tuple[int, int]:
+def time_range_of(events: Iterable[SlotEvent]) -> tuple[int, int]:
     """Return the half-open range that spans the events' times."""
     times = [item.event.event_time_ns for item in events]
     return min(times, default=0), max(times, default=-1) + 1
 
 
-def account_of(events: Iterable[SlotEvent]) -> int | None:
+def common_account(events: Iterable[SlotEvent]) -> int | None:
     """Return the account to which all the events belong, or None if there isn't exactly one."""
     accounts = {item.event.account_id for item in events}
     return accounts.pop() if len(accounts) == 1 else None
 
 
-def rows_of(rows: Ints, accounts: list[int], only: int | None) -> list[list[int]]:
+def scan_rows_of_accounts(rows: Ints, accounts: list[int], only: int | None) -> list[list[int]]:
     """Return a scan's rows for the given accounts, with unsigned account numbers.
 
-    If the scan covered a single account, `only` is that account, because such rows don't name it.
+    The rows of a one-account scan have no account number, so pass that account as `only`.
     """
     if only is None:
         rows = rows[np.isin(rows[:, ScanRow.ACCOUNT].view(np.uint64), np.array(accounts, np.uint64))]
@@ -73,7 +78,7 @@ def rows_of(rows: Ints, accounts: list[int], only: int | None) -> list[list[int]
     return found
 
 
-class Reader:
+class EventReader:
     """Reads a partition's events below the offset `end`.
 
     Attributes:
@@ -128,24 +133,28 @@ class Reader:
 
         def consume(events: list[EventRecord]) -> None:
             found.extend(filter(is_wanted, events))
-            check_count(len(found) // 2)
+            check_event_count(len(found) // 2)
 
         await self.each_page(slot, window, consume)
         return found
 
-    async def reserved(self, events: Sequence[SlotEvent], keys: set[str]) -> dict[int, dict[str, str]]:
-        """Return by offset the properties in `keys` that settled usage inherited from reservations."""
+    async def reservation_properties(
+        self, events: Sequence[SlotEvent], keys: set[str]
+    ) -> dict[int, dict[str, str]]:
+        """Return, by event offset, the properties in `keys` that settled usage got from its reservation."""
         found: dict[int, dict[str, str]] = {}
         for code, settled in (
-            await self.offload(settled_among, [item.event for item in events], keys)
+            await self.offload(settled_usage_among, [item.event for item in events], keys)
         ).items():
             if (slot := self.metrics.schemas.slot_of(grants_metric(code))) >= 0:
-                window = Window(account_of(events), settled.times, (0, self.end))
+                window = Window(common_account(events), settled.times, (0, self.end))
                 reservations = await self.events(slot, window, settled.is_reservation)
                 found |= await self.offload(settled.properties_from, reservations)
         return found
 
-    async def at(self, slots: Iterable[int], window: Window, offsets: Collection[int]) -> list[SlotEvent]:
+    async def events_at_offsets(
+        self, slots: Iterable[int], window: Window, offsets: Collection[int]
+    ) -> list[SlotEvent]:
         """Return the events at the given offsets, searching the given slots within a window."""
         found: list[SlotEvent] = []
         for slot in slots if offsets else ():
@@ -154,35 +163,35 @@ class Reader:
             found += [SlotEvent(slot, event) for event in events]
         return sorted(found, key=lambda item: item.event.offset)
 
-    def _voids(self) -> list[int]:
+    def _void_slots(self) -> list[int]:
         return [part for slot in self.metrics.slots for part, _ in self.metrics.parts(slot, subtract=True)]
 
-    async def voided(self, window: Window) -> set[int]:
+    async def voided_offsets(self, window: Window) -> set[int]:
         """Return the offsets of a window's events that were voided individually, by a subtracted copy."""
         found: set[int] = set()
-        for slot in self._voids():
+        for slot in self._void_slots():
             later = window._replace(offsets=(window.offsets[0], self.end))
-            await self.each_page(slot, later, lambda copies: found.update(_voided_offsets(copies)))
+            await self.each_page(slot, later, lambda copies: found.update(_offsets_voided_by(copies)))
         return found
 
-    async def voided_later(self, window: Window) -> set[int]:
-        """Return the offsets of the events that were voided within a window of offsets after `end`."""
-        later = Reader(self._reads, self.partition, self.metrics, window.offsets[1], self.offload)
-        return await later.voided(window)
+    async def voided_after_end(self, window: Window) -> set[int]:
+        """Like `voided_offsets`, for a window whose offsets lie beyond this reader's `end`."""
+        later = EventReader(self._reads, self.partition, self.metrics, window.offsets[1], self.offload)
+        return await later.voided_offsets(window)
 
-    def voided_just_now(self, window: Window) -> set[int]:
-        """Do `voided_later` synchronously, for the log's newest records. Reads no archive file."""
+    def voided_in_log_tail(self, window: Window) -> set[int]:
+        """Like `voided_after_end`, but synchronous, for the log's newest records. Reads no archive file."""
         found: set[int] = set()
-        for slot in self._voids():
+        for slot in self._void_slots():
             first: int | None = window.offsets[0]
             while first is not None:
                 rest = window._replace(offsets=(first, window.offsets[1]))
                 page = self.raw.events(slot, rest, is_in_log=True).run()
-                found.update(_voided_offsets(page.events))
+                found.update(_offsets_voided_by(page.events))
                 first = page.next_offset
         return found
 
-    async def copies(self, events: Sequence[SlotEvent]) -> dict[int, list[SlotEvent]]:
+    async def find_derived_copies(self, events: Sequence[SlotEvent]) -> dict[int, list[SlotEvent]]:
         """Return the copies that derived metrics have of the given events, by the original's offset."""
         slot, *derived_slots = self.metrics.slots
         own = [item for item in events if item.slot == slot] if derived_slots else []
@@ -190,7 +199,7 @@ class Reader:
         if not own:
             return found
         window, copy_keys = (
-            Window(account_of(own), times_of(own), (min(found), self.end)),
+            Window(common_account(own), time_range_of(own), (min(found), self.end)),
             {copy_key(item.event) for item in own},
         )
         originals = await self.events(slot, window, lambda event: copy_key(event) in copy_keys)
@@ -202,12 +211,12 @@ class Reader:
             for offset, copy in (await self.offload(match)).items():
                 if offset in found:
                     found[offset].append(SlotEvent(derived, copy))
-            for load in self.metrics.backfills(derived):
+            for load in self.metrics.backfill_slots(derived):
                 for copy in await self.events(load, window, lambda event: backfilled_offset(event) in found):
-                    if self.metrics.owner(SlotEvent(load, copy)) >= 0:
+                    if self.metrics.owner_slot(SlotEvent(load, copy)) >= 0:
                         found[backfilled_offset(copy)].append(SlotEvent(load, copy))
         return found
 
 
-def _voided_offsets(copies: Iterable[EventRecord]) -> list[int]:
+def _offsets_voided_by(copies: Iterable[EventRecord]) -> list[int]:
     return [voided.offset for copy in copies if (voided := voided_place(copy.properties)) is not None]

@@ -8,7 +8,7 @@ from tallymark_store.partition.partition import Partition
 
 
 def check_generation(store: Store, partition: Partition, generation: int, *, is_same: bool = True) -> None:
-    """Raise UnavailableError if the leadership has changed, or the caller's own test `is_same` has failed."""
+    """Raise UnavailableError if the leadership has changed since `generation`, or if `is_same` is false."""
     if not is_same or store.generation(partition.partition) != generation:
         raise UnavailableError(
             f"the leadership of partition {partition.partition} has changed", code=ErrorCode.NOT_LEADER

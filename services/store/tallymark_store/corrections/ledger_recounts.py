@@ -35,15 +35,15 @@ from tallymark_store.wal import DamagedError
 
 _log = logging.getLogger(__name__)
 
-_ACCOUNTS_PER_ITERATION: Final = 25  # takes a few milliseconds on the event loop
-_WORK_PER_ITERATION: Final = 300  # in units of `Replay.work`; bounds accounts with long histories
+_ACCOUNTS_PER_ITERATION: Final = 25  # this many take a few milliseconds on the event loop
+_WORK_PER_ITERATION: Final = 300  # in units of `Replay.work`; limits a batch of accounts with long histories
 # A request needs several iterations of the event loop. After a recount of this much work, a pause lets
 # requests finish before the next recount.
 _LONG_WORK: Final = 1_000
 _PAUSE_S: Final = 0.05
 _SHED_POLL_S: Final = 1.0
-_SHED_INTERVAL_NS: Final = 3_600 * SECOND_NS  # between searches for old months that late events added
-_SHED_PER_ITERATION: Final = 5  # takes a few milliseconds on the event loop
+_SHED_INTERVAL_NS: Final = 3_600 * SECOND_NS  # between searches for old months that late events have added
+_SHED_PER_ITERATION: Final = 5  # this many take a few milliseconds on the event loop
 _SHED_PER_COMMIT: Final = 500  # shedding waits for the fold after this many chains
 
 
@@ -57,7 +57,7 @@ class LedgerRecounts:
         self._shedding = asyncio.Lock()
         # By partition, the last complete shedding: the leadership's generation, the last UTC month that was
         # shed, and the time at which it ran.
-        self._shed: dict[int, tuple[int, int, int]] = {}
+        self._last_shedding: dict[int, tuple[int, int, int]] = {}
         self._store.ledger_keeper.catch_up = self.catch_up
 
     async def run(self) -> None:
@@ -70,7 +70,7 @@ class LedgerRecounts:
             for number, partition in sorted(store.partitions.items()):
                 try:
                     if partition.epoch and partition.error is None:
-                        await self._recount_undamaged(
+                        await self._recount_skipping_damage(
                             partition,
                             store.ledger_keeper.claim_for_background(partition.judged.ledger.stale()),
                         )
@@ -79,17 +79,17 @@ class LedgerRecounts:
                     store.ledger_keeper.recounts_due.set()
             await asyncio.sleep(began_s + RECOUNT_INTERVAL_S - loop.time())
 
-    async def _recount_undamaged(self, partition: Partition, chains: Sequence[Chain]) -> None:
+    async def _recount_skipping_damage(self, partition: Partition, chains: Sequence[Chain]) -> None:
         """Recount chains, and isolate those with a damaged month file by bisection.
 
         A partition's only replica keeps serving despite such a file, which must not block other accounts.
         """
         try:
-            await self._recount(partition, chains)
+            await self._recount_chains(partition, chains)
         except MonthFileDamagedError:
             if len(chains) > 1:
-                await self._recount_undamaged(partition, chains[::2])
-                await self._recount_undamaged(partition, chains[1::2])
+                await self._recount_skipping_damage(partition, chains[::2])
+                await self._recount_skipping_damage(partition, chains[1::2])
 
     async def run_shedding(self) -> None:
         """Shed ended months once they are old enough, until the store stops."""
@@ -118,7 +118,7 @@ class LedgerRecounts:
                 return
             now_ns = store.wall_ns(number)
             generation, last_month = store.generation(number), last_month_to_shed(now_ns)
-            *shed, shed_ns = self._shed.get(number, (-1, NO_MONTH, 0))
+            *shed, shed_ns = self._last_shedding.get(number, (-1, NO_MONTH, 0))
             if last_month < FIRST_MONTH or (
                 shed == [generation, last_month] and now_ns < shed_ns + _SHED_INTERVAL_NS
             ):
@@ -126,13 +126,13 @@ class LedgerRecounts:
             chains = chains_to_shed(judged.ledger, last_month)
             for first in range(0, len(chains), _SHED_PER_ITERATION):
                 check_generation(self._store, partition, generation)
-                if await self._in_batches(
+                if await self._recount_in_batches(
                     partition, chains[first : first + _SHED_PER_ITERATION], last_month=last_month
                 ):
                     store.ledger_keeper.recounts_due.set()
                 if not (first + _SHED_PER_ITERATION) % _SHED_PER_COMMIT:
                     await wait_folded(self._store, partition, generation)
-            self._shed[number] = generation, last_month, now_ns
+            self._last_shedding[number] = generation, last_month, now_ns
 
     async def catch_up(self, partition: Partition, chains: Sequence[Chain]) -> None:
         """Recount the stale chains among the given ones.
@@ -142,12 +142,12 @@ class LedgerRecounts:
         ledger = partition.judged.ledger
         due = [chain for chain in chains if ledger.is_stale(*chain)]
         if len(due) <= _ACCOUNTS_PER_ITERATION:  # fast path without a task: most reads are for one account
-            unmeasured, rest, _, unread = self._write(partition, due)
+            unmeasured, rest, _, unread = self._recount_batch(partition, due)
             due = [*unmeasured, *rest, *unread]
         if due:
-            await shield(shared_task(self._recount(partition, due)))
+            await shield(shared_task(self._recount_chains(partition, due)))
 
-    def _write(
+    def _recount_batch(
         self,
         partition: Partition,
         chains: Sequence[Chain],
@@ -169,7 +169,7 @@ class LedgerRecounts:
             last_month=last_month,
         )
 
-    async def _in_batches(
+    async def _recount_in_batches(
         self,
         partition: Partition,
         chains: Sequence[Chain],
@@ -187,7 +187,7 @@ class LedgerRecounts:
             rest, loaded = chains[first : first + _ACCOUNTS_PER_ITERATION], set[Chain]()
             while rest:
                 check_generation(self._store, partition, generation)
-                found, rest, work, unread = self._write(
+                found, rest, work, unread = self._recount_batch(
                     partition,
                     rest,
                     measured,
@@ -204,19 +204,21 @@ class LedgerRecounts:
                 await asyncio.sleep(_PAUSE_S if work >= _LONG_WORK else 0)
         return unmeasured
 
-    async def _recount(self, partition: Partition, chains: Sequence[Chain]) -> None:
+    async def _recount_chains(self, partition: Partition, chains: Sequence[Chain]) -> None:
         lock = self._measuring[partition.partition]
         with refusing_damage(self._store):
-            unmeasured = await self._in_batches(partition, chains)
+            unmeasured = await self._recount_in_batches(partition, chains)
             while unmeasured:
                 has_waited = lock.locked()
                 async with lock:
                     if has_waited:
-                        unmeasured = await self._in_batches(partition, list(unmeasured))
+                        unmeasured = await self._recount_in_batches(partition, list(unmeasured))
                     if unmeasured:
-                        unmeasured = await self._measure(partition, unmeasured)
+                        unmeasured = await self._measure_and_recount(partition, unmeasured)
 
-    async def _measure(self, partition: Partition, unmeasured: Mapping[Chain, Period]) -> dict[Chain, Period]:
+    async def _measure_and_recount(
+        self, partition: Partition, unmeasured: Mapping[Chain, Period]
+    ) -> dict[Chain, Period]:
         """Measure and recount the chains of one of the features in `unmeasured`.
 
         Returns the chains that still have to be measured.
@@ -236,10 +238,10 @@ class LedgerRecounts:
             for one, period in times.items()
         )
         if erased or is_shed or feature_index not in ledger.versions.recount_starts:
-            await self._in_batches(
+            await self._recount_in_batches(
                 partition, [(account, feature_index) for account in erased], skips_measuring=True
             )
-            return await self._in_batches(partition, list(unmeasured))
+            return await self._recount_in_batches(partition, list(unmeasured))
         measurement, chains = (
             Measurement(self.tools, partition, feature_index, times),
             [(one, feature_index) for one in times],
@@ -252,16 +254,18 @@ class LedgerRecounts:
                 raise
             if len(times) > 1:  # bisect: other accounts may still have their raw events
                 for half in (chains[::2], chains[1::2]):
-                    others |= await self._measure(partition, {chain: unmeasured[chain] for chain in half})
+                    others |= await self._measure_and_recount(
+                        partition, {chain: unmeasured[chain] for chain in half}
+                    )
                 return others
             _log.warning(
                 "partition %d: a backdated grant covers only the usage of whole intervals: %s",
                 partition.partition,
                 error,
             )
-            return others | await self._in_batches(partition, chains, skips_measuring=True)
+            return others | await self._recount_in_batches(partition, chains, skips_measuring=True)
         check_generation(self._store, partition, generation)
-        return others | await self._in_batches(partition, chains, measured)
+        return others | await self._recount_in_batches(partition, chains, measured)
 
     async def measure_draft(
         self, partition: Partition, terms: AccountGrants, times: Period

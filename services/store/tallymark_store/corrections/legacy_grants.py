@@ -1,4 +1,4 @@
-"""Computes what corrected events have used of features from before recounts.
+"""Computes what corrected events used of features that were created before the ledger had recounts.
 
 The ledger doesn't recount such a feature. A step lists the events' costs, and
 `ledger.updates.legacy_corrections` refunds them to the grants, or charges them again.
@@ -19,7 +19,7 @@ from tallymark_store.ledger.features.legacy_costs import cost_at
 
 
 class LegacyUses:
-    """Prices events by a snapshot of the ledger's features. Thread-safe."""
+    """Computes events' costs from a snapshot of the ledger's features. Thread-safe."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._features = list(ledger.feature_log)

@@ -48,10 +48,10 @@ class AffectedMetrics:
         self.all_slots = sorted({*slots, *self._parts, *map(schemas.slot_of_uid, uids)} - {-1})
         self.months_of = months_of
         self.sealing_ns = sealing_ns
-        self._open_ns = self._open_from(schemas, sealing_ns)
+        self._open_ns = self._open_ns_by_slot(schemas, sealing_ns)
         self._own_open_ns: dict[int, dict[int, int]] = {}  # `_open_ns` of each account with a billing day
 
-    def _open_from(
+    def _open_ns_by_slot(
         self, schemas: SchemaTable, sealing_ns: int, months: AccountMonths = NO_BILLINGS
     ) -> dict[int, int]:
         records = {slot: schemas.record(slot) for slot in self.slots}
@@ -62,13 +62,13 @@ class AffectedMetrics:
 
     def is_current(self, schemas: SchemaTable, sealing_ns: int) -> bool:
         """Return whether no metric has changed and no period was sealed since this view was made."""
-        return self._open_ns == self._open_from(schemas, sealing_ns) and all(
+        return self._open_ns == self._open_ns_by_slot(schemas, sealing_ns) and all(
             (self.schemas.record(slot), self.schemas.parts_of(slot))
             == (schemas.record(slot), schemas.parts_of(slot))
             for slot in self.all_slots
         )
 
-    def are_current(
+    def are_months_current(
         self, accounts: Iterable[int], months_of: Callable[[int], AccountMonths], sealing_ns: int
     ) -> bool:
         """Return whether the accounts' billing months are unchanged, and none of them was sealed since."""
@@ -76,15 +76,16 @@ class AffectedMetrics:
             (months := months_of(account)).billings == self.months_of(account).billings
             and (
                 not months.billings
-                or self._open_from(self.schemas, sealing_ns, months) == self._open_for(account)
+                or self._open_ns_by_slot(self.schemas, sealing_ns, months)
+                == self._open_ns_of_account(account)
             )
             for account in accounts
         )
 
-    def _open_for(self, account: int) -> dict[int, int]:
+    def _open_ns_of_account(self, account: int) -> dict[int, int]:
         months = self.months_of(account)
         if months.billings and account not in self._own_open_ns:
-            self._own_open_ns[account] = self._open_from(self.schemas, self.sealing_ns, months)
+            self._own_open_ns[account] = self._open_ns_by_slot(self.schemas, self.sealing_ns, months)
         return self._own_open_ns.get(account, self._open_ns)
 
     def period_of(self, slot: int, account: int, time_ns: int) -> tuple[int, int]:
@@ -95,7 +96,10 @@ class AffectedMetrics:
         months, record = self.months_of(account), self.schemas.record(slot)
         if not months.billings:
             return self.schemas.billing_period_of(slot, time_ns)
-        period, open_ns = months.period_at(record.schema, record.zone, time_ns), self._open_for(account)[slot]
+        period, open_ns = (
+            months.period_at(record.schema, record.zone, time_ns),
+            self._open_ns_of_account(account)[slot],
+        )
         if time_ns < open_ns:
             return period.start_ns, min(period.end_ns, open_ns)
         return max(period.start_ns, open_ns), period.end_ns
@@ -108,17 +112,17 @@ class AffectedMetrics:
         """Return the slots and parts of a metric's loads, or with `subtract` those of its voided events."""
         return [(one.slot, one.part) for one in self.schemas.parts_of(slot) if one.part.subtracts == subtract]
 
-    def backfills(self, slot: int) -> list[int]:
+    def backfill_slots(self, slot: int) -> list[int]:
         """Return the slots of a derived metric's loads that were backfilled from the corrected metric."""
         name = BACKFILL_PREFIX + self.schemas.record(self.slots[0]).schema.code
         return [one for one, part in self.parts(slot, subtract=False) if part.name == name]
 
-    def owner(self, item: SlotEvent) -> int:
-        """Return the slot of the metric that an event counts for; -1 if its load doesn't apply to it."""
-        return self.owner_at(item.slot, item.event.account_id, item.event.event_time_ns)
+    def owner_slot(self, item: SlotEvent) -> int:
+        """Return the slot of the metric that an event counts for; -1 if it is outside its load's range."""
+        return self.owner_slot_at(item.slot, item.event.account_id, item.event.event_time_ns)
 
-    def owner_at(self, slot: int, account: int, time_ns: int) -> int:
-        """Return `owner` for an event with the given slot, account and event time."""
+    def owner_slot_at(self, slot: int, account: int, time_ns: int) -> int:
+        """Like `owner_slot`, for an event with the given slot, account and event time."""
         if slot in self._open_ns:
             return slot
         owner, part = self._parts.get(slot, (-1, None))
@@ -126,7 +130,7 @@ class AffectedMetrics:
             part = dict(self.schemas.parts_for(owner, self.months_of(account)))[slot]
         return owner if part is not None and counts_at(part, time_ns) else -1
 
-    def load(self, slot: int) -> str:
+    def load_name(self, slot: int) -> str:
         """Return the name of the load in a slot, or "" if the slot holds a metric's own events."""
         return self._parts[slot][1].name if slot in self._parts else ""
 
@@ -142,9 +146,9 @@ class AffectedMetrics:
     def is_sealed(self, slot: int, account: int, time_ns: int) -> bool:
         """Return whether an event time lies in a sealed period, for a slot and an account."""
         owner = self._parts[slot][0] if slot in self._parts else slot
-        return time_ns < self._open_for(account).get(owner, 0)
+        return time_ns < self._open_ns_of_account(account).get(owner, 0)
 
-    def has_days(self, slot: int) -> bool:
+    def has_daily_periods(self, slot: int) -> bool:
         """Return whether the billing periods of a slot's metric are days.
 
         Such periods are sealed long before the end of their bill line, which covers a month.

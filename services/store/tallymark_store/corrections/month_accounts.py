@@ -12,7 +12,7 @@ from tallymark_store.fold.month_records import MonthRecords, RecordKind
 _ACCOUNTS_PER_STEP: Final = 200
 
 
-async def recorded_accounts(
+async def accounts_with_records(
     records: MonthRecords, offload: Offload, kind: RecordKind, month: int, *, after: int, count: int
 ) -> list[int]:
     """Return the first `count` accounts above `after` that have month records of a kind and a month.

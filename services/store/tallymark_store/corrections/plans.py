@@ -38,7 +38,7 @@ from tallymark_store.ledger.caps.sources import WINDOW_NS_MAX
 from tallymark_store.ledger.features.versions import Charge
 from tallymark_store.ledger.updates.cap_corrections import capped_properties
 
-# Added to an event's offset to stand for its replacement, which will be stored after all existing events.
+# A replacement that isn't stored yet has this number plus its event's offset, so it sorts after all events.
 UNSTORED_OFFSET: Final = 2**62
 
 
@@ -84,8 +84,8 @@ class CorrectionPlan(NamedTuple):
     changes: dict[int, AccountChange]  # by account
     before: Overlay
     after: Overlay  # includes the replacement events that have yet to be stored
-    times: tuple[int, int] | None = None  # the time range of the covered ancestors (`_cover_ancestors`)
-    uids: tuple[int, ...] = ()  # the metrics of those ancestors
+    times: tuple[int, int] | None = None  # the time range of the events that `_cover_ancestors` added
+    uids: tuple[int, ...] = ()  # the uids of those events' metrics
     reverted: Correction | None = None
 
 
@@ -109,10 +109,10 @@ class Planner:
         self._metrics = metrics
         self._corrections = corrections
         self._rules = rules
-        self._wanted, self._covered = excluded_offsets(corrections), _covered_by(corrections)
-        self._values = _values_of(corrections)
-        self.overlay = _overlay(self._wanted, self._covered, self._values)
-        self._same: list[int] = []  # offsets of amended events whose distinct value stays the same
+        self._wanted, self._covered = excluded_offsets(corrections), _covered_offsets(corrections)
+        self._values = _amended_values(corrections)
+        self.overlay = _build_overlay(self._wanted, self._covered, self._values)
+        self._same_set_value: list[int] = []  # offsets of amended events whose value in a set stays the same
         # By the offset of a replacement event: the offset of the event that it replaced, and the correction
         # that stored it.
         self._parents = {new: (old, one) for one in corrections for old, new in one.pairs.tolist()}
@@ -132,16 +132,18 @@ class Planner:
             for one in (item, *copies.get(item.event.offset, ())):
                 if one.event.offset not in voided:
                     change.events.append(one)
-                    new += self._cover(change, one, item)
+                    new += self._cover_event(change, one, item)
         earlier = [
             self._cover_ancestors(change.covered + [row[0] for row in change.values], change.covered)
             for change in changes.values()
         ]
-        covered = _offsets(change.covered for change in changes.values())
+        covered = _concat_offsets(change.covered for change in changes.values())
         wanted = sorted_distinct(self._wanted, covered)
         values = self._values | {row[0]: row for change in changes.values() for row in change.values}
         self._find_cell_changes(changes.values(), wanted)
-        after = _overlay(np.setdiff1d(wanted, self._same), sorted_distinct(self._covered, covered), values)
+        after = _build_overlay(
+            np.setdiff1d(wanted, self._same_set_value), sorted_distinct(self._covered, covered), values
+        )
         others = [one for found in earlier for one in found]
         times = [time for one in others for time in one.times or ()]
         return CorrectionPlan(
@@ -152,7 +154,7 @@ class Planner:
             tuple({uid for one in others for uid in one.uids}),
         )
 
-    def _cover(self, change: AccountChange, item: SlotEvent, original: SlotEvent) -> list[list[int]]:
+    def _cover_event(self, change: AccountChange, item: SlotEvent, original: SlotEvent) -> list[list[int]]:
         """Add a covered event to `change`. `original` is the event itself, or the event that it is a copy of.
 
         Returns the row of its replacement event in a list, which is empty if no replacement changes a total.
@@ -199,7 +201,7 @@ class Planner:
         if item is original:
             change.due.append(event.offset)
         if self._metrics.aggregation(item.slot).counts_distinct:
-            self._same.append(event.offset)
+            self._same_set_value.append(event.offset)
             return []
         row[SealedValue.OFFSET] += UNSTORED_OFFSET
         row[SealedValue.ORDER_TIME] = time_ns
@@ -221,14 +223,16 @@ class Planner:
     ) -> CorrectionPlan:
         """Return a plan that turns amendments into adjustments, because their period was sealed meanwhile.
 
-        `refused` are the covered events whose replacements the leader refused. The plan omits the amendments
+        `refused` are the covered events whose replacements the leader rejected. The plan omits the amendments
         that an adjustment can't express.
         """
         changes: defaultdict[int, AccountChange] = defaultdict(AccountChange)
         amendment = self._terms.amendment or Amendment()
         for item in refused:
             events, time_ns = [item, *copies.get(item.event.offset, ())], item.event.event_time_ns
-            events = list(compress(events, _are_among(events, self._covered)))  # a voided copy stays voided
+            events = list(
+                compress(events, _offsets_are_among(events, self._covered))
+            )  # a voided copy stays voided
             if amendment.time_ns is None and all(
                 self._metrics.is_sealed(slot, item.event.account_id, time_ns)
                 and not self._metrics.aggregation(slot).counts_distinct
@@ -239,7 +243,9 @@ class Planner:
                 change.values += [self._amended_row(one, amendment, time_ns) for one in events]
         values = {row[SealedValue.OFFSET]: row for change in changes.values() for row in change.values}
         covered = without(self._covered, np.array(list(values), np.int64))
-        return CorrectionPlan(changes, self.overlay, _overlay(self._wanted, covered, self._values | values))
+        return CorrectionPlan(
+            changes, self.overlay, _build_overlay(self._wanted, covered, self._values | values)
+        )
 
     def _cover_ancestors(self, offsets: Iterable[int], found: list[int]) -> list[Correction]:
         """Append to `found` the offsets of the events that the given events replaced, transitively.
@@ -263,8 +269,8 @@ class Planner:
         for change in changes:
             states = zip(
                 change.events,
-                _are_among(change.events, wanted),
-                _are_among(change.events, self._corrections.excluded),
+                _offsets_are_among(change.events, wanted),
+                _offsets_are_among(change.events, self._corrections.excluded),
                 strict=True,
             )
             for item, is_wanted_out, is_out in states:
@@ -279,7 +285,7 @@ class Planner:
         """Return the plan that reverts a correction. `events` are the events at `offsets_to_revert`."""
         changes: defaultdict[int, AccountChange] = defaultdict(AccountChange)
         own_values = {row[0]: row for row in correction.sealed_values.tolist()}
-        for item, is_covered in zip(events, _are_among(events, correction.covered), strict=True):
+        for item, is_covered in zip(events, _offsets_are_among(events, correction.covered), strict=True):
             change, offset = changes[item.event.account_id], item.event.offset
             self._metrics.check_adjustable(item, item.event.event_time_ns)
             change.chosen = correction.accounts.get(item.event.account_id, 0)
@@ -293,13 +299,15 @@ class Planner:
                 continue
             change.events.append(item)
         others = [one for one in self._corrections if one is not correction]
-        kept = _offsets([correction.kept_out.tolist(), *(change.kept_out for change in changes.values())])
+        kept = _concat_offsets(
+            [correction.kept_out.tolist(), *(change.kept_out for change in changes.values())]
+        )
         wanted = sorted_distinct(excluded_offsets(others), kept)
         self._find_cell_changes(changes.values(), wanted)
         return CorrectionPlan(
             changes,
             self.overlay,
-            _overlay(wanted, _covered_by(others), _values_of(others)),
+            _build_overlay(wanted, _covered_offsets(others), _amended_values(others)),
             reverted=correction,
         )
 
@@ -314,7 +322,7 @@ def offsets_to_revert(correction: Correction) -> set[int]:
     }
 
 
-def amended(terms: CorrectionTerms, event: EventRecord) -> Event:
+def replacement_event(terms: CorrectionTerms, event: EventRecord) -> Event:
     """Return the replacement event that an amendment stores for an event."""
     amendment = terms.amendment or Amendment()
     changes_value = amendment.value is not None or amendment.factor is not None
@@ -334,13 +342,15 @@ def amended(terms: CorrectionTerms, event: EventRecord) -> Event:
 
 def check_amended(terms: CorrectionTerms, events: Sequence[SlotEvent]) -> None:
     """Check that the replacements for the events are valid. Raises InvalidRequestError."""
-    for bad in encode_events([amended(terms, item.event) for item in events], 0, 0, 0).bad:
+    for bad in encode_events([replacement_event(terms, item.event) for item in events], 0, 0, 0).bad:
         raise InvalidRequestError(f"an amended event can't be stored: {bad.message}")
 
 
 def overlay_of(corrections: Corrections) -> Overlay:
     """Return the combined effect of a partition's corrections."""
-    return _overlay(excluded_offsets(corrections), _covered_by(corrections), _values_of(corrections))
+    return _build_overlay(
+        excluded_offsets(corrections), _covered_offsets(corrections), _amended_values(corrections)
+    )
 
 
 class LedgerEffects:
@@ -367,7 +377,7 @@ class LedgerEffects:
         self._features = list(ledger.feature_log)
         self.legacy = LegacyUses(ledger)
         self._plan = plan
-        self._earlier = [one for one in corrections if one.created_ns < ledger.terms_ns]
+        self._legacy_corrections = [one for one in corrections if one.created_ns < ledger.terms_ns]
         self.capped_properties = capped_properties(ledger, plan.changes)
         self.reserved: dict[int, dict[str, str]] = {}
 
@@ -379,18 +389,21 @@ class LedgerEffects:
     def _signed_cap_values(self) -> list[tuple[OverlayValues, int]]:
         """Like `_signed_values`, for caps: corrections from before rules version 13 don't affect caps."""
         plan, signed_values = self._plan, []
-        remaining = [one for one in self._earlier if one is not plan.reverted]
-        for overlay, earlier, sign in ((plan.before, self._earlier, -1), (plan.after, remaining, 1)):
+        remaining = [one for one in self._legacy_corrections if one is not plan.reverted]
+        for overlay, earlier, sign in (
+            (plan.before, self._legacy_corrections, -1),
+            (plan.after, remaining, 1),
+        ):
             skipped = skipped_by_caps(overlay.skipped, earlier)
             signed_values.append((OverlayValues(overlay._replace(skipped=skipped)), sign))
         return signed_values
 
     @functools.cached_property
-    def _uids(self) -> list[int]:
+    def _feature_uids(self) -> list[int]:
         """The uids of the features, by feature index."""
         return list({record.uid: None for _, record in self._features})
 
-    def _charges(
+    def _charge_changes(
         self, events: Iterable[SlotEvent], signed_values: list[tuple[OverlayValues, int]]
     ) -> Iterator[tuple[EventRecord, Charge]]:
         """Yield the changes to each event's cost: minus its old cost, and plus its new cost."""
@@ -404,50 +417,50 @@ class LedgerEffects:
                     yield event, charge._replace(cost=sign * charge.cost)
 
     def with_charges(self, step: Step, events: Sequence[SlotEvent]) -> Step:
-        """Return a step with the events' effect on recounted features and on the counts of caps added."""
-        charges = list(self._charges(events, self._signed_values))
+        """Add to a step the events' effect on recounted features and on the counts of caps, and return it."""
+        charges = list(self._charge_changes(events, self._signed_values))
         charged = [
-            (signed(event.account_id), self._uids[feature_index], source, time_ns, precedes, cost)
+            (signed(event.account_id), self._feature_uids[feature_index], source, time_ns, precedes, cost)
             for event, (feature_index, source, time_ns, cost, precedes) in charges
         ]
         capped, sets, keys = [], dict[tuple[tuple[str, str], ...], int](), self.capped_properties
-        if keys is not None and self._earlier:
-            charges = list(self._charges(events, self._signed_cap_values))
+        if keys is not None and self._legacy_corrections:
+            charges = list(self._charge_changes(events, self._signed_cap_values))
         for event, (feature_index, source, time_ns, cost, _) in charges:
             if keys is not None and time_ns > self._recent_ns:
                 properties = event.properties | self.reserved.get(event.offset, {})
                 named = tuple(one for one in sorted(properties.items()) if one[0] in keys)
                 number = sets.setdefault(named, len(sets))
-                subject = signed(event.account_id), self._uids[feature_index], source
+                subject = signed(event.account_id), self._feature_uids[feature_index], source
                 capped.append((*subject, cost, time_ns, event.append_time_ns, event.offset, number))
         return msgspec.structs.replace(
             step, charged=packed(charged), capped=packed(capped), cap_properties=[*map(dict, sets)]
         )
 
 
-def _are_among(events: Sequence[SlotEvent], ascending: Ints) -> list[bool]:
+def _offsets_are_among(events: Sequence[SlotEvent], ascending: Ints) -> list[bool]:
     found: list[bool] = are_among(
         np.array([item.event.offset for item in events], np.int64), ascending
     ).tolist()
     return found
 
 
-def _offsets(lists: Iterable[list[int]]) -> Ints:
+def _concat_offsets(lists: Iterable[list[int]]) -> Ints:
     return np.array([offset for offsets in lists for offset in offsets], np.int64)
 
 
-def _values_of(corrections: Iterable[Correction]) -> dict[int, list[int]]:
+def _amended_values(corrections: Iterable[Correction]) -> dict[int, list[int]]:
     """Return, by offset, the newest amended value of each event in a sealed period."""
     return {row[SealedValue.OFFSET]: row for one in corrections for row in one.sealed_values.tolist()}
 
 
-def _covered_by(corrections: Iterable[Correction]) -> Ints:
+def _covered_offsets(corrections: Iterable[Correction]) -> Ints:
     """Return the offsets that any correction covers without giving them a `SealedValue`."""
     covered = [without(one.covered, one.sealed_values[:, SealedValue.OFFSET]) for one in corrections]
     return sorted_distinct(NO_OFFSETS, *covered)
 
 
-def _overlay(wanted: Ints, covered: Ints, values: Mapping[int, list[int]]) -> Overlay:
+def _build_overlay(wanted: Ints, covered: Ints, values: Mapping[int, list[int]]) -> Overlay:
     """Build an overlay from excluded offsets (`wanted`), covered offsets and amended values.
 
     An amended value counts like a replacement event: until a correction covers it, and even if the correction

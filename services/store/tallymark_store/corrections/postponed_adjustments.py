@@ -1,4 +1,4 @@
-"""Finds the corrections of sealed periods whose adjustment must wait for the end of the bill line.
+"""Finds the corrections of sealed periods whose adjustment must wait until their bill line is final.
 
 Some bill lines span several billing periods, such as the monthly line of a daily maximum. Until such a line
 is closed or sealed, later events may still change the correction's effect on it. A review of the bill
@@ -32,24 +32,26 @@ def postponed_lines(metrics: AffectedMetrics, events: Iterable[SlotEvent]) -> li
     slots = {slot for slot in metrics.slots if spans_periods(metrics.schemas.record(slot).schema)}
     times: dict[tuple[int, int], tuple[int, int]] = {}
     for item in events if slots else ():
-        slot, account, time_ns = metrics.owner(item), item.event.account_id, item.event.event_time_ns
+        slot, account, time_ns = metrics.owner_slot(item), item.event.account_id, item.event.event_time_ns
         if slot in slots and metrics.is_sealed(slot, account, time_ns):
             first_ns, last_ns = times.get((account, slot), (time_ns, time_ns))
             times[account, slot] = min(first_ns, time_ns), max(last_ns, time_ns)
     for (account, slot), bounds in times.items():
         record = metrics.schemas.record(slot)
         for time_ns in bounds:
-            _check_kept(record, _line_at(record, metrics.months_of(account), time_ns), metrics.sealing_ns)
+            _check_raw_events_kept(
+                record, _bill_line_at(record, metrics.months_of(account), time_ns), metrics.sealing_ns
+            )
     return [
         (account, metrics.schemas.record(slot).uid, *own) for (account, slot), own in sorted(times.items())
     ]
 
 
-def _line_at(record: MetricRecord, months: AccountMonths, time_ns: int) -> Period:
+def _bill_line_at(record: MetricRecord, months: AccountMonths, time_ns: int) -> Period:
     return months.month_at(max(time_ns, 0), partial(month_of, zone=record.zone))
 
 
-def _check_kept(record: MetricRecord, line: Period, now_ns: int) -> None:
+def _check_raw_events_kept(record: MetricRecord, line: Period, now_ns: int) -> None:
     schema = record.schema
     sealed_ns = max(line.end_ns + DAY_NS + int(schema.grace_seconds or 0) * 10**9, now_ns)
     if (
@@ -65,7 +67,7 @@ def _check_kept(record: MetricRecord, line: Period, now_ns: int) -> None:
         )
 
 
-def final_lines(fold: Fold, accounts: Iterable[int] | None, sealing_ns: int) -> LinesFinal | None:
+def final_lines_record(fold: Fold, accounts: Iterable[int] | None, sealing_ns: int) -> LinesFinal | None:
     """Return the log record that reports which lines with postponed adjustments are now closed or sealed.
 
     `accounts` limits the search; None means all accounts. Returns None if there is no such line.
@@ -78,7 +80,7 @@ def final_lines(fold: Fold, accounts: Iterable[int] | None, sealing_ns: int) -> 
             if (slot := fold.schemas.slot_of_uid(one.uid)) < 0:
                 continue
             record = fold.schemas.record(slot)
-            end_ns = _line_at(
+            end_ns = _bill_line_at(
                 record, months, months.open_since(record.schema, record.zone, sealing_ns)
             ).start_ns
             if closed is not None:

@@ -20,7 +20,7 @@ from tallymark_core.library import core
 from tallymark_protocol.chunks.sections import property_set
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.values.identifiers import encode_text
-from tallymark_store.corrections.event_reader import Reader, rows_of
+from tallymark_store.corrections.event_reader import EventReader, scan_rows_of_accounts
 from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 from tallymark_store.corrections.totals import Bounds
 from tallymark_store.fold import Fold
@@ -29,23 +29,23 @@ from tallymark_store.fold.metrics.billing_days import OWN_MONTH
 from tallymark_store.fold.tables.cells import NO_COMBO, PERIOD, signed
 from tallymark_store.queries.scan.raw_totals import TotalsScan
 
-_MEMBER: Final = 1  # `ScanUnique.STATE` of a value that is in the set
+_IN_SET: Final = 1  # `ScanUnique.STATE` of a value that is in the set
 _STATISTICS: Final = slice(ScanRow.COUNT, ScanRow.UNIQUES)
 
-# Identifies an event's combination: its dimension values, and an offset at which the same values were
-# declared.
-Values = tuple[tuple[tuple[str, str], ...], int]
+# Identifies an event's combination: its dimension values, and an offset at which the metric declared the same
+# dimension values as at the event's offset.
+CombinationKey = tuple[tuple[tuple[str, str], ...], int]
 
 
-class _Touched(NamedTuple):
-    """The cells and set members that one slot's corrected events contribute to, each by account."""
+class _AffectedCells(NamedTuple):
+    """The cells and set values that one slot's corrected events contribute to, each by account."""
 
     periods: defaultdict[int, set[Bounds]]
-    days: defaultdict[int, set[tuple[Bounds, Values]]]
+    days: defaultdict[int, set[tuple[Bounds, CombinationKey]]]
     members: defaultdict[int, set[tuple[Bounds, int, int]]]
 
 
-class _Scanned(NamedTuple):
+class _BucketedScan(NamedTuple):
     """A scan, with the index of each of its time buckets."""
 
     scan: TotalsScan
@@ -55,17 +55,17 @@ class _Scanned(NamedTuple):
 class Recount:
     """Recounts the affected cells of one slot; with `is_own`, those of one billing month."""
 
-    def __init__(self, slot: int, touched: _Touched, fold: Fold, *, is_own: bool = False) -> None:
+    def __init__(self, slot: int, touched: _AffectedCells, fold: Fold, *, is_own: bool = False) -> None:
         self._start_shift = OWN_MONTH if is_own else 0  # added to a period's start to address its cell
         self._is_set = fold.schemas.record(slot).schema.aggregation.counts_distinct
         self._slot = slot
         self._touched = touched
-        self._only = next(iter(touched.periods)) if len(touched.periods) == 1 else None
+        self._only_account = next(iter(touched.periods)) if len(touched.periods) == 1 else None
         width = len(fold.schemas.record(slot).schema.filters)
         values = {values for days in touched.days.values() for _, values in days}
         self._combinations = {
-            one: _combination(fold, slot, width, one) for one in values
-        }  # -1: a combination without day cells
+            one: _find_combination(fold, slot, width, one) for one in values
+        }  # -1 for a combination without day cells
         known = sorted(set(self._combinations.values()) - {-1})
         self._groups = {combination: number for number, combination in enumerate(known)}
         self._group_keys = [
@@ -74,18 +74,28 @@ class Recount:
             )
             for combination in (known if width else ())
         ]
-        self._scans: list[_Scanned] = []  # the scan of periods, then that of days if there are day cells
+        self._scans: list[_BucketedScan] = []  # a scan by period, then a scan by day if there are day cells
 
-    async def count(self, reader: Reader, skipped: Ints) -> None:
+    async def count(self, reader: EventReader, skipped: Ints) -> None:
         """Count the events below the reader's end."""
         periods = sorted({period for found in self._touched.periods.values() for period in found})
         days = sorted({day for found in self._touched.days.values() for day, _ in found})
         for buckets, groups in ((periods, []), (days, self._group_keys)):
             if buckets:
                 scan = await reader.run(
-                    partial(reader.raw.totals, self._slot, self._only, buckets, skipped, reader.end, groups)
+                    partial(
+                        reader.raw.totals,
+                        self._slot,
+                        self._only_account,
+                        buckets,
+                        skipped,
+                        reader.end,
+                        groups,
+                    )
                 )
-                self._scans.append(_Scanned(scan, {bounds: number for number, bounds in enumerate(buckets)}))
+                self._scans.append(
+                    _BucketedScan(scan, {bounds: number for number, bounds in enumerate(buckets)})
+                )
 
     @property
     def scans(self) -> list[TotalsScan]:
@@ -93,28 +103,28 @@ class Recount:
         return [one.scan for one in self._scans]
 
     def result(self, accounts: list[int], offset: int) -> tuple[list[list[int]], list[list[int]]]:
-        """Return the accounts' recounted cells and set members, for the step that is written at `offset`."""
+        """Return the accounts' recounted cells and set values, for the step that is written at `offset`."""
         periods, *days = self._scans
         if self._touched.periods.keys().isdisjoint(accounts):
             return [], []
-        rows = self._rows(periods, accounts)
+        rows = self._rows_by_key(periods, accounts)
         cells = []
         for account in accounts:
             for period in sorted(self._touched.periods.get(account, ())):
                 row = rows.get((account, periods.buckets[period], 0))
-                cells.append(self._cell(account, period, PERIOD, row))
+                cells.append(self._cell_row(account, period, PERIOD, row))
                 if self._is_set:
                     cells[-1][Cell.LO], cells[-1][Cell.LAST_OFFSET] = (
                         row[ScanRow.UNIQUES] if row else 0,
                         offset,
                     )
         if not days:
-            return cells, self._members(periods, accounts) if self._is_set else []
-        rows = self._rows(days[0], accounts)
+            return cells, self._set_value_rows(periods, accounts) if self._is_set else []
+        rows = self._rows_by_key(days[0], accounts)
         for account in accounts:
             keys = {(day, self._combinations[values]) for day, values in self._touched.days.get(account, ())}
             cells += [
-                self._cell(
+                self._cell_row(
                     account,
                     day,
                     combination,
@@ -125,11 +135,13 @@ class Recount:
             ]
         return cells, []
 
-    def _rows(self, scanned: _Scanned, accounts: list[int]) -> dict[tuple[int, int, int], list[int]]:
-        rows = rows_of(scanned.scan.rows, accounts, self._only)
+    def _rows_by_key(
+        self, scanned: _BucketedScan, accounts: list[int]
+    ) -> dict[tuple[int, int, int], list[int]]:
+        rows = scan_rows_of_accounts(scanned.scan.rows, accounts, self._only_account)
         return {(row[ScanRow.ACCOUNT], row[ScanRow.BUCKET], row[ScanRow.GROUP]): row for row in rows}
 
-    def _cell(self, account: int, bounds: Bounds, combination: int, row: list[int] | None) -> list[int]:
+    def _cell_row(self, account: int, bounds: Bounds, combination: int, row: list[int] | None) -> list[int]:
         cell = [
             signed(account),
             bounds[0] + self._start_shift,
@@ -140,7 +152,7 @@ class Recount:
             cell[Cell.COUNT : Cell.LINKS] = row[_STATISTICS]
         return cell
 
-    def _members(self, periods: _Scanned, accounts: list[int]) -> list[list[int]]:
+    def _set_value_rows(self, periods: _BucketedScan, accounts: list[int]) -> list[list[int]]:
         wanted = [
             (account, *member)
             for account in accounts
@@ -153,7 +165,7 @@ class Recount:
         ]
         owners = rows[entries[:, ScanUnique.ROW]][:, [ScanRow.ACCOUNT, ScanRow.BUCKET]]
         found = {
-            (account, bucket, lo, hi): [time, offset, int(state == _MEMBER)]
+            (account, bucket, lo, hi): [time, offset, int(state == _IN_SET)]
             for (account, bucket), (_, lo, hi, time, offset, state) in zip(
                 owners.tolist(), entries.tolist(), strict=True
             )
@@ -168,20 +180,20 @@ class Recount:
                 *found.get((owner, periods.buckets[period], lo, hi), [-1, 0, 0]),
             ]
             for account, period, lo, hi in wanted
-            for owner in [signed(account) if self._only is None else 0]
+            for owner in [signed(account) if self._only_account is None else 0]
         ]
 
 
-async def recounts_of(reader: Reader, events: Sequence[SlotEvent], skipped: Ints) -> list[Recount]:
+async def recount_cells(reader: EventReader, events: Sequence[SlotEvent], skipped: Ints) -> list[Recount]:
     """Recount the cells that contain the given events, ignoring the events at the offsets `skipped`."""
     found = []
-    for (slot, month), touched in (await reader.offload(_touched_by, reader.metrics, events)).items():
+    for (slot, month), touched in (await reader.offload(_affected_cells, reader.metrics, events)).items():
         found.append(Recount(slot, touched, reader.partition.fold, is_own=month is not None))
         await found[-1].count(reader, skipped)
     return found
 
 
-def tables_of(recounts: Iterable[Recount], accounts: list[int], offset: int) -> tuple[Ints, Ints]:
+def recounted_tables(recounts: Iterable[Recount], accounts: list[int], offset: int) -> tuple[Ints, Ints]:
     """Return the tables `Step.cells` and `Step.members` for the step that is written at `offset`."""
     results = [recount.result(accounts, offset) for recount in recounts]
     return (
@@ -192,12 +204,12 @@ def tables_of(recounts: Iterable[Recount], accounts: list[int], offset: int) -> 
     )
 
 
-def _touched_by(
+def _affected_cells(
     metrics: AffectedMetrics, events: Sequence[SlotEvent]
-) -> dict[tuple[int, Bounds | None], _Touched]:
+) -> dict[tuple[int, Bounds | None], _AffectedCells]:
     """Return the cells that events contribute to, by slot and billing month (None: the metric's periods)."""
-    found: defaultdict[tuple[int, Bounds | None], _Touched] = defaultdict(
-        lambda: _Touched(defaultdict(set), defaultdict(set), defaultdict(set))
+    found: defaultdict[tuple[int, Bounds | None], _AffectedCells] = defaultdict(
+        lambda: _AffectedCells(defaultdict(set), defaultdict(set), defaultdict(set))
     )
     schemas = metrics.schemas
     for slot in sorted({item.slot for item in events}):
@@ -217,10 +229,10 @@ def _touched_by(
             if month[0] < month[1]:
                 found[slot, month].periods[account].add(month)
                 if is_set:
-                    found[slot, month].members[account].add((month, *_member_of(event, record.uid)))
+                    found[slot, month].members[account].add((month, *_set_key(event, record.uid)))
             touched.periods[account].add(period)
             if is_set:
-                touched.members[event.account_id].add((period, *_member_of(event, record.uid)))
+                touched.members[event.account_id].add((period, *_set_key(event, record.uid)))
             else:
                 values = tuple((key, event.properties[key]) for key in keys if key in event.properties)
                 since = declared[bisect.bisect_right(declared, event.offset) - 1]
@@ -228,7 +240,7 @@ def _touched_by(
     return found
 
 
-def _member_of(event: EventRecord, uid: int) -> tuple[int, int]:
+def _set_key(event: EventRecord, uid: int) -> tuple[int, int]:
     """Return the 128-bit key under which a set stores an event's value, as two words."""
     if isinstance(event.value, int):
         return signed(event.value), 0
@@ -237,7 +249,7 @@ def _member_of(event: EventRecord, uid: int) -> tuple[int, int]:
     return int(key[0]), int(key[1])
 
 
-def _combination(fold: Fold, slot: int, width: int, values: Values) -> int:
+def _find_combination(fold: Fold, slot: int, width: int, values: CombinationKey) -> int:
     if not width:
         return NO_COMBO
     encoded = property_set(values[0])

@@ -18,7 +18,7 @@ def id_text(event: EventRecord) -> str:
     return "" if event.event_id is None else text_of_event_id(decode_event_id(event.event_id))
 
 
-def check_count(events: int) -> None:
+def check_event_count(events: int) -> None:
     """Raise InvalidRequestError if a correction would hold too many events in memory."""
     if events > limits.CORRECTION_EVENTS_MAX:
         raise InvalidRequestError(
@@ -70,23 +70,23 @@ class EventSelector:
         """Examine more events. Raises InvalidRequestError if too many are selected."""
         for event in events:
             if self._choice.id_prefix:
-                self._note_id(event)
+                self._track_id_prefix(event)
             item = SlotEvent(slot, event)
-            if event.offset in self._voided or self._metrics.owner(item) < 0:
+            if event.offset in self._voided or self._metrics.owner_slot(item) < 0:
                 continue
-            found = self._repeat(item) if self._choice.repeats else item
-            if found is not None and self._passes(found):
+            found = self._find_repeat(item) if self._choice.repeats else item
+            if found is not None and self._matches_choice(found):
                 self._chosen.append(found)
-        check_count(len(self._chosen))
-        check_count(len(self.firsts) // 2)
+        check_event_count(len(self._chosen))
+        check_event_count(len(self.firsts) // 2)
 
-    def _note_id(self, event: EventRecord) -> None:
+    def _track_id_prefix(self, event: EventRecord) -> None:
         text = id_text(event)
         earlier = offset_in_id(text)
         if earlier in self._with_prefix if earlier >= 0 else text.startswith(self._choice.id_prefix):
             self._with_prefix.add(event.offset)
 
-    def _repeat(self, item: SlotEvent) -> SlotEvent | None:
+    def _find_repeat(self, item: SlotEvent) -> SlotEvent | None:
         """If a known event has the same content as this event, return the later of the two; else None."""
         if item.event.offset in self._excluded:
             return None
@@ -97,10 +97,10 @@ class EventSelector:
         self.firsts[content] = item
         return first
 
-    def _passes(self, item: SlotEvent) -> bool:
+    def _matches_choice(self, item: SlotEvent) -> bool:
         choice, event = self._choice, item.event
         return (
-            choice.load in {None, self._metrics.load(item.slot)}
+            choice.load in {None, self._metrics.load_name(item.slot)}
             and (not choice.id_prefix or event.offset in self._with_prefix)
             and all(event.properties.get(key) in values for key, values in self._where)
         )

@@ -1,4 +1,4 @@
-"""Finds the properties that settled usage inherited from its reservation, by which caps counted it. Pure.
+"""Finds the properties that settled usage inherited from its reservation. Caps count by them. Pure.
 
 The ledger forgets a reservation when it ends, so the leader reads the event that created the reservation. The
 id of the settled usage contains that event's id.
@@ -20,7 +20,7 @@ from tallymark_store.corrections.selection import id_text
 _SETTLED_ID: Final = re.compile(r"([^/]+)/(.+)/settled(?:/[0-9a-f]{16,32})?(?:/[0-9]+)?", re.DOTALL)
 
 
-class Settled(NamedTuple):
+class SettledUsage(NamedTuple):
     """Usage events that settled reservations of one feature, and lack a property that caps use."""
 
     events: dict[tuple[int, str], list[EventRecord]]  # by account and the reservation's event id
@@ -51,9 +51,9 @@ class Settled(NamedTuple):
         return found
 
 
-def settled_among(events: Iterable[EventRecord], keys: set[str]) -> dict[str, Settled]:
+def settled_usage_among(events: Iterable[EventRecord], keys: set[str]) -> dict[str, SettledUsage]:
     """Return, by feature code, the events that settled a reservation and lack a property in `keys`."""
-    found = defaultdict[str, Settled](lambda: Settled({}, keys))
+    found = defaultdict[str, SettledUsage](lambda: SettledUsage({}, keys))
     for event in events:
         is_complete = all(map(event.properties.get, keys))
         if not is_complete and (named := _SETTLED_ID.fullmatch(id_text(event))):

@@ -11,8 +11,8 @@ from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.join_spans import clipped
 from tallymark_protocol.messages import Stats, TotalChange
-from tallymark_store.corrections.amounts import amounts_of
-from tallymark_store.corrections.event_reader import Reader, rows_of
+from tallymark_store.corrections.amounts import amounts_before_and_after
+from tallymark_store.corrections.event_reader import EventReader, scan_rows_of_accounts
 from tallymark_store.corrections.metrics import AffectedMetrics
 from tallymark_store.corrections.plans import UNSTORED_OFFSET, CorrectionPlan, Overlay
 from tallymark_store.fold.billing.correction_steps import SealedValue
@@ -24,27 +24,27 @@ Bounds = tuple[int, int]
 Totals = dict[tuple[int, Bounds], Stats]  # by account and period
 
 
-async def changes_of(reader: Reader, plan: CorrectionPlan) -> list[tuple[int, TotalChange]]:
+async def changed_totals(reader: EventReader, plan: CorrectionPlan) -> list[tuple[int, TotalChange]]:
     """Return the totals that a plan changes, each with the uid of its metric."""
     found = []
     metrics, rules = reader.metrics, reader.partition.fold.rules
-    for slot, keys in (await reader.offload(_periods_of, metrics, plan)).items():
+    for slot, keys in (await reader.offload(_affected_periods, metrics, plan)).items():
         before: Totals = {}
         after: Totals = {}
-        for some in await reader.offload(_scanned_together, metrics, slot, keys):
+        for some in await reader.offload(_split_into_scans, metrics, slot, keys):
             if metrics.aggregation(slot).is_over_time:
-                old, new = await amounts_of(reader, slot, some, plan)
+                old, new = await amounts_before_and_after(reader, slot, some, plan)
             else:
                 old, new = [
                     await counted_totals(reader, slot, some, one, rules) for one in (plan.before, plan.after)
                 ]
             before |= old
             after |= new
-        found += await reader.offload(_differences, metrics, slot, before, after)
+        found += await reader.offload(_total_changes, metrics, slot, before, after)
     return found
 
 
-def _scanned_together(
+def _split_into_scans(
     metrics: AffectedMetrics, slot: int, keys: list[tuple[int, Bounds]]
 ) -> list[list[tuple[int, Bounds]]]:
     """Split accounts and periods into groups that one scan can count.
@@ -61,13 +61,13 @@ def _scanned_together(
     return list(groups.values())
 
 
-def _periods_of(metrics: AffectedMetrics, plan: CorrectionPlan) -> dict[int, list[tuple[int, Bounds]]]:
+def _affected_periods(metrics: AffectedMetrics, plan: CorrectionPlan) -> dict[int, list[tuple[int, Bounds]]]:
     """Return the accounts and billing periods that a plan affects, by the metric's slot."""
     found: defaultdict[int, set[tuple[int, Bounds]]] = defaultdict(set)
-    periods = {slot: _Periods(metrics, slot) for slot in metrics.slots}
+    periods = {slot: _PeriodCache(metrics, slot) for slot in metrics.slots}
     for account, change in plan.changes.items():
         for item in change.events:
-            if (slot := metrics.owner(item)) >= 0:
+            if (slot := metrics.owner_slot(item)) >= 0:
                 found[slot].add((account, periods[slot].of(account, item.event.event_time_ns)))
     for row in plan.after.values:
         # An amendment may move an event into another period.
@@ -77,7 +77,7 @@ def _periods_of(metrics: AffectedMetrics, plan: CorrectionPlan) -> dict[int, lis
     return {slot: sorted(found[slot]) for slot in metrics.slots if slot in found}
 
 
-class _Periods:
+class _PeriodCache:
     """Looks up a metric's billing periods, and caches the last one, which consecutive events often share."""
 
     def __init__(self, metrics: AffectedMetrics, slot: int) -> None:
@@ -92,7 +92,7 @@ class _Periods:
 
 
 async def counted_totals(
-    reader: Reader, slot: int, keys: list[tuple[int, Bounds]], overlay: Overlay, rules: LogRules
+    reader: EventReader, slot: int, keys: list[tuple[int, Bounds]], overlay: Overlay, rules: LogRules
 ) -> Totals:
     """Count a metric and its parts from raw events under an overlay, for the given accounts and periods."""
     metrics = reader.metrics
@@ -106,7 +106,7 @@ async def counted_totals(
             scan = await reader.run(
                 partial(reader.raw.totals, part_slot, only, pieces, overlay.skipped, reader.end)
             )
-            rows = rows_of(scan.rows, accounts, only)
+            rows = scan_rows_of_accounts(scan.rows, accounts, only)
 
             def consume(
                 rows: Iterable[list[int]] = rows,
@@ -120,12 +120,12 @@ async def counted_totals(
                         total.add(row_stats(metrics.aggregation(slot), row), subtracts=subtracts)
 
             await reader.offload(consume)
-    await reader.offload(_add_values, metrics, slot, overlay, totals)
+    await reader.offload(_add_amended_values, metrics, slot, overlay, totals)
     found: Totals = await reader.offload(lambda: {key: total.stats() for key, total in totals.items()})
     return found
 
 
-def _add_values(
+def _add_amended_values(
     metrics: AffectedMetrics, slot: int, overlay: Overlay, totals: dict[tuple[int, Bounds], CountedTotals]
 ) -> None:
     """Add the overlay's amended values to the totals."""
@@ -135,12 +135,12 @@ def _add_values(
     for offset, own, number, time_ns, order_ns, value in overlay.values:
         account = number & limits.ACCOUNT_ID_MAX
         for bounds in by_account.get(account, ()):
-            if bounds[0] <= time_ns < bounds[1] and metrics.owner_at(own, account, time_ns) == slot:
+            if bounds[0] <= time_ns < bounds[1] and metrics.owner_slot_at(own, account, time_ns) == slot:
                 stats = Stats(1, int128.to_bytes(value), value, value, value, order_ns, offset)
                 totals[account, bounds].add(stats, subtracts=False)
 
 
-def _differences(
+def _total_changes(
     metrics: AffectedMetrics, slot: int, before: Totals, after: Totals
 ) -> list[tuple[int, TotalChange]]:
     record, found = metrics.schemas.record(slot), []

@@ -10,7 +10,7 @@ import msgspec
 
 from tallymark_protocol.messages import Row, StoreTotals, TotalsResult
 from tallymark_store.corrections.amounts import unsealed_amounts
-from tallymark_store.corrections.event_reader import Reader, StoreReads
+from tallymark_store.corrections.event_reader import EventReader, StoreReads
 from tallymark_store.corrections.metrics import AffectedMetrics
 from tallymark_store.corrections.plans import overlay_of
 from tallymark_store.corrections.totals import counted_totals
@@ -18,7 +18,7 @@ from tallymark_store.engine.ports import Offload
 from tallymark_store.partition.partition import Partition
 
 
-async def unsealed(
+async def unsealed_result(
     reads: StoreReads, offload: Offload, partition: Partition, call: StoreTotals, stored: TotalsResult
 ) -> TotalsResult:
     """Return the result of a one-account totals query as if no period were sealed.
@@ -34,7 +34,7 @@ async def unsealed(
         return stored
     overlay = await offload(overlay_of, fold.corrections.fixed_copy())
     metrics = AffectedMetrics(fold.schemas, [slot], [], 0, fold.billings.snapshot(account))
-    reader = Reader(reads, partition, metrics, stored.as_of, offload)
+    reader = EventReader(reads, partition, metrics, stored.as_of, offload)
     if metrics.aggregation(slot).is_over_time:
         rows = await unsealed_amounts(reader, slot, call, stored.rows, overlay)
     else:

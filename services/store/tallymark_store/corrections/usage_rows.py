@@ -27,15 +27,15 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.corrections.event_costs import (
     Costs,
-    as_counted,
-    by_account,
-    by_interval,
-    costs_of,
-    runs_of,
+    apply_overlay,
+    costs_by_account,
+    event_costs_of,
+    group_costs,
+    sum_by_interval,
     voided_costs,
 )
 from tallymark_store.corrections.plans import Overlay, overlay_of
-from tallymark_store.corrections.whole_days import REACH_NS, Amount, DayCosts, overage_amount, whole_days
+from tallymark_store.corrections.whole_days import REACH_NS, DayAmountFn, DayCosts, overage_amount, whole_days
 from tallymark_store.corrections.work import Tools
 from tallymark_store.fold.files.wanted_groups import groups_between
 from tallymark_store.ledger.features.versions import OWN_EVENTS, UNMEASURED, UsageSlot
@@ -48,10 +48,12 @@ from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.value_pages import Values
 from tallymark_store.queries.stepped_reads import SteppedRead
 
-_SEPARATE_SCANS_MAX: Final = 16  # up to this many accounts get a scan each; more share one scan
+_SEPARATE_SCANS_MAX: Final = 16  # up to this many accounts are scanned separately; more share one scan
 _ACCOUNTS_PER_ITERATION: Final = 50
 
-_Amounts = list[tuple[int, int, Costs]]  # account, `Charge.source`, and the costs of their events
+_GroupedCosts = list[
+    tuple[int, int, Costs]
+]  # each item: an account, a `Charge.source`, and their events' costs
 
 
 class Measurement:
@@ -82,7 +84,7 @@ class Measurement:
         self._tracking_slots = [
             schemas.slot_of_uid(uid) for uid in ledger.features[feature_index].tracking_uids or ()
         ]
-        self._stored = _rows_of(ledger.tables, list(times), feature_index)
+        self._stored = _copy_usage_rows(ledger.tables, list(times), feature_index)
         self._measured_ns = {account: ledger.measured_ns(account, feature_index) for account in times}
         self._rows: defaultdict[int, list[UsageRow]] = defaultdict(list)
         self._heads: dict[int, dict[int, int]] = {}  # the start of each head, by account and source
@@ -96,28 +98,30 @@ class Measurement:
             InvalidRequestError, UnavailableError: raw events were deleted, or the replica was discarded.
         """
         offload = self._tools.offload
-        await offload(self._subtract_stored)
+        await offload(self._subtract_stored_rows)
         overlay = await offload(overlay_of, self._corrections)
-        await self._load_days()
+        await self._load_day_cells()
         await self._measure_overage(overlay)
         for slot, usage in self._slots.items():
             days = DayCosts(self._partition.fold, self._versions, self._feature_index, slot, usage)
-            windows = self._add_days(slot, self._times, overlay, days.dimensions, days, usage.source, "cost")
-            async for page in self._values(slot, windows, self._versions.rated_values(usage.metric_uid)):
-                await self._add(await offload(self._costs, usage, page, overlay), "cost")
+            windows = self._add_whole_days(
+                slot, self._times, overlay, days.dimensions, days, usage.source, "cost"
+            )
+            async for page in self._scan_values(slot, windows, self._versions.rated_values(usage.metric_uid)):
+                await self._add_rows(await offload(self._page_costs, usage, page, overlay), "cost")
         for slot, usage in self._voids.items():
-            async for copies in self._events(slot):
+            async for copies in self._scan_events(slot):
                 costs = await offload(voided_costs, self._versions, self._feature_index, usage, copies)
-                await self._add(await offload(self._within, costs), "cost")
+                await self._add_rows(await offload(self._costs_within_ranges, costs), "cost")
         await offload(self._add_heads)
         return self._rows
 
-    def _terms(self, account: int) -> AccountGrants:
+    def _account_grants(self, account: int) -> AccountGrants:
         """Return the account's grants, which define the intervals of the measured rows."""
         return AccountGrants(self._partition.judged.ledger, account, self._feature_index)
 
-    async def _load_days(self) -> None:
-        """Have a thread read the spilled day cells that `_add_days` may need."""
+    async def _load_day_cells(self) -> None:
+        """Have a thread read the spilled day cells that `_add_whole_days` may need."""
         slots = [slot for slot in (*self._slots, *self._tracking_slots) if slot >= 0]
         for account, period in self._times.items() if len(self._times) <= _SEPARATE_SCANS_MAX else ():
             days = 0, max(period.start_ns, period.end_ns - REACH_NS), period.end_ns  # 0: day cells
@@ -130,27 +134,27 @@ class Measurement:
         times = {one: self._times[one] for one, rows in self._rows.items() if any(row.over for row in rows)}
         for slot, field in zip(self._tracking_slots, ("over", "withheld"), strict=True):
             if times and slot >= 0:
-                windows = self._add_days(slot, times, overlay, [], overage_amount, OWN_EVENTS, field)
-                async for page in self._values(slot, windows, {}):
-                    await self._add(await self._tools.offload(_overage_amounts, page, times), field)
+                windows = self._add_whole_days(slot, times, overlay, [], overage_amount, OWN_EVENTS, field)
+                async for page in self._scan_values(slot, windows, {}):
+                    await self._add_rows(await self._tools.offload(_overage_amounts, page, times), field)
 
-    def _windows(self, times: Mapping[int, Period]) -> Iterator[Window]:
+    def _scan_windows(self, times: Mapping[int, Period]) -> Iterator[Window]:
         """Yield scan windows that contain all events in the accounts' time ranges, and possibly more."""
         periods = times.values()
         everybody = {None: Period(min(one.start_ns for one in periods), max(one.end_ns for one in periods))}
         for account, period in (times if len(times) <= _SEPARATE_SCANS_MAX else everybody).items():
-            # An event with a future time draws at its append time, so later event times may draw in the
-            # range.
+            # An event with a future event time draws at its append time, which may lie in the range. Scan
+            # such later event times too.
             bounds = period.start_ns, min(period.end_ns + limits.TIME_FUTURE_NS_MAX, TIME_END_NS)
             yield Window(account, bounds, (0, self._end))
 
-    def _add_days(
+    def _add_whole_days(
         self,
         slot: int,
         times: Mapping[int, Period],
         overlay: Overlay,
         dimensions: list[int],
-        amount_of: Amount,
+        amount_of: DayAmountFn,
         source: int,
         field: str,
     ) -> Iterator[Window]:
@@ -159,10 +163,10 @@ class Measurement:
         Yields the windows whose raw events must still be scanned.
         """
         partition = self._partition
-        for window in self._windows(times):
+        for window in self._scan_windows(times):
             account, (start_ns, end_ns), runs = window.account, window.times, []
             if account is not None and self._are_cells_current(overlay):
-                end_at = partial(_interval_end, self._terms(account))
+                end_at = partial(_interval_end, self._account_grants(account))
                 runs = whole_days(
                     partition.fold, account, slot, times[account], dimensions, amount_of, end_at
                 )
@@ -192,7 +196,7 @@ class Measurement:
             and np.array_equal(overlay.skipped, partition.fold.corrections.excluded)
         )
 
-    async def _values(
+    async def _scan_values(
         self, slot: int, windows: Iterable[Window], choices: Mapping[str, Sequence[str]]
     ) -> AsyncIterator[Values]:
         reads, partition = self._tools.reads, self._partition
@@ -201,20 +205,20 @@ class Measurement:
             while not scan.is_over:
                 yield await reads.run(partition, _refuse_replan, SteppedRead([scan], scan.values))
 
-    async def _events(self, slot: int) -> AsyncIterator[list[EventRecord]]:
+    async def _scan_events(self, slot: int) -> AsyncIterator[list[EventRecord]]:
         reads, partition = self._tools.reads, self._partition
 
         def plan(window: Window) -> SteppedRead[EventsScan]:
             return reads.of(partition).raw.events(slot, window)
 
-        for window in self._windows(self._times):
+        for window in self._scan_windows(self._times):
             first: int | None = 0
             while first is not None:
                 page = await reads.run(partition, partial(plan, window._replace(offsets=(first, self._end))))
                 yield page.events
                 first = page.next_offset
 
-    def _subtract_stored(self) -> None:
+    def _subtract_stored_rows(self) -> None:
         """Subtract the stored rows that overlap each account's range, and extend the range to their ends."""
         stored: defaultdict[int, list[UsageRow]] = defaultdict(list)
         for number, account in enumerate(self._stored["account"].tolist()):
@@ -261,28 +265,32 @@ class Measurement:
                 time_ns = last_ns if heads else period.end_ns - 1
                 rows.append(UsageRow(time_ns, time_ns, time_ns, OWN_EVENTS, 0, over, withheld))
 
-    def _costs(self, usage: UsageSlot, page: Values, overlay: Overlay) -> _Amounts:
-        return self._within(costs_of(self._versions, self._feature_index, usage, as_counted(page, overlay)))
+    def _page_costs(self, usage: UsageSlot, page: Values, overlay: Overlay) -> _GroupedCosts:
+        return self._costs_within_ranges(
+            event_costs_of(self._versions, self._feature_index, usage, apply_overlay(page, overlay))
+        )
 
-    def _within(self, costs: Costs) -> _Amounts:
+    def _costs_within_ranges(self, costs: Costs) -> _GroupedCosts:
         """Return the costs that lie in the accounts' ranges and belong in usage rows, grouped by source."""
-        found: _Amounts = []
-        for account, own in by_account(costs, self._times):
+        found: _GroupedCosts = []
+        for account, own in costs_by_account(costs, self._times):
             measured_ns = self._measured_ns[account] or TIME_END_NS
             counted = own
             if own.precedes_feature.any():
-                counted = own.only((own.precedes_feature == 0) | (own.times_ns.clip(1) >= measured_ns))
-            found += [(account, source, some) for source, some in runs_of(counted, counted.sources)]
+                counted = own.select((own.precedes_feature == 0) | (own.times_ns.clip(1) >= measured_ns))
+            found += [(account, source, some) for source, some in group_costs(counted, counted.sources)]
         return found
 
-    async def _add(self, found: _Amounts, field: str) -> None:
+    async def _add_rows(self, found: _GroupedCosts, field: str) -> None:
         """Sum costs per interval, and add a row for each sum, with the amount in `field`."""
         for number, (account, source, costs) in enumerate(found, 1):
             if not number % _ACCOUNTS_PER_ITERATION:
                 await asyncio.sleep(0)
             if self._feature_index not in self._partition.judged.ledger.versions.recount_starts:
                 return  # the feature was deleted meanwhile
-            for first_ns, last_ns, total in by_interval(costs, partial(_interval_end, self._terms(account))):
+            for first_ns, last_ns, total in sum_by_interval(
+                costs, partial(_interval_end, self._account_grants(account))
+            ):
                 row = UsageRow(first_ns, last_ns + 1, last_ns, source, 0)
                 self._rows[account].append(row._replace(**{field: total}))
 
@@ -295,12 +303,12 @@ class DraftMeasurement(Measurement):
 
     def __init__(self, tools: Tools, partition: Partition, terms: AccountGrants, times: Period) -> None:
         super().__init__(tools, partition, terms.feature_index, {terms.account: times})
-        self._draft_terms = terms
+        self._draft_grants = terms
         self._stored, self._measured_ns = self._stored[:0], {terms.account: 1}
 
-    def _terms(self, account: int) -> AccountGrants:
-        assert account == self._draft_terms.account, "only one account is measured"
-        return self._draft_terms
+    def _account_grants(self, account: int) -> AccountGrants:
+        assert account == self._draft_grants.account, "only one account is measured"
+        return self._draft_grants
 
 
 def _interval_end(terms: AccountGrants, time_ns: int) -> int:
@@ -312,7 +320,7 @@ def _refuse_replan() -> NoReturn:
     raise UnavailableError("a file of the archive was damaged while usage was being measured: try again")
 
 
-def _rows_of(tables: Tables, accounts: Sequence[int], feature_index: int) -> Rows:
+def _copy_usage_rows(tables: Tables, accounts: Sequence[int], feature_index: int) -> Rows:
     """Return a copy of the accounts' usage rows for one feature."""
     usages = tables.usages
     if len(accounts) > _SEPARATE_SCANS_MAX:
@@ -326,8 +334,8 @@ def _rows_of(tables: Tables, accounts: Sequence[int], feature_index: int) -> Row
     return usages.take(rows)
 
 
-def _overage_amounts(events: Values, times: Mapping[int, Period]) -> _Amounts:
+def _overage_amounts(events: Values, times: Mapping[int, Period]) -> _GroupedCosts:
     """Return the amounts of the overage events that lie within their accounts' ranges."""
     zeros = np.zeros_like(events.values)
-    overage = Costs(events.accounts, events.times_ns, events.values, zeros, zeros).only(events.values != 0)
-    return [(account, OWN_EVENTS, own) for account, own in by_account(overage, times)]
+    overage = Costs(events.accounts, events.times_ns, events.values, zeros, zeros).select(events.values != 0)
+    return [(account, OWN_EVENTS, own) for account, own in costs_by_account(overage, times)]

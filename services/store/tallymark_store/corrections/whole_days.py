@@ -22,19 +22,21 @@ from tallymark_store.fold.reads.account_totals import DayRow, day_rows
 from tallymark_store.ledger.features.versions import Usage, UsageSlot, Versions
 
 _AHEAD_NS: Final = limits.TIME_FUTURE_NS_MAX
-REACH_NS: Final = 62 * DAY_NS  # only this many last days of a range are read from cells
-_RUNS_MAX: Final = 6  # of consecutive days; each gap between two runs costs a scan
-_OTHER: Final = 2  # `GroupValue.kind` of the group of all undeclared values
+REACH_NS: Final = 62 * DAY_NS  # cells are used only for this final stretch of a range
+_RUNS_MAX: Final = 6  # runs of consecutive days; each gap between two runs costs a scan
+_UNDECLARED_KIND: Final = 2  # `GroupValue.kind` of the group of all undeclared values
 
-Amount = Callable[[Period, DayRow], int | None]  # None: the day needs its raw events
+DayAmountFn = Callable[
+    [Period, DayRow], int | None
+]  # a day's amount from its cells; None if that needs raw events
 
 
 class WholeDay(NamedTuple):
     """The total amount of the events whose event time lies in one day."""
 
     day: Period
-    first_ns: int  # a lower bound on the time at which they drew
-    last_ns: int  # when the last event drew
+    first_ns: int  # a lower bound on the time at which the events drew on the feature
+    last_ns: int  # when the last event drew on the feature
     amount: int
 
 
@@ -44,7 +46,7 @@ def whole_days(
     slot: int,
     period: Period,
     dimensions: list[int],
-    amount_of: Amount,
+    amount_of: DayAmountFn,
     end_at: Callable[[int], int],
 ) -> list[list[WholeDay]]:
     """Return the runs of consecutive days whose amounts the day cells give exactly.
@@ -86,9 +88,10 @@ def whole_days(
 
 
 def overage_amount(_day: Period, row: DayRow) -> int | None:
-    """Return the sum of a day's overage events, as an `Amount`.
+    """Return the sum of a day's overage events, or None if that needs the raw events.
 
-    An event with the value 0 creates no row, so a cell that ends with one doesn't give the row's last time.
+    An event with the value 0 creates no usage row. If a cell's last event is such an event, the cell doesn't
+    give the row's last time.
     """
     stats = row.stats
     if stats.min == stats.max == 0:
@@ -97,7 +100,7 @@ def overage_amount(_day: Period, row: DayRow) -> int | None:
 
 
 class DayCosts:
-    """An `Amount` function: computes from a day cell what a slot's events cost of a feature.
+    """A callable that computes, from a day cell, how much of a feature a slot's events used.
 
     Attributes:
         dimensions: the indexes of the dimensions that rates depend on.
@@ -125,11 +128,14 @@ class DayCosts:
         )
 
     def __call__(self, day: Period, row: DayRow) -> int | None:
-        """Return what a cell's events cost of the feature, or None if only the raw events can tell."""
+        """Return how much of the feature a cell's events used, or None if only the raw events can tell."""
         stats, first_ns = row.stats, day.start_ns - _AHEAD_NS
         if first_ns <= self._begun_ns or any(first_ns < one < day.end_ns for one in self._instants):
             return None
-        if any(one.kind == _OTHER and hides for one, hides in zip(row.group, self._hides_rates, strict=True)):
+        if any(
+            one.kind == _UNDECLARED_KIND and hides
+            for one, hides in zip(row.group, self._hides_rates, strict=True)
+        ):
             return None
         properties = {
             key: one.value for key, one in zip(self._rated_values, row.group, strict=True) if not one.kind

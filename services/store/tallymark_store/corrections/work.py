@@ -36,7 +36,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.rules.corrections import check_same, reverted_error
 from tallymark_protocol.rules.joins import Bounds, Term
 from tallymark_protocol.totals.bill_lines import spans_periods
-from tallymark_store.corrections.event_reader import Reader, StoreReads, account_of, times_of
+from tallymark_store.corrections.event_reader import EventReader, StoreReads, common_account, time_range_of
 from tallymark_store.corrections.leadership import check_generation
 from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 from tallymark_store.corrections.plans import (
@@ -44,14 +44,14 @@ from tallymark_store.corrections.plans import (
     CorrectionPlan,
     LedgerEffects,
     Planner,
-    amended,
     check_amended,
     offsets_to_revert,
+    replacement_event,
 )
 from tallymark_store.corrections.postponed_adjustments import postponed_lines
-from tallymark_store.corrections.recounts import Recount, recounts_of, tables_of
+from tallymark_store.corrections.recounts import Recount, recount_cells, recounted_tables
 from tallymark_store.corrections.selection import EventSelector, id_text
-from tallymark_store.corrections.totals import changes_of
+from tallymark_store.corrections.totals import changed_totals
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.billing.correction_steps import Ints, Step, packed
@@ -63,7 +63,7 @@ from tallymark_store.queries.scan.erased_events import check_not_erased
 from tallymark_store.queries.stepped_reads import SteppedRead
 
 _ATTEMPTS_MAX: Final = 8
-_STEP_ACCOUNTS: Final = 200  # the fold and the ledger apply a step without yielding
+_STEP_ACCOUNTS: Final = 200  # per step, which the fold and the ledger apply without yielding
 _STEP_EVENTS: Final = 100_000  # a soft limit: a step never splits an account
 _CHANGES_SHOWN: Final = 1_000
 _EXAMPLES: Final = 5
@@ -119,13 +119,13 @@ class CorrectionRun:
         raise UnavailableError("the events are being corrected by a concurrent call: try again")
 
     async def _attempt(self) -> CorrectionEffect:
-        reader = await self._begin()
+        reader = await self._reader_at_log_end()
         if reader is None:
             return CorrectionEffect()
         check_not_erased(reader.erased, self._terms.choice.account_id)
-        corrections, uid = self._partition.fold.corrections, self._uid(reader)
+        corrections, uid = self._partition.fold.corrections, self._metric_uid(reader)
         for unfinished in [one for one in corrections if one.uid == uid and len(one.due)]:
-            await self._store_due(reader, unfinished)
+            await self._store_missing_replacements(reader, unfinished)
             raise _StalePlanError
         known = corrections.by_name.get((uid, self._terms.name))
         if known is not None and type(self._call) is not CorrectionPreview:
@@ -136,15 +136,15 @@ class CorrectionRun:
             if known.reverted_ns:
                 raise reverted_error(self._terms.name)
             # Repeat the error, because the first response may have been lost. The events of an erased account
-            # need no replacements, so their refusal is no error.
+            # need no replacements, so it is no error if those were rejected.
             if known.refused and all(reader.erased.offset_of(account) < 0 for account in known.accounts):
-                raise _refused_error(known.refused, "in an earlier call", known.terms.name)
+                raise _rejection_error(known.refused, "in an earlier call", known.terms.name)
             if known.is_finished:
                 return CorrectionEffect(events=sum(known.accounts.values()), is_new=False)
             self._terms = known.terms
         return await self._apply(reader, known if isinstance(self._call, CorrectionApply) else None)
 
-    async def _begin(self) -> Reader | None:
+    async def _reader_at_log_end(self) -> EventReader | None:
         """Wait until the fold reaches the log's end, and return a reader at that offset.
 
         Returns None if the partition has no event of the metric.
@@ -170,7 +170,7 @@ class CorrectionRun:
             sealing_ns,
             partition.fold.billings.snapshot(self._terms.choice.account_id),
         )
-        return Reader(self._tools.reads, partition, metrics, partition.applied, self._tools.offload)
+        return EventReader(self._tools.reads, partition, metrics, partition.applied, self._tools.offload)
 
     def _check_leading(self) -> None:
         is_same = self._store.leading(self._call.partition) is self._partition
@@ -182,10 +182,10 @@ class CorrectionRun:
         self._check_leading()
 
     @staticmethod
-    def _uid(reader: Reader) -> int:
+    def _metric_uid(reader: EventReader) -> int:
         return reader.metrics.schemas.record(reader.metrics.slots[0]).uid
 
-    async def _planner(self, reader: Reader, terms: CorrectionTerms) -> Planner:
+    async def _make_planner(self, reader: EventReader, terms: CorrectionTerms) -> Planner:
         fold = self._partition.fold
         planner: Planner = await reader.offload(
             Planner, terms, reader.metrics, fold.corrections.fixed_copy(), fold.rules
@@ -194,22 +194,22 @@ class CorrectionRun:
 
     # ------------------------------------------------------------ planning
 
-    async def _apply(self, reader: Reader, known: Correction | None) -> CorrectionEffect:
+    async def _apply(self, reader: EventReader, known: Correction | None) -> CorrectionEffect:
         """Plan the correction for the accounts without a step, and write the steps unless previewing."""
         terms, choice, metrics = self._terms, self._terms.choice, reader.metrics
         is_preview = not isinstance(self._call, CorrectionApply)
         until = reader.end if is_preview else min(terms.until.get(self._call.partition, 0), reader.end)
         offsets = (0, until) if choice.offset < 0 else (choice.offset, min(choice.offset + 1, until))
         window = Window(choice.account_id, (choice.start_ns, choice.end_ns), offsets)
-        voided = await reader.voided(window)
-        planner = await self._planner(reader, terms)
+        voided = await reader.voided_offsets(window)
+        planner = await self._make_planner(reader, terms)
         excluded = await reader.offload(planner.overlay.excluded)
         selector = EventSelector(choice, metrics, voided, excluded)
         for slot in (
             metrics.slots[0],
             *(slot for slot, _ in metrics.parts(metrics.slots[0], subtract=False)),
         ):
-            if choice.repeats or choice.load in {None, metrics.load(slot)}:
+            if choice.repeats or choice.load in {None, metrics.load_name(slot)}:
                 await reader.each_page(slot, window, partial(selector.add, slot))
         chosen = [
             item for item in selector.chosen if known is None or item.event.account_id not in known.accounts
@@ -218,53 +218,55 @@ class CorrectionRun:
             # Excluded events get no replacement.
             chosen = [item for item in chosen if item.event.offset not in excluded]
             await reader.offload(check_amended, terms, chosen)
-        copies = await reader.copies(chosen)
+        copies = await reader.find_derived_copies(chosen)
         plan = await reader.offload(planner.plan_apply, chosen, copies, voided)
         self._check_limits(plan, len(excluded))
         self._check_unsealed(plan)
         events = (item for change in plan.changes.values() for item in change.events)
-        await reader.offload(self._awaited, metrics, events)  # only validates, before any step is written
-        changes = await changes_of(reader, plan)
+        await reader.offload(
+            self._postponed_lines, metrics, events
+        )  # only validates, before any step is written
+        changes = await changed_totals(reader, plan)
         if not is_preview and not self._call.is_dry_run:
-            await self._write(reader, plan, changes)
+            await self._write_steps(reader, plan, changes)
         examples = chosen[:: max(len(chosen) // _EXAMPLES, 1)][:_EXAMPLES]
         firsts = [selector.firsts[selector.content(item.event)] for item in examples if choice.repeats]
         return msgspec.structs.replace(
-            self._effect(plan, changes),
+            self._summarize_effect(plan, changes),
             until=until,
             out_already=sum(item.event.offset in excluded for item in chosen),
-            examples=self._shown(metrics, examples),
-            firsts=self._shown(metrics, firsts),
+            examples=self._events_for_response(metrics, examples),
+            firsts=self._events_for_response(metrics, firsts),
         )
 
-    async def _revert(self, reader: Reader, known: Correction | None) -> CorrectionEffect:
+    async def _revert(self, reader: EventReader, known: Correction | None) -> CorrectionEffect:
         """Plan the revert for the accounts that are still corrected, and write the steps."""
         if known is not None and known.reverted_ns and known.is_finished:
             return CorrectionEffect(events=sum(known.accounts.values()), is_new=False)
         # A correction that hasn't reached this partition is recorded as reverted, so that it can't apply
         # later.
-        known = known or Correction(self._uid(reader), self._terms, 0)
+        known = known or Correction(self._metric_uid(reader), self._terms, 0)
         self._terms = known.terms
         if known.times is not None:
             self._partition.judged.rules.announced.check_change(known.times[0], "the correction")
         window = Window(known.terms.choice.account_id, known.times or (0, 0), (0, reader.end))
         slots = [reader.metrics.schemas.slot_of_uid(uid) for uid in known.uids]
-        events = await reader.at(slots, window, await reader.offload(offsets_to_revert, known))
-        voided = await reader.voided(window)
+        events = await reader.events_at_offsets(slots, window, await reader.offload(offsets_to_revert, known))
+        voided = await reader.voided_offsets(window)
         plan = await reader.offload(
-            (await self._planner(reader, known.terms)).plan_revert, known, events, voided
+            (await self._make_planner(reader, known.terms)).plan_revert, known, events, voided
         )
-        changes = await changes_of(reader, plan)
+        changes = await changed_totals(reader, plan)
         if not self._call.is_dry_run:
-            await self._write(reader, plan, changes)
-        uncorrected = _backfilled_since(reader.metrics, known) if events else []
-        return msgspec.structs.replace(self._effect(plan, changes), uncorrected=uncorrected)
+            await self._write_steps(reader, plan, changes)
+        uncorrected = _metrics_backfilled_since(reader.metrics, known) if events else []
+        return msgspec.structs.replace(self._summarize_effect(plan, changes), uncorrected=uncorrected)
 
     def _check_unsealed(self, plan: CorrectionPlan) -> None:
         """Refuse a plan that changes events in months that retention has sealed, or moves events there."""
         announced, amendment = self._partition.judged.rules.announced, self._terms.amendment
         if announced.sealed_ns and (events := [item for one in plan.changes.values() for item in one.events]):
-            announced.check_change(times_of(events)[0], "the correction")
+            announced.check_change(time_range_of(events)[0], "the correction")
             if amendment is not None and amendment.time_ns is not None:
                 announced.check_change(amendment.time_ns, "the amendment")
 
@@ -280,16 +282,18 @@ class CorrectionRun:
                 code=ErrorCode.TOO_LARGE,
             )
 
-    def _effect(self, plan: CorrectionPlan, changes: list[tuple[int, TotalChange]]) -> CorrectionEffect:
-        shown = [self._as_billed(change) for _, change in changes[:_CHANGES_SHOWN]]
+    def _summarize_effect(
+        self, plan: CorrectionPlan, changes: list[tuple[int, TotalChange]]
+    ) -> CorrectionEffect:
+        shown = [self._sealed_if_closed(change) for _, change in changes[:_CHANGES_SHOWN]]
         return CorrectionEffect(
             events=sum(change.chosen for change in plan.changes.values()),
             changes=named(self._partition.judged.names, shown),
             change_count=len(changes),
         )
 
-    def _as_billed(self, change: TotalChange) -> TotalChange:
-        """Return a change with `is_sealed` also set if its bill is closed, since it is then an adjustment."""
+    def _sealed_if_closed(self, change: TotalChange) -> TotalChange:
+        """Return a change with `is_sealed` set if its bill is closed, which makes it an adjustment."""
         fold, account = self._partition.fold, change.account_id
         if change.is_sealed or change.end_ns > fold.bills.flags.until_ns:
             return change
@@ -304,7 +308,7 @@ class CorrectionRun:
             change, is_sealed=fold.bills.closed.is_closed(account, bill_at(months, last_ns))
         )
 
-    def _deferred(self, metrics: AffectedMetrics, events: Iterable[SlotEvent]) -> list[int]:
+    def _deferred_accounts(self, metrics: AffectedMetrics, events: Iterable[SlotEvent]) -> list[int]:
         """Return the joined accounts that have events in sealed periods among `events`.
 
         A later review creates their adjustments, on the bill of the account that they are joined to.
@@ -317,16 +321,16 @@ class CorrectionRun:
                 event.account_id
                 for slot, event in joined
                 if metrics.is_sealed(slot, event.account_id, event.event_time_ns)
-                and not metrics.has_days(slot)
+                and not metrics.has_daily_periods(slot)
             }
         )
 
-    def _awaited(
+    def _postponed_lines(
         self, metrics: AffectedMetrics, events: Iterable[SlotEvent]
     ) -> list[tuple[int, int, int, int]]:
         return postponed_lines(metrics, events) if self._partition.judged.rules.version >= V13_TERMS else []
 
-    def _own_adjustments(
+    def _immediate_adjustments(
         self, metrics: AffectedMetrics, changes: list[tuple[int, TotalChange]], deferred: list[int]
     ) -> list[tuple[int, TotalChange]]:
         """Return the changes of sealed periods that the step itself records as adjustments.
@@ -336,7 +340,7 @@ class CorrectionRun:
         """
 
         def is_joined(uid: int, change: TotalChange) -> bool:
-            if metrics.has_days(metrics.schemas.slot_of_uid(uid)):
+            if metrics.has_daily_periods(metrics.schemas.slot_of_uid(uid)):
                 return False
             ranges = (term.range_of(uid) for term in self._joined[change.account_id])
             return any(
@@ -351,47 +355,51 @@ class CorrectionRun:
             (uid, one) for uid, one in changes if one.account_id not in deferred or not is_joined(uid, one)
         ]
 
-    def _shown(self, metrics: AffectedMetrics, events: list[SlotEvent]) -> list[EventRecord]:
+    def _events_for_response(self, metrics: AffectedMetrics, events: list[SlotEvent]) -> list[EventRecord]:
         listed = [
-            msgspec.structs.replace(event, metric_code=self._codes[0], load=metrics.load(slot))
+            msgspec.structs.replace(event, metric_code=self._codes[0], load=metrics.load_name(slot))
             for slot, event in events
         ]
         return named(self._partition.judged.names, listed)
 
-    # ------------------------------------------------------------ counted again, and written
+    # ------------------------------------------------------------ recounting and writing
 
-    async def _write(
-        self, reader: Reader, plan: CorrectionPlan, changes: list[tuple[int, TotalChange]]
+    async def _write_steps(
+        self, reader: EventReader, plan: CorrectionPlan, changes: list[tuple[int, TotalChange]]
     ) -> None:
         """Write one step per batch of accounts, and wait until all steps are committed."""
         partition = self._partition
         taken = [item for change in plan.changes.values() for item in change.taken_out]
         back = [item for change in plan.changes.values() for item in change.put_back]
-        skipped = without(merged(partition.fold.corrections.excluded, _offsets(taken)), _offsets(back))
-        recounts = await recounts_of(reader, taken + back, skipped)
-        counted, batches = reader.end, list(_batches(plan.changes))
+        skipped = without(
+            merged(partition.fold.corrections.excluded, _event_offsets(taken)), _event_offsets(back)
+        )
+        recounts = await recount_cells(reader, taken + back, skipped)
+        counted, batches = reader.end, list(_account_batches(plan.changes))
         effects = LedgerEffects(
             partition.judged.ledger, partition.judged.schemas, partition.fold.corrections, plan, reader.now_ns
         )
         if effects.capped_properties:
-            effects.reserved = await reader.reserved(taken + back, effects.capped_properties)
+            effects.reserved = await reader.reservation_properties(taken + back, effects.capped_properties)
         for accounts in batches:
             own = [plan.changes[account] for account in accounts]
-            step = await reader.offload(self._step, reader, plan, accounts, changes, effects)
+            step = await reader.offload(self._build_step, reader, plan, accounts, changes, effects)
             events = [item for change in own for item in change.events]
-            counted = await self._reach_log_end(reader, recounts, events, counted)
+            counted = await self._extend_recounts(reader, recounts, events, counted)
             if partition.judged.ledger.versions is not effects.versions:
                 raise _StalePlanError
-            cells, members = tables_of(recounts, accounts, partition.log_end)
+            cells, members = recounted_tables(recounts, accounts, partition.log_end)
             step = msgspec.structs.replace(
                 step, cells=packed(cells), members=packed(members), is_last=accounts is batches[-1]
             )
-            self._append(step, step.accounts)
+            self._append_step(step, step.accounts)
             due = {offset for change in own for offset in change.due}
-            await self._replace(reader, step, [item for item in events if item.event.offset in due])
+            await self._store_replacements(
+                reader, step, [item for item in events if item.event.offset in due]
+            )
             await self._wait_folded()
 
-    def _append(self, step: Step, accounts: Container[int]) -> None:
+    def _append_step(self, step: Step, accounts: Container[int]) -> None:
         """Append a step for the given accounts, followed by the records of its effect on their grants."""
         partition, records = self._partition, self._store.control_records
         refunded = partition.fold.corrections.refunded
@@ -402,9 +410,9 @@ class CorrectionRun:
         if partition.judged.ledger.features:
             self._store.ledger_keeper.write_pending(partition)
 
-    def _step(
+    def _build_step(
         self,
-        reader: Reader,
+        reader: EventReader,
         plan: CorrectionPlan,
         accounts: list[int],
         changes: list[tuple[int, TotalChange]],
@@ -417,11 +425,11 @@ class CorrectionRun:
             [item for one in own for item in one.taken_out],
             [item for one in own for item in one.put_back],
         )
-        times = [*times_of(events), *(plan.times or ())] if events else []
+        times = [*time_range_of(events), *(plan.times or ())] if events else []
         chosen = {account: change.chosen for account, change in zip(accounts, own, strict=True)}
-        deferred = self._deferred(metrics, events)
+        deferred = self._deferred_accounts(metrics, events)
         step = Step(
-            self._uid(reader),
+            self._metric_uid(reader),
             self._terms,
             is_revert=isinstance(self._call, CorrectionRevert),
             uids=sorted(
@@ -433,22 +441,22 @@ class CorrectionRun:
             values=packed([row for one in own for row in one.values]),
             due=packed([offset for one in own for offset in one.due]),
             kept_out=packed([offset for one in own for offset in one.kept_out]),
-            taken_out=packed(np.sort(_offsets(taken))),
-            put_back=packed(_offsets(back)),
-            adjustments=self._own_adjustments(
+            taken_out=packed(np.sort(_event_offsets(taken))),
+            put_back=packed(_event_offsets(back)),
+            adjustments=self._immediate_adjustments(
                 metrics,
                 [(uid, one) for uid, one in changes if one.is_sealed and one.account_id in chosen],
                 deferred,
             ),
             deferred=deferred,
-            awaited=self._awaited(metrics, events),
+            awaited=self._postponed_lines(metrics, events),
             given_back=packed(effects.legacy.of(taken, metrics)),
             used_again=packed(effects.legacy.of(back, metrics)),
         )
         return effects.with_charges(step, events)
 
-    async def _reach_log_end(
-        self, reader: Reader, recounts: list[Recount], events: list[SlotEvent], counted: int
+    async def _extend_recounts(
+        self, reader: EventReader, recounts: list[Recount], events: list[SlotEvent], counted: int
     ) -> int:
         """Extend the recounts from the offset `counted` to the log's end, and return that end.
 
@@ -456,7 +464,7 @@ class CorrectionRun:
         """
         partition, scans = self._partition, [scan for recount in recounts for scan in recount.scans]
         window, offsets = (
-            Window(account_of(events), times_of(events), (0, 0)),
+            Window(common_account(events), time_range_of(events), (0, 0)),
             {item.event.offset for item in events},
         )
         accounts = {item.event.account_id for item in events}
@@ -469,7 +477,7 @@ class CorrectionRun:
             is_current = reader.metrics.is_current(
                 partition.judged.schemas, self._store.control_records.sealing_ns(partition)
             )
-            is_current &= reader.metrics.are_current(
+            is_current &= reader.metrics.are_months_current(
                 accounts,
                 partition.judged.ledger.billings.months_of,
                 self._store.control_records.sealing_ns(partition),
@@ -482,10 +490,10 @@ class CorrectionRun:
             read = SteppedRead(scans, lambda: None)
             if is_last:
                 read.run()
-                voided |= reader.voided_just_now(window._replace(offsets=(counted, end)))
+                voided |= reader.voided_in_log_tail(window._replace(offsets=(counted, end)))
             else:
                 await reader.run(lambda read=read: read)  # type: ignore[misc]
-                voided = await reader.voided_later(window._replace(offsets=(reader.end, end)))
+                voided = await reader.voided_after_end(window._replace(offsets=(reader.end, end)))
             counted = end
         if not offsets.isdisjoint(voided):
             raise _StalePlanError
@@ -493,11 +501,11 @@ class CorrectionRun:
 
     # ------------------------------------------------------------ replacement events
 
-    async def _store_due(self, reader: Reader, correction: Correction) -> None:
+    async def _store_missing_replacements(self, reader: EventReader, correction: Correction) -> None:
         """Store the replacement events that an interrupted run of a correction didn't store."""
         window = Window(correction.terms.choice.account_id, correction.times or (0, 0), (0, reader.end))
         slots = [reader.metrics.schemas.slot_of_uid(uid) for uid in correction.uids]
-        events = await reader.at(slots, window, set(correction.due.tolist()))
+        events = await reader.events_at_offsets(slots, window, set(correction.due.tolist()))
         step = Step(correction.uid, correction.terms, is_last=correction.is_finished)
         if erased := set(correction.due.tolist()) - {item.event.offset for item in events}:
             self._check_leading()
@@ -505,9 +513,9 @@ class CorrectionRun:
             self._store.control_records.append_correction(
                 self._partition, _follow_up_step(step, replaced=refused)
             )
-        await self._replace(reader, step, events)
+        await self._store_replacements(reader, step, events)
 
-    async def _replace(self, reader: Reader, step: Step, events: list[SlotEvent]) -> None:
+    async def _store_replacements(self, reader: EventReader, step: Step, events: list[SlotEvent]) -> None:
         """Store the replacements for a step's amended events, and write a step that records their offsets.
 
         A replacement's id is deterministic, so a retry can't store it twice.
@@ -518,7 +526,7 @@ class CorrectionRun:
         if not events:
             return
         store, number, name = self._store, self._call.partition, step.terms.name
-        new = [amended(step.terms, item.event) for item in events]
+        new = [replacement_event(step.terms, item.event) for item in events]
         producer, refusals = self._tools.rng.getrandbits(64), set()
         for chunk in encode_events(new, producer, 1, store.clock.now_ns()).chunks:
             self._check_leading()
@@ -529,11 +537,13 @@ class CorrectionRun:
                     raise UnavailableError(outcome.error.message)
                 refusals |= {Reason(reason) for _, reason, _ in outcome.exceptions}
         await self._wait_folded()
-        later = Reader(
+        later = EventReader(
             self._tools.reads, self._partition, reader.metrics, self._partition.applied, reader.offload
         )
         times = [event.timestamp for event in new if isinstance(event.timestamp, int)]
-        window = Window(account_of(events), (min(times), max(times) + 1), (events[0].event.offset, later.end))
+        window = Window(
+            common_account(events), (min(times), max(times) + 1), (events[0].event.offset, later.end)
+        )
         parents = {
             id_of_amended(item.event.partition, item.event.offset, name): item.event.offset for item in events
         }
@@ -546,29 +556,30 @@ class CorrectionRun:
                 lambda event: id_text(event) in parents,
             )
         ]
-        copies = await later.copies(events)
-        pairs = _pairs(later.metrics, parents, stored, copies, await later.copies(stored))
+        copies = await later.find_derived_copies(events)
+        pairs = _replacement_pairs(
+            later.metrics, parents, stored, copies, await later.find_derived_copies(stored)
+        )
         uids = [later.metrics.schemas.record(slot).uid for slot in later.metrics.slots]
         follow_up = _follow_up_step(step, replaced=packed(pairs), times=window.times, uids=uids)
         lacking = {old for old, new in pairs if new < 0}
         adjusted: list[SlotEvent] = []
         if lacking and self._partition.judged.rules.version >= V11_LATE_AMENDMENTS:
-            # An adjustment needs the period's raw events. Without them, the refusal is reported to the
-            # caller.
+            # An adjustment needs the period's raw events. Without them, the caller gets the rejection.
             with contextlib.suppress(InvalidRequestError):
                 refused = [item for item in events if item.event.offset in lacking]
                 follow_up, adjusted = await self._with_adjustments(follow_up, refused, copies)
         lacking -= {item.event.offset for item in adjusted}
         self._check_leading()
         if self._partition.judged.erased.end != reader.erased.end:
-            raise _StalePlanError  # after an erasure, the step would bring erased text back in its terms
-        self._append(follow_up, {item.event.account_id for item in adjusted})
+            raise _StalePlanError  # the step's terms could bring back text that was just erased
+        self._append_step(follow_up, {item.event.account_id for item in adjusted})
         if lacking:
             await self._wait_folded()
             why = ", ".join(
                 sorted(reason.name.lower().replace("_", " ") for reason in refusals if reason.rejected)
             )
-            raise _refused_error(len(lacking), why, name)
+            raise _rejection_error(len(lacking), why, name)
 
     async def _with_adjustments(
         self, follow_up: Step, refused: list[SlotEvent], copies: Mapping[int, list[SlotEvent]]
@@ -578,35 +589,37 @@ class CorrectionRun:
         Returns the step, and the events that the adjustments cover. The result is the same as if the
         correction had started after the seal.
         """
-        reader = await self._begin()
+        reader = await self._reader_at_log_end()
         if reader is None:
             return follow_up, []
         plan = await reader.offload(
-            (await self._planner(reader, follow_up.terms)).plan_late_adjustments, refused, copies
+            (await self._make_planner(reader, follow_up.terms)).plan_late_adjustments, refused, copies
         )
         events = [item for change in plan.changes.values() for item in change.events]
         judged, corrections = self._partition.judged, self._partition.fold.corrections
         effects = LedgerEffects(judged.ledger, judged.schemas, corrections, plan, reader.now_ns)
-        deferred = self._deferred(reader.metrics, events)
+        deferred = self._deferred_accounts(reader.metrics, events)
         follow_up = msgspec.structs.replace(
             follow_up,
             deferred=deferred,
-            awaited=self._awaited(reader.metrics, events),
+            awaited=self._postponed_lines(reader.metrics, events),
             values=packed([row for change in plan.changes.values() for row in change.values]),
-            adjustments=self._own_adjustments(reader.metrics, await changes_of(reader, plan), deferred),
+            adjustments=self._immediate_adjustments(
+                reader.metrics, await changed_totals(reader, plan), deferred
+            ),
             used_again=packed(await reader.offload(effects.legacy.of, events, reader.metrics)),
         )
         return await reader.offload(effects.with_charges, follow_up, events), events
 
 
-def _refused_error(count: int, why: str, name: str) -> InvalidRequestError:
+def _rejection_error(count: int, why: str, name: str) -> InvalidRequestError:
     return InvalidRequestError(
         f"{count:,} amended events were refused ({why}): revert the correction {name!r}"
     )
 
 
-def _backfilled_since(metrics: AffectedMetrics, correction: Correction) -> list[str]:
-    """Return the codes of the derived metrics that were backfilled after a correction, without its events."""
+def _metrics_backfilled_since(metrics: AffectedMetrics, correction: Correction) -> list[str]:
+    """Return the codes of derived metrics whose backfill ran after a correction, and so lacks its events."""
     schemas, since = metrics.schemas, min(correction.terms.until.values(), default=0)
     name = BACKFILL_PREFIX + correction.terms.metric_code
 
@@ -627,7 +640,7 @@ def _follow_up_step(step: Step, **fields: Any) -> Step:
     return Step(step.uid, step.terms, step.is_revert, step.is_last, **fields)
 
 
-def _pairs(
+def _replacement_pairs(
     metrics: AffectedMetrics,
     parents: dict[str, int],
     stored: list[SlotEvent],
@@ -642,16 +655,16 @@ def _pairs(
     own = {parents[id_text(item.event)]: item.event.offset for item in stored}
     pairs = [(parent, own.get(parent, -1)) for parent in parents.values()]
     for parent, offset in own.items():
-        copied = {metrics.owner(item): item.event.offset for item in old.get(parent, ())}
+        copied = {metrics.owner_slot(item): item.event.offset for item in old.get(parent, ())}
         pairs += [(copied.get(slot, parent), copy.offset) for slot, copy in new.get(offset, ())]
     return pairs
 
 
-def _offsets(events: list[SlotEvent]) -> Ints:
+def _event_offsets(events: list[SlotEvent]) -> Ints:
     return np.array([item.event.offset for item in events], np.int64)
 
 
-def _batches(changes: dict[int, AccountChange]) -> Iterator[list[int]]:
+def _account_batches(changes: dict[int, AccountChange]) -> Iterator[list[int]]:
     """Yield the accounts of each step. Yields at least one batch, which may be empty."""
     accounts: list[int] = []
     events = 0

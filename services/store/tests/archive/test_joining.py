@@ -317,7 +317,7 @@ async def test_a_late_readers_error_does_not_condemn_a_new_archive() -> None:
             raise found
         return found
 
-    reading._in_steps = in_steps
+    reading._run_in_steps = in_steps
     partition: Any = SimpleNamespace(partition=0, index=SimpleNamespace(log_start=7))
     assert await reading.run(partition, lambda: None) == "answer"
     first = world.manifest().files[0]  # type: ignore[union-attr]

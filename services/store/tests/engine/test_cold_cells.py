@@ -14,7 +14,7 @@ import pytest
 
 from tallymark_protocol.messages import StoreAlerts, StoreRealtime, StoreTotals
 from tallymark_protocol.model import AggType, DimensionFilter, MetricSchema
-from tallymark_store.calls.spilled_reads import alerts_loader, check_cells
+from tallymark_store.calls.spilled_reads import alerts_loader, check_spilled_cells
 from tallymark_store.checkpoints import spiller
 from tallymark_store.fold import Fold, erased_values
 from tallymark_store.fold.digests import digest_of
@@ -93,21 +93,21 @@ def test_events_of_the_present_list_nothing(years: Years) -> None:
     partition, wanted = years.partitions[0], []
     partition.high_watermark = partition.log_end
     years.backlogs[0].fold_next(partition, 0, wanted.append)
-    check_cells(years.fold, StoreRealtime(0, "sum", 7), years.time_ns, wanted.append)
+    check_spilled_cells(years.fold, StoreRealtime(0, "sum", 7), years.time_ns, wanted.append)
     assert wanted == []
 
 
 def test_a_read_reads_only_the_blocks_that_it_has_listed(years: Years) -> None:
     for account in range(0, 75, 7):
         wanted: list[WantedGroups] = []
-        check_cells(
+        check_spilled_cells(
             years.fold, StoreTotals(0, "sum", account, [(start_of(0), start_of(1))]), 0, wanted.append
         )
         damage_others(years, wanted)
         days = day_rows(years.fold, account, SUM, start_of(0), start_of(1)).rows
         damage_others(years, wanted)
         wanted.clear()
-        check_cells(years.fold, StoreRealtime(0, "sum", account), start_of(0), wanted.append)
+        check_spilled_cells(years.fold, StoreRealtime(0, "sum", account), start_of(0), wanted.append)
         damage_others(years, wanted)
         assert period_stats(years.fold, account, SUM, start_of(0))[0].count == days[0].stats.count
         damage_others(years, wanted)

@@ -32,15 +32,15 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.metric_kinds import PLANS_UID
 from tallymark_protocol.periods.bill_periods import bill_at, line_ranges
 from tallymark_runtime.server.handlers import handles
-from tallymark_store.calls.bills.layouts import Layouts, subjects_of, wanted_subjects
+from tallymark_store.calls.bills.layouts import Layouts, all_subjects, wanted_subjects
 from tallymark_store.calls.bills.legacy_shedding import BillShedding
 from tallymark_store.calls.bills.pages import BillsPage
-from tallymark_store.calls.bills.stored_bills import last_closed
+from tallymark_store.calls.bills.stored_bills import last_closed_bill
 from tallymark_store.calls.checks import check_still_leading
 from tallymark_store.calls.leader_parts import LeaderParts
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
-from tallymark_store.corrections.postponed_adjustments import final_lines
+from tallymark_store.corrections.postponed_adjustments import final_lines_record
 from tallymark_store.fold.billing.adjustments import without_free_values
 from tallymark_store.fold.billing.bill_pages import page_of
 from tallymark_store.fold.billing.correction_steps import ClosedPage
@@ -49,7 +49,7 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.damage import refuse_damaged
 from tallymark_store.wal import DamagedError
 
-_PAGE_BILLS: Final = 200  # per log record of closed bills, which the fold applies without yielding
+_PAGE_BILLS: Final = 200  # closed bills per log record; the fold applies a record without yielding
 _PAGE_GROUPS: Final = 10_000  # a soft limit on the dimension groups in such a record
 _FLAGS_MAX: Final = 2_000  # review flags per response
 
@@ -82,20 +82,20 @@ class BillCalls:
         store, number, call = self._store, asked.partition, asked.call
         partition, generation = store.serving(number), store.generation(number)
         if asked.consistency is Consistency.QUORUM:
-            await self._follow_definitions(partition)
-            await self._read_calls.confirm(partition, generation)
+            await self._sync_definitions(partition)
+            await self._read_calls.confirm_leadership(partition, generation)
         found: Message
         try:
             if isinstance(call, BillsRead):
-                found = await self._read(partition, call)
+                found = await self._read_bills(partition, call)
             elif isinstance(call, ReviewFlagsGet):
-                found = await self._flags(partition, call)
+                found = await self._review_flags(partition, call)
             elif isinstance(call, OpenSince):
                 await store.wait_applied(partition)
-                found = self._open_since(partition, call.account_id)
+                found = self._open_period_starts(partition, call.account_id)
             else:
                 async with self._parts.corrections.locked(partition):
-                    found = await self._change(partition, call)
+                    found = await self._change_bills(partition, call)
         except DamagedError as error:
             refuse_damaged(store, partition, error)
             raise
@@ -106,15 +106,15 @@ class BillCalls:
         self._shedding.start(partition)
         return found
 
-    async def _follow_definitions(self, partition: Partition) -> None:
+    async def _sync_definitions(self, partition: Partition) -> None:
         """Write the coordinator's current metrics and features to the partition's log, if they changed."""
         await self._store.catalog.renew()
         await self._store.features.renew()
         if partition.schemas_stale:
             self._store.control_records.refresh_schemas(self._store.leading(partition.partition))
 
-    async def _catch_up(self, partition: Partition, accounts: list[int] | None) -> None:
-        """Run the due recounts, report the lines that became final, and wait until the fold has the results.
+    async def _recount_and_fold(self, partition: Partition, accounts: list[int] | None) -> None:
+        """Run due recounts, log which lines with postponed adjustments are final, and wait for the fold.
 
         `accounts` limits the work; None means all accounts.
         """
@@ -130,7 +130,7 @@ class BillCalls:
         end, generation = partition.log_end, self._store.generation(partition.partition)
         await self._parts.recounts.catch_up(partition, chains)
         records = self._store.control_records
-        if (final := final_lines(partition.fold, accounts, records.sealing_ns(partition))) is not None:
+        if (final := final_lines_record(partition.fold, accounts, records.sealing_ns(partition))) is not None:
             records.append_correction(self._store.leading(partition.partition), final)
         if ledger.features or partition.log_end > end:
             await self._store.wait_committed(partition, partition.log_end, generation)
@@ -138,12 +138,12 @@ class BillCalls:
 
     # ------------------------------------------------------------ reading
 
-    async def _read(self, partition: Partition, read: BillsRead) -> StoredBills:
+    async def _read_bills(self, partition: Partition, read: BillsRead) -> StoredBills:
         store = self._store
         if not 1 <= read.asked.limit <= limits.PAGE_EVENTS_MAX:
             raise InvalidRequestError(f"limit must be 1 to {limits.PAGE_EVENTS_MAX}, not {read.asked.limit}")
         if read.asked.features != [] or read.view is not View.SHOWN:
-            await self._catch_up(partition, read.accounts)
+            await self._recount_and_fold(partition, read.accounts)
         await store.wait_applied(partition)
         await self._levels.catch_up(partition)
         subjects = await wanted_subjects(store, partition, read)
@@ -167,8 +167,8 @@ class BillCalls:
             raise UnavailableError("a subscription changed while closed bills were being read: try again")
         return found
 
-    async def _flags(self, partition: Partition, call: ReviewFlagsGet) -> ReviewFlagsResult:
-        await self._catch_up(partition, call.accounts)
+    async def _review_flags(self, partition: Partition, call: ReviewFlagsGet) -> ReviewFlagsResult:
+        await self._recount_and_fold(partition, call.accounts)
         fold, accounts, of_all = partition.fold, call.accounts, None
         flags, months = fold.bills.flags, fold.bills.closed.months(fold.month_records)
         # Older months can't change.
@@ -179,13 +179,13 @@ class BillCalls:
         due = {account: flag for account in accounts if (flag := flags.due(account)) is not None}
         return ReviewFlagsResult(due, of_all, months, partition.applied, flags.ends_of(due))
 
-    def _open_since(self, partition: Partition, account: int) -> OpenSinceResult:
+    def _open_period_starts(self, partition: Partition, account: int) -> OpenSinceResult:
         months, sealing_ns = (
             partition.fold.billings.months_of(account),
             self._store.control_records.sealing_ns(partition),
         )
-        closed, times = last_closed(partition.fold, account, months), {}
-        for subject in subjects_of(self._store, partition):
+        closed, times = last_closed_bill(partition.fold, account, months), {}
+        for subject in all_subjects(self._store, partition):
             if not subject.source.is_feature:
                 open_ns = months.open_since(subject.record.schema, subject.zone, sealing_ns)
             else:
@@ -206,7 +206,7 @@ class BillCalls:
 
     # ------------------------------------------------------------ changing
 
-    async def _change(self, partition: Partition, call: BillsStore | BillsChange) -> BillsChanged:
+    async def _change_bills(self, partition: Partition, call: BillsStore | BillsChange) -> BillsChanged:
         """Append a change to bills. The caller holds the lock, so the fold has all earlier changes."""
         self._store.raise_rules(partition)
         if partition.judged.rules.version < V12_PLANS_AND_BILLS:
@@ -256,7 +256,7 @@ class BillCalls:
                 )
             )
         }
-        for bills in _pages([bill for bill in call.bills if bill.account_id not in refused]):
+        for bills in _split_into_records([bill for bill in call.bills if bill.account_id not in refused]):
             own = {(bill.account_id, bill.end_ns) for bill in bills}
             page = ClosedPage(
                 call.month,
@@ -271,7 +271,7 @@ class BillCalls:
         return sorted(refused.intersection(bill.account_id for bill in call.bills))
 
 
-def _pages(bills: list[BillInfo]) -> Iterator[list[BillInfo]]:
+def _split_into_records(bills: list[BillInfo]) -> Iterator[list[BillInfo]]:
     """Yield the bills of each log record. Yields at least one list, which may be empty."""
     page: list[BillInfo] = []
     groups = 0
@@ -285,7 +285,7 @@ def _pages(bills: list[BillInfo]) -> Iterator[list[BillInfo]]:
 
 
 def _review_record(partition: Partition, call: BillsAdjust, refused: set[int]) -> BillsAdjust:
-    """Return a review's record without the refused accounts, and without text that may name an erased one."""
+    """Return a review's log record without the `refused` accounts, and without erased accounts' free text."""
     lines = []
     for line in call.adjustments:
         account = line.change.account_id

@@ -32,14 +32,14 @@ class LineCells(NamedTuple):
 
     slots: Slots
     period: Period
-    start: int | None  # the start of the period cells that hold the total; None if no period matches
+    start: int | None  # the start under which the period cells are stored; None if no period matches
     has_days: bool  # whether the line consists of whole days that have day cells
-    amounts: AmountCells | None = None  # set for a metric over time
-    # The ranges of these cells that may be spilled to files: the kind (1: periods, 0: days), start and end.
+    amounts: AmountCells | None = None  # only for a time-weighted metric
+    # The ranges of these cells that may be in cell files. Each is (0 for days or 1 for periods, start, end).
     spilled_ranges: tuple[tuple[int, int, int], ...] = ()
 
-    def has(self, keys: Sequence[object]) -> bool:
-        """Return whether cells can normally answer the line, grouped by `keys`.
+    def can_answer(self, keys: Sequence[object]) -> bool:
+        """Return whether the line, grouped by the dimensions `keys`, can normally be read from cells.
 
         `read` may still return None.
         """
@@ -64,14 +64,16 @@ class LineCells(NamedTuple):
             if len(cells) == 1 and not cells[0][1]:
                 stats = cells[0][2]
             elif not dimensions or not cells:
-                return _sum_of(fold, [cell[1:] for cell in cells]), []
+                return _combine_stats(fold, [cell[1:] for cell in cells]), []
             if not dimensions:
                 return stats, []
             slots = [cell[:2] for cell in cells]
-        rows = self._groups(fold, account, slots, dimensions) if self.has_days else None
+        rows = self._read_group_rows(fold, account, slots, dimensions) if self.has_days else None
         return None if rows is None else (stats, rows)
 
-    def _groups(self, fold: Fold, account: int, slots: Slots, dimensions: list[int]) -> list[Row] | None:
+    def _read_group_rows(
+        self, fold: Fold, account: int, slots: Slots, dimensions: list[int]
+    ) -> list[Row] | None:
         starts, found = (self.period.start_ns, self.period.end_ns), list[tuple[bool, Row]]()
         for slot, subtracts in slots:
             if (rows := group_rows(fold, account, slot, starts, dimensions)) is None:
@@ -81,12 +83,12 @@ class LineCells(NamedTuple):
             found += [(subtracts, row) for row in rows]
         found.sort(key=lambda one: one[1].group)
         return [
-            Row(_sum_of(fold, [(subtracts, row.stats) for subtracts, row in own]), 0, group)
+            Row(_combine_stats(fold, [(subtracts, row.stats) for subtracts, row in own]), 0, group)
             for group, own in itertools.groupby(found, lambda one: one[1].group)
         ]
 
 
-def _sum_of(fold: Fold, parts: Sequence[tuple[bool, Stats]]) -> Stats:
+def _combine_stats(fold: Fold, parts: Sequence[tuple[bool, Stats]]) -> Stats:
     """Combine statistics, given as pairs of whether to subtract and the statistics."""
     total = CountedTotals(fold.rules)
     for subtracts, stats in parts:
@@ -128,7 +130,7 @@ def line_cells(fold: Fold, slot: int, months: AccountMonths, period: Period, now
         )
         later = start + max(levels_until_ns(fold) - start_ns, 1)
         return (
-            LineCells(slots, period, start, False, amounts, _spilled_among(fold, [(1, start, later)]))
+            LineCells(slots, period, start, False, amounts, _spilled_ranges_among(fold, [(1, start, later)]))
             if is_whole
             else None
         )
@@ -142,15 +144,17 @@ def line_cells(fold: Fold, slot: int, months: AccountMonths, period: Period, now
     ranges = [] if start is None else [(1, start, start + 1)]
     if has_days and (schema.filters or start is None):
         ranges.append((0, start_ns, end_ns))
-    return LineCells(slots, period, start, has_days, spilled_ranges=_spilled_among(fold, ranges))
+    return LineCells(slots, period, start, has_days, spilled_ranges=_spilled_ranges_among(fold, ranges))
 
 
-def _spilled_among(fold: Fold, ranges: Sequence[tuple[int, int, int]]) -> tuple[tuple[int, int, int], ...]:
+def _spilled_ranges_among(
+    fold: Fold, ranges: Sequence[tuple[int, int, int]]
+) -> tuple[tuple[int, int, int], ...]:
     return tuple(one for one in ranges if fold.state.spilled.may_have(*one))
 
 
 class AmountCells:
-    """Computes one billing period's total of a metric over time from cells.
+    """Computes one billing period's total of a time-weighted metric from cells.
 
     It uses the period's cell, the level cell, and the cells of later periods.
 
@@ -167,7 +171,7 @@ class AmountCells:
         self._timeline = Timeline(
             record.schema, record.zone, [bucket], now_ns, months=months, is_first_long=self._carries_over
         )
-        # The period's index in the timeline; piece 0 may be all earlier time.
+        # The period's index among the timeline's pieces. If amounts carry over, piece 0 is all earlier time.
         self._piece = 1 if self._carries_over else 0
         self.is_one_piece = period.start_ns <= now_ns and self._timeline.pieces[self._piece] == (
             period.start_ns,
@@ -186,7 +190,7 @@ class AmountCells:
             if cell is not None and slot == slots[0][0] and self._has_thresholds:
                 flags = cell.alert_flags
             if self._piece:
-                if (amount := self._amount_at_end(fold, account, slot, is_own=start < 0)) is None:
+                if (amount := self._level_at_period_end(fold, account, slot, is_own=start < 0)) is None:
                     return None
                 changes[0] = Changes(0, amount - (changes[1].sum if changes else 0), 0)
             for _, own in self._timeline.totals(changes, ends_ns=ends_ns):
@@ -198,7 +202,7 @@ class AmountCells:
                     )
         return stats_of_total(total, flags)
 
-    def _amount_at_end(self, fold: Fold, account: int, slot: int, *, is_own: bool) -> int | None:
+    def _level_at_period_end(self, fold: Fold, account: int, slot: int, *, is_own: bool) -> int | None:
         """Return the level at the period's end, or None if a later month has no complete cell."""
         (amount, last_ns), start_ns = level_of(fold, account, slot), self._period.end_ns
         while start_ns <= last_ns:

@@ -37,7 +37,7 @@ from tallymark_store.partition.partition import Partition
 
 _MONTHS_MAX: Final = 12  # calendar months that an all-accounts query may span
 _MONTH_NS_MAX: Final = 35 * DAY_NS
-_IRRELEVANT_AGE_NS: Final = 100 * DAY_NS  # a billing's start that long before a period is irrelevant
+_IRRELEVANT_AGE_NS: Final = 100 * DAY_NS  # earlier starts of a billing don't affect a period's layout
 
 
 class Subject(NamedTuple):
@@ -59,7 +59,7 @@ class LineSpec(NamedTuple):
     end_ns: int
     is_sealed: bool
     cells: LineCells | None = None  # None: the line needs a query
-    has_edges: bool = False  # whether the line needs raw events: for a partial day, or for distinct values
+    needs_raw_events: bool = False  # whether raw events are needed: for a partial day, or for distinct values
 
 
 class Layout:
@@ -96,9 +96,9 @@ class Layout:
         return [spec for spec in self._specs if not spec.subject.source.is_feature]
 
     @cached_property
-    def with_edges(self) -> list[LineSpec]:
+    def needing_raw_events(self) -> list[LineSpec]:
         """The lines of metrics that may need raw events."""
-        return [spec for spec in self.usage if spec.has_edges]
+        return [spec for spec in self.usage if spec.needs_raw_events]
 
     @cached_property
     def spilled_ranges(self) -> list[LineCells]:
@@ -111,7 +111,7 @@ class Layout:
         return [spec for spec in self._specs if spec.subject.source.is_feature]
 
 
-def subjects_of(store: Store, partition: Partition) -> list[Subject]:
+def all_subjects(store: Store, partition: Partition) -> list[Subject]:
     """Return all public metrics, followed by all features that track monthly usage."""
     records = sorted(store.catalog.all(), key=lambda record: record.schema.code)
     found = [metric_subject(partition, one) for one in records if not one.schema.is_internal]
@@ -153,7 +153,7 @@ def _feature_subject(
 
 
 def is_wanted(source: LineSource, read: BillsRead) -> bool:
-    """Return whether a read asks for the lines of a source."""
+    """Return whether a read asks for the lines of a metric or a feature."""
     asked = read.asked.features if source.is_feature else read.asked.metrics
     code = grants_metric(source.code) if source.is_feature else source.code
     return (asked is None or source.code in asked) and (
@@ -180,13 +180,13 @@ async def wanted_subjects(
                 )
             others.append(metric_subject(partition, record))
     for code in read.asked.features or ():
-        check_has_months(await store.features.fetch(code), code)
+        check_tracks_usage(await store.features.fetch(code), code)
         await store.catalog.fetch(overage_metric(code))
-    everything = subjects_of(store, partition)
+    everything = all_subjects(store, partition)
     return [one for one in (*everything, *others) if is_wanted(one.source, read)], everything
 
 
-def check_has_months(record: FeatureRecord | None, code: str) -> None:
+def check_tracks_usage(record: FeatureRecord | None, code: str) -> None:
     """Check that a feature exists and tracks monthly usage. Raises NotFoundError or InvalidRequestError."""
     if record is None:
         raise NotFoundError(f"there is no feature {code!r:.80}", code=ErrorCode.NOT_FOUND)
@@ -225,7 +225,7 @@ class Layouts:
         sealing_ns: int,
     ) -> None:
         self._fold = partition.fold
-        self._wanted, self._everything = subjects
+        self._wanted, self._all_subjects = subjects
         self._now_ns, self._sealing_ns = now_ns, sealing_ns
         self._ended_ns = min(read.ended_ns or now_ns, now_ns)
         self._has_usage = read.view is not View.JOINED
@@ -236,7 +236,9 @@ class Layouts:
         self._first_ns = horizons.reviewed_ns if read.view is View.REVIEW else 0
         self._first_month = horizons.month if read.view is View.JOINED else 0
         self._period = read.asked.period
-        self._line: Subject | None = None  # set if the period refers to this subject's own periods
+        self._line_subject: Subject | None = (
+            None  # set if the requested period is one of this subject's periods
+        )
         if read.asked.by_line and len(self._wanted) == 1:
             (subject,) = self._wanted
             month = named_month(self._period, now_ns, subject.zone)
@@ -244,17 +246,17 @@ class Layouts:
             if month is not None and is_billed:
                 self._period = month_spec(month)
             else:
-                self._line = subject
+                self._line_subject = subject
         self.ends = resolve(self._period, now_ns, PeriodType.CALENDAR, 1, UTC)
         self._floor_ns = self.ends.start_ns - _IRRELEVANT_AGE_NS
         if self._period.kind in OWN_KINDS:
             self.ends = Period(now_ns - _MONTH_NS_MAX, now_ns + _MONTH_NS_MAX)
-        self.month = None if self._line is not None else named_month(self._period, now_ns)
-        self._known: dict[object, list[Layout]] = {}
+        self.month = None if self._line_subject is not None else named_month(self._period, now_ns)
+        self._layout_cache: dict[object, list[Layout]] = {}
         self.is_long = len(NO_BILLINGS.named(self._period, now_ns, UTC)) > _MONTHS_MAX
-        if self.is_long and self._line is None and read.accounts is None:
-            raise _too_long()
-        self.common = self._layouts(NO_BILLINGS)
+        if self.is_long and self._line_subject is None and read.accounts is None:
+            raise _too_many_months_error()
+        self.common = self._build_layouts(NO_BILLINGS)
 
     def of(self, months: AccountMonths) -> list[Layout]:
         """Return the layouts of an account with the given billing months."""
@@ -267,9 +269,9 @@ class Layouts:
                 for one in months.billings
             ]
         )
-        found = self._known.get(key)
+        found = self._layout_cache.get(key)
         if found is None:
-            found = self._known[key] = self._layouts(months)
+            found = self._layout_cache[key] = self._build_layouts(months)
         return found
 
     def check_kept(self, accounts: list[int] | None) -> None:
@@ -285,9 +287,12 @@ class Layouts:
             if bill.month < horizons.month if bill.month >= 0 else bill.end_ns <= horizons.start_ns:
                 raise horizons.deleted_error()
 
-    def _layouts(self, months: AccountMonths) -> list[Layout]:
-        if self._line is not None:
-            found = [self._of_range(months, self._line, one) for one in self._own_ranges(months, self._line)]
+    def _build_layouts(self, months: AccountMonths) -> list[Layout]:
+        if self._line_subject is not None:
+            found = [
+                self._single_line_layout(months, self._line_subject, one)
+                for one in self._subject_ranges(months, self._line_subject)
+            ]
         else:
             found = [
                 Layout(bill, partial(self._specs, months, bill), has_ended=self._has_ended(months, bill))
@@ -311,11 +316,11 @@ class Layouts:
             self._line_spec(months, subject, one)
             for subject in self._wanted
             if self._has_usage or subject.source.is_feature
-            for one in self._ranges(months, bill, subject)
+            for one in self._line_ranges(months, bill, subject)
             if not self._first_ns or one.start_ns >= self._first_ns
         ]
 
-    def _ranges(self, months: AccountMonths, bill: BillPeriod, subject: Subject) -> list[Period]:
+    def _line_ranges(self, months: AccountMonths, bill: BillPeriod, subject: Subject) -> list[Period]:
         """Return the time ranges of a bill's lines for one subject.
 
         The current bill has the running line, even if that is a 30-day window which ends in the next month.
@@ -330,13 +335,13 @@ class Layouts:
             return bill.end_ns <= self._ended_ns
         ranges = (
             one
-            for subject in self._everything
+            for subject in self._all_subjects
             for one in line_ranges(months, bill, subject.base, subject.zone)
         )
         return all(one.end_ns <= self._ended_ns for one in ranges)
 
-    def _own_ranges(self, months: AccountMonths, subject: Subject) -> list[Period]:
-        """Resolve the requested period, which doesn't name a month, to a metric's or a feature's ranges."""
+    def _subject_ranges(self, months: AccountMonths, subject: Subject) -> list[Period]:
+        """Return a subject's time ranges for the requested period, if that period doesn't name a month."""
         period, schema = self._period, subject.record.schema
         if subject.source.is_feature:
             return months.named(period, self._now_ns, subject.zone)
@@ -344,10 +349,10 @@ class Layouts:
         if not months.billings or (base is None and period.kind in OWN_KINDS):
             return [resolve(period, self._now_ns, schema.period_type, schema.billing_cycle_day, subject.zone)]
         if self.is_long:
-            raise _too_long()
+            raise _too_many_months_error()
         return months.named(period, self._now_ns, subject.zone, base)
 
-    def _of_range(self, months: AccountMonths, subject: Subject, period: Period) -> Layout:
+    def _single_line_layout(self, months: AccountMonths, subject: Subject, period: Period) -> Layout:
         """Return a layout with a single line, under the bill that contains it or under a dummy bill."""
         specs = [self._line_spec(months, subject, period)]
         is_billed = subject.source.is_feature or not is_internal(subject.source.code)
@@ -363,14 +368,14 @@ class Layouts:
         if subject.source.is_feature:
             return LineSpec(subject, period.start_ns, period.end_ns, period.end_ns < subject.sealed_ns)
         is_sealed = period.end_ns <= months.open_since(subject.record.schema, subject.zone, self._sealing_ns)
-        cells, has_edges = None, self._has_edges(months, subject, period)
+        cells, needs_raw_events = None, self._needs_raw_events(months, subject, period)
         if subject.number >= 0:
             cells = line_cells(self._fold, subject.number, months, period, self._now_ns)
-        if cells is not None and cells.has(keys_for(subject.source, self._group_by)):
-            has_edges = False
-        return LineSpec(subject, period.start_ns, period.end_ns, is_sealed, cells, has_edges)
+        if cells is not None and cells.can_answer(keys_for(subject.source, self._group_by)):
+            needs_raw_events = False
+        return LineSpec(subject, period.start_ns, period.end_ns, is_sealed, cells, needs_raw_events)
 
-    def _has_edges(self, months: AccountMonths, subject: Subject, period: Period) -> bool:
+    def _needs_raw_events(self, months: AccountMonths, subject: Subject, period: Period) -> bool:
         if (
             not months.billings
             or subject.number < 0
@@ -383,7 +388,7 @@ class Layouts:
         )
 
 
-def _too_long() -> InvalidRequestError:
+def _too_many_months_error() -> InvalidRequestError:
     return InvalidRequestError(
         f"billing months can be listed for at most {_MONTHS_MAX} calendar months at a time"
     )

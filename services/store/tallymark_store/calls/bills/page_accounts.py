@@ -15,9 +15,9 @@ from tallymark_protocol.periods.account_months import MARGIN_NS
 from tallymark_protocol.periods.bill_periods import month_bounds, month_number
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.calls.bills.layouts import Layout, Layouts, Subject
-from tallymark_store.calls.bills.stored_bills import months_within, reach_of
+from tallymark_store.calls.bills.stored_bills import months_within, range_covering_bills
 from tallymark_store.calls.bills.usage_lines import UsageLines
-from tallymark_store.corrections.month_accounts import recorded_accounts
+from tallymark_store.corrections.month_accounts import accounts_with_records
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import Fold
@@ -31,8 +31,8 @@ _EXAMINED_MAX: Final = 20_000  # a soft limit on the accounts that a page checks
 _EXAMINED_PER_STEP: Final = 500
 
 
-def needs_lines(fold: Fold, view: View, layout: Layout) -> bool:
-    """Return whether a read must compute current lines for accounts without a billing day."""
+def needs_fresh_lines(fold: Fold, view: View, layout: Layout) -> bool:
+    """Return whether a read must compute a bill's lines afresh, for accounts without a billing day."""
     closings = fold.bills.closed.closings.get(layout.bill.month, ())
     is_closed = any(one.end.has_calendar and not one.end.skipped for one in closings)
     return view is View.REVIEW or (not is_closed and (layout.has_ended or view is not View.CLOSING))
@@ -41,8 +41,8 @@ def needs_lines(fold: Fold, view: View, layout: Layout) -> bool:
 class PageAccounts:
     """Finds the accounts of one page. Call `run` once.
 
-    Accounts come from several sources. Each source gives its first accounts above the cursor. The page ends
-    at the lowest account at which a source was cut off.
+    Accounts come from several inputs, such as cells and stored bills. Each input gives its first accounts
+    above the cursor. The page ends at the lowest account at which an input was cut off.
 
     Args:
         partition: the partition to read.
@@ -71,74 +71,76 @@ class PageAccounts:
         """
         read, fold, layouts = self._read, self._fold, self._layouts
         joined = sorted(account for account in read.joined if account > read.after)
-        self._add(joined[:_JOINED_MAX], has_more=len(joined) > _JOINED_MAX)
-        self._add_first_of(np.fromiter(fold.adjustments.by_account, np.uint64))
-        # Billing months come first: their range is wider, so the calendar months can reuse its cached
-        # accounts.
+        self._add_accounts(joined[:_JOINED_MAX], has_more=len(joined) > _JOINED_MAX)
+        self._add_lowest_accounts(np.fromiter(fold.adjustments.by_account, np.uint64))
+        # Handle billing months first. Their time range is wider, so the accounts that are cached for it can
+        # be reused for the calendar months.
         if layouts.is_long:
-            self._add_first_of(fold.billings.accounts)
+            self._add_lowest_accounts(fold.billings.accounts)
         elif fold.billings.count:
-            await self._add_own_months(subjects, has_plans=has_plans)
+            await self._add_billing_day_accounts(subjects, has_plans=has_plans)
         for layout in layouts.common:
-            if needs_lines(fold, read.view, layout):
+            if needs_fresh_lines(fold, read.view, layout):
                 for spec in layout.features:
                     near = Period(spec.start_ns - MARGIN_NS, spec.start_ns + MARGIN_NS)
-                    self._add_first_of(await self._users_of(spec.subject.number, near))
+                    self._add_lowest_accounts(await self._feature_users(spec.subject.number, near))
                 for spec in layout.usage:
                     accounts, has_more = await self._usage.list_accounts(spec)
-                    self._add(accounts, has_more=has_more)
-        await self._add_stored(has_plans=has_plans)
+                    self._add_accounts(accounts, has_more=has_more)
+        await self._add_stored_bill_accounts(has_plans=has_plans)
         accounts = sorted(account for account in self._found if account <= self._last)
         has_more = self._last < limits.ACCOUNT_ID_MAX or len(accounts) > read.asked.limit
         return accounts[: read.asked.limit], has_more
 
-    def _add(self, accounts: list[int], *, has_more: bool) -> None:
+    def _add_accounts(self, accounts: list[int], *, has_more: bool) -> None:
         self._found.update(accounts)
         if has_more:
             self._last = min(self._last, accounts[-1])
 
-    def _add_first_of(self, accounts: npt.NDArray[np.uint64]) -> None:
+    def _add_lowest_accounts(self, accounts: npt.NDArray[np.uint64]) -> None:
         if self._read.after >= 0:
             accounts = accounts[accounts > np.uint64(self._read.after)]
-        self._add_first(sorted_distinct(accounts[accounts <= np.uint64(self._last)])[: self._count].tolist())
+        self._add_fetched(
+            sorted_distinct(accounts[accounts <= np.uint64(self._last)])[: self._fetch_count].tolist()
+        )
 
     @property
-    def _count(self) -> int:
-        """How many accounts to fetch from each source: one more than the page size."""
+    def _fetch_count(self) -> int:
+        """The number of accounts to fetch from each input: one more than the page size."""
         return self._read.asked.limit + 1
 
-    def _add_first(self, accounts: list[int]) -> None:
-        self._add(accounts, has_more=len(accounts) >= self._count)
+    def _add_fetched(self, accounts: list[int]) -> None:
+        self._add_accounts(accounts, has_more=len(accounts) >= self._fetch_count)
 
-    async def _users_of(self, feature_index: int, starts: Period) -> npt.NDArray[np.uint64]:
+    async def _feature_users(self, feature_index: int, starts: Period) -> npt.NDArray[np.uint64]:
         """Return the next accounts that may have used a feature in a month that starts within `starts`."""
         if feature_index < 0:
             return np.zeros(0, np.uint64)
         ended, after = EndedMonths(self._partition.judged.ledger, self._fold.month_records), self._read.after
-        await ended.load(self._offload, ended.shed_months(starts), after + 1, count=self._count)
-        return np.array(users_of(ended, feature_index, starts, after, self._count), np.uint64)
+        await ended.load(self._offload, ended.shed_months(starts), after + 1, count=self._fetch_count)
+        return np.array(users_of(ended, feature_index, starts, after, self._fetch_count), np.uint64)
 
     # ------------------------------------------------------------ closed bills
 
-    async def _add_stored(self, *, has_plans: bool) -> None:
+    async def _add_stored_bill_accounts(self, *, has_plans: bool) -> None:
         """Add the accounts with stored bills, frozen plan lines or, in a review, settled adjustments."""
         closed, records, read = self._fold.bills.closed, self._fold.month_records, self._read
         months, ends = self._bill_months(), self._layouts.ends
         for month in months:
             if month in closed.entries:
                 entries = closed.between(month, read.after + 1, limits.ACCOUNT_ID_MAX)
-                self._add_first_of(entries["account"])
+                self._add_lowest_accounts(entries["account"])
         kinds = {RecordKind.BILL: sorted(set(months).intersection(records.months(RecordKind.BILL)))}
         if has_plans:
             kinds[RecordKind.FROZEN_PLANS] = months_within(records.months(RecordKind.FROZEN_PLANS), ends)
         if read.view is View.REVIEW:
             kinds[RecordKind.ADJUSTMENT] = months_within(
-                records.months(RecordKind.ADJUSTMENT), reach_of(ends)
+                records.months(RecordKind.ADJUSTMENT), range_covering_bills(ends)
             )
         for kind, month in ((kind, month) for kind, own in kinds.items() for month in own):
-            self._add_first(
-                await recorded_accounts(
-                    records, self._offload, kind, month, after=read.after, count=self._count
+            self._add_fetched(
+                await accounts_with_records(
+                    records, self._offload, kind, month, after=read.after, count=self._fetch_count
                 )
             )
 
@@ -151,19 +153,19 @@ class PageAccounts:
 
     # ------------------------------------------------------------ accounts with a billing day
 
-    async def _add_own_months(self, subjects: Sequence[Subject], *, has_plans: bool) -> None:
-        reach = reach_of(self._layouts.ends)
-        if self._read.view is View.REVIEW or not all(map(self._is_all_closed, self._bill_months())):
+    async def _add_billing_day_accounts(self, subjects: Sequence[Subject], *, has_plans: bool) -> None:
+        reach = range_covering_bills(self._layouts.ends)
+        if self._read.view is View.REVIEW or not all(map(self._is_closed_for_all, self._bill_months())):
             accounts, has_more = await self._usage.active_accounts(reach.start_ns, reach.end_ns)
-            self._add(accounts, has_more=has_more)
+            self._add_accounts(accounts, has_more=has_more)
             for subject in subjects:
                 if subject.source.is_feature:
                     starts = Period(reach.start_ns - 1, reach.end_ns)
-                    self._add_first_of(await self._users_of(subject.number, starts))
+                    self._add_lowest_accounts(await self._feature_users(subject.number, starts))
         if has_plans:
             await self._add_subscribers(reach)
 
-    def _is_all_closed(self, month: int) -> bool:
+    def _is_closed_for_all(self, month: int) -> bool:
         closings = self._fold.bills.closed.closings.get(month, ())
         return any(
             one.end.has_calendar
@@ -183,8 +185,8 @@ class PageAccounts:
             found = [one for one in some if one in self._found or subscriptions.has_plan(one, period)]
             self._found.update(found)
             count += len(found)
-            if count >= self._count or start >= _EXAMINED_MAX:
+            if count >= self._fetch_count or start >= _EXAMINED_MAX:
                 # Add the last examined account even without a plan: it is the next page's cursor.
-                self._add(some[-1:], has_more=True)
+                self._add_accounts(some[-1:], has_more=True)
                 return
             await turns.step()

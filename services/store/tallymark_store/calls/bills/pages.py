@@ -44,8 +44,8 @@ from tallymark_protocol.totals.bill_lines import (
 )
 from tallymark_protocol.wire.codec import encode
 from tallymark_store.calls.bills.layouts import Layout, Layouts, LineSpec, Subject, is_wanted
-from tallymark_store.calls.bills.page_accounts import PageAccounts, needs_lines
-from tallymark_store.calls.bills.stored_bills import StoredBillReader, last_closed
+from tallymark_store.calls.bills.page_accounts import PageAccounts, needs_fresh_lines
+from tallymark_store.calls.bills.stored_bills import StoredBillReader, last_closed_bill
 from tallymark_store.calls.bills.usage_lines import UsageLines
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.billing.frozen_plan_lines import frozen_lines
@@ -56,8 +56,8 @@ from tallymark_store.ledger.reads.plan_usage import PlanUsage
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.partition.partition import Partition
 
-_ACCOUNTS_PER_ITERATION: Final = 50  # takes a few milliseconds on the event loop
-_BILLS_PER_ITERATION: Final = 3  # for a single account
+_ACCOUNTS_PER_ITERATION: Final = 50  # this many take a few milliseconds on the event loop
+_BILLS_PER_ITERATION: Final = 3  # when one account has many
 _PAGE_S: Final = 1.0  # a soft limit per page, checked between accounts
 _PAGE_BYTES: Final = 3 * 1024 * 1024  # a soft limit on a page's usage lines and adjustments
 _ZERO: Final = int128.ZERO
@@ -110,7 +110,7 @@ class BillsPage:
             (sorted(set(read.accounts)), False) if read.accounts is not None else await self._next_accounts()
         )
         if fold.billings.count and len(self._accounts) > 1 and not self._layouts.is_long:
-            count = await self._usage.prepare(self._accounts, self._specs_with_edges)
+            count = await self._usage.prefetch_raw_events(self._accounts, self._specs_needing_raw_events)
             self._accounts, has_more = self._accounts[:count], has_more or count < len(self._accounts)
         self._stored.accounts = self._accounts
         bills: list[BillInfo] = []
@@ -118,7 +118,7 @@ class BillsPage:
         unanswered, done, until_s = [], 0, loop.time() + _PAGE_S
         for done, account in enumerate(self._accounts, 1):
             try:
-                await self._add_account(account, bills, adjustments)
+                await self._add_bills_of_account(account, bills, adjustments)
             except InvalidRequestError as error:
                 unanswered.append(
                     Unanswered(account, self._partition.judged.names.name_of(account) or "", error.message)
@@ -148,26 +148,26 @@ class BillsPage:
             else [],
             read.after < 0
             and flags.is_any_due()
-            and any(needs_lines(fold, read.view, one) for one in self._layouts.common),
+            and any(needs_fresh_lines(fold, read.view, one) for one in self._layouts.common),
             self._partition.judged.rules.terms_ns,
         )
 
     def _shown_sources(self) -> list[LineSource]:
-        """Return the metrics and features of the page's lines, each with the keys that it is grouped by."""
+        """Return the metrics and features of the page's lines, each with its group-by dimensions."""
         deleted = [
             msgspec.structs.replace(source, is_deleted=True)
             for uid, source in self._stored_sources.items()
             if uid not in self._sources and is_wanted(source, self._read)
         ]
-        return [self._with_keys(source) for source in (*self._sources.values(), *deleted)]
+        return [self._with_group_by(source) for source in (*self._sources.values(), *deleted)]
 
-    def _with_keys(self, source: LineSource) -> LineSource:
-        keys = self._keys(source)
+    def _with_group_by(self, source: LineSource) -> LineSource:
+        keys = self._group_by_keys(source)
         return msgspec.structs.replace(
             source, keys=keys, free=[source.free[source.keys.index(key)] for key in keys]
         )
 
-    def _keys(self, source: LineSource) -> list[str]:
+    def _group_by_keys(self, source: LineSource) -> list[str]:
         return keys_for(source, None if self._read.view else self._read.asked.group_by)
 
     async def _next_accounts(self) -> tuple[list[int], bool]:
@@ -176,12 +176,14 @@ class BillsPage:
 
     # ------------------------------------------------------------ one account
 
-    async def _add_account(
+    async def _add_bills_of_account(
         self, account: int, bills: list[BillInfo], adjustments: list[AdjustmentLine]
     ) -> None:
         fold, read = self._fold, self._read
-        months, layouts = self._months[account] if account in self._months else self._months_of(account)
-        if read.view is View.REVIEW and self._is_before_flag(account, layouts):
+        months, layouts = (
+            self._months[account] if account in self._months else self._months_and_layouts(account)
+        )
+        if read.view is View.REVIEW and self._ends_before_review_flag(account, layouts):
             return
         await self._stored.load(account, [layout.bill for layout in layouts])
         own = self._adjustments_of(account, months, layouts)
@@ -191,7 +193,7 @@ class BillsPage:
             if len(layouts) > _BILLS_PER_ITERATION:
                 await self._turns.step()
             layout = self._layouts.for_reading(outline)
-            bill = await self._bill(
+            bill = await self._read_bill(
                 account,
                 layout,
                 keeps_empty=account in self._joined or (bool(own) and read.view >= View.REVIEW),
@@ -202,7 +204,7 @@ class BillsPage:
                 bill = self._with_empty_lines(bill, layout)
             if self._has_plans:
                 usage = PlanUsage(self._ended, account)
-                bill = self._with_plans(bill, usage)
+                bill = self._with_plan_lines(bill, usage)
                 if usage.has_replayed:
                     await self._turns.step()
             if (
@@ -210,11 +212,11 @@ class BillsPage:
                 or account in self._joined
                 or not is_empty(bill)
                 or bill.present is not None
-                or (read.view is View.CLOSING and self._is_reported(bill, layout))
+                or (read.view is View.CLOSING and self._is_listed_in_closing(bill, layout))
             ):
                 found.append(bill)
         if account in self._joined or any(one.settlement is None for one in own):
-            last = last_closed(fold, account, months)
+            last = last_closed_bill(fold, account, months)
             found = [
                 msgspec.structs.replace(bill, open_ns=0 if last is None else last.end_ns) for bill in found
             ]
@@ -223,7 +225,7 @@ class BillsPage:
             adjustments += own
             self._bytes += len(encode(own))
 
-    def _is_before_flag(self, account: int, layouts: list[Layout]) -> bool:
+    def _ends_before_review_flag(self, account: int, layouts: list[Layout]) -> bool:
         """Return whether all lines of the bills end before the change that flagged the account for review.
 
         A query node doesn't know the account's time zone. For a change in a month's first days, it therefore
@@ -236,7 +238,7 @@ class BillsPage:
             spec.end_ns <= flag.since_ns for layout in layouts for spec in (*layout.usage, *layout.features)
         )
 
-    def _with_plans(self, bill: BillInfo, usage: PlanUsage) -> BillInfo:
+    def _with_plan_lines(self, bill: BillInfo, usage: PlanUsage) -> BillInfo:
         """Return a bill with its plan lines added, both to the bill itself and to its `present` lines."""
         account, view, present = bill.account_id, self._read.view, bill.present
         if (view is View.CLOSING and bill.state != "ended") or (bill.keeps_plans and present is None):
@@ -265,16 +267,16 @@ class BillsPage:
             bill, plans=shown, present=present, keeps_plans=bill.keeps_plans or view is View.CLOSING
         )
 
-    def _months_of(self, account: int) -> tuple[AccountMonths, list[Layout]]:
+    def _months_and_layouts(self, account: int) -> tuple[AccountMonths, list[Layout]]:
         months = self._fold.billings.months_of(account) if self._fold.billings.count else NO_BILLINGS
         return months, self._layouts.of(months)
 
-    def _specs_with_edges(self, account: int) -> list[LineSpec]:
-        """Return the usage lines that `_bill` will read for an account and that need raw events."""
+    def _specs_needing_raw_events(self, account: int) -> list[LineSpec]:
+        """Return the usage lines that `_read_bill` will read for an account and that need raw events."""
         view, found = self._read.view, list[LineSpec]()
-        _, layouts = self._months[account] = self._months_of(account)
+        _, layouts = self._months[account] = self._months_and_layouts(account)
         for layout in layouts:
-            if not layout.with_edges:
+            if not layout.needing_raw_events:
                 continue
             is_closed = (
                 layout.bill.is_own
@@ -282,13 +284,13 @@ class BillsPage:
                 and self._closed.is_closed(account, layout.bill)
             )
             if is_closed == (view is View.REVIEW) and (layout.has_ended or view is not View.CLOSING):
-                found += layout.with_edges
+                found += layout.needing_raw_events
         return found
 
-    def _all_lines(self, lines: list[UsageLine], layout: Layout) -> list[UsageLine]:
+    def _padded_usage_lines(self, lines: list[UsageLine], layout: Layout) -> list[UsageLine]:
         known = {(line.uid, line.start_ns): line for line in lines}
         return [
-            known.get((spec.subject.source.uid, spec.start_ns)) or self._usage.empty(spec)
+            known.get((spec.subject.source.uid, spec.start_ns)) or self._usage.empty_line(spec)
             for spec in layout.usage
         ]
 
@@ -299,10 +301,12 @@ class BillsPage:
             or FeatureLine(subject.source.uid, start_ns, end_ns, _ZERO, _ZERO)
             for subject, start_ns, end_ns, *_ in layout.features
         ]
-        return msgspec.structs.replace(bill, usage=self._all_lines(bill.usage, layout), features=features)
+        return msgspec.structs.replace(
+            bill, usage=self._padded_usage_lines(bill.usage, layout), features=features
+        )
 
-    def _is_reported(self, bill: BillInfo, layout: Layout) -> bool:
-        """Return whether a closing reports a bill that it skips: a running bill, or a stored closed bill."""
+    def _is_listed_in_closing(self, bill: BillInfo, layout: Layout) -> bool:
+        """Return whether a read for a closing lists a bill even if empty: a running or a stored bill."""
         return bill.state == "running" or (
             bill.state == "closed" and self._stored.bill(bill.account_id, layout.bill) is not None
         )
@@ -326,7 +330,7 @@ class BillsPage:
             )
         ]
 
-    async def _bill(self, account: int, layout: Layout, *, keeps_empty: bool) -> BillInfo:
+    async def _read_bill(self, account: int, layout: Layout, *, keeps_empty: bool) -> BillInfo:
         view, period = self._read.view, layout.bill
         name = self._partition.judged.names.name_of(account) or ""
         closed = None if view is View.JOINED else self._closed_bill(account, layout, name)
@@ -346,14 +350,14 @@ class BillsPage:
         corrected = self._corrected_lines(account, layout) if view is View.REVIEW else set()
         if view is not View.REVIEW or closed is not None or is_joined or corrected:
             if layout.spilled_ranges:
-                await self._usage.load(layout.spilled_ranges, self._accounts, account)
-            for line in self._usage.without_queries(layout.usage, account):
+                await self._usage.load_spilled_cells(layout.spilled_ranges, self._accounts, account)
+            for line in self._usage.lines_without_queries(layout.usage, account):
                 if not isinstance(line, LineSpec):
                     usage.append(line)
-                elif has_usage(queried := await self._usage.queried(line, account)):
+                elif has_usage(queried := await self._usage.query_line(line, account)):
                     usage.append(queried)
             if keeps_empty:
-                usage = self._all_lines(usage, layout)
+                usage = self._padded_usage_lines(usage, layout)
             if corrected:
                 usage = [
                     msgspec.structs.replace(line, is_corrected=(line.uid, line.start_ns) in corrected)
@@ -412,7 +416,9 @@ class BillsPage:
             if (line.uid in self._sources or is_wanted(source, read)) and (
                 only is None or line.start_ns in only
             ):
-                usage.append(regrouped(line, source.keys, self._keys(source)) if line.groups else line)
+                usage.append(
+                    regrouped(line, source.keys, self._group_by_keys(source)) if line.groups else line
+                )
         self._bytes += len(encode(usage))
         features = [
             one

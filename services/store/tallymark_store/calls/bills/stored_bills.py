@@ -11,7 +11,7 @@ from tallymark_protocol.periods.account_months import MARGIN_NS, AccountMonths
 from tallymark_protocol.periods.bill_periods import BillPeriod, month_number
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.corrections.adjustment_lists import shown
+from tallymark_store.corrections.adjustment_lists import adjustment_for_response
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import Fold
 from tallymark_store.fold.billing.adjustments import ADJUSTMENT_KINDS
@@ -20,11 +20,11 @@ from tallymark_store.fold.month_records import RecordKind
 from tallymark_store.partition.partition import Partition
 
 _LONGEST_NS: Final = 35 * DAY_NS  # the longest possible bill or line
-_FEW_ACCOUNTS: Final = 32  # load so few accounts one by one: their range may span many others
+_FEW_ACCOUNTS: Final = 32  # up to this many are loaded one by one: their range may span many others
 _CACHED_PAGES: Final = 16
 
 
-def reach_of(period: Period) -> Period:
+def range_covering_bills(period: Period) -> Period:
     """Return a range that contains every bill that ends in a period, with all of its lines."""
     return Period(
         max(period.start_ns - _LONGEST_NS - MARGIN_NS, 0), min(period.end_ns + MARGIN_NS, TIME_END_NS)
@@ -37,7 +37,7 @@ def months_within(months: Iterable[int], period: Period) -> list[int]:
     return [month for month in months if first <= month <= last]
 
 
-def last_closed(fold: Fold, account: int, months: AccountMonths) -> BillPeriod | None:
+def last_closed_bill(fold: Fold, account: int, months: AccountMonths) -> BillPeriod | None:
     """Return an account's latest closed bill."""
     return next(fold.bills.closed.periods(account, months), None)
 
@@ -65,7 +65,7 @@ class StoredBillReader:
         self._adjustments = partition.fold.adjustments
         self._offload = offload
         self._view = view
-        self._reach = reach_of(period)
+        self._reach = range_covering_bills(period)
         self._decoder = BillDecoder()
         self._encoded_bills = functools.lru_cache(_CACHED_PAGES)(encoded_bills)
         self._loaded: set[tuple[RecordKind, int]] = set()  # pairs of a kind and a month
@@ -75,10 +75,10 @@ class StoredBillReader:
     async def load(self, account: int, bills: Iterable[BillPeriod]) -> None:
         """Load the month records of an account's bills, and possibly those of the call's later accounts."""
         is_alone = len(self.accounts) <= _FEW_ACCOUNTS
-        closed = [] if self._view is View.JOINED else self._closed_among(account, bills)
+        closed = [] if self._view is View.JOINED else self._closed_periods(account, bills)
         if not closed and self._view < View.REVIEW:
             return
-        wanted = {(kind, month) for month in self._adjusted_months(closed) for kind in ADJUSTMENT_KINDS}
+        wanted = {(kind, month) for month in self._adjustment_months(closed) for kind in ADJUSTMENT_KINDS}
         for bill in closed:
             wanted |= {(RecordKind.BILL, bill.month), (RecordKind.BILL_TEXTS, bill.month)}
             wanted.add((RecordKind.FROZEN_PLANS, month_number(bill.end_ns - 1)))
@@ -88,12 +88,12 @@ class StoredBillReader:
             last = account if is_alone else self.accounts[-1]
             await self._records.load(self._offload, kinds, months, account, last)
 
-    def _closed_among(self, account: int, bills: Iterable[BillPeriod]) -> list[BillPeriod]:
+    def _closed_periods(self, account: int, bills: Iterable[BillPeriod]) -> list[BillPeriod]:
         return [
             bill for bill in bills if bill.month >= 0 and self._fold.bills.closed.is_closed(account, bill)
         ]
 
-    def _adjusted_months(self, bills: Iterable[BillPeriod]) -> list[int]:
+    def _adjustment_months(self, bills: Iterable[BillPeriod]) -> list[int]:
         """Return the months whose records hold the settled adjustments that the given closed bills need."""
         months = self._records.months(RecordKind.ADJUSTMENT)
         if self._view >= View.REVIEW:
@@ -103,7 +103,7 @@ class StoredBillReader:
     def bill(self, account: int, period: BillPeriod) -> BillInfo | None:
         """Return a stored closed bill, or None if the bill is open or was closed without lines."""
         closed = self._fold.bills.closed
-        if not self._closed_among(account, [period]):
+        if not self._closed_periods(account, [period]):
             return None
         records = self._records.of(RecordKind.BILL, period.month, account)
         texts = self._records.of(RecordKind.BILL_TEXTS, period.month, account)
@@ -116,17 +116,19 @@ class StoredBillReader:
     def adjustments(
         self, account: int, months: AccountMonths, bills: Iterable[BillPeriod]
     ) -> list[AdjustmentLine]:
-        """Return an account's open adjustments and at least those that the bills settled, oldest first.
+        """Return an account's open adjustments, and at least those settled by the given bills, oldest first.
 
         A review also gets all adjustments of the lines in the requested period.
         """
         found: list[AdjustmentLine] = []
-        closed = self._closed_among(account, bills)
+        closed = self._closed_periods(account, bills)
         if not closed and self._view < View.REVIEW and account not in self._adjustments.by_account:
             return found
-        for line in self._adjustments.of(account, self._adjusted_months(closed)):
+        for line in self._adjustments.of(account, self._adjustment_months(closed)):
             start_ns, end_ns = line.change.start_ns, line.change.end_ns
             # In a time zone that is ahead of UTC, a month ends before its bill's calendar month does.
             is_month = end_ns - start_ns > 2 * DAY_NS and months.billing_at(end_ns) is None
-            found.append(shown(self._partition, line, end_ns + DAY_NS if is_month else end_ns))
+            found.append(
+                adjustment_for_response(self._partition, line, end_ns + DAY_NS if is_month else end_ns)
+            )
         return found

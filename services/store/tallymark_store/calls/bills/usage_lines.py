@@ -28,9 +28,9 @@ from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 
 ROWS_MAX: Final = limits.QUERY_ROWS_MAX // 2  # a soft limit per page, checked between accounts
-_ACCOUNTS_PER_ITERATION: Final = 25  # takes a few milliseconds on the event loop
+_ACCOUNTS_PER_ITERATION: Final = 25  # this many take a few milliseconds on the event loop
 _LOADED_MAX: Final = 128  # the most accounts whose spilled cells are loaded together
-_PREPARE_S: Final = 1.0  # a soft limit on the planning in `prepare`
+_PREPARE_S: Final = 1.0  # a soft limit on the planning in `prefetch_raw_events`
 
 
 class UsageLines:
@@ -52,16 +52,19 @@ class UsageLines:
             one.source.uid: [one.source.keys.index(key) for key in self._keys_of[one.source.uid]]
             for one in subjects
         }
-        # By a bill's `LineCells.spilled_ranges`: the last loaded account, and how many accounts to load next.
+        # For each set of spilled ranges: the last account that was loaded, and how many to load next.
         self._loaded: dict[object, tuple[int, int]] = {}
-        self._active: dict[tuple[int, int], list[int]] = {}  # cached by time range; up to the page size + 1
+        self._active: dict[
+            tuple[int, int], list[int]
+        ] = {}  # by time range: at most a page of accounts, plus one
         # The results of `list_accounts`, by `id(spec)` and account. None: the account needs a query of its
         # own.
         self._listed: dict[int, dict[int, UsageLine | None]] = {}
-        # The queries that `prepare` planned, by account, `id(spec)`, and whether the query is grouped.
+        # The queries that `prefetch_raw_events` planned, by account, `id(spec)`, and whether the query is
+        # grouped.
         self._prepared: dict[tuple[int, int, bool], SteppedRead[TotalsResult]] = {}
 
-    def _keys(self, spec: LineSpec) -> list[str]:
+    def _group_by_keys(self, spec: LineSpec) -> list[str]:
         return self._keys_of[spec.subject.source.uid]
 
     # ------------------------------------------------------------ all accounts
@@ -80,27 +83,27 @@ class UsageLines:
         return found[:limit], len(found) > limit
 
     async def list_accounts(self, spec: LineSpec) -> tuple[list[int], bool]:
-        """Return the page's accounts that may have a line, and whether more follow. Ignores billing days.
+        """Return the page's accounts that may have this line, and whether more follow. Ignores billing days.
 
         If the line needs raw events, one query reads it for all these accounts, and the results are cached.
         """
-        keys, bounds = self._keys(spec), (spec.start_ns, spec.end_ns)
+        keys, bounds = self._group_by_keys(spec), (spec.start_ns, spec.end_ns)
         if spec.subject.number < 0 or spec.start_ns >= spec.end_ns:
             return [], False
-        if spec.cells is not None and spec.cells.has(keys):
+        if spec.cells is not None and spec.cells.can_answer(keys):
             return await self.active_accounts(*bounds)
         lines = self._listed[id(spec)] = {}
         try:
             is_set = spec.subject.record.schema.aggregation.counts_distinct
-            rows, has_more = await self._list(spec, bounds, keys)
+            rows, has_more = await self._query_rows_by_account(spec, bounds, keys)
             for account, own in rows.items():
-                lines[account] = None if keys and is_set else self._line(spec, own, keys)
+                lines[account] = None if keys and is_set else self._line_from_rows(spec, own, keys)
         except InvalidRequestError:  # the raw events of some account were deleted
             accounts, has_more = await self.active_accounts(*bounds)
             lines |= dict.fromkeys(accounts)
         return list(lines), has_more
 
-    async def _list(
+    async def _query_rows_by_account(
         self, spec: LineSpec, bounds: tuple[int, int], keys: list[str]
     ) -> tuple[dict[int, list[Row]], bool]:
         found: defaultdict[int, list[Row]] = defaultdict(list)
@@ -125,19 +128,21 @@ class UsageLines:
 
     # ------------------------------------------------------------ many accounts with billing days
 
-    async def prepare(self, accounts: Sequence[int], specs_of: Callable[[int], Sequence[LineSpec]]) -> int:
+    async def prefetch_raw_events(
+        self, accounts: Sequence[int], specs_of: Callable[[int], Sequence[LineSpec]]
+    ) -> int:
         """Read the raw events that the accounts' lines need, in one shared scan per metric.
 
-        Returns how many of the accounts were handled: at least one. If a scan fails, `queried` reads each
+        Returns how many of the accounts were handled: at least one. If a scan fails, `query_line` reads each
         line separately.
         """
         partition, loop = self._partition, asyncio.get_running_loop()
         reads, shared = self._reads.of(partition).sharing()
         count, size, until_s = 0, 0, loop.time() + _PREPARE_S
         for count, account in enumerate(accounts, 1):
-            for spec in self.without_queries(specs_of(account), account):
+            for spec in self.lines_without_queries(specs_of(account), account):
                 if isinstance(spec, LineSpec):
-                    size += self._plan(reads, spec, account)
+                    size += self._plan_line_queries(reads, spec, account)
             if not count % _ACCOUNTS_PER_ITERATION:
                 await asyncio.sleep(0)
                 if partition.fold is not self._fold:
@@ -148,21 +153,26 @@ class UsageLines:
             await self._reads.run(partition, shared.read)
         return count
 
-    def _plan(self, reads: Reads, spec: LineSpec, account: int) -> int:
-        """Plan the queries that `queried` needs for a line, and return their number of rows so far."""
-        keys, size = self._keys(spec), 0
+    def _plan_line_queries(self, reads: Reads, spec: LineSpec, account: int) -> int:
+        """Plan the queries that `query_line` needs for a line, and return their number of rows so far."""
+        keys, size = self._group_by_keys(spec), 0
         is_set = spec.subject.record.schema.aggregation.counts_distinct
         for own in [keys, []] if keys and is_set else [keys]:
             with contextlib.suppress(InvalidRequestError):
-                read = reads.plan_totals(self._call(spec, account, own), self._reads.now_ns(self._partition))
+                read = reads.plan_totals(
+                    self._totals_call(spec, account, own), self._reads.now_ns(self._partition)
+                )
                 self._prepared[account, id(spec), bool(own)] = read
                 size += read.size
         return size
 
     # ------------------------------------------------------------ one account
 
-    def without_queries(self, specs: Sequence[LineSpec], account: int) -> list[UsageLine | LineSpec]:
-        """Return an account's non-empty lines. A line that needs `queried` is returned as its `LineSpec`."""
+    def lines_without_queries(self, specs: Sequence[LineSpec], account: int) -> list[UsageLine | LineSpec]:
+        """Return an account's non-empty lines.
+
+        A line that needs `query_line` is returned as its `LineSpec`.
+        """
         found: list[UsageLine | LineSpec] = []
         for spec in specs:
             if spec.subject.number < 0:
@@ -170,12 +180,12 @@ class UsageLines:
             if self._listed and (lines := self._listed.get(id(spec))) is not None:
                 line = lines[account] or spec if account in lines else None
             else:
-                line = self._from_cells(spec, account)
+                line = self._line_from_cells(spec, account)
             if line is not None:
                 found.append(line)
         return found
 
-    def _from_cells(self, spec: LineSpec, account: int) -> UsageLine | LineSpec | None:
+    def _line_from_cells(self, spec: LineSpec, account: int) -> UsageLine | LineSpec | None:
         """Return a line from cells, its `LineSpec` if it needs a query, or None if it has no usage."""
         if spec.cells is None:
             return spec
@@ -192,10 +202,16 @@ class UsageLines:
                 else None
             )
         if stats is None or stats.alert_flags or len(rows) > limits.BILL_GROUPS_MAX:
-            return line if has_usage(line := self._line(spec, rows, self._keys(spec))) else None
+            return (
+                line
+                if has_usage(line := self._line_from_rows(spec, rows, self._group_by_keys(spec)))
+                else None
+            )
         return UsageLine(uid, spec.start_ns, spec.end_ns, stats, spec.is_sealed, rows)
 
-    async def load(self, lines: Sequence[LineCells], accounts: Sequence[int], account: int) -> None:
+    async def load_spilled_cells(
+        self, lines: Sequence[LineCells], accounts: Sequence[int], account: int
+    ) -> None:
         """Load the spilled cells that an account's lines need, in a thread, unless they are in memory.
 
         Reads ahead for the following `accounts`, which must be ascending. The read-ahead doubles each time.
@@ -213,25 +229,25 @@ class UsageLines:
             if not groups.are_loaded():
                 await self._reads.offload(groups.load)
 
-    async def queried(self, spec: LineSpec, account: int) -> UsageLine:
+    async def query_line(self, spec: LineSpec, account: int) -> UsageLine:
         """Read a line by a query.
 
         The line may be empty, and has no groups if they need deleted raw events.
         """
-        keys = self._keys(spec)
+        keys = self._group_by_keys(spec)
         if spec.start_ns >= spec.end_ns:
-            return self.empty(spec)
+            return self.empty_line(spec)
         try:
-            groups = await self._rows(spec, account, keys) if keys else None
+            groups = await self._query_rows(spec, account, keys) if keys else None
         except InvalidRequestError:
             groups = None
         if groups is not None and not spec.subject.record.schema.aggregation.counts_distinct:
-            return self._line(spec, groups, keys)
+            return self._line_from_rows(spec, groups, keys)
         return msgspec.structs.replace(
-            self._line(spec, await self._rows(spec, account, []), []), groups=groups
+            self._line_from_rows(spec, await self._query_rows(spec, account, []), []), groups=groups
         )
 
-    def _call(self, spec: LineSpec, account: int, keys: list[str]) -> StoreTotals:
+    def _totals_call(self, spec: LineSpec, account: int, keys: list[str]) -> StoreTotals:
         return StoreTotals(
             self._partition.partition,
             spec.subject.record.schema.code,
@@ -240,17 +256,17 @@ class UsageLines:
             group_by=keys,
         )
 
-    async def _rows(self, spec: LineSpec, account: int, keys: list[str]) -> list[Row]:
+    async def _query_rows(self, spec: LineSpec, account: int, keys: list[str]) -> list[Row]:
         prepared = self._prepared.pop((account, id(spec), bool(keys)), None)
         if prepared is not None and prepared.done:
             return (await self._reads.run(self._partition, lambda: prepared)).rows
-        reads, partition, call = self._reads, self._partition, self._call(spec, account, keys)
+        reads, partition, call = self._reads, self._partition, self._totals_call(spec, account, keys)
         found = await reads.run(
             partition, lambda: reads.of(partition).plan_totals(call, reads.now_ns(partition))
         )
         return found.rows
 
-    def _line(self, spec: LineSpec, rows: list[Row], keys: list[str]) -> UsageLine:
+    def _line_from_rows(self, spec: LineSpec, rows: list[Row], keys: list[str]) -> UsageLine:
         uid = spec.subject.source.uid
         if not keys:
             return UsageLine(uid, spec.start_ns, spec.end_ns, rows[0].stats, spec.is_sealed)
@@ -260,7 +276,7 @@ class UsageLines:
         return UsageLine(uid, spec.start_ns, spec.end_ns, stats, spec.is_sealed, groups if is_kept else None)
 
     @staticmethod
-    def empty(spec: LineSpec) -> UsageLine:
+    def empty_line(spec: LineSpec) -> UsageLine:
         """Return a line without usage."""
         stats = empty_stats(spec.subject.record.schema.aggregation)
         return UsageLine(spec.subject.source.uid, spec.start_ns, spec.end_ns, stats, spec.is_sealed)

@@ -1,4 +1,4 @@
-"""Voids, amendments and levels: changes that a partition's leader makes in one record, from its own state.
+"""Voids, amendments and levels: changes that a leader derives from its own state and writes as one record.
 
     calls            handles the calls, one at a time for each account and metric
     stored_events    finds the event that a call names

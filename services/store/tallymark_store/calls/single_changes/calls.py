@@ -13,7 +13,7 @@ from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import EventFind, LevelResult, StoreLevel, StoreVoid, VoidResult
 from tallymark_runtime.cluster.late_changes import changed
 from tallymark_runtime.server.handlers import handles
-from tallymark_store.calls.audited_changes import entry_offset
+from tallymark_store.calls.audited_changes import audit_entry_offset
 from tallymark_store.calls.call_orders import LatestCalls
 from tallymark_store.calls.checks import find_metric
 from tallymark_store.calls.reads import ReadCalls
@@ -32,10 +32,10 @@ class SingleChanges:
     def __init__(self, store: Store, reads: ReadCalls, rng: random.Random) -> None:
         self._store = store
         self._reads = reads
-        self._own = OwnEvents(store.appends, store.clock, rng)
-        self._levels = Levels(store, reads, self._own)
+        self._own_events = OwnEvents(store.appends, store.clock, rng)
+        self._levels = Levels(store, reads, self._own_events)
         self._locks: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
-        self._latest = LatestCalls()
+        self._latest_calls = LatestCalls()
 
     @handles
     async def void(self, asked: StoreVoid) -> VoidResult:
@@ -44,27 +44,27 @@ class SingleChanges:
         check_account(name.account_id)
         events = StoredEvents(self._reads, asked.partition, name.account_id)
         if isinstance(call, EventFind):
-            return VoidResult(await events.named(name))
+            return VoidResult(await events.find_named(name))
         metrics = [
             await find_metric(self._store, code) for code in (name.metric_code, *asked.derived_metrics)
         ]
-        async with self._lock(name.account_id, name.metric_code):
+        async with self._account_metric_lock(name.account_id, name.metric_code):
             partition = self._store.leading(asked.partition)
-            made_at = entry_offset(partition, asked.audit)  # the audit entry shares the void's record
+            made_at = audit_entry_offset(partition, asked.audit)  # the audit entry shares the void's record
             # A retry must not void new usage that has reused the event id since the first attempt.
-            _, until = self._latest.note(
+            _, until = self._latest_calls.record_call(
                 call.order, (name.account_id, name.metric_code, *name.event_ids), partition.log_end
             )
             call = msgspec.structs.replace(call, until=min(call.until, until if made_at < 0 else made_at))
             if made_at >= 0:
                 await self._store.wait_committed(partition, made_at + 1)
             try:
-                found = await Void(self._store, events, self._own, asked, call, metrics).run()
+                found = await Void(self._store, events, self._own_events, asked, call, metrics).run()
             except InvalidRequestError:
                 if made_at < 0:
                     raise
                 # An earlier attempt succeeded, and the event has changed since.
-                found = VoidResult(await events.named(name), call.reason)
+                found = VoidResult(await events.find_named(name), call.reason)
         return msgspec.structs.replace(found, until=call.until, is_new=found.is_new or made_at >= 0)
 
     @handles
@@ -75,10 +75,10 @@ class SingleChanges:
         if self._store.catalog.revision < asked.metrics_revision:
             await self._store.catalog.wait_revision(asked.metrics_revision)
         metric = await find_metric(self._store, call.metric_code)
-        async with self._lock(call.account_id, call.metric_code):
+        async with self._account_metric_lock(call.account_id, call.metric_code):
             partition = self._store.leading(asked.partition)
             subject = call.account_id, call.metric_code, call.time_ns, *call.properties.items()
-            if self._latest.note(call.order, subject, 0)[0] > call.order.sequence:
+            if self._latest_calls.record_call(call.order, subject, 0)[0] > call.order.sequence:
                 raise changed("the level of that instant", "was set by a later call of this client")
             return LevelResult(await self._levels.set(partition, metric, call))
 
@@ -86,10 +86,10 @@ class SingleChanges:
         self, partition: Partition, metric: MetricRecord, account: int, since_ns: int
     ) -> None:
         """Run `Levels.restore` under the lock of the account and metric."""
-        async with self._lock(account, metric.schema.code):
+        async with self._account_metric_lock(account, metric.schema.code):
             await self._levels.restore(partition, metric, account, since_ns)
 
-    def _lock(self, account: int, code: str) -> asyncio.Lock:
+    def _account_metric_lock(self, account: int, code: str) -> asyncio.Lock:
         lock = self._locks.get((account, code))
         if lock is None:
             lock = self._locks[account, code] = asyncio.Lock()

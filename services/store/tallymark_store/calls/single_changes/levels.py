@@ -1,4 +1,4 @@
-"""Sets levels by converting each level to a change (a delta) of a metric over time.
+"""Sets levels by converting each level to a change (a delta) of a time-weighted metric.
 
 A level holds until the next level of the same account and dimension values, and other changes are added to
 it. A late level therefore becomes two changes: one at its own time, and the opposite change at the next
@@ -6,7 +6,6 @@ level. A level equal to the current amount is stored as a change of 0, because i
 that arrives late.
 
 A change carries its level as a property. If a backdated change arrives later, `restore` sets the level again.
-
 A change's id contains the number of changes from which it was computed, so concurrent changes conflict.
 """
 
@@ -58,7 +57,7 @@ _MISSING_VALUE: Final = GroupValue(1)
 _ID: Final = re.compile(r"level (?P<name>[0-9a-f]{16}) [0-9]+\.[0-9]+(?P<ends> ends)?")
 
 
-def is_of_level(event_id: str) -> bool:
+def is_level_change_id(event_id: str) -> bool:
     """Return whether an event id belongs to a change that was stored for a level."""
     return _ID.fullmatch(event_id) is not None
 
@@ -69,10 +68,10 @@ class Levels:
     def __init__(self, store: Store, reads: ReadCalls, own: OwnEvents) -> None:
         self._store = store
         self._reads = reads
-        self._own = own
+        self._own_events = own
 
     async def set(self, partition: Partition, metric: MetricRecord, call: LevelSet) -> int:
-        """Set a level, and return its change.
+        """Set a level, and return the difference from the previous amount.
 
         Raises:
             InvalidRequestError: the metric has no such level, or the time lies in a sealed period.
@@ -81,30 +80,34 @@ class Levels:
         if call.is_now:  # a future level would be missing from the next read, and undo the next event
             call = msgspec.structs.replace(call, time_ns=min(call.time_ns, self._now_ns(partition)))
         group, span = (
-            _group_of(metric.schema, call.properties),
+            _dimension_values(metric.schema, call.properties),
             self._amount_span(partition, metric, call.account_id, call.time_ns),
         )
-        name = _name_of(span.start_ns, tuple(sorted(call.properties.items())))
+        name = _amount_hash(span.start_ns, tuple(sorted(call.properties.items())))
         account, code = call.account_id, call.metric_code
-        seen, taken, properties = -1, 0, {**call.properties, LEVEL: str(call.level)}
+        seen, attempt, properties = -1, 0, {**call.properties, LEVEL: str(call.level)}
         if (
             metric.uid not in partition.fold.bills.levels.metrics
             and partition.judged.rules.version >= V12_PLANS_AND_BILLS
         ):
             self._store.control_records.append_correction(partition, LevelsWatch(metric.uid))
         for _ in range(_ATTEMPTS_MAX):
-            latest = None if group else self._latest(partition, metric, call)
-            count, amount = latest or await self._read(partition, call, group, span)
+            latest = None if group else self._count_and_amount_from_cells(partition, metric, call)
+            count, amount = latest or await self._read_count_and_amount(partition, call, group, span)
             change = call.level - amount
-            # The id may be taken although the count is unchanged, because corrections reduce the count.
-            seen, taken = count, taken + 1 if count == seen else 0
-            event_id = f"level {name} {seen}.{taken}"
+            # The id may be in use although the count is unchanged, because corrections reduce the count.
+            seen, attempt = count, attempt + 1 if count == seen else 0
+            event_id = f"level {name} {seen}.{attempt}"
             events = [Event(account, code, change, call.time_ns, properties, id=event_id)]
-            if change and latest is None and (next_ns := await self._next_level(partition, call, name, span)):
+            if (
+                change
+                and latest is None
+                and (next_ns := await self._next_level_ns(partition, call, name, span))
+            ):
                 events.append(Event(account, code, -change, next_ns, call.properties, id=f"{event_id} ends"))
             if latest is None:  # the period may have been sealed during the reads
                 self._amount_span(partition, metric, account, call.time_ns)
-            refused = await self._own.store(partition, events, is_restricted=True)
+            refused = await self._own_events.store(partition, events, is_restricted=True)
             if len(refused) < len(events):
                 return change
             for reason in refused.values():
@@ -119,18 +122,20 @@ class Levels:
 
         Raises as `set`.
         """
-        for span, properties, changes in await self._amounts(partition, metric, account, since_ns):
-            name = _name_of(span.start_ns, tuple(sorted(properties.items())))
+        for span, properties, changes in await self._changes_by_amount(partition, metric, account, since_ns):
+            name = _amount_hash(span.start_ns, tuple(sorted(properties.items())))
             levels = {
                 one.event_time_ns: one
                 for one, _ in changes
-                if LEVEL in one.properties and is_of_level(id_text(one))
+                if LEVEL in one.properties and is_level_change_id(id_text(one))
             }
             if not levels:
                 continue
             code, first_ns = metric.schema.code, min(levels)
             call = LevelSet(account, code, 0, first_ns, properties, CallOrder())
-            count, amount = await self._read(partition, call, _group_of(metric.schema, properties), span)
+            count, amount = await self._read_count_and_amount(
+                partition, call, _dimension_values(metric.schema, properties), span
+            )
             by_time: Counter[int] = Counter()
             for event, value in changes:
                 by_time[event.event_time_ns] += value if event.event_time_ns > first_ns else 0
@@ -142,14 +147,14 @@ class Levels:
                     change = Event(
                         account, code, level - amount, time_ns, {**properties, LEVEL: str(level)}, id=event_id
                     )
-                    if await self._own.store(partition, [change]):
-                        break  # refused: the period is sealed
+                    if await self._own_events.store(partition, [change]):
+                        break  # the change was rejected: the period is sealed
                     amount = level
 
-    async def _amounts(
+    async def _changes_by_amount(
         self, partition: Partition, metric: MetricRecord, account: int, since_ns: int
     ) -> list[tuple[Period, dict[str, str], list[tuple[EventRecord, int]]]]:
-        """Return the span, dimension values and changes of each amount that changes from `since_ns` on."""
+        """Return each amount's time span, dimension values, and changes from `since_ns` on."""
         schema, schemas = metric.schema, partition.fold.schemas
         stored, times = StoredEvents(self._reads, partition.partition, account), (since_ns, TIME_END_NS)
         events = [(one, 1) for one in await stored.read(schema.code, times=times, corrected=False)]
@@ -199,8 +204,10 @@ class Levels:
             return months.period_at(schema, metric.zone, time_ns)
         return ALL_TIME
 
-    def _latest(self, partition: Partition, metric: MetricRecord, call: LevelSet) -> tuple[int, int] | None:
-        """The fast path of `_read`, from period cells alone.
+    def _count_and_amount_from_cells(
+        self, partition: Partition, metric: MetricRecord, call: LevelSet
+    ) -> tuple[int, int] | None:
+        """The fast path of `_read_count_and_amount`, from period cells alone.
 
         Returns None unless the metric has no parts and the level is later than all of its changes.
         """
@@ -219,13 +226,13 @@ class Levels:
         try:
             found = running_amount(fold, call.account_id, slot, call.time_ns, carries_over=carries_over)
         except DamagedError:
-            return None  # `_read` meets the same damage, and handles it
+            return None  # `_read_count_and_amount` meets the same damage, and handles it
         may_have_later_periods = found.end_ns <= self._now_ns(partition) + limits.TIME_FUTURE_NS_MAX
         if found.last_ns > call.time_ns or (carries_over and may_have_later_periods):
             return None
         return found.earlier_events + found.changes.events, found.opening + found.changes.sum
 
-    async def _read(
+    async def _read_count_and_amount(
         self, partition: Partition, call: LevelSet, group: dict[str, GroupValue], span: Period
     ) -> tuple[int, int]:
         """Return the number of an amount's changes, and the amount at the level's time."""
@@ -261,7 +268,9 @@ class Levels:
             amount += int128.from_bytes((await stats_in(passed_ns, call.time_ns + 1)).sum)
         return count, amount
 
-    async def _next_level(self, partition: Partition, call: LevelSet, name: str, span: Period) -> int | None:
+    async def _next_level_ns(
+        self, partition: Partition, call: LevelSet, name: str, span: Period
+    ) -> int | None:
         """Return the time of the amount's next level after the call's level, or None."""
         events = StoredEvents(self._reads, partition.partition, call.account_id)
         later = await events.read(call.metric_code, times=(call.time_ns + 1, span.end_ns), corrected=False)
@@ -295,11 +304,11 @@ def _count_in_level_cells(fold: Fold, call: LevelSet, group: dict[str, GroupValu
 
 
 @functools.lru_cache(4_096)
-def _name_of(start_ns: int, properties: tuple[tuple[str, str], ...]) -> str:
+def _amount_hash(start_ns: int, properties: tuple[tuple[str, str], ...]) -> str:
     return hashlib.blake2b(json.dumps([start_ns, properties]).encode(), digest_size=8).hexdigest()
 
 
-def _group_of(schema: MetricSchema, properties: dict[str, str]) -> dict[str, GroupValue]:
+def _dimension_values(schema: MetricSchema, properties: dict[str, str]) -> dict[str, GroupValue]:
     """Return the dimension values whose level is set. Raises InvalidRequestError."""
     if not schema.aggregation.is_over_time:
         raise InvalidRequestError(

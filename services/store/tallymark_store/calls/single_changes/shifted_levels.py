@@ -64,9 +64,9 @@ class ShiftedLevels:
         """
         stale = partition.fold.bills.levels
         if stale.accounts or stale.loads:
-            await shield(shared_task(self._restore_stale(partition)))
+            await shield(shared_task(self._restore_stale_levels(partition)))
 
-    async def _restore_stale(self, partition: Partition) -> None:
+    async def _restore_stale_levels(self, partition: Partition) -> None:
         async with self._locks[partition.partition]:
             stale, as_of = partition.fold.bills.levels, partition.applied
             loads, accounts = dict(stale.loads), iter(sorted(stale.accounts.items()))
@@ -83,7 +83,7 @@ class ShiftedLevels:
 
     async def _restore_after_load(self, partition: Partition, uid: int, load: int) -> None:
         """Restore the levels of a load's accounts, or of all accounts if the load was deleted."""
-        record = self._record_of(partition, load) or self._record_of(partition, uid)
+        record = self._current_metric(partition, load) or self._current_metric(partition, uid)
         after = -1
         while record is not None:
             call = StoreTotals(
@@ -102,14 +102,17 @@ class ShiftedLevels:
             after = rows[-1].account_id
 
     async def _restore_account(self, partition: Partition, uid: int, account: int, since_ns: int) -> None:
-        record = self._record_of(partition, uid)
+        record = self._current_metric(partition, uid)
         try:
             if record is not None:
                 await self._restore(partition, record, account, since_ns)
-        except (InvalidRequestError, NotFoundError) as error:  # erased, sealed, or without raw events
+        except (
+            InvalidRequestError,
+            NotFoundError,
+        ) as error:  # the account is erased, or events are sealed or deleted
             _log.warning("the levels of account %d can't be restored: %s", account, error.message)
 
-    def _record_of(self, partition: Partition, uid: int) -> MetricRecord | None:
+    def _current_metric(self, partition: Partition, uid: int) -> MetricRecord | None:
         slot = partition.fold.schemas.slot_of_uid(uid)
         record = (
             None if slot < 0 else self._store.catalog.get(partition.fold.schemas.record(slot).schema.code)

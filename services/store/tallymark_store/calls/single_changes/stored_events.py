@@ -63,7 +63,7 @@ class StoredEvents:
                 return found
             call = msgspec.structs.replace(call, from_offset=page.next_offset)
 
-    async def named(self, name: EventName) -> EventRecord:
+    async def find_named(self, name: EventName) -> EventRecord:
         """Return the event that a caller names.
 
         Raises:
@@ -71,9 +71,9 @@ class StoredEvents:
             InvalidRequestError: the event belongs to a load, or several events have the id.
         """
         if name.place is None:
-            found = await self._with_id(name.metric_code, name.event_ids) if name.event_ids else None
+            found = await self._event_with_id(name.metric_code, name.event_ids) if name.event_ids else None
         else:
-            found = await self._at(name.metric_code, name.place[1])
+            found = await self._event_at_offset(name.metric_code, name.place[1])
             if found is not None and found.partition != name.place[0]:
                 found = None
         if found is None:
@@ -84,16 +84,20 @@ class StoredEvents:
             )
         return found
 
-    async def derived(self, event: EventRecord, event_id: str, until: int = OFFSET_END) -> EventRecord | None:
-        """Return the event with a derived id that is stored after `event` and below `until`, or None."""
-        found = await self._with_id(event.metric_code, [encode_event_id(event_id)], (event.offset, until))
+    async def find_later_by_id(
+        self, event: EventRecord, event_id: str, until: int = OFFSET_END
+    ) -> EventRecord | None:
+        """Return the event with `event_id` that is stored after `event` and below offset `until`, or None."""
+        found = await self._event_with_id(
+            event.metric_code, [encode_event_id(event_id)], (event.offset, until)
+        )
         return None if found is None or found.load else found
 
-    async def _at(self, code: str, offset: int) -> EventRecord | None:
+    async def _event_at_offset(self, code: str, offset: int) -> EventRecord | None:
         found = await self.read(code, offsets=(offset, offset + 1)) if 0 <= offset < OFFSET_END else []
         return next(iter(found), None)
 
-    async def _with_id(
+    async def _event_with_id(
         self, code: str, ids: Sequence[bytes], offsets: tuple[int, int] = (0, OFFSET_END)
     ) -> EventRecord | None:
         """Return the event with the id `ids[0]`, or else an event with another of the ids.
@@ -114,5 +118,5 @@ class StoredEvents:
                 found = alone[0]
                 break
         while found is not None and found.replaced_by >= 0:
-            found = await self._at(code, found.replaced_by)
+            found = await self._event_at_offset(code, found.replaced_by)
         return found

@@ -43,10 +43,10 @@ from tallymark_protocol.model import Event, OperationType
 from tallymark_protocol.rules import audit
 from tallymark_protocol.rules.corrections import sealed_change_error, sealed_error
 from tallymark_protocol.values.identifiers import encode_event_id
-from tallymark_store.calls.single_changes.levels import is_of_level
+from tallymark_store.calls.single_changes.levels import is_level_change_id
 from tallymark_store.calls.single_changes.stored_events import OFFSET_END, StoredEvents, place_of
 from tallymark_store.corrections.selection import backfilled_offset, derived_copies, id_text
-from tallymark_store.corrections.settled_events import settled_among
+from tallymark_store.corrections.settled_events import settled_usage_among
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
 from tallymark_store.ledger.updates.cap_corrections import capped_properties
@@ -56,10 +56,10 @@ _ATTEMPTS_MAX: Final = 8  # retries while older SDKs or corrections change the e
 _RECORD_EVENTS_MAX: Final = (1 + limits.SOURCE_METRICS_MAX) * limits.APPEND_EVENTS_MAX
 
 
-class _VoidRecords(NamedTuple):
+class _DerivedVoidPlan(NamedTuple):
     """What is needed to void an event's counterparts in derived metrics."""
 
-    subtracted: list[EventRecord]  # the events that are voided by a subtracted copy
+    subtracted: list[EventRecord]  # the counterparts to void by storing a subtracted copy
     recounts: list[CorrectionTerms]
 
 
@@ -86,7 +86,7 @@ class Void:
     ) -> None:
         self._store = store
         self._events = events
-        self._own = own
+        self._own_events = own
         self._asked = asked
         self._call = call
         self._metric, *self._derived = metrics
@@ -102,8 +102,8 @@ class Void:
             UnavailableError: the leadership has ended, or concurrent calls keep changing the event.
         """
         for _ in range(_ATTEMPTS_MAX):
-            event = await self._events.named(self._call.event)
-            if is_of_level(id_text(event)):  # all later levels would shift
+            event = await self._events.find_named(self._call.event)
+            if is_level_change_id(id_text(event)):  # all later levels would shift
                 raise InvalidRequestError(
                     f"the event at {place_of(event)} belongs to a level: set the right level for the same "
                     "instant"
@@ -123,29 +123,29 @@ class Void:
 
     async def _void(self, event: EventRecord) -> VoidResult | None:
         first = event  # the event before any amendments
-        while (copy := await self._copy_of(event)) is not None:
-            # An id also refers to the replacement of its event, and to new usage that reused the id after a
-            # void.
-            after = await self._amended_to(event) if self._is_by_id else None
+        while (copy := await self._find_voiding_copy(event)) is not None:
+            # If the call names the event by id, follow the id: to the event's replacement, or to new usage
+            # that reused the id after a void.
+            after = await self._find_replacement(event) if self._is_by_id else None
             if after is None and self._is_by_id:
-                after = await self._usage_after(first)
+                after = await self._find_id_reuse(first)
                 first = after or first
             if after is None:
-                return await self._voided_before(event, copy)
+                return await self._already_voided_result(event, copy)
             event = after
         if event.correction or not self._metric.schema.aggregation.subtracts:
-            return self._by_correction(event, None)
-        return await self._by_copies(event, None)
+            return self._request_correction(event, None)
+        return await self._store_voiding_copies(event, None)
 
     async def _amend(self, event: EventRecord, amendment: Amendment) -> VoidResult | None:
         if amendment.time_ns is not None:  # the judge would silently move a sealed change to the open period
             self._check_adjustable(event.account_id, amendment.time_ns)
-        while (copy := await self._copy_of(event)) is not None:
-            after = await self._usage_after(event) if self._is_by_id else None
+        while (copy := await self._find_voiding_copy(event)) is not None:
+            after = await self._find_id_reuse(event) if self._is_by_id else None
             if after is None:
-                return await self._amended_before(event, copy, _amended(event, amendment))
+                return await self._already_amended_result(event, copy, _amended_event(event, amendment))
             event = after
-        amended = _amended(event, amendment)
+        amended = _amended_event(event, amendment)
         if event.correction:
             raise InvalidRequestError(
                 f"the correction {event.correction!r} removed the event at {place_of(event)}: amend the "
@@ -153,14 +153,14 @@ class Void:
                 "or send a new event"
             )
         if self._metric.schema.aggregation.subtracts:
-            return await self._by_copies(event, amended)
-        if _is_equal(amended, event):  # a retry finds the replacement that the first attempt stored
+            return await self._store_voiding_copies(event, amended)
+        if _has_same_content(amended, event):  # a retry finds the replacement that the first attempt stored
             return VoidResult(event, self._call.reason)
-        return self._by_correction(event, _difference(event, amended))
+        return self._request_correction(event, _minimal_amendment(event, amended))
 
     # ------------------------------------------------------------ the results of earlier calls
 
-    async def _copy_of(self, event: EventRecord) -> EventRecord | None:
+    async def _find_voiding_copy(self, event: EventRecord) -> EventRecord | None:
         """Return the copy that voids an event, or None.
 
         Also finds copies older than the deduplication window.
@@ -177,31 +177,35 @@ class Void:
                 return next(iter(copies), None)
         return None
 
-    async def _amended_to(self, event: EventRecord) -> EventRecord | None:
-        return await self._events.derived(event, id_of_amended(event.partition, event.offset))
+    async def _find_replacement(self, event: EventRecord) -> EventRecord | None:
+        return await self._events.find_later_by_id(event, id_of_amended(event.partition, event.offset))
 
-    async def _usage_after(self, event: EventRecord) -> EventRecord | None:
-        return await self._events.derived(event, id_of_next(event.partition, event.offset), self._call.until)
+    async def _find_id_reuse(self, event: EventRecord) -> EventRecord | None:
+        return await self._events.find_later_by_id(
+            event, id_of_next(event.partition, event.offset), self._call.until
+        )
 
-    async def _voided_before(self, event: EventRecord, copy: EventRecord) -> VoidResult:
-        """Return the result for an already voided event, with any recounts that an interrupted call left."""
+    async def _already_voided_result(self, event: EventRecord, copy: EventRecord) -> VoidResult:
+        """Return the result for an already voided event, with the recounts that are still to be done."""
         reason = copy.properties.get(REASON, "")
-        plan = await self._plan_for_derived(event, reason)
+        plan = await self._plan_derived_voids(event, reason)
         shown = msgspec.structs.replace(event, properties=voided_properties(copy.properties))
         return VoidResult(shown, reason, recounts=plan.recounts)
 
-    async def _amended_before(self, event: EventRecord, copy: EventRecord, amended: Event) -> VoidResult:
+    async def _already_amended_result(
+        self, event: EventRecord, copy: EventRecord, amended: Event
+    ) -> VoidResult:
         """Return the result of an earlier, identical amendment.
 
         Raises InvalidRequestError if there is none.
         """
-        stored = await self._amended_to(event)
-        if stored is not None and not _is_equal(amended, stored):
+        stored = await self._find_replacement(event)
+        if stored is not None and not _has_same_content(amended, stored):
             raise InvalidRequestError(
                 f"the event at {place_of(event)} was already amended: amend the event that replaced it"
             )
-        if stored is not None and await self._copy_of(stored) is None:
-            return await self._voided_before(event, copy)
+        if stored is not None and await self._find_voiding_copy(stored) is None:
+            return await self._already_voided_result(event, copy)
         why = f", because of {copy.properties[REASON]!r}" if copy.properties.get(REASON) else ""
         raise InvalidRequestError(
             f"the event at {place_of(event)} was already voided{why}, and doesn't count: send a new event"
@@ -209,11 +213,11 @@ class Void:
 
     # ------------------------------------------------------------ voiding by a correction
 
-    def _by_correction(self, event: EventRecord, amendment: Amendment | None) -> VoidResult:
-        terms, is_done = self._correction_of(self._metric, event, amendment, self._call.reason)
+    def _request_correction(self, event: EventRecord, amendment: Amendment | None) -> VoidResult:
+        terms, is_done = self._correction_terms(self._metric, event, amendment, self._call.reason)
         return VoidResult(event, terms.reason, recounts=[] if is_done else [terms])
 
-    def _correction_of(
+    def _correction_terms(
         self, metric: MetricRecord, event: EventRecord, amendment: Amendment | None, reason: str
     ) -> tuple[CorrectionTerms, bool]:
         """Return the terms of the correction for one event, and whether it is already applied."""
@@ -235,26 +239,26 @@ class Void:
 
     # ------------------------------------------------------------ voiding by subtracted copies
 
-    async def _plan_for_derived(self, event: EventRecord, reason: str) -> _VoidRecords:
-        plan = _VoidRecords([], [])
-        originals = await self._stored_with(event, event.metric_code) if self._derived else []
+    async def _plan_derived_voids(self, event: EventRecord, reason: str) -> _DerivedVoidPlan:
+        plan = _DerivedVoidPlan([], [])
+        originals = await self._events_stored_with(event, event.metric_code) if self._derived else []
         for metric in self._derived:
             code, aggregation = metric.schema.code, metric.schema.aggregation
-            counted = await self._stored_with(event, code)
+            counted = await self._events_stored_with(event, code)
             counterpart = derived_copies(originals, counted, has_values=aggregation.has_values).get(
                 event.offset
             )
-            counterpart = counterpart or await self._backfilled(event, code)
+            counterpart = counterpart or await self._find_backfilled_copy(event, code)
             if counterpart is None:
                 continue
             if counterpart.load or counterpart.correction or not aggregation.subtracts:
-                terms, is_done = self._correction_of(metric, counterpart, None, reason)
+                terms, is_done = self._correction_terms(metric, counterpart, None, reason)
                 plan.recounts.extend([] if is_done else [terms])
-            elif await self._copy_of(counterpart) is None:
+            elif await self._find_voiding_copy(counterpart) is None:
                 plan.subtracted.append(counterpart)
         return plan
 
-    async def _backfilled(self, event: EventRecord, code: str) -> EventRecord | None:
+    async def _find_backfilled_copy(self, event: EventRecord, code: str) -> EventRecord | None:
         """Return the event's backfilled copy in a derived metric, or None.
 
         Such a copy is voided by a correction, whose effect ends when the load is replaced.
@@ -268,7 +272,7 @@ class Void:
             (one for one in found if one.load == name and backfilled_offset(one) == event.offset), None
         )
 
-    async def _stored_with(self, event: EventRecord, code: str) -> list[EventRecord]:
+    async def _events_stored_with(self, event: EventRecord, code: str) -> list[EventRecord]:
         """Return a metric's events that have the same time as `event`, and may follow it in its record."""
         if self._partition.fold.schemas.slot_of(code) < 0:
             return []
@@ -278,9 +282,9 @@ class Void:
         )
         return [one for one in await self._events.read(code, times=times, offsets=offsets) if not one.load]
 
-    async def _by_copies(self, event: EventRecord, amended: Event | None) -> VoidResult | None:
+    async def _store_voiding_copies(self, event: EventRecord, amended: Event | None) -> VoidResult | None:
         reserved = await self._reservation_properties(event)
-        plan, entry = await self._plan_for_derived(event, self._call.reason), self._asked.audit
+        plan, entry = await self._plan_derived_voids(event, self._call.reason), self._asked.audit
         if plan.recounts and entry is not None:
             return VoidResult(event, self._call.reason, recounts=plan.recounts)
         subtracted = [event, *plan.subtracted]
@@ -294,12 +298,13 @@ class Void:
         # call.
         extra_properties = reserved if amended is None else reserved | {AMENDED: "yes"}
         events = [
-            self._copy(one, part, extra_properties) for one, part in zip(subtracted, parts, strict=True)
+            self._make_voiding_copy(one, part, extra_properties)
+            for one, part in zip(subtracted, parts, strict=True)
         ]
         if amended is not None:
             counting = self._store.derived_metrics.counting(event.metric_code)
             events.insert(0, amended)
-            events += [  # a metric that is no longer derived gets no copy automatically
+            events += [  # the store copies a new event only to metrics that are still derived
                 msgspec.structs.replace(
                     amended,
                     metric_code=counterpart.metric_code,
@@ -311,7 +316,7 @@ class Void:
         if entry is not None:
             entry = msgspec.structs.replace(entry, subject=f"the event at {place_of(event)}")
             events.append(audit.event_of(audit.finished(entry, entry.requested_ns)))
-        refused = await self._own.store(self._partition, events)
+        refused = await self._own_events.store(self._partition, events)
         for reason in refused.values():
             if reason is Reason.PERIOD_SEALED:
                 self._check_adjustable(event.account_id, event.event_time_ns)
@@ -328,7 +333,7 @@ class Void:
         They are added to the event's voiding copy.
         """
         keys, found = capped_properties(self._partition.judged.ledger, [event.account_id]), dict[str, str]()
-        for code, settled in settled_among([event], keys or set()).items():
+        for code, settled in settled_usage_among([event], keys or set()).items():
             if self._partition.fold.schemas.slot_of(grants_metric(code)) >= 0:
                 ids = [encode_event_id(name) for _, name in settled.events]
                 made = await self._events.read(grants_metric(code), times=settled.times, ids=ids)
@@ -350,7 +355,7 @@ class Void:
         is_current = metric is not None and part is not None and part.schema.filters == metric.schema.filters
         return part.schema.code if is_current and part is not None else ""
 
-    def _copy(self, event: EventRecord, part: str, extra_properties: dict[str, str]) -> Event:
+    def _make_voiding_copy(self, event: EventRecord, part: str, extra_properties: dict[str, str]) -> Event:
         schemas = self._partition.fold.schemas
         undeclared = undeclared_in(
             schemas, schemas.slot_of(event.metric_code), event.properties, event.offset
@@ -381,7 +386,7 @@ class Void:
             raise sealed_change_error()
 
 
-def _amended(event: EventRecord, amendment: Amendment) -> Event:
+def _amended_event(event: EventRecord, amendment: Amendment) -> Event:
     properties = {**event.properties, **amendment.properties}
     return Event(
         event.account_id,
@@ -394,7 +399,7 @@ def _amended(event: EventRecord, amendment: Amendment) -> Event:
     )
 
 
-def _is_equal(amended: Event, stored: EventRecord) -> bool:
+def _has_same_content(amended: Event, stored: EventRecord) -> bool:
     return (amended.value, amended.timestamp, amended.properties) == (
         stored.value,
         stored.event_time_ns,
@@ -402,7 +407,7 @@ def _is_equal(amended: Event, stored: EventRecord) -> bool:
     )
 
 
-def _difference(event: EventRecord, amended: Event) -> Amendment:
+def _minimal_amendment(event: EventRecord, amended: Event) -> Amendment:
     """Return an amendment with only the changed fields, so that equal changes have equal terms."""
     value, time_ns = amended.value, amended.timestamp
     properties = dict.fromkeys(event.properties) | dict(amended.properties or {})

@@ -12,7 +12,7 @@ from tallymark_store.calls.deleted_months import first_kept_ns
 from tallymark_store.calls.what_if.caps import CapReplay, new_caps
 from tallymark_store.calls.what_if.days import AccountDays
 from tallymark_store.calls.what_if.drafts import Draft
-from tallymark_store.calls.what_if.outcomes import Drawn, Outcome, outcome_of
+from tallymark_store.calls.what_if.outcomes import IntervalUsage, Outcome, replay_outcome
 from tallymark_store.calls.what_if.single_allowances import has_grants, outcomes_of_single_allowance
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.recount.ended_months import EndedMonths
@@ -64,15 +64,15 @@ class AccountComparison:
         self._actual: Outcome | None = None
         self._is_within_feature = recount_start.append_ns <= self.times.start_ns
 
-    def drafted(self) -> Ledger:
+    def draft_ledger(self) -> Ledger:
         """Return the ledger in which the account has the draft."""
         return self._draft.ledger_of(self._account, self._feature_index, self.times.start_ns, self._now_ns)
 
-    def _outcome(
+    def _replay_outcome(
         self, ledger: Ledger, measured: Sequence[UsageRow] | None, *, skips_measuring: bool
     ) -> Outcome | None:
         ended = EndedMonths(ledger, self._partition.fold.month_records)
-        return outcome_of(
+        return replay_outcome(
             ended, self._account, self._feature_index, self.times, measured, skips_measuring=skips_measuring
         )
 
@@ -89,7 +89,9 @@ class AccountComparison:
                 ended, self._draft, self._account, self._feature_index, self._months, self._now_ns
             )
             self._actual, what_if = both or (None, None)
-        what_if = what_if or self._outcome(self.drafted(), measured, skips_measuring=measured is not None)
+        what_if = what_if or self._replay_outcome(
+            self.draft_ledger(), measured, skips_measuring=measured is not None
+        )
         subscription = self._draft.subscription(self._account, self._now_ns)
         if subscription is None and what_if is not None and not (what_if.intervals and what_if.has_default):
             self.gaps.clear()
@@ -97,7 +99,11 @@ class AccountComparison:
         self._actual = actual = self._actual or self._actual_outcome(what_if)
         if what_if is None:
             return None
-        caps = self._caps(costs, subscription, what_if) if self._draft.has_caps and what_if.intervals else []
+        caps = (
+            self._cap_excesses(costs, subscription, what_if)
+            if self._draft.has_caps and what_if.intervals
+            else []
+        )
         code = self._ledger.features[self._feature_index].feature.code
         if self._partition.refusals.of(self._account, self._feature_index, code).count:
             self.gaps.add(("refused", ""))
@@ -106,8 +112,8 @@ class AccountComparison:
         ):
             self.gaps.add(("window", ""))
         days = AccountDays(costs, self._account, self.times.end_ns)
-        replayed = self._replayed(actual, days), self._replayed(what_if, days)
-        return [WhatIfRow(self._account, code, _effect(actual, what_if, caps), *replayed, caps)]
+        replayed = self._summarize_by_month(actual, days), self._summarize_by_month(what_if, days)
+        return [WhatIfRow(self._account, code, _draft_effect(actual, what_if, caps), *replayed, caps)]
 
     def _actual_outcome(self, what_if: Outcome | None) -> Outcome:
         """Return the account's real outcome.
@@ -120,41 +126,43 @@ class AccountComparison:
             or not self._is_within_feature
             or has_grants(self._ledger, self._account, self._feature_index)
         ):
-            found = self._outcome(self._ledger, None, skips_measuring=True)
+            found = self._replay_outcome(self._ledger, None, skips_measuring=True)
             assert found is not None, "nothing is measured"
             return found
         left = self._ledger.balance(self._account, self._feature_index, self._now_ns, self._now_ns).left
-        intervals = [Drawn(*one[:3], 0, 0) for one in what_if.intervals]
+        intervals = [IntervalUsage(*one[:3], 0, 0) for one in what_if.intervals]
         return what_if._replace(intervals=intervals, left=None if left == UNLIMITED else max(left, 0))
 
-    def _caps(
+    def _cap_excesses(
         self, costs: DailyCosts, subscription: tuple[str, Phase] | None, what_if: Outcome
     ) -> list[CapExcess]:
-        drafted, times = self.drafted(), self.times
+        draft_ledger, times = self.draft_ledger(), self.times
         if subscription is not None:
             timeline = self._ledger.subscriptions.of(self._account)[subscription[0]]
             times = Period(max(times.start_ns, started_ns(timeline, subscription[1])), times.end_ns)
         found, replay = (
             [],
-            CapReplay(drafted, costs, self._account, self._feature_index, times, what_if.intervals),
+            CapReplay(draft_ledger, costs, self._account, self._feature_index, times, what_if.intervals),
         )
-        for effective in new_caps(self._ledger, drafted, self._account, self._feature_index, self._now_ns):
+        for effective in new_caps(
+            self._ledger, draft_ledger, self._account, self._feature_index, self._now_ns
+        ):
             if (excess := replay.excess(effective)) is None:
                 self.gaps.add(("cap", effective.cap.code))
             elif excess.windows:
                 found.append(excess)
         return found
 
-    def _replayed(self, outcome: Outcome, days: AccountDays) -> Replayed:
+    def _summarize_by_month(self, outcome: Outcome, days: AccountDays) -> Replayed:
         months, intervals, position = [], outcome.intervals, 0
         over_from = refused_from = None
         for month in self._months:
             cost = over = beyond_limit = 0
             while position < len(intervals) and (one := intervals[position]).first_ns < month.end_ns:
                 if one.over and over_from is None:
-                    over_from = days.day_of_last(intervals, position, one.over)
+                    over_from = days.day_of_final_units(intervals, position, one.over)
                 if one.beyond_limit and refused_from is None:
-                    refused_from = days.day_of_last(intervals, position, one.beyond_limit)
+                    refused_from = days.day_of_final_units(intervals, position, one.beyond_limit)
                 cost, over, beyond_limit = cost + one.cost, over + one.over, beyond_limit + one.beyond_limit
                 position += 1
             amounts = map(int128.to_bytes, (cost - over, over, beyond_limit))
@@ -169,7 +177,7 @@ class AccountComparison:
         )
 
 
-def _effect(actual: Outcome, what_if: Outcome, caps: Sequence[CapExcess]) -> WhatIfEffect:
+def _draft_effect(actual: Outcome, what_if: Outcome, caps: Sequence[CapExcess]) -> WhatIfEffect:
     """Return whether the draft is better or worse for the account, or the same.
 
     Compares refused usage, then overage, then the use of credits, and last whether anything is left now.

@@ -43,10 +43,10 @@ class WhatIfCalls:
     ) -> WhatIfPage:
         """Replay accounts from the step's cursor on, until a limit is reached. Raises TallymarkError."""
         async with self._lock:
-            return await _Step(self._recounts, partition, step, record, now).run(self._reads)
+            return await _PageReplay(self._recounts, partition, step, record, now).run(self._reads)
 
 
-class _Step:
+class _PageReplay:
     def __init__(
         self,
         recounts: LedgerRecounts,
@@ -59,7 +59,9 @@ class _Step:
         self._partition, self._step, self._record, self._now = partition, step, record, now
         self._generation = self._store.generation(partition.partition)
         self._ledger = partition.judged.ledger
-        self._known: object = None  # identifies the definitions that `_draft` and `_costs` were built from
+        self._definitions_key: object = (
+            None  # identifies the definitions that `_draft` and `_costs` were built from
+        )
         self._draft: Draft
         self._costs: dict[int, DailyCosts] = {}  # by feature index
         self._rows: list[WhatIfRow] = []
@@ -69,8 +71,8 @@ class _Step:
         if not self._ledger.versions.recount_starts:
             return WhatIfPage([], [])
         loop = asyncio.get_running_loop()
-        self._follow_definitions()
-        accounts, cursor = await self._accounts(reads), -1
+        self._refresh_draft()
+        accounts, cursor = await self._candidate_accounts(reads), -1
         until_s, turn_s = loop.time() + _STEP_S, 0.0
         for done, account in enumerate(accounts):
             if done and (
@@ -79,17 +81,17 @@ class _Step:
                 cursor = account
                 break
             if not done % _ACCOUNTS_PER_LOAD:
-                await self._load(accounts[done : done + _ACCOUNTS_PER_LOAD])
+                await self._load_spilled_data(accounts[done : done + _ACCOUNTS_PER_LOAD])
             if loop.time() > turn_s:
                 await asyncio.sleep(0)
                 turn_s = loop.time() + _TURN_S
-            self._follow_definitions()
+            self._refresh_draft()
             for feature_index in self._affected_features(account):
-                await self._compare(account, feature_index)
+                await self._compare_account(account, feature_index)
         gaps = [WhatIfGap(*key, count) for key, count in self._gaps.items()]
         return WhatIfPage(named(self._partition.judged.names, self._rows), gaps, cursor)
 
-    def _follow_definitions(self) -> None:
+    def _refresh_draft(self) -> None:
         """Check the leadership, and rebuild the draft if definitions changed. Call it after each `await`."""
         judged = self._partition.judged
         check_generation(
@@ -97,11 +99,15 @@ class _Step:
         )
         plans = len(self._ledger.subscriptions.plans)
         known = self._ledger.versions, plans, judged.schemas.changes, self._partition.fold.schemas.count
-        if known != self._known:
+        if known != self._definitions_key:
             self._ledger.sync_metrics(judged.schemas)
-            self._known, self._draft, self._costs = known, Draft(self._ledger, self._step, self._record), {}
+            self._definitions_key, self._draft, self._costs = (
+                known,
+                Draft(self._ledger, self._step, self._record),
+                {},
+            )
 
-    def _costs_of(self, feature_index: int) -> DailyCosts:
+    def _daily_costs(self, feature_index: int) -> DailyCosts:
         if feature_index not in self._costs:
             partition = self._partition
             self._costs[feature_index] = DailyCosts(
@@ -109,14 +115,14 @@ class _Step:
             )
         return self._costs[feature_index]
 
-    def _times(self) -> Period:
+    def _replay_range(self) -> Period:
         """Return a range that contains the replayed months of all accounts."""
         now_ns = self._now()
         return Period(max(now_ns - (self._step.months + 1) * MONTH_NS_MAX, 0), now_ns + 1)
 
-    async def _accounts(self, reads: PartitionReads) -> list[int]:
+    async def _candidate_accounts(self, reads: PartitionReads) -> list[int]:
         """Return the next accounts that the draft may affect, in ascending order."""
-        ledger, partition, times = self._ledger, self._partition, self._times()
+        ledger, partition, times = self._ledger, self._partition, self._replay_range()
         grants = ledger.tables.grants
         sources = [
             np.array(ledger.subscriptions.accounts, np.uint64),
@@ -151,9 +157,9 @@ class _Step:
         found = self._draft.subscription(account, self._now())
         return sorted({*self._draft.defaults, *(self._draft.changed_features(found[1]) if found else ())})
 
-    async def _load(self, accounts: Sequence[int]) -> None:
+    async def _load_spilled_data(self, accounts: Sequence[int]) -> None:
         """Load the accounts' month records and spilled cells in a thread, and let the fold catch up."""
-        partition, times = self._partition, self._times()
+        partition, times = self._partition, self._replay_range()
         ended = EndedMonths(self._ledger, partition.fold.month_records)
         await ended.load(self._offload, ended.shed_months(times), accounts[0], accounts[-1])
         for costs in list(self._costs.values()):
@@ -161,25 +167,25 @@ class _Step:
                 await self._offload(groups.load)
         await self._store.wait_applied(partition)
 
-    async def _compare(self, account: int, feature_index: int) -> None:
+    async def _compare_account(self, account: int, feature_index: int) -> None:
         partition, ledger = self._partition, self._ledger
         if ledger.is_stale(account, feature_index):
             await self._store.ledger_keeper.wait_exact(partition, [(account, feature_index)])
-            self._follow_definitions()
+            self._refresh_draft()
         if feature_index not in ledger.versions.recount_starts:
             return
         comparison = AccountComparison(
             partition, self._draft, account, feature_index, months=self._step.months, now_ns=self._now()
         )
-        rows = comparison.rows(self._costs_of(feature_index))
+        rows = comparison.rows(self._daily_costs(feature_index))
         if rows is None:
-            terms = AccountGrants(comparison.drafted(), account, feature_index)
+            terms = AccountGrants(comparison.draft_ledger(), account, feature_index)
             measured = await self._recounts.measure_draft(partition, terms, comparison.times)
-            self._follow_definitions()
+            self._refresh_draft()
             if measured is None:
                 comparison.gaps = {("events", "")}
             elif feature_index in ledger.versions.recount_starts:
-                rows = comparison.rows(self._costs_of(feature_index), measured)
+                rows = comparison.rows(self._daily_costs(feature_index), measured)
         self._rows += rows or []
         self._gaps.update(
             (kind, ledger.features[feature_index].feature.code, cap) for kind, cap in comparison.gaps

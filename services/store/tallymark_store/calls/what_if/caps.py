@@ -17,7 +17,7 @@ from tallymark_protocol.messages import CapExcess
 from tallymark_protocol.model import Cap
 from tallymark_protocol.periods.boundaries import Period, day_of
 from tallymark_store.calls.what_if.days import AccountDays, day_number
-from tallymark_store.calls.what_if.outcomes import Drawn
+from tallymark_store.calls.what_if.outcomes import IntervalUsage
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.caps.sources import EffectiveCap, caps_of
 from tallymark_store.queries.daily_costs import DailyCosts
@@ -34,23 +34,23 @@ def new_caps(
         caps_of(one.features[feature_index], one.subscriptions, one.billings, own, account, now_ns)[0]
         for one in (ledger, draft)
     )
-    had = [_limit_of(one.cap) for one in real]
+    had = [_cap_signature(one.cap) for one in real]
     return [
         one
         for one in drafted
-        if _limit_of(one.cap) not in had
+        if _cap_signature(one.cap) not in had
         and any(x is not None for x in (one.cap.amount, *one.cap.amounts.values()))
     ]
 
 
-def _limit_of(cap: Cap) -> tuple[object, ...]:
+def _cap_signature(cap: Cap) -> tuple[object, ...]:
     return cap.amount, cap.amounts, window_of_cap(cap), cap.per, cap.where, cap.if_missing, cap.counts
 
 
 class CapReplay:
     """Counts one account's usage of a feature against caps.
 
-    `times` starts with one of the account's months, or with its subscription.
+    The range `times` must begin at the start of one of the account's months, or of its subscription.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class CapReplay:
         account: int,
         feature_index: int,
         times: Period,
-        intervals: Sequence[Drawn],
+        intervals: Sequence[IntervalUsage],
     ) -> None:
         self._ledger, self._costs, self._account, self._feature_index = ledger, costs, account, feature_index
         self._times, self._intervals = times, intervals
@@ -75,13 +75,13 @@ class CapReplay:
         if kind not in {"day", "week", "month"} or effective.month is not None:
             return None
         if kind == "month" and not cap.per and not cap.where:
-            return self._of_intervals(cap)
-        return self._of_days(cap, kind)
+            return self._excess_from_intervals(cap)
+        return self._excess_from_days(cap, kind)
 
     def _month_at(self, time_ns: int) -> Period:
         return self._ledger.month_of(self._account, self._feature_index, time_ns)
 
-    def _of_intervals(self, cap: Cap) -> CapExcess:
+    def _excess_from_intervals(self, cap: Cap) -> CapExcess:
         total, windows, first_day = 0, 0, 0
         days = AccountDays(self._costs, self._account, self._times.end_ns)
         counted = [one for one in enumerate(self._intervals) if one[1].first_ns >= self._times.start_ns]
@@ -90,12 +90,12 @@ class CapReplay:
             for position, interval in month:
                 excess += interval.over if cap.counts == "overage" else interval.cost
                 if excess > 0 and not first_day:
-                    first_day = days.day_of_last(self._intervals, position, excess)
+                    first_day = days.day_of_final_units(self._intervals, position, excess)
             if excess > 0:
                 total, windows = total + excess, windows + 1
         return CapExcess(cap.code, int128.to_bytes(total), windows, first_day)
 
-    def _of_days(self, cap: Cap, kind: str) -> CapExcess | None:
+    def _excess_from_days(self, cap: Cap, kind: str) -> CapExcess | None:
         keys = {*filter(None, [cap.per]), *cap.where}
         key = min(keys, default=None)
         if len(keys) > 1 or (key is not None and not self._costs.has_dimension(key)):
@@ -107,7 +107,7 @@ class CapReplay:
         for day_ns, value, cost in sorted(
             (*one[:1], value, one[1]) for value, days in by_value.items() for one in days.items()
         ):
-            if (found := self._window_of(kind, day_ns)) is None:
+            if (found := self._window_and_day(kind, day_ns)) is None:
                 return None
             window, day = found
             amount = cap.amounts.get(value, cap.amount) if cap.per else cap.amount
@@ -123,7 +123,7 @@ class CapReplay:
                 first_days.append(day)
         return CapExcess(cap.code, int128.to_bytes(total), len(windows), min(first_days, default=0))
 
-    def _window_of(self, kind: str, day_ns: int) -> tuple[int, int] | None:
+    def _window_and_day(self, kind: str, day_ns: int) -> tuple[int, int] | None:
         """Return a key for the cap's window that contains a day cell's day, and that day's `day_number`.
 
         Returns None if the day straddles two windows.

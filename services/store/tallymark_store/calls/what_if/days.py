@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from tallymark_protocol.periods.boundaries import DAY_NS, Period, date_of
 from tallymark_protocol.periods.zones import UTC, ZoneTable
-from tallymark_store.calls.what_if.outcomes import Drawn
+from tallymark_store.calls.what_if.outcomes import IntervalUsage
 from tallymark_store.queries.daily_costs import Costs, DailyCosts, Days
 
 
@@ -28,21 +28,21 @@ class AccountDays:
     def __init__(self, costs: DailyCosts, account: int, end_ns: int) -> None:
         self._costs, self._account, self._end_ns = costs, account, end_ns
         self._zone = costs.zones[0] if costs.zones else UTC
-        self._read: dict[Period, Costs] = {}
+        self._cache: dict[Period, Costs] = {}
         self.are_exact = all(zone.name == self._zone.name for zone in costs.zones)
 
-    def day_of_last(self, intervals: Sequence[Drawn], position: int, amount: int) -> int:
-        """Return the `day_number` on which the last `amount` of an interval's usage began to be used."""
+    def day_of_final_units(self, intervals: Sequence[IntervalUsage], position: int, amount: int) -> int:
+        """Return the `day_number` on which the final `amount` units of an interval's usage began."""
         first_ns, last_ns, cost, _, _ = intervals[position]
         first_day, last_day = day_number(first_ns, self._zone), day_number(last_ns, self._zone)
         if first_day == last_day:
             return first_day
-        days = self._days(Period(first_ns, last_ns + 1))
-        before = cost - amount  # the usage in `days` that precedes the last `amount`
+        days = self._costs_by_day(Period(first_ns, last_ns + 1))
+        before = cost - amount  # the usage in `days` before those final units
         if sum(days.values()) != cost:
             # The first or last day includes usage of another interval. Count back from the present instead,
             # where both the days and the intervals end.
-            days = self._days(Period(first_ns, self._end_ns))
+            days = self._costs_by_day(Period(first_ns, self._end_ns))
             later = sum(one.cost for one in intervals[position + 1 :])
             before = sum(days.values()) - later - amount
         for day_ns, day_cost in sorted(days.items()):
@@ -51,8 +51,8 @@ class AccountDays:
                 return min(max(day_number(day_ns, self._zone), first_day), last_day)
         return last_day
 
-    def _days(self, times: Period) -> Days:
-        if times not in self._read:
-            self._read[times] = self._costs.of(self._account, times)
-        self.are_exact &= self._read[times].is_exact
-        return self._read[times].days
+    def _costs_by_day(self, times: Period) -> Days:
+        if times not in self._cache:
+            self._cache[times] = self._costs.of(self._account, times)
+        self.are_exact &= self._cache[times].is_exact
+        return self._cache[times].days

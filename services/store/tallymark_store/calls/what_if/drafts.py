@@ -62,20 +62,20 @@ class Draft:
                     self.defaults[feature_index] = changed
 
     def subscription(self, account: int, now_ns: int) -> tuple[str, Phase] | None:
-        """Return the group and the phase of an account's subscription that the draft replaces."""
+        """Return the plan group and the current phase of the account's subscription to the replaced plan."""
         for group, timeline in self._ledger.subscriptions.of(account).items():
             for phase in (phase_at(timeline, now_ns) or NO_PLAN).subscriptions():
-                if self._replaces(phase):
+                if self._replaces_phase(phase):
                     return group, phase
         return None
 
-    def _replaces(self, phase: Phase) -> bool:
+    def _replaces_phase(self, phase: Phase) -> bool:
         return phase.plan == self._code and (self._versions is None or phase.version in self._versions)
 
     def included_by(self, phase: Phase, uid: int) -> Included | None:
         """Return what a subscription's current phase would include of a feature under the draft."""
         return included_by(
-            replace(phase, version=_VERSION) if self._replaces(phase) else phase, self._plans, uid
+            replace(phase, version=_VERSION) if self._replaces_phase(phase) else phase, self._plans, uid
         )
 
     def changed_features(self, phase: Phase) -> list[int]:
@@ -121,11 +121,13 @@ class Draft:
                 *ledger.features[feature_index + 1 :],
             ]
         if (found := self.subscription(account, now_ns)) is not None:
-            timelines = self._timelines(ledger, account, found[0], from_ns, now_ns)
+            timelines = self._draft_timelines(ledger, account, found[0], from_ns, now_ns)
             ledger.subscriptions = ledger.subscriptions.with_timelines(account, timelines, self._plans)
         return ledger
 
-    def _timelines(self, ledger: Ledger, account: int, group: str, from_ns: int, now_ns: int) -> Timelines:
+    def _draft_timelines(
+        self, ledger: Ledger, account: int, group: str, from_ns: int, now_ns: int
+    ) -> Timelines:
         timelines = dict(ledger.subscriptions.of(account))
         last = timelines[group][-1]
         is_plain = len(timelines) == 1 and last.paid is last and not (last.prorated or last.trial_ends_ns)

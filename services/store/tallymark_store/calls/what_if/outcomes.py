@@ -20,27 +20,27 @@ from tallymark_store.ledger.storage.tables import DEFAULT_OFFSET
 from tallymark_store.ledger.storage.usage_rows import UsageRow
 
 
-class Drawn(NamedTuple):
+class IntervalUsage(NamedTuple):
     """The usage of one interval."""
 
-    first_ns: int  # a lower bound on the time at which its events drew
-    last_ns: int  # when its last event drew
+    first_ns: int  # a lower bound on the time at which its events drew on the feature
+    last_ns: int  # when its last event drew on the feature
     cost: int
     over: int
-    beyond_limit: int  # the part of `over` that a take would have been refused
+    beyond_limit: int  # the part of `over` that would have been refused if it had come as takes
 
 
 class Outcome(NamedTuple):
     """An account's usage of a feature from an instant on."""
 
-    intervals: list[Drawn]  # in time order
-    left: int | None  # at the end; None: unlimited
+    intervals: list[IntervalUsage]  # in time order
+    left: int | None  # the amount left at the end; None means unlimited
     from_grants: int  # the usage that was covered by grants which don't come from a plan
     has_default: bool  # whether the default allowance applied to any usage, or applies at the end
-    had_overage: bool  # whether the stored rows have overage under the real grants
+    had_overage: bool  # whether the stored usage rows, which reflect the real grants, have overage
 
 
-def outcome_of(
+def replay_outcome(
     ended: EndedMonths,
     account: int,
     feature_index: int,
@@ -71,7 +71,7 @@ class _OutcomeReplayer(Replayer):
     def __init__(self, ledger: LedgerState, account: int, feature_index: int, times: Period) -> None:
         super().__init__(ledger, account, feature_index, skips_measuring=True)
         self._times = times
-        self._intervals: list[Drawn] = []
+        self._intervals: list[IntervalUsage] = []
         self._drawn: tuple[int, int, int] | None = None  # cost, over and beyond_limit of the current interval
         self._from_grants = 0
         self.spans_change = self._has_default = self._had_overage = False
@@ -86,16 +86,16 @@ class _OutcomeReplayer(Replayer):
             rows = [*(row for row in rows if row.start_ns < from_ns), *sorted(measured)]
         self._replay(rows).draw_until(end_ns - 1)
         in_force = terms.in_force(end_ns - 1)
-        has_default = self._has_default or _leaves_default(in_force)
+        has_default = self._has_default or _default_applies(in_force)
         return Outcome(
             self._intervals,
-            self._left(in_force, end_ns - 1),
+            self._amount_left(in_force, end_ns - 1),
             self._from_grants,
             has_default,
             self._had_overage,
         )
 
-    def _left(self, in_force: list[ReplayGrant], now_ns: int) -> int | None:
+    def _amount_left(self, in_force: list[ReplayGrant], now_ns: int) -> int | None:
         left = 0
         for source in in_force:
             counter = self.grants.counter(source, now_ns)
@@ -113,7 +113,7 @@ class _OutcomeReplayer(Replayer):
             self.spans_change |= row.source == UNMEASURED or bool(row.cost and row.last_ns >= interval.end_ns)
             self._had_overage |= bool(row.over)
         if self._drawn is not None:
-            self._intervals.append(Drawn(rows[0].start_ns, last_ns, *self._drawn))
+            self._intervals.append(IntervalUsage(rows[0].start_ns, last_ns, *self._drawn))
         self._drawn = None
 
     def _draw_cost(
@@ -126,14 +126,14 @@ class _OutcomeReplayer(Replayer):
     ) -> int:
         over = super()._draw_cost(in_force, time_ns, cost, month, reserved)
         if time_ns >= self._times.start_ns and cost > 0:
-            beyond_limit = self._beyond_limit(in_force, time_ns, over) if over else 0
+            beyond_limit = self._overage_beyond_limit(in_force, time_ns, over) if over else 0
             self._drawn = cost, over, beyond_limit
             for source, amount in self._uses[-1].covered:
                 self._from_grants += amount if source.plan is None and source.offset != DEFAULT_OFFSET else 0
-            self._has_default |= _leaves_default(in_force)
+            self._has_default |= _default_applies(in_force)
         return over
 
-    def _beyond_limit(self, sources: list[ReplayGrant], time_ns: int, over: int) -> int:
+    def _overage_beyond_limit(self, sources: list[ReplayGrant], time_ns: int, over: int) -> int:
         """Return how much of an interval's overage exceeds the `max_overage` of the grants in force."""
         maxima = [source.at(time_ns).overage_max for source in sources]
         if UNLIMITED in maxima:
@@ -142,7 +142,7 @@ class _OutcomeReplayer(Replayer):
         return min(over, max(beyond - sum(maxima), 0)) if sum(maxima) else over
 
 
-def _leaves_default(in_force: list[ReplayGrant]) -> bool:
+def _default_applies(in_force: list[ReplayGrant]) -> bool:
     return (
         not in_force
         or in_force[-1].offset == DEFAULT_OFFSET

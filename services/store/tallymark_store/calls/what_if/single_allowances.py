@@ -13,7 +13,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.calls.what_if.drafts import Draft
-from tallymark_store.calls.what_if.outcomes import Drawn, Outcome
+from tallymark_store.calls.what_if.outcomes import IntervalUsage, Outcome
 from tallymark_store.ledger.grants.windows import DefaultAllowance
 from tallymark_store.ledger.notes import Settled
 from tallymark_store.ledger.recount.ended_months import MONTH_NS_MAX, EndedMonths, record_month
@@ -43,7 +43,7 @@ def outcomes_of_single_allowance(
     if len(timelines) > 1 or len(ledger.billings.months_of(account).billings) > 1:
         return None
     if timelines:
-        if not timelines[0] or not _follows_months(ledger, account, timelines[0], months):
+        if not timelines[0] or not _windows_match_months(ledger, account, timelines[0], months):
             return None
         *earlier, had = (included_by(phase, ledger.subscriptions.plans, record.uid) for phase in timelines[0])
         phase = timelines[0][-1]
@@ -68,17 +68,21 @@ def outcomes_of_single_allowance(
     settled = [*shed.settled, *(note.used_ns for note in ledger.notes.of(account, feature_index, Settled))]
     if max(settled, default=-1) >= from_ns or has_grants(ledger, account, feature_index):
         return None
-    costs = _costs_of(ended, account, feature_index, shed, months)
+    costs = _monthly_costs(ended, account, feature_index, shed, months)
     used = [(month, cost) for month, cost in zip(months, costs, strict=True) if month.start_ns >= start_ns]
     if sum(costs) > sum(cost for _, cost in used) or ledger.versions.recount_starts[
         feature_index
     ].append_ns > max(from_ns, start_ns):
         return None
-    actual, what_if = (_outcome_of(one, used, now_ns, has_default=not timelines) for one in (had, wanted))
+    actual, what_if = (
+        _allowance_outcome(one, used, now_ns, has_default=not timelines) for one in (had, wanted)
+    )
     return actual, what_if
 
 
-def _follows_months(ledger: LedgerState, account: int, timeline: Timeline, months: Sequence[Period]) -> bool:
+def _windows_match_months(
+    ledger: LedgerState, account: int, timeline: Timeline, months: Sequence[Period]
+) -> bool:
     """Return whether the windows of a subscription's last phase coincide with the given billing months.
 
     The phase may start with one of the months, or well before the first.
@@ -96,7 +100,7 @@ def _follows_months(ledger: LedgerState, account: int, timeline: Timeline, month
     return not phase.anchor_ns or matches_billing(phase.anchor_ns, billing, is_utc=phase.is_utc)
 
 
-def _costs_of(
+def _monthly_costs(
     ended: EndedMonths, account: int, feature_index: int, shed: ShedSummary, months: Sequence[Period]
 ) -> list[int]:
     first = next(ended.ledger.tables.chain(account, feature_index), -1)
@@ -109,7 +113,7 @@ def _costs_of(
     return [costs.get(month.start_ns, 0) for month in months]
 
 
-def _outcome_of(
+def _allowance_outcome(
     included: Included, used: Sequence[tuple[Period, int]], now_ns: int, *, has_default: bool
 ) -> Outcome:
     _, own, overage_max, rollover, _ = included
@@ -120,7 +124,9 @@ def _outcome_of(
         over, left = max(cost - amount, 0), max(amount - cost, 0)
         if cost:
             beyond_limit = 0 if overage_max == UNLIMITED else max(over - overage_max, 0)
-            intervals.append(Drawn(month.start_ns, min(month.end_ns - 1, now_ns), cost, over, beyond_limit))
+            intervals.append(
+                IntervalUsage(month.start_ns, min(month.end_ns - 1, now_ns), cost, over, beyond_limit)
+            )
         if rollover is not None:
             carried = after_month(
                 carried, rollover, own=own, used=cost - over, is_whole_month=True, is_by_expiry=True
