@@ -8,7 +8,7 @@ enum { SEPARATOR = '\n', KINDS = 3 };
 static uint64_t parse_sets(const uint8_t *data, int64_t size, const int32_t *ends, int64_t count) {
     uint8_t *sets = allocate(size, 1);
     tm_interval *bounds = allocate(count + 1, sizeof *bounds);
-    int64_t used = tm_parse_sets(data, ends, count, sets, size, bounds);
+    int64_t used = tm_property_sets_from_json(data, ends, count, sets, size, bounds);
     if (used < 0) return 1;
     must(used <= size);
     for (int64_t s = 0; s <= count; s++) {
@@ -26,7 +26,7 @@ static uint64_t tag_texts(
     int64_t out_size = size + 9 * count;
     uint8_t *out = allocate(out_size, 1);
     tm_interval *bounds = allocate(count, sizeof *bounds);
-    int64_t used = tm_tag_texts(kinds, data, ends, count, out, bounds);
+    int64_t used = tm_encode_text_values(kinds, data, ends, count, out, bounds);
     must(used <= out_size);
     return used < 0 ? 1 : join_bytes(0, out, used);
 }

@@ -20,7 +20,7 @@ static const tm_cell_block *blocks_of(const uint8_t *data) {
 static opened open_file(const uint8_t *data, int64_t count, int64_t records) {
     const tm_cell_block *blocks = blocks_of(data);
     tm_group_name *index = allocate(count, sizeof *index);
-    for (int64_t block = 0; block < count; block++) index[block] = name_of(&blocks[block].records[0]);
+    for (int64_t block = 0; block < count; block++) index[block] = cell_group_name(&blocks[block].records[0]);
     uint64_t *filter = allocate(8, sizeof *filter); /* a Bloom filter that every group passes */
     memset(filter, 0xFF, 64);
     tm_cell_file_view file = {
@@ -58,10 +58,10 @@ static uint64_t copy(const opened *from, const tm_fold *fold) {
         fold, &state->schemas, 0, 0, from->file.records, -1, INT64_MIN, INT64_MAX, COMBINATIONS, &copied);
     uint64_t digest = join((uint64_t)end, tm_digest_state(&copied, &state->dimensions, state->schemas.uids));
     for (int64_t record = 0; record < from->file.records; record++) {
-        tm_group_name group = name_of(record_of(&from->file, record));
+        tm_group_name group = cell_group_name(file_record(&from->file, record));
         int64_t first;
-        digest = join(digest,
-            (uint64_t)(find_group_in_files(fold, group, &first) + tm_first_of_kind(&from->file, group.kind)));
+        digest = join(digest, (uint64_t)(find_group_in_files(fold, group, &first) +
+                                         tm_first_record_of_kind(&from->file, group.kind)));
     }
     return digest;
 }
@@ -72,7 +72,7 @@ static uint64_t reload_all(opened *from) {
     const tm_fold *fold = &state->fold;
     uint64_t digest = 0;
     for (int64_t record = 0; record < from->file.records; record++) {
-        tm_group_name group = name_of(record_of(&from->file, record));
+        tm_group_name group = cell_group_name(file_record(&from->file, record));
         int64_t first;
         if (group.kind >> 1 >= METRICS || find_group_in_memory(fold, &state->schemas, group) >= 0) continue;
         if (find_group_in_files(fold, group, &first) != 0) continue;

@@ -95,7 +95,7 @@ static int64_t mutate(uint8_t *data, int64_t size, const input *other) {
         case 2: data[at] = (uint8_t)draw(256); return size;
         case 3: put_number(data, size, (uint64_t)draw_number()); return size;
         case 4:
-            put_number(data, size, get_tail(data + at, min_i64(size - at, 4)) + (uint64_t)draw(9) - 4);
+            put_number(data, size, get_partial_u64(data + at, min_i64(size - at, 4)) + (uint64_t)draw(9) - 4);
             return size;
         case 5: /* copy a part of the input to another position */
             memmove(data + draw(size - length + 1), data + at, (size_t)length);

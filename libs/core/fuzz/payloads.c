@@ -13,7 +13,7 @@ static uint64_t judge_ids(const uint8_t *data, const tm_columns *columns, const 
     int64_t n = columns->events, capacity = n + 1;
     uint64_t *lo = allocate(n, 8), *hi = allocate(n, 8), *fingerprints = allocate(n, 8);
     uint8_t *wants = allocate(n, 1);
-    int64_t count = tm_event_keys(data, columns, slots, schemas, verdicts, wants, lo, hi, fingerprints);
+    int64_t count = tm_event_id_keys(data, columns, slots, schemas, verdicts, wants, lo, hi, fingerprints);
     if (count == 0 || n > 1000)
         return (uint64_t)count; /* skips large payloads: every shard is sized to hold all ids */
     int64_t *capacities = allocate(SHARDS, 8), *limits = allocate(SHARDS, 8), *used = allocate(SHARDS, 8),
@@ -72,9 +72,9 @@ static uint64_t run(const uint8_t *data, int64_t size) {
     digest = join(digest, (uint64_t)tm_judge_events(data, &columns, slots, &schemas, APPEND_NS, verdicts));
     digest = join_bytes(digest, verdicts, n);
     digest = join(digest,
-        (uint64_t)tm_sealed_events(data, &columns, slots, &schemas, NULL, APPEND_NS, verdicts, sealed));
+        (uint64_t)tm_flag_sealed_events(data, &columns, slots, &schemas, NULL, APPEND_NS, verdicts, sealed));
     int64_t range[2];
-    tm_time_range(data, &columns, APPEND_NS, verdicts, range);
+    tm_event_time_range(data, &columns, APPEND_NS, verdicts, range);
     digest = join_bytes(digest, range, sizeof range);
     digest = join(digest, judge_ids(data, &columns, slots, &schemas, verdicts));
     int64_t accepted = 0;

@@ -27,7 +27,7 @@ static tm_code_table code_table(const uint8_t *data, const tm_columns *columns) 
     int32_t *index = allocate(index_size, sizeof *index);
     memset(index, 0xFF, (size_t)index_size * sizeof *index);
     for (int64_t k = 0; k < count; k++) {
-        span code = metric_code_of(data, columns, k);
+        span code = metric_code_span(data, columns, k);
         codes[k] = (tm_code){code.start, code.end, k, 1};
         versions[k] = (tm_code_version){0, k / CODES_A_METRIC};
     }
@@ -48,13 +48,13 @@ static uint64_t write_sets(const uint8_t *pool, const tm_interval *sets, int64_t
     uint8_t *texts = allocate(text_capacity, 1);
     int64_t *ends = allocate(count, sizeof *ends);
     const tm_declared_keys none = {.of_metric = allocate(metrics, sizeof(tm_interval))};
-    tm_write_sets(
+    tm_property_sets_to_json(
         pool, entries, count, &none, allocate(text_capacity, 1), allocate(count, sizeof *ends), texts, ends);
     int32_t *spans = allocate(count + 1, sizeof *spans);
     for (int64_t s = 0; s < count; s++) spans[s + 1] = (int32_t)ends[s];
     uint8_t *back = allocate(spans[count], 1);
     tm_interval *bounds = allocate(count + 1, sizeof *bounds);
-    must(tm_parse_sets(texts, spans, count, back, spans[count], bounds) == bytes);
+    must(tm_property_sets_from_json(texts, spans, count, back, spans[count], bounds) == bytes);
     for (int64_t s = 0; s < count; s++) {
         int64_t length = sets[s].end - sets[s].start;
         must(bounds[s + 1].end - bounds[s + 1].start == length);
@@ -91,7 +91,7 @@ static uint64_t archive(
     int64_t set_bytes = 0;
     for (int64_t s = 0; s < state->sets; s++) set_bytes += to.sets[s].end - to.sets[s].start;
     uint8_t *pool = allocate(set_bytes, 1);
-    tm_copy_sets(data, to.sets, state->sets, pool);
+    tm_copy_property_sets(data, to.sets, state->sets, pool);
     return join(digest, write_sets(pool, to.sets, state->sets, columns->metrics));
 }
 
@@ -122,10 +122,10 @@ static int64_t list(
 static int64_t count_refused(
     const uint8_t *data, int64_t size, const tm_record *record, const tm_columns *columns) {
     const tm_event_filter choice = {
-        .account = account_of(data, columns, 0), .start = INT64_MIN, .end = INT64_MAX};
+        .account = event_account(data, columns, 0), .start = INT64_MIN, .end = INT64_MAX};
     int64_t *counts = allocate(256, sizeof *counts), refused = 0;
-    must(tm_count_refused(data, size, record, 1, &choice, NULL, 0, allocate(columns->metrics, 1), counts) ==
-         -1);
+    must(tm_count_unaccepted_events(
+             data, size, record, 1, &choice, NULL, 0, allocate(columns->metrics, 1), counts) == -1);
     for (int verdict = 0; verdict < 256; verdict++) refused += counts[verdict];
     return refused;
 }
@@ -134,7 +134,7 @@ static uint64_t run(const uint8_t *data, int64_t size) {
     if (size < BATCH_PREFIX_BYTES) return 0;
     const tm_record record = {BASE_OFFSET, get_u32(data + 4), APPEND_NS, 0, size};
     tm_columns columns, checked;
-    int64_t verdicts = open_record(data, size, &record, &columns);
+    int64_t verdicts = parse_record(data, size, &record, &columns);
     if (verdicts == RECORD_MALFORMED) return 1;
     int64_t payload = columns.chunk_table - PAYLOAD_HEADER_BYTES;
     if (tm_validate_payload(data, size, payload, size - payload, &checked) != OK) return 2;

@@ -44,7 +44,7 @@ static void grow_values(tm_scan *scan) {
 
 static void grow_uniques(tm_scan *scan) {
     tm_scan_unique *larger = allocate(2 * scan->unique_capacity, sizeof *larger);
-    tm_move_scan_uniques(scan->uniques, scan->unique_capacity, larger, 2 * scan->unique_capacity);
+    tm_rehash_scan_uniques(scan->uniques, scan->unique_capacity, larger, 2 * scan->unique_capacity);
     scan->uniques = larger;
     scan->unique_capacity *= 2;
 }

@@ -52,8 +52,8 @@ static uint64_t query(const totals *state) {
             cell->start, cell->start + 1, NULL, 0, NULL, 0, false, groups, merged, 2);
         must(count <= 1);
         digest = join(digest, (uint64_t)count);
-        digest = join(
-            digest, (uint64_t)tm_rank_period(fold, cell->metric, cell->start, AGGREGATION_SUM, found, cells));
+        digest = join(digest,
+            (uint64_t)tm_rank_period_cells(fold, cell->metric, cell->start, AGGREGATION_SUM, found, cells));
     }
     for (int64_t metric = 0; metric < METRICS; metric++)
         digest = join(digest, (uint64_t)tm_scan_days(fold, state->dimensions.combinations, metric, INT64_MIN,
@@ -114,7 +114,7 @@ static uint64_t run(const uint8_t *data, int64_t size) {
     if (tm_check_references(&state.fold, METRICS, COMBINATIONS) < 0) return 1;
     for (int64_t row = 0; row < saved.cells; grow_indexes(&state)) row = tm_reindex_cells(&state.fold, row);
     for (int64_t row = 0; row < saved.members; grow_indexes(&state))
-        row = tm_reindex_members(&state.fold, row);
+        row = tm_reindex_set_entries(&state.fold, row);
     uint64_t digest = query(&state);
     fold_again(&state);
     digest = join(digest, query(&state));

@@ -23,7 +23,7 @@ _TOKEN = re.compile(r"\w+|[{}*;\[]")
 _BITS = re.compile(r"u?int(\d+)_t")
 
 
-class _Reader:
+class _StructParser:
     """Parses the structs of a header. A struct may contain only structs that are defined before it."""
 
     def __init__(self, header: str) -> None:
@@ -39,13 +39,15 @@ class _Reader:
             tokens = iter(_TOKEN.findall(body))
             next(tokens)  # the brace
             with suppress(KeyError):  # skips structs with a computed array length; none is used as a row
-                self.fields["tm_" + name], self._sizes["tm_" + name] = self._members(tokens, is_union=False)
+                self.fields["tm_" + name], self._sizes["tm_" + name] = self._parse_fields(
+                    tokens, is_union=False
+                )
 
-    def _size(self, kind: str) -> int:
+    def _size_of_type(self, kind: str) -> int:
         bits = _BITS.fullmatch(kind)
         return self._sizes[kind] if bits is None else int(bits[1]) // 8
 
-    def _members(self, tokens: Iterator[str], *, is_union: bool) -> tuple[dict[str, int], int]:
+    def _parse_fields(self, tokens: Iterator[str], *, is_union: bool) -> tuple[dict[str, int], int]:
         """Parse fields up to the closing brace. Return their byte offsets, and their total size."""
         found: dict[str, int] = {}
         at = size = 0
@@ -54,10 +56,10 @@ class _Reader:
                 break
             if kind in {"struct", "union"}:
                 next(tokens)  # the brace
-                inner, length = self._members(tokens, is_union=kind == "union")
+                inner, length = self._parse_fields(tokens, is_union=kind == "union")
             else:
                 kind = next(tokens) if kind == "const" else kind
-                inner, length = self.fields.get(kind, {}), self._size(kind)
+                inner, length = self.fields.get(kind, {}), self._size_of_type(kind)
             name = next(tokens)
             if name == "*":
                 inner, length, name = {}, 8, next(tokens)
@@ -87,5 +89,5 @@ class _Reader:
         }
 
 
-LAYOUTS = _Reader(read_header()).layouts()
+LAYOUTS = _StructParser(read_header()).layouts()
 globals().update({name: type(name, (), offsets) for name, offsets in LAYOUTS.items()})

@@ -6,7 +6,7 @@ arguments: the caller's arrays must only stay alive until the call returns.
 
 A pointer argument is a contiguous numpy array, `bytes`, a ctypes structure, or None for NULL. A numeric
 argument is an `int` or a `bool`; numpy scalars are rejected. Functions marked TM_DIRECT take an address
-instead of an array or a structure: `Found.address`, `Structure.address`.
+instead of an array or a structure: `OutputBuffer.address`, `Structure.address`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ NO_MEMORY: Final = -(2**63)
 """Returned by a core function whose allocation failed."""
 
 _STRUCTURE: Final = re.compile(r"^typedef struct \{\n((?:    [^{}]*\n)*)\} tm_(\w+);", re.MULTILINE)
-_NUMBERS: Final = {
+_NUMBER_TYPES: Final = {
     "int64_t": ctypes.c_int64,
     "uint64_t": ctypes.c_uint64,
     "bool": ctypes.c_bool,
@@ -47,18 +47,18 @@ def _data_offset() -> int:
     return offset if found == sample.ctypes.data else 0
 
 
-_DATA: Final = _data_offset()
+_DATA_OFFSET: Final = _data_offset()
 _pointer_at: Final = ctypes.c_void_p.from_address
 
 
-def _address(array: np.ndarray[Any, Any]) -> ctypes.c_void_p:
+def _data_address(array: np.ndarray[Any, Any]) -> ctypes.c_void_p:
     """Return the address of an array's data."""
     if not array.flags.c_contiguous:
         raise TypeError("the native core takes contiguous arrays only")
-    return _pointer_at(id(array) + _DATA) if _DATA else ctypes.c_void_p(array.ctypes.data)
+    return _pointer_at(id(array) + _DATA_OFFSET) if _DATA_OFFSET else ctypes.c_void_p(array.ctypes.data)
 
 
-class Found:
+class OutputBuffer:
     """A reusable output buffer, for a few numbers that the core writes and Python reads immediately.
 
     Attributes:
@@ -69,7 +69,7 @@ class Found:
 
     def __init__(self, count: int) -> None:
         self.array = np.zeros(count, dtype=np.int64)
-        self.address = _address(self.array).value or 0
+        self.address = _data_address(self.array).value or 0
         self.words = self.array.data
 
 
@@ -79,10 +79,10 @@ class _Pointer:
     @staticmethod
     def from_param(value: Any) -> Any:
         """Return what ctypes passes for an argument."""
-        if type(value) is np.ndarray:  # `_address`, inlined for speed
-            if not _DATA or not value.flags.c_contiguous:
-                return _address(value)
-            return _pointer_at(id(value) + _DATA)
+        if type(value) is np.ndarray:  # `_data_address`, inlined for speed
+            if not _DATA_OFFSET or not value.flags.c_contiguous:
+                return _data_address(value)
+            return _pointer_at(id(value) + _DATA_OFFSET)
         if value is None:
             return None
         if isinstance(value, bytes):
@@ -99,7 +99,7 @@ class Structure(ctypes.Structure):
         address: the address of the struct, valid while this object lives.
     """
 
-    __slots__ = ("_kept", "address")  # without slots, ctypes accepts a misspelled field and leaves NULL
+    __slots__ = ("_kept_alive", "address")  # without slots, ctypes accepts a misspelled field and leaves NULL
 
     address: int
 
@@ -107,23 +107,23 @@ class Structure(ctypes.Structure):
         if values:
             super().__init__(*values)
         self.address = ctypes.addressof(self)
-        self._kept = fields
+        self._kept_alive = fields
         for name, value in fields.items():
             if type(value) is int:
                 setattr(self, name, value)
-            elif type(value) is np.ndarray and _DATA and value.flags.c_contiguous:
-                # `_address`, inlined for speed.
-                setattr(self, name, _pointer_at(id(value) + _DATA))
+            elif type(value) is np.ndarray and _DATA_OFFSET and value.flags.c_contiguous:
+                # `_data_address`, inlined for speed.
+                setattr(self, name, _pointer_at(id(value) + _DATA_OFFSET))
             else:
-                setattr(self, name, _field(value))
+                setattr(self, name, _to_field_value(value))
 
 
-def _field(value: Any) -> Any:
+def _to_field_value(value: Any) -> Any:
     if type(value) is np.ndarray:
-        return _address(value).value
+        return _data_address(value).value
     if isinstance(value, Structure):
         return value.address
-    return tuple(map(_field, value)) if type(value) is tuple else value
+    return tuple(map(_to_field_value, value)) if type(value) is tuple else value
 
 
 class ArrayGroup:
@@ -155,7 +155,7 @@ class ArrayGroup:
         return {name: self.__dict__[name] for name in type(self).__annotations__}
 
 
-def _structures(text: str) -> dict[str, type[Structure]]:
+def _parse_structures(text: str) -> dict[str, type[Structure]]:
     """Make a ctypes class for each struct that contains only pointers, numbers and earlier structs."""
     found: dict[str, type[Structure]] = {}
     for body, name in _STRUCTURE.findall(text):
@@ -164,8 +164,8 @@ def _structures(text: str) -> dict[str, type[Structure]]:
             kind, _, field = declaration.strip().rpartition(" ")
             if field.startswith("*"):
                 fields.append((field[1:], ctypes.c_void_p))
-            elif kind in _NUMBERS:
-                fields.append((field, _NUMBERS[kind]))
+            elif kind in _NUMBER_TYPES:
+                fields.append((field, _NUMBER_TYPES[kind]))
             elif kind:
                 fields.append((field, found.get(kind.removeprefix("tm_"))))
         if all(kind is not None and "[" not in field for field, kind in fields):
@@ -177,7 +177,7 @@ class Core(Signatures):
     """The functions of the library, and its structs by name."""
 
     def __init__(self, path: Path, header: str) -> None:
-        self.structures = _structures(header)
+        self.structures = _parse_structures(header)
         try:
             without_lock, with_lock = ctypes.CDLL(str(path)), ctypes.PyDLL(str(path))
         except OSError as error:
@@ -191,10 +191,10 @@ class Core(Signatures):
             raise CoreMissingError(f"{path} was built from other sources: install Tallymark again")
         for kind, result, name, arguments in PROTOTYPE.findall(header):
             function = getattr(without_lock if kind == "LONG" else with_lock, "tm_" + name)
-            function.restype = _NUMBERS[result]
+            function.restype = _NUMBER_TYPES[result]
             pointer = ctypes.c_void_p if kind == "DIRECT" else _Pointer
             function.argtypes = [
-                pointer if "*" in argument else _NUMBERS[argument.split()[-2]]
+                pointer if "*" in argument else _NUMBER_TYPES[argument.split()[-2]]
                 for argument in arguments.split(",")
                 if argument.strip() != "void"
             ]

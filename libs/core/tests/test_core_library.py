@@ -81,7 +81,7 @@ def test_a_library_of_another_header_is_refused():
 def test_only_contiguous_arrays_are_taken():
     """The core gets only an address and a length, so it can't follow strides."""
     with pytest.raises(ctypes.ArgumentError, match="contiguous"):
-        core.is_ordered(np.zeros(8, dtype=np.uint64)[::2], 4)
+        core.are_keys_sorted(np.zeros(8, dtype=np.uint64)[::2], 4)
     with pytest.raises(TypeError, match="contiguous"):
         core.structures["schemas"](metrics=np.zeros((4, 4))[:, 1])
 

@@ -15,7 +15,7 @@ from tallymark_documents.problems import problem
 
 def json_values(body: bytes, _headers: Mapping[str, str] | None = None) -> int:
     """Return the number of values in JSON, or in lines of JSON. An empty array or object counts twice."""
-    return core.json_values(body, len(body))
+    return core.count_json_values(body, len(body))
 
 
 def check_event_values(event: bytes) -> None:

@@ -462,8 +462,8 @@ def _fuzz_beside_a_guard():
         if status == pay.OK:
             accepted += 1
             verdicts = np.zeros(int(columns[pay.C_EVENTS]), dtype=np.uint8)
-            core.time_range(view, columns, 0, verdicts, np.zeros(2, dtype=np.int64))
-            core.names_unknown_metric(view, columns, verdicts, np.zeros(65_536, dtype=np.int64))
+            core.event_time_range(view, columns, 0, verdicts, np.zeros(2, dtype=np.int64))
+            core.has_unknown_metric(view, columns, verdicts, np.zeros(65_536, dtype=np.int64))
     print("accepted", accepted)
 
 

@@ -87,7 +87,7 @@ class _Guess:
             rows = events.words.copy()
             rows[:, index : index + KEY_WORDS] = property_keys(changed)[numbers]
             keys: Words = np.empty((len(rows), KEY_WORDS), np.uint64)
-            core.row_keys(rows, len(rows), rows.shape[1], keys)
+            core.digest_rows(rows, len(rows), rows.shape[1], keys)
             yield _Said(keys, is_altered[numbers], counted)
 
     def count_unaltered(self, parts: Iterator[EventColumns], index: int) -> None:

@@ -45,7 +45,7 @@ def text_keys(texts: list[str]) -> Words:
     if texts:
         _, ends, pool = encoded.buffers()
         data = np.frombuffer(pool, np.uint8) if pool is not None and pool.size else np.zeros(1, np.uint8)
-        core.text_keys(data, np.frombuffer(ends, np.int32), len(texts), keys)
+        core.digest_texts(data, np.frombuffer(ends, np.int32), len(texts), keys)
     return keys
 
 
@@ -65,7 +65,9 @@ class KeyNumbers:
         while done < len(keys):
             capacity = int(_FILLED_MAX * len(self._table)) - self._used
             left = keys[done:]
-            taken = core.number_keys(left, len(left), self._table, len(self._table), capacity, numbers[done:])
+            taken = core.count_key_occurrences(
+                left, len(left), self._table, len(self._table), capacity, numbers[done:]
+            )
             self._used += int((numbers[done : done + taken] == 1).sum())
             if self._earlier is not None:  # before this part is added to it
                 numbers[done : done + taken] += self._earlier.counts(left[:taken])
@@ -78,7 +80,7 @@ class KeyNumbers:
         size = len(self._table)
         if size < self._entries_max:
             larger = np.zeros((2 * size, KEY_WORDS), np.uint64)
-            core.move_numbers(self._table, size, larger, 2 * size)
+            core.rehash_key_counts(self._table, size, larger, 2 * size)
             self._table = larger
             return
         if self._earlier is None:
@@ -107,7 +109,7 @@ class EventIds:
     def of_rows(self, rows: Words) -> npt.NDArray[np.uint8]:
         """Return the ids of the next events, by all words that each of them says."""
         keys: Words = np.empty((len(rows), KEY_WORDS), np.uint64)
-        core.row_keys(rows, len(rows), rows.shape[1], keys)
+        core.digest_rows(rows, len(rows), rows.shape[1], keys)
         return ids_of(keys, self._numbers.next(keys))
 
     def close(self) -> None:

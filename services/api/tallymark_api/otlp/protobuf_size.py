@@ -12,13 +12,13 @@ _PROTOBUF_FIELDS: Final = 32  # as in the core's api/uploads.h
 
 def protobuf_messages(body: bytes, descriptor: Any) -> int | None:
     """Count the messages within a message of a type, itself included; None if the bytes aren't one."""
-    count = core.protobuf_messages(body, len(body), _field_types(descriptor))
+    count = core.count_protobuf_messages(body, len(body), _field_types(descriptor))
     return None if count < 0 else count
 
 
 @functools.cache
 def _field_types(root: Any) -> bytes:
-    """Return the table of `tm_protobuf_messages` for a type of message."""
+    """Return the table of `tm_count_protobuf_messages` for a type of message."""
     types, table = [root], bytearray()
     for descriptor in types:  # the list grows meanwhile
         row = bytearray(_PROTOBUF_FIELDS)

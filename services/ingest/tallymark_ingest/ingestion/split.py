@@ -176,7 +176,7 @@ class Splitter:
             events += min(int.from_bytes(body[12:16], "little"), limits.REQUEST_EVENTS_MAX)
         if size <= _FEW_BYTES_MAX and events <= _FEW_EVENTS_MAX and count <= _FEW_EVENTS_MAX:
             bounds = None if count == 1 else _bounds_of(bodies)
-            used = core.split_few(self._native.address, data, size, bounds, count)
+            used = core.split_small_chunks(self._native.address, data, size, bounds, count)
             if used > 0:  # else the payloads repeat long tables
                 # The next split writes this memory again, so no payload may be a view of it.
                 facts = self._facts[:used].tolist()

@@ -176,7 +176,7 @@ def _tagged_texts(array: pa.Array, kinds: npt.NDArray[np.int8]) -> Texts:
     rows = len(array)
     out: ByteArray = np.empty(int(ends[-1]) - int(ends[0]) + 9 * rows, np.uint8)
     bounds = np.empty((max(rows, 1), 2), np.int64)
-    if core.tag_texts(kinds, data, ends, rows, out, bounds) < 0:
+    if core.encode_text_values(kinds, data, ends, rows, out, bounds) < 0:
         raise ValueError("value_text contains strings that are not numbers")
     return Texts(read_only(out), read_only(bounds))
 
@@ -191,7 +191,7 @@ def _property_sets(array: pa.DictionaryArray, name: str) -> tuple[npt.NDArray[np
     data, ends = _bytes_of(array.dictionary)
     out: ByteArray = np.empty(len(data), np.uint8)
     bounds = np.empty((len(ends), 2), np.int64)
-    if core.parse_sets(data, ends, len(ends) - 1, out, len(out), bounds) < 0:
+    if core.property_sets_from_json(data, ends, len(ends) - 1, out, len(out), bounds) < 0:
         raise ValueError(f"{name} contains strings that are not property sets")
     indexes = _filled(array.indices, -1).astype(np.int32) + np.int32(1)
     return indexes, Texts(read_only(out), read_only(bounds))

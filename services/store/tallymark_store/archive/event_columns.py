@@ -173,7 +173,7 @@ class Slice:
         if not len(sets):
             return
         pool: ByteArray = np.empty(int((sets[:, 1] - sets[:, 0]).sum()), np.uint8)
-        core.copy_sets(data, sets, len(sets), pool)
+        core.copy_property_sets(data, sets, len(sets), pool)
         self._sets.append(_Sets(pool, sets))
         self._state[DecodingState.SETS_BEFORE] += len(sets)
 
@@ -237,7 +237,7 @@ class Slice:
         found: IntArray = np.empty(rows, np.int64)
         memo: IntArray = np.full(len(sets.bounds), -1, np.int64)
         counted = np.empty(1, np.int64)
-        taken = core.number_sets(
+        taken = core.list_property_set_entries(
             numbers, slots, rows, names.alike, sets.bounds, SETS_BYTES, memo, entries, found, counted
         )
         count = int(counted[0])
@@ -254,7 +254,7 @@ class Slice:
         raw = int((entries[:, SetEntry.SET_END] - entries[:, SetEntry.SET_START]).sum())
         bound = _JSON_GROWTH * raw + _PROPERTY_GROWTH * count
         declared, other = (_Text(np.empty(bound, np.uint8), np.empty(count, np.int64)) for _ in range(2))
-        core.write_sets(sets.pool, entries, count, names.declared, *declared, *other)
+        core.property_sets_to_json(sets.pool, entries, count, names.declared, *declared, *other)
         return [
             _encoded(_Text(text.pool[: int(text.ends.max(initial=0))], text.ends), found)
             for text in (declared, other)
@@ -283,10 +283,10 @@ def sorted_rows(*keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.int32]:
     for key in reversed(keys):
         low, high = key.min(), key.max()
         # Skip keys that are constant or already sorted, as append times usually are.
-        if low == high or (not moved and core.is_ordered(key, rows)):
+        if low == high or (not moved and core.are_keys_sorted(key, rows)):
             continue
         moved = True
-        if core.order_by(key - low, rows, int(high - low).bit_length(), order, spare):
+        if core.sort_rows_by_key(key - low, rows, int(high - low).bit_length(), order, spare):
             order, spare = spare, order
     return order
 

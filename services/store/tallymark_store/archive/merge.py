@@ -401,7 +401,7 @@ class _Sorter:
             # The files are in offset order, and so are rows with equal keys within a file. A stable merge
             # therefore needn't compare offsets.
             uids, accounts, times = self._keys
-            if core.merge_runs(uids, accounts, times, at, ends, len(at), order, count) == NO_MEMORY:
+            if core.merge_sorted_rows(uids, accounts, times, at, ends, len(at), order, count) == NO_MEMORY:
                 raise MemoryError("not enough memory to merge archive files")
             taken = zip(parts, before.tolist(), (at - starts).tolist(), strict=True)
             pieces = [part.part(first, last - first) for part, first, last in taken if last > first]

@@ -40,7 +40,7 @@ def coldest(fold: Fold, fraction: float, log_time_ns: int) -> Ints:
     if not live or not len(sample):
         return cut
     ends, touched = np.empty_like(sample), np.zeros_like(sample)
-    core.ends_of_cells(
+    core.read_cell_end_times(
         fold.state.arrays.native, fold.schemas.arrays.native, sample, len(sample), ends, touched
     )
     is_over, is_open = (ends >= 0) & (ends <= log_time_ns), ends > log_time_ns

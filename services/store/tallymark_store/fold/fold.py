@@ -277,7 +277,7 @@ class Fold:
             if self.state.counters[Counters.NEED]:
                 self.state.reload_group(self.dimensions.combo_count)
         if len(members):
-            core.replace_members(members, len(members), self.state.arrays.native)
+            core.replace_set_entries(members, len(members), self.state.arrays.native)
 
     def put_reached(self, reached: ReachedTotals, offset: int, append_ns: int) -> None:
         """Apply the THRESHOLDS record at `offset`. Raises RemoteProtocolError if the record is invalid."""
@@ -333,7 +333,7 @@ class Fold:
         n = int(columns[C_EVENTS])
         assert verdicts is None or len(verdicts) == n
         metric_slots, _, per_event, widest, has_unknown, _ = self.schemas.metrics_of(data, columns)
-        if has_unknown and core.names_unknown_metric(data, columns, verdicts, metric_slots):
+        if has_unknown and core.has_unknown_metric(data, columns, verdicts, metric_slots):
             raise RemoteProtocolError(
                 f"the event batch at offset {base_offset} names a metric that isn't in the log"
             )
@@ -420,9 +420,7 @@ class Fold:
             if has_unknown:
                 batch_row = batches[number]
                 verdicts = data[batch_row[Batch.VERDICTS] : batch_row[Batch.VERDICTS_END]]
-                if core.names_unknown_metric(
-                    data, columns[number], verdicts if len(verdicts) else None, slots
-                ):
+                if core.has_unknown_metric(data, columns[number], verdicts if len(verdicts) else None, slots):
                     raise RemoteProtocolError(
                         f"the event batch at offset {batch_row[Batch.BASE_OFFSET]} names a metric that "
                         "isn't in the log"

@@ -137,7 +137,7 @@ class FoldState:
             cell = core.reindex_cells(self.arrays.native, cell)
             self.enlarge_indexes()
         while member < self.member_rows:
-            member = core.reindex_members(self.arrays.native, member)
+            member = core.reindex_set_entries(self.arrays.native, member)
             self.enlarge_indexes()
 
     # ------------------------------------------------------------ capacity

@@ -13,7 +13,7 @@ from tallymark_store.partition.prepared import Bytes, Ints, Words
 
 
 class EventIds(NamedTuple):
-    """The hashed ids of a payload, in arrays with an element per event (`tm_event_keys` in the core)."""
+    """The hashed ids of a payload, in arrays with an element per event (`tm_event_id_keys` in the core)."""
 
     known: int  # the number of events that have an id
     wants: Bytes  # what the index does with the id: 0 for nothing, `LOOK_UP_AND_REMEMBER` or `LOOK_UP_ONLY`
@@ -31,5 +31,5 @@ def ids_of(data: Bytes, columns: Ints, slots: Ints, schemas: SchemaArrays, verdi
     n = len(verdicts)
     wants = np.empty(n, dtype=np.uint8)
     lo, hi, fingerprints = np.empty(n, np.uint64), np.empty(n, np.uint64), np.empty(n, np.uint64)
-    known = core.event_keys(data, columns, slots, schemas.native, verdicts, wants, lo, hi, fingerprints)
+    known = core.event_id_keys(data, columns, slots, schemas.native, verdicts, wants, lo, hi, fingerprints)
     return EventIds(known, wants, lo, hi, fingerprints)

@@ -96,7 +96,7 @@ from tallymark_store.wal.pages import PageCheck
 # Of a payload's header: event count, chunk count, encodings, metric count, and bytes of the metric codes.
 _PAYLOAD_SIZES: Final = struct.Struct("<8xIIIH2xI")
 _METRIC_COUNT: Final = slice(20, 22)  # the bytes of the metric count in that header
-_MOMENT: Final = struct.Struct("<6q")  # the `tm_append_context` that `core.judge_fresh` needs
+_MOMENT: Final = struct.Struct("<6q")  # the `tm_append_context` that `core.judge_fresh_payload` needs
 
 _ACCEPTED = int(Reason.ACCEPTED)
 _PERIOD_SEALED = int(Reason.PERIOD_SEALED)
@@ -151,7 +151,7 @@ def prepare_fresh(
     base = index.log_end
     earliest_ns = judged.rules.announced.sealed_ns
     moment = _MOMENT.pack(base, append_ns, sealing_ns, earliest_ns, max(floor, table_low), table_low)
-    if not core.judge_fresh(
+    if not core.judge_fresh_payload(
         judged.native.address,
         metrics.native.address,
         moment,
@@ -310,7 +310,7 @@ def prepare(
     low = high = append_ns
     if columns[C_TIME_ENCODING] != ABSENT:
         times = np.empty(2, dtype=np.int64)
-        core.time_range(payload, columns, append_ns, verdicts, times)
+        core.event_time_range(payload, columns, append_ns, verdicts, times)
         low, high = times.tolist()
     logged = None if stored == n else verdicts
     return Prepared(
@@ -460,7 +460,7 @@ def _sealed_or_memory_full(
     if schemas.has_grace:
         sealing_ns = partition.judged.rules.sealing_ns(append_ns)
         billings = partition.judged.ledger.billings.native
-        core.sealed_events(
+        core.flag_sealed_events(
             payload, columns, slots, schemas.calendar.native, billings, sealing_ns, verdicts, rejected
         )
         rejected *= _PERIOD_SEALED  # the core has written 1 for each sealed event

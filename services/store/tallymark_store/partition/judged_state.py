@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from tallymark_core.library import Found, core
+from tallymark_core.library import OutputBuffer, core
 from tallymark_protocol import limits
 from tallymark_protocol.chunks.layout import PLAIN
 from tallymark_protocol.chunks.payload import C_ID_ENCODING, COLUMNS
@@ -96,7 +96,7 @@ class JudgedState:
         self._elapsed = ElapsedTime()  # measured on the folded records
         # The core's output in `judge.prepare_fresh`: the columns of the last payload, then its earliest and
         # latest event time.
-        self.found = Found(COLUMNS + 2)
+        self.found = OutputBuffer(COLUMNS + 2)
         self.native = core.structures["judge"](
             chunks=self.windows.native,
             ids=self.dedup.native,

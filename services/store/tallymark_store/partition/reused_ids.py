@@ -190,7 +190,7 @@ class _Voided:
         for origin in sorted_distinct(origins).tolist():
             chosen = np.flatnonzero(origins == origin)
             lo, hi = np.empty(len(chosen), np.uint64), np.empty(len(chosen), np.uint64)
-            core.copy_keys(origin, accounts[chosen], uids[chosen], offsets[chosen], len(chosen), lo, hi)
+            core.void_id_keys(origin, accounts[chosen], uids[chosen], offsets[chosen], len(chosen), lo, hi)
             copies[chosen] = self._ids.offsets_of_keys(lo, hi)
         found: npt.NDArray[np.bool_] = (copies >= 0) & (copies < ends)
         return found

@@ -55,7 +55,7 @@ def moved(
         return None
     verdicts, sealed = np.zeros((2, int(columns[C_EVENTS])), np.uint8)
     core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
-    core.sealed_events(
+    core.flag_sealed_events(
         payload, columns, slots, schemas.calendar.native, billings.native, sealing_ns, verdicts, sealed
     )
     metrics = metric_numbers(payload, columns)

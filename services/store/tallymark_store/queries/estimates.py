@@ -1,7 +1,7 @@
 """Estimates an account's pace, when its grants run out, and its usage at the end of the month (ADR 57).
 
-The core's `tm_estimate` computes the estimate. This module gathers its arguments: the recent days' costs from
-the fold's day cells, and the balances from the ledger.
+The core's `tm_estimate_run_out` computes the estimate. This module gathers its arguments: the recent days'
+costs from the fold's day cells, and the balances from the ledger.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 import numpy as np
 
 from tallymark_core import layouts
-from tallymark_core.library import Found, core
+from tallymark_core.library import OutputBuffer, core
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY, EVERY_DEFAULT, EVERY_PLAN, UNLIMITED
@@ -67,7 +67,10 @@ class Estimator:
         rows = [row for row in rows if row[0] < partition.fold.schemas.count]
         self.sources = np.array(rows, np.int64).reshape(-1, layouts.CostSource.WORDS)
         self._sources = self.sources.tobytes(), len(rows)
-        self._recent, self._forecast = Found(layouts.RecentCosts.WORDS), Found(layouts.Forecast.WORDS)
+        self._recent, self._forecast = (
+            OutputBuffer(layouts.RecentCosts.WORDS),
+            OutputBuffer(layouts.Forecast.WORDS),
+        )
         # By account: the expiry time, and its recent costs.
         self._cached: dict[int, tuple[int, bytes]] = {}
 
@@ -167,7 +170,7 @@ class Estimator:
             for one in balances
             if max(now_ns, one.starts_ns) < one.expires_ns
         ]
-        core.estimate(
+        core.estimate_run_out(
             self._recent_costs(account, now_ns),
             ctypes.addressof(changed := ctypes.create_string_buffer(b"".join(packed))),
             len(changed) // _BALANCE.size,

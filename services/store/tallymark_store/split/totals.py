@@ -163,7 +163,7 @@ def _hidden_in_files(fold: Fold) -> Ints:
     The result has a pair of counts for each snapshot row, at the row at which a cell group begins.
     """
     counts = np.zeros((fold.state.cell_rows, 2), np.int64)
-    if fold.state.spilled.files and not core.count_hidden_groups(
+    if fold.state.spilled.files and not core.count_shadowed_groups(
         fold.state.arrays.native, len(counts), counts
     ):
         raise fold.state.spilled.damaged(-1)

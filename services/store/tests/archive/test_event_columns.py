@@ -233,13 +233,13 @@ def test_a_set_is_written_once_for_each_metric(size: int, monkeypatch: pytest.Mo
         ]
     )
     written: list[list[int]] = []
-    inner = core.write_sets
+    inner = core.property_sets_to_json
 
     def watched(data: Any, entries: Any, *others: Any) -> Any:
         written.append((entries[:, SetEntry.SET_END] - entries[:, SetEntry.SET_START]).tolist())
         return inner(data, entries, *others)
 
-    monkeypatch.setattr(core, "write_sets", watched)
+    monkeypatch.setattr(core, "property_sets_to_json", watched)
     disk = MemoryDisk()
     (file,) = log.archived(disk)
     assert events_of(table_of(disk, file.name)) == by_offset(log)
@@ -338,7 +338,7 @@ def test_a_merge_has_one_row_group_of_each_file_in_memory() -> None:
     log = usual_log(records=40)
     disk = MemoryDisk()
     held = taken = 0
-    merge_runs = core.merge_runs
+    merge_runs = core.merge_sorted_rows
 
     def watched(*arguments: Any) -> Any:
         nonlocal held, taken
@@ -352,7 +352,7 @@ def test_a_merge_has_one_row_group_of_each_file_in_memory() -> None:
         patch.setattr("tallymark_store.archive.merge.ROW_GROUP_ROWS", 20)
         files = log.archived(disk)
         assert len(files) == 4
-        patch.setattr(core, "merge_runs", watched)
+        patch.setattr(core, "merge_sorted_rows", watched)
         merge(disk, files, "m", {})
     assert 20 < held <= 4 * 20
     assert 0 < taken <= 20
@@ -415,7 +415,7 @@ def test_runs_are_merged_as_a_stable_sort_would(runs: int) -> None:
         while len(found) < len(expected):
             before = at.copy()
             order = np.empty(min(step, len(expected) - len(found)), np.int32)
-            core.merge_runs(*map(np.ascontiguousarray, keys), at, ends, runs, order, len(order))
+            core.merge_sorted_rows(*map(np.ascontiguousarray, keys), at, ends, runs, order, len(order))
             rows = np.concatenate([np.arange(a, b) for a, b in zip(before, at, strict=True)])
             found += rows[order].tolist()
         assert found == expected

@@ -201,7 +201,7 @@ def sealed(schemas: SchemaTable, events: list[dict[str, Any]], now: int) -> list
     found_verdicts = np.full(len(events), 7, dtype=np.uint8)
     verdicts = np.zeros(len(events), dtype=np.uint8)
     slots = schemas.metrics_of(data, columns).slots
-    count = core.sealed_events(
+    count = core.flag_sealed_events(
         data, columns, slots, schemas.arrays.native, None, now, verdicts, found_verdicts
     )
     assert count == np.count_nonzero(found_verdicts)
@@ -236,7 +236,9 @@ def test_a_rejected_event_is_not_marked_as_sealed(schemas: SchemaTable) -> None:
     verdicts = np.array([3, 16], dtype=np.uint8)
     slots = schemas.metrics_of(data, columns).slots
     assert (
-        core.sealed_events(data, columns, slots, schemas.arrays.native, None, NOW, verdicts, found_verdicts)
+        core.flag_sealed_events(
+            data, columns, slots, schemas.arrays.native, None, NOW, verdicts, found_verdicts
+        )
         == 0
     )
     assert found_verdicts.tolist() == [0, 0]
@@ -260,5 +262,5 @@ def test_the_range_of_times_is_that_of_stored_events(
     """A read leaves out records whose range it doesn't touch: the range must cover every stored event."""
     data, columns = with_columns(build_payload([event(1, "sum", time=time) for time in times]))
     found = np.zeros(2, dtype=np.int64)
-    core.time_range(data, columns, NOW, np.array(verdicts, dtype=np.uint8), found)
+    core.event_time_range(data, columns, NOW, np.array(verdicts, dtype=np.uint8), found)
     assert tuple(found.tolist()) == expected

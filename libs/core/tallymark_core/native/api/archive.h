@@ -1,4 +1,4 @@
-/* Converts log records to the columns of the archive, and sorts their rows. The sources are in `archive`. */
+/* Converts log records to the columns of the archive, and sorts their rows. The code is in `archive`. */
 #ifndef TM_API_ARCHIVE_H
 #define TM_API_ARCHIVE_H
 
@@ -33,7 +33,7 @@ enum {
     WIDE_APPEND,
     WIDE_VALUE,
     WIDE_OFFSET,
-    WIDE_SET /* the number of the property set, plus one; 0: none */
+    WIDE_SET /* the property set's number, plus one; 0: none */
 };
 enum {
     NARROW_OPERATION,
@@ -63,8 +63,7 @@ typedef struct {
     int64_t record;     /* the record that caused an error status */
 } tm_decoding_state;
 
-/* The output of `tm_decode_records`: `capacity` entries for each 64-bit (WIDE_) and each 8-bit (NARROW_)
- * column. */
+/* The output of `tm_decode_records`. Each 64-bit (WIDE_) or 8-bit (NARROW_) column has `capacity` rows. */
 typedef struct {
     int64_t *wide;
     uint8_t *narrow;
@@ -86,7 +85,7 @@ TM_LONG int64_t tm_write_ids(
 TM_LONG int64_t tm_write_texts(
     const uint8_t *data, const tm_text_spans *spans, int64_t count, uint8_t *pool, int64_t *ends);
 /* Copy a run's property sets to `pool` unchanged, and update `sets` to their new positions. */
-TM_LONG void tm_copy_sets(const uint8_t *data, tm_interval *sets, int64_t count, uint8_t *pool);
+TM_LONG void tm_copy_property_sets(const uint8_t *data, tm_interval *sets, int64_t count, uint8_t *pool);
 
 /* A property set together with a metric, which determines which of its properties are dimensions. */
 typedef struct {
@@ -96,10 +95,10 @@ typedef struct {
 
 /* List the distinct (property set, metric) pairs of rows that are sorted by metric.
  *
- * `alike` maps each metric to the first metric that declares the same dimensions. `memo` has -1 for each set.
- * `found` gets each row's entry plus one, or 0 for a row without properties. Return the number of rows
- * processed: at least one, and more while their sets fit in `bytes_max`. */
-TM_LONG int64_t tm_number_sets(const int64_t *numbers, const int64_t *metrics, int64_t rows,
+ * `alike` maps each metric to the first metric that declares the same dimensions. `memo` is scratch, with -1
+ * for each set. `found` gets each row's entry plus one, or 0 for a row without properties. Return the number
+ * of rows processed: at least one, and more while their sets fit in `bytes_max`. */
+TM_LONG int64_t tm_list_property_set_entries(const int64_t *numbers, const int64_t *metrics, int64_t rows,
     const int64_t *alike, const tm_interval *sets, int64_t bytes_max, int64_t *memo, tm_set_entry *entries,
     int64_t *found, int64_t *entry_count);
 
@@ -114,19 +113,20 @@ typedef struct {
 /* Write each entry as two JSON objects: the metric's declared dimensions, and the other properties. An object
  * without properties is written as an empty string. Properties keep their order, so equal sets give equal
  * JSON. */
-TM_LONG void tm_write_sets(const uint8_t *data, const tm_set_entry *entries, int64_t count,
+TM_LONG void tm_property_sets_to_json(const uint8_t *data, const tm_set_entry *entries, int64_t count,
     const tm_declared_keys *declared, uint8_t *declared_pool, int64_t *declared_ends, uint8_t *other_pool,
     int64_t *other_ends);
 
-TM_LONG bool tm_is_ordered(const uint64_t *key, int64_t count);
+TM_LONG bool tm_are_keys_sorted(const uint64_t *key, int64_t count);
 /* Stably sort the row numbers in `order` by a key of `bits` bits. Return true if the result is in `spare`,
  * and false if it is in `order`. */
-TM_LONG bool tm_order_by(const uint64_t *key, int64_t count, int64_t bits, int32_t *order, int32_t *spare);
+TM_LONG bool tm_sort_rows_by_key(
+    const uint64_t *key, int64_t count, int64_t bits, int32_t *order, int32_t *spare);
 /* Stably merge the next `count` rows of runs that are each sorted by (uid, account, time).
  *
  * `at` has the next row of each run, and is advanced. `order` gets indexes into the concatenation of the rows
  * consumed from each run. Return OK or NO_MEMORY. */
-TM_LONG int64_t tm_merge_runs(const uint64_t *uid, const uint64_t *account, const uint64_t *time, int64_t *at,
-    const int64_t *ends, int64_t run_count, int32_t *order, int64_t count);
+TM_LONG int64_t tm_merge_sorted_rows(const uint64_t *uid, const uint64_t *account, const uint64_t *time,
+    int64_t *at, const int64_t *ends, int64_t run_count, int32_t *order, int64_t count);
 
 #endif

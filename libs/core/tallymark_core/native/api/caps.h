@@ -1,15 +1,15 @@
-/* Counts usage against caps, and refuses events that would exceed one. The source is `ledger/caps.c`. */
+/* Counts usage against caps, and refuses events that would exceed one. The code is in `ledger/caps.c`. */
 #ifndef TM_API_CAPS_H
 #define TM_API_CAPS_H
 
 #include "api/ledger.h"
 
-#define TENTATIVE INT64_MAX /* the undo offset of counts that are made only while a payload is judged */
+#define TENTATIVE INT64_MAX /* the undo log's offset for counts that last only while a payload is judged */
 /* An event counts in a window that started at most this long after its event time. */
 #define CAP_SLACK_NS (300ll * 1000000000)
 #define CAP_ALERTS_NS (86400ll * 1000000000) /* the window of the limit on an account's cap alerts */
-#define TEXT_SHARED 0xFFFFFFFDu   /* counts a whole account, or its events that lack the dimension */
-#define TEXT_VALUES 0xFFFFFFFEu   /* counts distinct dimension values; with a zero shape, alerts */
+#define TEXT_SHARED 0xFFFFFFFDu   /* the count of a whole account, or of events without the dimension */
+#define TEXT_VALUES 0xFFFFFFFEu   /* the count of distinct dimension values; if the shape is 0, of alerts */
 #define TEXT_ASSIGNED 0xFFFFFFFFu /* not a count: stores an account's rules (`tm_assign_caps`) */
 
 enum { WINDOW_CLOCK, WINDOW_DAY, WINDOW_WEEK, WINDOW_MONTH, WINDOW_FIRST_USE, WINDOW_PLAN_MONTH };
@@ -28,7 +28,7 @@ typedef struct {
     tm_shape shape;      /* a checksum of 0 terminates a list of rules */
     int64_t values_max;  /* limit on an account's distinct dimension values in a window */
     int64_t value_bytes; /* a long value counts as one more value for each `value_bytes` bytes; 0: off */
-    int64_t alerts_max;  /* limit on the alerts of all of an account's rules that have one; 0: no limit */
+    int64_t alerts_max;  /* daily limit on an account's alerts, over all rules with a limit; 0: none */
     int64_t window;
     tm_interval plan_month; /* the plan's running month, for WINDOW_PLAN_MONTH */
     int64_t amount;
@@ -84,10 +84,10 @@ typedef struct {
     int64_t changes;
     int64_t crossings;
     int64_t generation; /* version of the rules; assignments from another generation are stale */
-    int64_t need;       /* why `tm_count_events` returned early: a CAPS_NEED_ value */
-    uint64_t account;   /* with `feature`: whose rules Python has to assign */
+    int64_t need;       /* why `tm_count_events_for_caps` returned early: a CAPS_NEED_ value */
+    uint64_t account;   /* the account whose rules for `feature` Python has to assign */
     int64_t feature;
-    int64_t rule; /* this and the next fields describe a refusal: the rule that refused */
+    int64_t rule; /* the rule that refused an event; the next fields describe the refusal */
     int64_t reason;
     int64_t retry_ns;
     int64_t left; /* what is left of the cap; -1 if the refusal isn't about the amount */
@@ -104,8 +104,7 @@ typedef struct {
     tm_crossing *crossings;
     int64_t crossings_capacity;
     tm_cap_state *state;
-    /* By feature: the first rule for accounts without plans or caps of their own; -1: the feature has no
-     * caps. */
+    /* By feature: the first rule for accounts with neither plans nor caps of their own; -1: uncapped. */
     const int64_t *common;
     const tm_cap *rules;
     const tm_value_rate *amounts;
@@ -132,9 +131,10 @@ TM_DIRECT int64_t tm_judge_caps(
     const tm_caps *caps, const tm_ledger *ledger, const uint8_t *asked, const uint8_t *set, int64_t length);
 /* Count the accepted events [first, last) of a payload. The property set `others` supplies the properties
  * that an event lacks. Return the event at which to resume after Python has handled `state->need`. */
-TM_LONG int64_t tm_count_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
-    int64_t first, int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots,
-    const uint8_t *others, int64_t length, const tm_ledger *ledger, const tm_caps *caps);
+TM_LONG int64_t tm_count_events_for_caps(const uint8_t *data, const tm_columns *columns,
+    const uint8_t *verdicts, int64_t first, int64_t last, int64_t base_offset, int64_t append_ns,
+    const int64_t *slots, const uint8_t *others, int64_t length, const tm_ledger *ledger,
+    const tm_caps *caps);
 /* Correct an earlier event: add the request's cost, which may be negative, to the running counts that include
  * the event. Return false if the undo log is full. */
 TM_QUICK bool tm_correct_counts(const tm_caps *caps, const tm_ledger *ledger, int64_t first_rule,
@@ -143,8 +143,7 @@ TM_QUICK bool tm_correct_counts(const tm_caps *caps, const tm_ledger *ledger, in
  * and the start of a monthly window (0 for other windows). */
 TM_QUICK void tm_read_cap(const tm_caps *caps, const tm_ledger *ledger, int64_t rule, uint64_t account,
     int64_t feature, int64_t now, int64_t *found);
-/* Record that an account's rules start at the row `rule`, valid until `until_ns`. Return false if the table
- * is full. */
+/* Record that an account's caps start at the row `rule`, until `until_ns`. Return false if out of space. */
 TM_QUICK bool tm_assign_caps(
     const tm_caps *caps, uint64_t account, int64_t feature, int64_t rule, int64_t until_ns);
 /* Roll back the counts to their state before the record at `offset`. */

@@ -1,5 +1,4 @@
-/* Spills cell groups to files, and reads them back. `fold/cell_groups.h` describes the format of the
- * files. */
+/* Spills cell groups to files, and reads them back. `fold/cell_groups.h` describes the file format. */
 #ifndef TM_API_CELL_FILES_H
 #define TM_API_CELL_FILES_H
 
@@ -20,31 +19,28 @@ TM_LONG int64_t tm_copy_groups(const tm_fold *fold, const tm_schemas *schemas, i
     const tm_fold *copy);
 /* For each of the first `rows` cells that starts a group which is also in a file, write two numbers to
  * `counts`: the cells and the set entries of the shadowed copy. Return false if a file is damaged. */
-TM_LONG bool tm_count_hidden_groups(const tm_fold *fold, int64_t rows, int64_t *counts);
-/* Return a file's first record whose group kind is at least `kind`, or the number of records if there is
- * none. */
-TM_LONG int64_t tm_first_of_kind(const tm_cell_file_view *file, int64_t kind);
+TM_LONG bool tm_count_shadowed_groups(const tm_fold *fold, int64_t rows, int64_t *counts);
+/* Return a file's first record whose group kind is at least `kind`; if none is, the number of records. */
+TM_LONG int64_t tm_first_record_of_kind(const tm_cell_file_view *file, int64_t kind);
 
-/* Return the first damaged block among a file's blocks [first, end), or -1 if all are intact. Padding is
- * checked too. */
+/* Return the first damaged block of a file's blocks [first, end), or -1. Padding is checked too. */
 TM_LONG int64_t tm_find_damaged_block(const tm_cell_file_view *file, int64_t first, int64_t end);
 
-/* ---------------------------------------------------------------- spilling: fold/eviction.c,
- * fold/cell_files.c */
+/* ---------------------------------------------------------------- spilling: eviction.c, cell_files.c */
 
 /* A cell group that was copied to be written to a file. */
 typedef struct {
     tm_group_name name;
     int64_t first; /* index of its first record */
     int64_t length;
-    int64_t entries; /* size of its set, from the counting pass */
-    int64_t found;   /* set entries found so far by the copying pass */
+    int64_t entries; /* size of its set, from `tm_count_set_entries` */
+    int64_t found;   /* set entries that `tm_copy_set_entries` has found so far */
     int64_t members; /* index of the first record with set entries */
 } tm_cell_group;
 
-/* Selects the cell groups to spill. A group is cold if its last change is below an offset: `over` if its
- * period or day has ended by `log_time`, and `open` otherwise. The last three fields select groups by age,
- * however recently they changed; 0 selects none. */
+/* Selects the cell groups to spill. A group whose period or day has ended by `log_time` is cold if its last
+ * change is below the offset `over`; for other groups, `open` applies. The last three fields select groups by
+ * age, however recently they changed; 0 selects none. */
 typedef struct {
     int64_t log_time;
     int64_t over;
@@ -56,7 +52,7 @@ typedef struct {
 
 /* For each of some cell rows, write the end of its period or day, and the offset of its last change. The end
  * is -1 for free rows, level cells and sets. */
-TM_LONG void tm_ends_of_cells(const tm_fold *fold, const tm_schemas *schemas, const int64_t *rows,
+TM_LONG void tm_read_cell_end_times(const tm_fold *fold, const tm_schemas *schemas, const int64_t *rows,
     int64_t count, int64_t *ends, int64_t *touched);
 /* Copy the cold cell groups whose first cell is in the rows [first, end). `counts` has the number of records
  * and of groups used so far, and is advanced.
@@ -105,7 +101,8 @@ TM_LONG int64_t tm_gather_groups(const tm_cell_group *groups, const int64_t *ord
 TM_LONG void tm_pack_groups(const tm_cell *records, int64_t count, tm_cell_block *blocks, int64_t first_block,
     tm_cell_file_stats *stats, tm_group_name *index, uint64_t *filter, int64_t filter_lines);
 /* Write the count and the checksum of the last, partly filled block. */
-TM_LONG void tm_seal_last_block(tm_cell_block *blocks, int64_t first_block, const tm_cell_file_stats *stats);
+TM_LONG void tm_finish_last_block(
+    tm_cell_block *blocks, int64_t first_block, const tm_cell_file_stats *stats);
 /* Merge the cell groups of files, which are listed newest first, until `out` is full. Only the newest copy of
  * a group is kept. Return the number of records written.
  *
@@ -135,8 +132,7 @@ TM_QUICK int64_t tm_list_event_reads(const uint8_t *data, const tm_columns *colu
 TM_QUICK int64_t tm_list_run_reads(const uint8_t *data, const tm_batch *batches, int64_t count,
     const tm_columns *columns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
     const tm_billings *billings, tm_wanted_groups *wanted, int64_t capacity);
-/* For each entry of `wanted`, write the range of blocks that a lookup would read. This reads the files'
- * indexes. */
+/* For each entry of `wanted`, write the range of blocks that a lookup would read, using the file's index. */
 TM_LONG void tm_blocks_of_groups(
     const tm_cell_file_view *files, const tm_wanted_groups *wanted, int64_t count, tm_interval *blocks);
 

@@ -1,4 +1,4 @@
-/* Validates chunks and payloads, and splits chunks by partition. The sources are in `chunks`. */
+/* Validates chunks and payloads, and splits chunks by partition. The code is in `chunks`. */
 #ifndef TM_API_CHUNKS_H
 #define TM_API_CHUNKS_H
 
@@ -27,7 +27,7 @@ typedef struct {
     int64_t encoding[COLUMNS];
 } tm_columns;
 
-/* Bytes for each event; for ids and texts, the size of an end offset. */
+/* Each column's bytes per event. For ids and texts, this is the size of an end offset. */
 extern const int64_t COLUMN_WIDTH[COLUMNS];
 
 enum {
@@ -57,8 +57,7 @@ TM_LONG int64_t tm_validate_payload(
 TM_QUICK int64_t tm_locate_columns(
     const uint8_t *data, int64_t size, int64_t base, int64_t length, tm_columns *columns);
 
-/* ---------------------------------------------------------------- splitting chunks by partition: splitting.c
- */
+/* ---------------------------------------------------------------- splitting by partition: splitting.c */
 
 TM_QUICK int64_t tm_partition_of(uint64_t account, int64_t partition_count);
 /* Split the chunks `data[bounds[c]:bounds[c + 1]]` into one payload for each partition, concatenated in
@@ -89,9 +88,8 @@ typedef struct {
     int64_t out_size;
 } tm_splitter;
 
-/* Call `tm_split_chunks` for a few small chunks, with less overhead. If `bounds` is NULL, `data` is one
- * chunk. */
-TM_DIRECT int64_t tm_split_few(const tm_splitter *splitter, const uint8_t *data, int64_t size,
+/* Call `tm_split_chunks` for a few small chunks, with less overhead. NULL `bounds`: `data` is one chunk. */
+TM_DIRECT int64_t tm_split_small_chunks(const tm_splitter *splitter, const uint8_t *data, int64_t size,
     const int64_t *bounds, int64_t chunk_count);
 
 #endif

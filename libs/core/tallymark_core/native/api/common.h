@@ -155,8 +155,7 @@ TM_LONG void tm_load_pages(const uint8_t *const *pages, int64_t count, int64_t p
 
 /* ---------------------------------------------------------------- the library itself: library.c */
 
-/* Return the digest of the headers from which the library was built. Python checks it before any other
- * call. */
+/* Return the digest of the headers that the library was built from. Python checks it before other calls. */
 TM_QUICK uint64_t tm_header_digest(void);
 
 #endif

@@ -1,4 +1,4 @@
-/* Folds events into cells, sets and threshold alerts. The sources are in `fold`. */
+/* Folds events into cells, sets and threshold alerts. The code is in `fold`. */
 #ifndef TM_API_FOLD_H
 #define TM_API_FOLD_H
 
@@ -25,7 +25,7 @@
  * because the chain was full. If the metric has dimensions, the head has a second index entry, under the
  * combination HEAD_KEY.
  *
- * For COUNT_UNIQUE, `count` is the number of operations, `lo` the number of members, and `last_offset` the
+ * For COUNT_UNIQUE, `count` is the number of operations, `lo` the size of the set, and `last_offset` the
  * offset of the last recount. COUNT ignores values. If corrections have removed all events of a cell, its
  * `count` is 0. A free row has the key FREE_CELL, and `account` holds the next free row plus one.
  *
@@ -100,24 +100,23 @@ typedef struct {
     int64_t free_cells; /* number of free cell rows */
     /* Head of the free list: a row plus one, or 0; likewise `free_rows` and `free_member`. */
     int64_t free_cell;
-    int64_t free_rows[THRESHOLD_POSITIONS_MAX]; /* free lists of threshold rows, by run length minus one */
+    int64_t free_rows[THRESHOLD_POSITIONS_MAX]; /* free lists of threshold rows, by range length minus one */
     int64_t spilled;                            /* number of cells that are only in files */
     int64_t free_members;
     int64_t free_member;
     int64_t spilled_members;
-    /* Why a pass returned early: the length of a cell group to reload; -1: the group is damaged; 0: another
-     * reason. */
+    /* If the fold stopped to have a cell group reloaded: its length, or -1 if it is damaged. Else 0. */
     int64_t need;
     int64_t need_file;
     int64_t need_record;
     int64_t loaded;        /* row of the first cell of the group that is being reloaded */
     int64_t alert_base;    /* position in the alert sequence of the first record in memory */
-    int64_t ordered_from;  /* `from` in event_order.h */
-    int64_t ordered_since; /* `since` in event_order.h */
+    int64_t ordered_from;  /* first offset of rules version 2 (event_order.h) */
+    int64_t ordered_since; /* when rules version 2 began (event_order.h) */
     int64_t changes_from;  /* earliest event time of any time-weighted metric; TIME_END: no such event */
     int64_t changes;       /* incremented when a time-weighted cell changes; local to the process */
     int64_t keeps_levels;  /* whether the log's rules version has level cells */
-    int64_t levels_until;  /* all changes in level cells have earlier event times; 0: no level cells */
+    int64_t levels_until;  /* exclusive bound on the event times in level cells; 0: there are none */
     int64_t earliest;      /* earliest event time folded since Python reset this; local to the process */
     /* From this offset on, audit log events with the value 0 aren't added to cells. */
     int64_t uncounted_from;
@@ -154,7 +153,7 @@ typedef struct {
     const tm_cell_block *blocks;
     int64_t records;
     int64_t block_count;
-    const tm_group_name *index; /* the first group of each block; a hint that the blocks confirm */
+    const tm_group_name *index; /* the first group of each block; a hint, checked against the blocks */
     /* Verified Bloom filter, in lines of eight words; NULL: not loaded, so every group passes. */
     const uint64_t *filter;
     int64_t filter_lines;
@@ -185,7 +184,7 @@ typedef struct {
     /* Sorted by kind and month, then the files with mixed months; newer copies of a group come first. */
     const tm_cell_file_view *files;
     int64_t file_count;
-    const tm_floors *floors; /* by metric slot; lookups in files ignore groups below them */
+    const tm_floors *floors; /* by metric slot; file lookups ignore cell groups below these floors */
     int64_t floor_count;
     uint64_t seed; /* seeds the hashes of cells and set entries */
 } tm_fold;
@@ -285,11 +284,11 @@ typedef struct {
 } tm_counted_member;
 
 /* Overwrite the statistics of the fold's cells with those of the recounted cells [first, count). Return the
- * index at which to resume, as `tm_fold_events` does. The source is recounts.c. */
+ * index at which to resume, as `tm_fold_events` does. The code is in recounts.c. */
 TM_LONG int64_t tm_replace_cells(const tm_cell *cells, int64_t first, int64_t count,
     const tm_schemas *schemas, const tm_dimensions *dimensions, const tm_fold *fold);
 /* Overwrite set entries with recounted ones, after `tm_replace_cells` has replaced their cells. */
-TM_LONG void tm_replace_members(const tm_counted_member *members, int64_t count, const tm_fold *fold);
+TM_LONG void tm_replace_set_entries(const tm_counted_member *members, int64_t count, const tm_fold *fold);
 
 /* An account's total of a time-weighted metric, as computed by the leader. */
 typedef struct {
@@ -298,8 +297,8 @@ typedef struct {
 } tm_reached;
 
 /* Check the totals [first, count) against the metric's thresholds, in the billing period that contains
- * `time`, and write alert records. Return the index at which to resume, as `tm_fold_events` does. The source
- * is reached_totals.c. */
+ * `time`, and write alert records. Return the index at which to resume, as `tm_fold_events` does. The code is
+ * in reached_totals.c. */
 TM_LONG int64_t tm_apply_reached_totals(const tm_reached *totals, int64_t first, int64_t count,
     int64_t metric, int64_t time, int64_t offset, int64_t append_ns, const tm_schemas *schemas,
     const tm_dimensions *dimensions, const tm_fold *fold, const tm_billings *billings);
@@ -332,12 +331,12 @@ TM_LONG void tm_fold_run(const uint8_t *data, const tm_batch *batches, int64_t c
     const tm_billings *billings, tm_memo *memo, int64_t memo_length);
 
 /* Whether any accepted event has a metric code without a slot. */
-TM_LONG bool tm_names_unknown_metric(
+TM_LONG bool tm_has_unknown_metric(
     const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, const int64_t *slots);
-/* Add the cells (or, with `tm_reindex_members`, the set entries) from `row` on to their index. Return the row
- * at which to resume. */
+/* Add the cells (or, with `tm_reindex_set_entries`, the set entries) from `row` on to their index. Return the
+ * row at which to resume. */
 TM_LONG int64_t tm_reindex_cells(const tm_fold *fold, int64_t row);
-TM_LONG int64_t tm_reindex_members(const tm_fold *fold, int64_t row);
+TM_LONG int64_t tm_reindex_set_entries(const tm_fold *fold, int64_t row);
 /* Validate all row references in a restored state; other functions follow them without checks. `metrics` and
  * `combinations` are the sizes of those tables. Return the number of entries that the cell index needs, or -1
  * if a reference is invalid. */
@@ -351,8 +350,7 @@ TM_LONG int64_t tm_check_references(const tm_fold *fold, int64_t metrics, int64_
  * spilled. */
 #define LEVEL_START INT64_MAX
 
-/* Add the cells [first, end) to their level cells. Return the index at which to resume after the hash index
- * has grown. */
+/* Add the cells [first, end) to their level cells. Return where to resume after the hash index has grown. */
 TM_LONG int64_t tm_add_to_levels(
     const tm_fold *fold, const tm_schemas *schemas, const tm_cell *cells, int64_t first, int64_t end);
 /* Write the rows of all accounts' level cells of a metric to `found`. Return their total number, even if it
@@ -368,8 +366,7 @@ TM_LONG int64_t tm_scan_levels(const tm_fold *fold, int64_t metric, bool by_comb
 TM_LONG void tm_find_new_values(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
     int64_t append_ns, const tm_schemas *schemas, const tm_dimensions *dimensions, const tm_fold *fold,
     bool with_combinations, bool with_sets, bool *is_new);
-/* Write the accounts of a file's records [first, end), collapsing consecutive duplicates. Return how many
- * were written. */
+/* Write the accounts of a file's records [first, end), without consecutive repeats. Return their number. */
 TM_LONG int64_t tm_accounts_of_records(
     const tm_cell_file_view *file, int64_t first, int64_t end, uint64_t *accounts);
 

@@ -1,4 +1,4 @@
-/* Decides the verdicts of events, and deduplicates event ids and chunks. The sources are in `judge`. */
+/* Decides the verdicts of events, and deduplicates event ids and chunks. The code is in `judge`. */
 #ifndef TM_API_JUDGE_H
 #define TM_API_JUDGE_H
 
@@ -19,25 +19,23 @@ TM_LONG int64_t tm_judge_events(const uint8_t *data, const tm_columns *columns, 
  *
  * The key is BLAKE2b-128 of account, metric uid and id. The fingerprint is a hash of the event's content as
  * it was sent. */
-TM_LONG int64_t tm_event_keys(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
+TM_LONG int64_t tm_event_id_keys(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
     const tm_schemas *schemas, const uint8_t *verdicts, uint8_t *wants, uint64_t *keys_lo, uint64_t *keys_hi,
     uint64_t *fingerprints);
-/* Write the keys of the ids that the voids of some events would have. For each event, `uids` has the uid of
- * the internal metric that holds its metric's voided events, and `offsets` has its offset. */
-TM_LONG void tm_copy_keys(int64_t partition, const uint64_t *accounts, const uint64_t *uids,
+/* For each of some events, write the key of the id that its void would have. For each event, `uids` has the
+ * uid of the internal metric that holds its metric's voided events, and `offsets` has its offset. */
+TM_LONG void tm_void_id_keys(int64_t partition, const uint64_t *accounts, const uint64_t *uids,
     const int64_t *offsets, int64_t count, uint64_t *keys_lo, uint64_t *keys_hi);
 /* Write the minimum and the maximum event time of the accepted events to `range`. Both are the append time if
  * no event is accepted. */
-TM_LONG void tm_time_range(const uint8_t *data, const tm_columns *columns, int64_t append_ns,
+TM_LONG void tm_event_time_range(const uint8_t *data, const tm_columns *columns, int64_t append_ns,
     const uint8_t *verdicts, int64_t *range);
 
-/* Set `sealed` for the accepted events whose billing period was sealed at `sealing_ns`. Return how many there
- * are. */
-TM_LONG int64_t tm_sealed_events(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
+/* Set `sealed` for accepted events whose billing period was sealed at `sealing_ns`. Return their number. */
+TM_LONG int64_t tm_flag_sealed_events(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
     const tm_schemas *schemas, const tm_billings *billings, int64_t sealing_ns, const uint8_t *verdicts,
     uint8_t *sealed);
-/* ---------------------------------------------------------------- deduplicating event ids: event_ids.c,
- * id_files.c */
+/* ---------------------------------------------------------------- event ids: event_ids.c, id_files.c */
 
 /* A sharded hash table. Each shard has a reserved range of addresses, in which it grows in place. */
 typedef struct {
@@ -49,8 +47,7 @@ typedef struct {
     uint64_t salt; /* seeds the slot hash, to prevent hash flooding */
 } tm_shards;
 
-/* An entry of the deduplication table of event ids (judge/event_ids.c). In a file, `stamp` is the plain
- * offset. */
+/* An entry of the deduplication table of event ids (event_ids.c). In a file, `stamp` is the plain offset. */
 typedef struct {
     uint64_t lo; /* with `hi`, the key of the id */
     uint64_t hi;
@@ -58,7 +55,7 @@ typedef struct {
     uint64_t stamp;
 } tm_id;
 
-#define ID_ORIGIN (1ull << 63) /* flipped in the `hi` half of the key of a renewal's origin slot */
+#define ID_ORIGIN (1ull << 63) /* flipped in `hi` to form an origin's key (see judge/event_ids.c) */
 #define ID_BLOCK_ENTRIES 128
 
 enum { LOOK_UP_AND_REMEMBER = 1, LOOK_UP_ONLY = 2 }; /* values of `wants`; 0: skip the event */
@@ -75,9 +72,8 @@ TM_LONG int64_t tm_judge_ids(const tm_shards *table, const uint64_t *keys_lo, co
 /* Undo `tm_judge_ids`: remove the ids that it has just inserted for the first `count` events. */
 TM_QUICK void tm_forget_ids(const tm_shards *table, const uint64_t *keys_lo, const uint64_t *keys_hi,
     const uint8_t *wants, const uint8_t *verdicts, int64_t count, int64_t base_offset);
-/* Insert ids from index `begin` on, without judging them. Return `count`, or the first index whose shard is
- * full. */
-TM_LONG int64_t tm_apply_ids(const tm_shards *table, const uint64_t *keys_lo, const uint64_t *keys_hi,
+/* Insert ids from index `begin` on, unjudged. Return `count`, or the first index whose shard is full. */
+TM_LONG int64_t tm_insert_ids(const tm_shards *table, const uint64_t *keys_lo, const uint64_t *keys_hi,
     const uint64_t *fingerprints, const int64_t *offsets, int64_t begin, int64_t count, int64_t keep_offset);
 TM_QUICK int64_t tm_id_shard(const tm_shards *table, uint64_t lo);
 /* Count (or, with `tm_collect_ids`, copy) the entries of the shard `number` with `lowest <= stamp < past`. */
@@ -113,15 +109,14 @@ typedef struct {
 } tm_id_file;
 
 TM_LONG void tm_fill_id_filter(uint64_t *filter, int64_t words, const tm_id *entries, int64_t count);
-/* Write to `chosen` the indexes of the wanted events whose keys pass a file's Bloom filter. Return how many
- * there are. */
+/* Write to `chosen` the indexes of wanted events whose keys pass the Bloom filter. Return their number. */
 TM_LONG int64_t tm_pass_id_filter(const uint64_t *filter, int64_t words, const uint64_t *keys_lo,
     const uint64_t *keys_hi, const uint8_t *wants, int64_t count, int64_t *chosen);
 /* For each chosen event, write the first block that can contain its key. */
 TM_LONG void tm_locate_ids(const uint64_t *fences, int64_t fence_count, const uint64_t *keys_lo,
     const int64_t *chosen, int64_t chosen_count, int64_t *blocks);
-/* Look up the chosen events from `begin` on in a file, with the effects of `tm_judge_ids`. Clear `wants` for
- * the events that are found.
+/* Look up the chosen events from `begin` on in a file, and write the same outputs as `tm_judge_ids`. Clear
+ * `wants` for the events that are found.
  *
  * Return `chosen_count` when done. Otherwise return the index at which to resume after the caller has
  * verified the block `*unverified`. */
@@ -132,7 +127,7 @@ TM_LONG int64_t tm_judge_ids_in_file(const tm_id_file *file, const int64_t *bloc
  * each key is kept, and no entry below `floor_offset`. Return the number of entries written. */
 TM_LONG int64_t tm_merge_ids(
     const tm_id *source, int64_t *heads, const int64_t *ends, int64_t runs, int64_t floor_offset, tm_id *out);
-/* Whether sorted entries may include a renewal: two adjacent keys have the same low half. */
+/* Whether sorted entries may include a renewed id (event_ids.c): two adjacent keys have equal low halves. */
 TM_LONG bool tm_has_renewed_ids(const tm_id *entries, int64_t count);
 
 /* ---------------------------------------------------------------- deduplicating chunks: producers.c */
@@ -161,8 +156,7 @@ enum { CHUNK_NEW = 0, CHUNK_REPEAT = 1, CHUNK_REUSED = 2, CHUNK_UNKNOWN = 3 };
  * Return the number of new chunks, or -1 minus the number of a shard that is full, or NO_MEMORY. */
 TM_LONG int64_t tm_judge_chunks(const tm_shards *table, const tm_sent_chunk *chunks, int64_t count,
     int64_t now_ns, int64_t record_base, uint8_t *verdicts, int64_t *first_offsets, int64_t *record_bases);
-/* Insert the chunks from `begin` on, which are in log order. Return `count`, or the first chunk whose shard
- * is full. */
+/* Insert the chunks from `begin` on, in log order. Return `count`, or the first chunk whose shard is full. */
 TM_LONG int64_t tm_insert_chunks(
     const tm_shards *table, const tm_chunk *entries, int64_t begin, int64_t count);
 TM_QUICK int64_t tm_chunk_shard(const tm_shards *table, uint64_t producer);
@@ -192,7 +186,7 @@ typedef struct {
     int64_t base_offset;
     int64_t append_ns;
     int64_t sealing_ns;   /* the time that decides which periods are sealed */
-    int64_t earliest_ns;  /* retention refuses events with earlier event times */
+    int64_t earliest_ns;  /* retention rejects events with earlier event times */
     int64_t floor_offset; /* event ids below this offset have expired */
     int64_t keep_offset;  /* event ids from this offset on must not be overwritten */
 } tm_append_context;
@@ -217,7 +211,7 @@ typedef struct {
  *
  * Return 0, with nothing changed, if the payload is too large, a chunk or an event isn't both new and
  * accepted, or a table is full. The caller then judges the payload with the functions above. */
-TM_DIRECT int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics,
+TM_DIRECT int64_t tm_judge_fresh_payload(const tm_judge *judge, const tm_payload_metrics *metrics,
     const tm_append_context *context, const tm_billings *billings, const uint8_t *payload, int64_t length);
 
 #endif

@@ -1,5 +1,5 @@
-/* The ledger's tables of grants, months and usage rows, and the functions that draw on grants. The sources
- * are in `ledger`.
+/* The ledger's tables of grants, months and usage rows, and the functions that draw on grants. The code is in
+ * `ledger`.
  *
  * The grants of one account and feature form a linked list, the **chain**; an argument named `first` is the
  * row of a chain's first grant, unless it comes with `last`. A `feature` is an index into the partition's
@@ -40,8 +40,7 @@ typedef struct {
 /* The recount state of one account and feature. It is in the side row of the chain's first grant. */
 typedef struct {
     int64_t changed_ns; /* when one of the chain's grants last changed */
-    /* The usage rows include events from before the feature existed, back to this event time; 0: no such
-     * events. */
+    /* If the usage rows include events from before the feature existed: how far back they go. Else 0. */
     int64_t measured_ns;
     uint32_t usage; /* the first usage row, plus one */
     /* Whether a recount is due; until it runs, balances are provisional and months lack some usage. */
@@ -63,7 +62,7 @@ typedef struct {
     uint32_t feature; /* index among the partition's features */
     uint32_t next;    /* row of the next grant in the chain, plus one */
     uint32_t every;
-    /* Hash of the original terms; for a default allowance, the feature's `rule`; for a plan's trial, 1. */
+    /* Hash of the terms as granted. A default allowance has the feature's `rule`, and a plan's trial 1. */
     uint32_t terms;
 } tm_grant;
 
@@ -71,7 +70,7 @@ typedef struct {
  * because most one-time grants don't need them. */
 typedef struct {
     int64_t overage_max; /* overage that takes may add; 0: a hard limit */
-    int64_t past_ns;     /* length of the previous window, to which the next two fields refer; 0: unknown */
+    int64_t past_ns;     /* length of the previous window, or 0 if unknown; the next two fields describe it */
     int64_t past_amount;
     tm_window_usage past;
     tm_alert_state alerts;
@@ -87,7 +86,7 @@ typedef struct {
 /* An undo log entry: a grant as it was before a record changed it. */
 typedef struct {
     int64_t offset; /* offset of the record that made the change */
-    int64_t row; /* negative: the record added the row `~row`, and the rows after it up to the next entry */
+    int64_t row;    /* if negative, the record added the rows from `~row` on, up to the next entry */
     tm_whole_grant before;
 } tm_grant_change;
 
@@ -145,7 +144,7 @@ typedef struct {
     int64_t value; /* by kind: the overage, the alert threshold, or the time at which the grants run out */
     uint32_t feature;
     uint32_t kind;
-    int64_t used; /* for overage: the withheld part; for an alert, this and the next fields are the balance */
+    int64_t used; /* for overage, the withheld part; an alert has its balance in the fields from here on */
     int64_t included;
     int64_t left;
     tm_interval period; /* the window that ends first; empty if no recurring grant is in force */
@@ -164,7 +163,7 @@ typedef struct {
     int64_t end_value_rate;
     int64_t since_ns; /* events with earlier event times use the row `earlier` instead */
     int64_t earlier;
-    int64_t source;    /* as in `tm_usage` */
+    int64_t source;    /* 0, or the slot of a load's metric plus one */
     int64_t is_staged; /* whether the events belong to a load that isn't applied */
 } tm_draw;
 
@@ -197,17 +196,16 @@ typedef struct {
 
 enum {
     BOUNDARY_INSTANT, /* a single boundary, at `period.start` */
-    BOUNDARY_WINDOW,  /* an irregular window, of the next GRANT or DEFAULT rule */
+    BOUNDARY_WINDOW,  /* an irregular window that belongs to the next GRANT or DEFAULT rule */
     BOUNDARY_GRANT,   /* a grant that is in force during `period` */
     BOUNDARY_DEFAULT  /* a default allowance during `period`, unless an earlier rule's grant replaces it */
 };
 
-/* A **boundary rule**: one source of the boundaries that divide event time into the intervals of usage
- * rows. */
+/* A **boundary rule**: it says where event time is divided into the intervals of usage rows. */
 typedef struct {
     int64_t kind;
     tm_interval period;
-    int64_t every;     /* as in `tm_grant`; 0 to 3 for a default allowance */
+    int64_t every;     /* an EVERY_ value; 0 to 3 for a default allowance */
     int64_t anchor_ns; /* the start of the grant's first window */
     int64_t zone;      /* position of the feature's time zone in `zones` */
 } tm_boundary_rule;
@@ -215,7 +213,7 @@ typedef struct {
 /* The boundary rules of a feature that apply to all accounts. */
 typedef struct {
     tm_interval rules; /* range in `boundary_rules` */
-    int64_t zone;      /* as in `tm_boundary_rule` */
+    int64_t zone;      /* position of the feature's time zone in `zones` */
     int64_t begins_ns; /* when the feature starts to apply to an account that has no earlier grant */
 } tm_feature_boundaries;
 
@@ -246,7 +244,7 @@ typedef struct {
     int64_t due_ns;  /* lower bound of `due_ns` in all alert states */
     int64_t usages;  /* used length of `usages`; likewise the next field */
     int64_t usage_changes;
-    int64_t need_source; /* if not -1, the chain lacks boundary rules for this source, not a month */
+    int64_t need_source; /* unless -1: the `tm_usage.source` for which the chain lacks boundary rules */
     int64_t has_stale;   /* whether any account may need a recount; the leader clears it */
     /* Whether the fields of `tm_ledger` from `boundary_rules` on are up to date. */
     int64_t has_boundary_rules;
@@ -298,7 +296,7 @@ typedef struct {
     int64_t chain_boundary_count;
     const uint64_t *irregular_accounts; /* sorted; accounts with windows that don't follow the calendar */
     int64_t irregular_account_count;
-    const uint64_t *partial_loads; /* sorted; the sources of loads that count only in some periods */
+    const uint64_t *partial_loads; /* sorted; `tm_usage.source` of loads that count only in some periods */
     int64_t partial_load_count;
     const tm_tranche *tranches;
     /* By grant row: its first tranche, plus one; 0: Python hasn't supplied them. */
@@ -317,23 +315,23 @@ typedef struct {
 TM_LONG int64_t tm_draw_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
     int64_t first, int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots,
     const int64_t *kept, const tm_ledger *ledger);
-/* Draw a cost as an event with the event time `time` and the offset `event_offset` would. Return false where
- * `tm_draw_events` would return early. */
+/* Draw a cost as an event with the event time `time` and the offset `event_offset` would. Return false if
+ * Python has to act on `counters->need`, or to grow a table. */
 TM_QUICK bool tm_draw_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t cost,
     int64_t time, int64_t event_offset, int64_t offset, int64_t append_ns);
-/* Add a cost, which may be negative, to an account's usage rows, and flag the account for a recount. The
- * result is that of `tm_draw_cost`. */
+/* Add a cost, which may be negative, to an account's usage rows, and flag the account for a recount. Return
+ * false if Python has to act first, as `tm_draw_cost` does. */
 TM_QUICK bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t source,
     int64_t cost, int64_t time, int64_t offset, int64_t append_ns);
 /* Renew an account's windows. Write two times to `instants`: the last and the next change of one of its
- * grants or windows. The result is that of `tm_draw_cost`. */
-TM_QUICK bool tm_find_changes(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset,
-    int64_t append_ns, int64_t *instants);
+ * grants or windows. Return false if Python has to act first, as `tm_draw_cost` does. */
+TM_QUICK bool tm_find_grant_change_times(const tm_ledger *ledger, uint64_t account, int64_t feature,
+    int64_t offset, int64_t append_ns, int64_t *instants);
 /* Return the last time, up to `now`, at which an account's grant rows show a change of a grant or a window.
  * No window is renewed. */
-TM_QUICK int64_t tm_last_change(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now);
-/* Return the cost for one account and feature of a payload's accepted events [first, last), saturating at
- * INT64_MAX. */
+TM_QUICK int64_t tm_last_grant_change_time(
+    const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now);
+/* Sum what a payload's accepted events [first, last) cost one account in one feature, up to INT64_MAX. */
 TM_LONG int64_t tm_cost_of_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
     int64_t first, int64_t last, int64_t append_ns, const int64_t *slots, uint64_t account, int64_t feature,
     const tm_ledger *ledger);
@@ -343,27 +341,28 @@ TM_QUICK bool tm_touches_stale_chain(
     const uint8_t *data, const tm_columns *columns, const int64_t *features, const tm_ledger *ledger);
 /* Flag the chains with the first grants `firsts[done:count]` for a recount. Return the index at which to
  * resume after the undo log has grown. */
-TM_LONG int64_t tm_make_stale(
+TM_LONG int64_t tm_flag_chains_stale(
     const tm_ledger *ledger, const int64_t *firsts, int64_t done, int64_t count, int64_t offset);
 /* Add an account's default allowance row, and return it. The caller has reserved space for one grant and two
  * undo entries. */
-TM_QUICK int64_t tm_add_default(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset);
+TM_QUICK int64_t tm_add_default_allowance(
+    const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset);
 /* Add a free usage row to a chain, and return it. The caller has reserved space for the row, and for two
  * entries in each undo log. */
-TM_QUICK int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first);
+TM_QUICK int64_t tm_add_usage_row(const tm_ledger *ledger, int64_t offset, int64_t first);
 /* Allocate a side row for a grant, unless it already has its own. */
 TM_QUICK void tm_allocate_side_row(const tm_ledger *ledger, int64_t row);
 /* Delete a usage row; the table's last row moves into the gap. The caller has reserved four entries in each
  * undo log. */
-TM_QUICK void tm_drop_usage(const tm_ledger *ledger, int64_t offset, int64_t row);
-/* Delete a month, in the same way as `tm_drop_usage`. */
+TM_QUICK void tm_drop_usage_row(const tm_ledger *ledger, int64_t offset, int64_t row);
+/* Delete a month, in the same way as `tm_drop_usage_row`. */
 TM_QUICK void tm_drop_month(const tm_ledger *ledger, int64_t offset, int64_t row);
 /* Return the number of a chain's usage rows. */
-TM_QUICK int64_t tm_count_usages(const tm_ledger *ledger, int64_t first);
+TM_QUICK int64_t tm_count_usage_rows(const tm_ledger *ledger, int64_t first);
 /* Whether any usage row of a chain contains, or has an interval for, events at or after `time`. */
 TM_QUICK bool tm_has_usage_from(const tm_ledger *ledger, int64_t first, int64_t time);
 /* Save a usage row in its undo log, as `tm_save_grant` does for a grant. */
-TM_QUICK void tm_save_usage(const tm_ledger *ledger, int64_t offset, int64_t row);
+TM_QUICK void tm_save_usage_row(const tm_ledger *ledger, int64_t offset, int64_t row);
 /* Check the balances of `accounts[first:last]` against the feature's alert thresholds, and queue an alert for
  * each threshold crossed. Thresholds are re-armed only if `arms` is set. Return the index at which to resume,
  * as `tm_draw_events` does. */
@@ -411,14 +410,13 @@ TM_QUICK void tm_queue_overage(const tm_ledger *ledger, int64_t offset, uint64_t
 TM_LONG int64_t tm_index_grants(const tm_ledger *ledger, int64_t row);
 /* Roll back the grants to their state before the record at `offset`. */
 TM_LONG void tm_roll_back_grants(const tm_ledger *ledger, int64_t offset);
-/* Roll back `copy`, a copy of all grants, to its state before the record at `offset`. Return the number of
- * grants then. */
-TM_LONG int64_t tm_earlier_grants(const tm_ledger *ledger, int64_t offset, tm_grant *copy);
+/* Roll back `copy`, a copy of all grants, to before the record at `offset`. Return its new length. */
+TM_LONG int64_t tm_roll_back_grant_copy(const tm_ledger *ledger, int64_t offset, tm_grant *copy);
 /* Roll back the months, or a copy with space for deleted rows, to their state before the record at `offset`.
  * Return the number of months then. */
-TM_LONG int64_t tm_earlier_months(const tm_ledger *ledger, int64_t offset, tm_month *months);
-/* Roll back the usage rows, or a copy of them, as `tm_earlier_months` does the months. */
-TM_LONG int64_t tm_earlier_usages(const tm_ledger *ledger, int64_t offset, tm_usage *usages);
+TM_LONG int64_t tm_roll_back_months(const tm_ledger *ledger, int64_t offset, tm_month *months);
+/* Roll back the usage rows, or a copy of them, as `tm_roll_back_months` does the months. */
+TM_LONG int64_t tm_roll_back_usage_rows(const tm_ledger *ledger, int64_t offset, tm_usage *usages);
 /* Return a digest of grants that doesn't depend on their order. */
 TM_LONG uint64_t tm_digest_grants(const tm_grant *grants, int64_t count);
 

@@ -1,4 +1,4 @@
-/* Metric definitions, their billing periods, and the billing days of accounts. The sources are in `metrics`.
+/* Metric definitions, their billing periods, and the billing days of accounts. The code is in `metrics`.
  *
  * A metric's **slot** is its index in a partition's arrays of metrics. A **time-weighted** metric has the
  * aggregation TIME_SUM or TIME_AVERAGE: its events are changes of a level. */
@@ -14,15 +14,14 @@ enum { CALENDAR_FIXED = 0, CALENDAR_LIFETIME = 1, CALENDAR_TABLE = 2 };
 /* Defines the boundaries of a metric's billing periods, or of its days. */
 typedef struct {
     int64_t kind; /* a CALENDAR_ value */
-    /* FIXED: the length in ns, with intervals counted from 1970. TABLE: the index of the first boundary in
-     * `bounds`. */
+    /* For FIXED, the length in ns of the intervals, which count from 1970. For TABLE, the index of the first
+     * boundary in `bounds`. */
     int64_t first;
     int64_t count; /* TABLE: the number of intervals; the table has one more boundary */
     int64_t step;  /* TABLE: the average length, which gives the search its starting point */
 } tm_calendar;
 
-/* What a metric's events are. Only a partition's leader writes events to a feature's overage and alerts
- * metrics. */
+/* Whether a metric counts usage, or a feature's overage or alerts, which only the leader may write. */
 enum { ROLE_USAGE, ROLE_OVERAGE, ROLE_ALERTS };
 
 enum {
@@ -34,13 +33,13 @@ enum {
 typedef struct {
     int64_t aggregation;
     int64_t unique_type;
-    int64_t dimensions; /* this and the next field are counts */
+    int64_t dimensions; /* number of dimensions; the next field counts thresholds */
     int64_t thresholds;
     int64_t grace_ns; /* -1: periods are never sealed */
     int64_t role;
     int64_t months;       /* how the metric treats the billing months of accounts: a MONTHS_ value */
     int64_t carries_over; /* whether it is time-weighted, with a level that doesn't reset with each period */
-    int64_t is_audit_log; /* see `tm_counters.uncounted_from` */
+    int64_t is_audit_log; /* whether it is the audit log's metric (see `tm_counters.uncounted_from`) */
     tm_calendar period;
     tm_calendar day;
 } tm_metric;
@@ -68,7 +67,7 @@ typedef struct {
 } tm_schemas;
 
 /* Write the [start, end) of a metric's day or billing period that contains `time`, which isn't negative. */
-TM_QUICK void tm_bounds(
+TM_QUICK void tm_day_or_period_bounds(
     const tm_schemas *schemas, int64_t metric, int64_t time, bool is_day, int64_t *bounds);
 
 /* ---------------------------------------------------------------- billing days: billings.c */
@@ -104,19 +103,17 @@ typedef struct {
     const int64_t *zone_starts; /* by time zone: its position in `zones` */
     /* For each time zone: the number of transitions, their Unix times, and the UTC offsets. */
     const int64_t *zones;
-    int64_t upgraded_ns; /* replaces a `set_ns` of -1 */
+    int64_t upgraded_ns; /* the time that is used for rows whose `set_ns` is -1 */
 } tm_billings;
 
 /* An account's **own month** is a billing month that follows the account's billing day. This bit is set in
  * the `start` of its cell, to keep it apart from the metric's periods. */
 #define OWN_MONTH INT64_MIN
 
-/* Write up to `capacity` rows of an account's billing days, in any order. Return the total number that the
- * account has. */
+/* Write up to `capacity` rows of an account's billing days, in any order. Return how many it has in all. */
 TM_QUICK int64_t tm_find_billings(
     const tm_billings *billings, uint64_t account, int64_t *rows, int64_t capacity);
-/* Add the billing days [row, end) to the index. Return the row at which to resume after the index has
- * grown. */
+/* Index the billing days [row, end). Return the row at which to resume after the index has grown. */
 TM_LONG int64_t tm_index_billings(const tm_billings *billings, int64_t row, int64_t end);
 TM_LONG void tm_unindex_billings(const tm_billings *billings, int64_t row, int64_t end);
 /* Write the bounds of an account's billing month that contains `time`. Return false if the account has no

@@ -1,17 +1,15 @@
-/* Answers queries from cells and the ledger: totals, rankings, balances and estimates. The sources are in
- * `queries`. */
+/* Computes totals, rankings, balances and estimates from cells and the ledger. The code is in `queries`. */
 #ifndef TM_API_QUERIES_H
 #define TM_API_QUERIES_H
 
 #include "api/fold.h"
 #include "api/ledger.h"
 
-/* ---------------------------------------------------------------- queries over cells: cell_queries.c,
- * fold/state_digest.c */
+/* ---------------------------------------------------------------- cells: cell_queries.c, state_digest.c */
 
-/* The merged statistics of the cells of one group-by group. */
+/* One result row of a group-by query: the merged statistics of its cells. */
 typedef struct {
-    int64_t combination; /* that of any merged cell; -1: the row only reports that a day has overflowed */
+    int64_t combination; /* of any one merged cell; -1: the row only reports that a day has overflowed */
     int64_t day;         /* start of the day, if the query is by day or the day has overflowed */
     int64_t count;
     uint64_t lo;
@@ -28,12 +26,13 @@ typedef struct {
     int64_t last_offset;
 } tm_merged;
 
-/* Write the [start, end) of the billing period that contains `time`, followed by the words of the account's
- * period cell from `count` on. If the cell isn't in memory, write only the period and return false. */
+/* Write the [start, end) of the billing period that contains `time`, followed by the fields of the account's
+ * period cell, starting at `tm_cell.count`. If the cell isn't in memory, write only the period and return
+ * false. */
 TM_DIRECT bool tm_running_total(const tm_fold *fold, const tm_schemas *schemas, int64_t metric,
     uint64_t account, int64_t time, int64_t *found);
-/* Write the words of a period cell from `count` on, reading memory or a file. Return 1, or 0 if there is no
- * such cell, or -1 if a file is damaged. */
+/* Copy a period cell's fields, starting at `tm_cell.count`, from memory or a file to `found`. Return 1, or 0
+ * if there is no such cell, or -1 if a file is damaged. */
 TM_DIRECT int64_t tm_period_cell(
     const tm_fold *fold, int64_t metric, uint64_t account, int64_t start, int64_t *found);
 /* Read a time-weighted metric's running period, from memory or files. Return false if a file is damaged.
@@ -42,8 +41,8 @@ TM_DIRECT int64_t tm_period_cell(
  * - the [start, end) of the billing period that contains `time`
  * - the account's level at the period's start, in two words; 0 unless `carries_over`
  * - the number of changes that are summed in that level
- * - the words of the period's cell from `count` on, or zeros */
-TM_DIRECT bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t metric,
+ * - the fields of the period's cell, starting at `tm_cell.count`; or zeros */
+TM_DIRECT bool tm_read_time_weighted_period(const tm_fold *fold, const tm_schemas *schemas, int64_t metric,
     uint64_t account, int64_t time, bool carries_over, int64_t *found);
 /* Merge an account's day cells for the days that start in [first, end), from memory and files. Group them by
  * the dimensions `by`, and by day if `per_day` is set. If `first` is LEVEL_START, merge the account's chain
@@ -57,7 +56,7 @@ TM_LONG int64_t tm_merge_days(const tm_fold *fold, const tm_schemas *schemas, co
     tm_merged *merged, int64_t capacity);
 /* Write to `heap` the rows of the `capacity` cells of one period that have the largest totals. Return how
  * many were written. */
-TM_LONG int64_t tm_rank_period(
+TM_LONG int64_t tm_rank_period_cells(
     const tm_fold *fold, int64_t metric, int64_t start, int64_t rank_by, int64_t *heap, int64_t capacity);
 /* Write the rows of all accounts' day cells in [first, end) that pass the filters. The head of an overflowed
  * day is also listed, as -1 - row. Return the total number, even if it exceeds `capacity`. */
@@ -76,8 +75,7 @@ TM_LONG int64_t tm_scan_periods(
 /* Return the sum of the digests of all cells, set entries, thresholds and alert records. */
 TM_LONG uint64_t tm_digest_state(const tm_fold *fold, const tm_dimensions *dimensions, const uint64_t *uids);
 
-/* ---------------------------------------------------------------- estimates: estimates.c, run_out.c,
- * account_rows.c */
+/* ------------------------------------------------------ estimates: estimates.c, run_out.c, account_rows.c */
 
 #define RECENT_DAYS 14
 
@@ -95,8 +93,7 @@ typedef struct {
     int64_t costs[RECENT_DAYS]; /* newest first, starting with yesterday */
 } tm_recent_costs;
 
-/* The balance of one grant or default allowance in its running window. For a future grant, that is its first
- * window. */
+/* The balance of a grant or default allowance in its running window, or in a future grant's first window. */
 typedef struct {
     int64_t amount; /* the window's amount; this and the next three fields may be UNLIMITED */
     int64_t left;
@@ -149,11 +146,11 @@ typedef struct {
     /* End of the last month with usage; this and the next field are valid whatever `known` is. */
     int64_t used_until_ns;
     int64_t has_pace;
-    int64_t runs_out_ns; /* as in `tm_forecast` */
+    int64_t runs_out_ns; /* when the grants run out at the pace; 0: no date, or they have run out */
     int64_t date_basis;
     int64_t has_run_out;
     int64_t over_until_ns; /* end of the last month with overage; always valid */
-    int64_t refused_ns;    /* input: as for `tm_estimate` */
+    int64_t refused_ns;    /* input: when a take was last refused because too little was left, or 0 */
 } tm_account_row;
 
 /* List the accounts whose chain for a feature starts in the grant rows [*row, end), and return their number.
@@ -169,7 +166,7 @@ TM_LONG int64_t tm_read_accounts(const tm_ledger *ledger, const tm_fold *fold, c
 /* Compute an account's pace, and when its balances will run out at that pace. `refused_ns` is the time of the
  * account's last take that was refused because too little was left, or 0. `month_end_ns` may be 0. This
  * modifies the balances. */
-TM_DIRECT void tm_estimate(const tm_recent_costs *recent, tm_balance *balances, int64_t count,
+TM_DIRECT void tm_estimate_run_out(const tm_recent_costs *recent, tm_balance *balances, int64_t count,
     int64_t refused_ns, int64_t now, int64_t month_end_ns, tm_forecast *found);
 /* Compute an account's recent daily costs from cells in memory and in files. Return the number of cells read,
  * or -1 if a file is damaged. */

@@ -1,4 +1,4 @@
-/* Scans raw events in the log and in the archive. The sources are in `scans`.
+/* Scans raw events in the log and in the archive. The code is in `scans`.
  *
  * A **bucket** is one of the time ranges for which a query wants a total. */
 #ifndef TM_API_SCANS_H
@@ -6,11 +6,9 @@
 
 #include "api/fold.h"
 
-/* ---------------------------------------------------------------- scans of the log: scan_rows.h,
- * record_scans.c */
+/* ---------------------------------------------------------------- log scans: scan_rows.h, record_scans.c */
 
-/* A log record with events, whose body is `data[body:body + length]` in a buffer that holds several
- * records. */
+/* A log record with events. Its body is `data[body:body + length]`, in a buffer with several records. */
 typedef struct {
     int64_t base_offset;
     int64_t count;
@@ -40,8 +38,8 @@ typedef struct {
     int64_t pass;
     int64_t passes;
     int64_t keep_accounts; /* whether each account gets its own rows */
-    int64_t ordered_from;  /* `from` in event_order.h */
-    int64_t ordered_since; /* `since` in event_order.h */
+    int64_t ordered_from;  /* first offset of rules version 2 (event_order.h) */
+    int64_t ordered_since; /* when rules version 2 began (event_order.h) */
 } tm_scan_request;
 
 typedef struct {
@@ -72,7 +70,7 @@ typedef struct {
     };
     int64_t last_time; /* order time of the latest event */
     int64_t last_offset;
-    int64_t uniques; /* number of members in the row's set */
+    int64_t uniques; /* number of distinct values in the row's set */
 } tm_scan_row;
 
 enum { UNIQUE_FREE = 0, UNIQUE_MEMBER = 1, UNIQUE_REMOVED = 2 };
@@ -91,7 +89,7 @@ typedef struct {
     int64_t key_end;
     int64_t any;         /* whether the dimension accepts any value, not only declared ones */
     int64_t is_filtered; /* whether only values with `is_allowed` pass */
-    int64_t group;       /* index of its code within a group; -1: the scan doesn't group by it */
+    int64_t group;       /* its position among the group-by dimensions; -1: the scan doesn't group by it */
 } tm_scan_dimension;
 
 typedef struct {
@@ -197,9 +195,8 @@ TM_LONG int64_t tm_select_events(const uint8_t *data, int64_t size, const tm_rec
     uint8_t *match, tm_hit *hits, int64_t capacity, tm_scan_state *state);
 TM_LONG void tm_describe_events(const uint8_t *data, int64_t size, const tm_record *records,
     const tm_hit *hits, int64_t count, tm_event_parts *events);
-/* Count the matching events that weren't accepted, by verdict. Return -1, or the index of a malformed
- * record. */
-TM_LONG int64_t tm_count_refused(const uint8_t *data, int64_t size, const tm_record *records,
+/* Count the matching events that weren't accepted, by verdict. Return -1, or a malformed record's index. */
+TM_LONG int64_t tm_count_unaccepted_events(const uint8_t *data, int64_t size, const tm_record *records,
     int64_t record_count, const tm_event_filter *choice, const uint8_t *code, int64_t code_length,
     uint8_t *match, int64_t *counts);
 
@@ -209,7 +206,7 @@ TM_LONG void tm_index_scan_groups(
     const int64_t *groups, int64_t count, int64_t row_width, int64_t width, int32_t *index, int64_t size);
 TM_LONG void tm_index_scan_values(
     const uint8_t *pool, const tm_scan_value *values, int64_t count, int32_t *index, int64_t size);
-TM_LONG void tm_move_scan_uniques(
+TM_LONG void tm_rehash_scan_uniques(
     const tm_scan_unique *old, int64_t old_capacity, tm_scan_unique *uniques, int64_t capacity);
 
 /* Sorted, disjoint ranges of whole days to be summed from cells, and the days in them to skip. */
@@ -250,16 +247,14 @@ typedef struct {
     tm_interval tail;
 } tm_bucket_plan;
 
-/* Plan each bucket [starts[i], ends[i]). All event times are in [low, high), and the caller has zeroed
- * `plans`. */
+/* Plan each bucket [starts[i], ends[i]). All event times are in [low, high). `plans` must be zeroed. */
 TM_LONG void tm_plan_buckets(const tm_schemas *schemas, int64_t metric, const int64_t *starts,
     const int64_t *ends, int64_t count, int64_t low, int64_t high, bool use_period, bool use_days,
     tm_bucket_plan *plans);
 
 /* ---------------------------------------------------------------- scans of the archive: archive_scans.c */
 
-/* A column of the archive. `step` is 1 if it has a value for each row, and 0 if one value applies to all
- * rows. */
+/* A column of the archive. `step` is 1 if each row has a value, and 0 if one value applies to all rows. */
 typedef struct {
     const int64_t *values;
     int64_t step;
@@ -302,17 +297,18 @@ TM_LONG int64_t tm_scan_archived(
 TM_LONG int64_t tm_select_archived(
     const tm_archived_events *events, const tm_event_filter *choice, int64_t last, tm_hit *found);
 /* For each binary property set, look up the value of `key` in the sorted list `values`. Write its index plus
- * one, or 0 if the key or the value is missing. The source is record_scans.c. */
-TM_LONG void tm_choose_values(const uint8_t *data, const tm_interval *sets, int64_t count, const uint8_t *key,
-    int64_t key_length, const uint8_t *texts, const tm_interval *values, int64_t value_count, int64_t *found);
+ * one, or 0 if the key or the value is missing. The code is in record_scans.c. */
+TM_LONG void tm_match_property_values(const uint8_t *data, const tm_interval *sets, int64_t count,
+    const uint8_t *key, int64_t key_length, const uint8_t *texts, const tm_interval *values,
+    int64_t value_count, int64_t *found);
 /* Convert property sets from JSON to the log's binary form. String k is `data[ends[k]:ends[k + 1]]`, and its
  * result goes to `bounds[k + 1]`; `bounds[0]` is the empty set. Return the bytes written, or -1 if a string
- * isn't in the format that `tm_write_sets` writes. */
-TM_LONG int64_t tm_parse_sets(const uint8_t *data, const int32_t *ends, int64_t count, uint8_t *out,
-    int64_t capacity, tm_interval *bounds);
+ * isn't in the format that `tm_property_sets_to_json` writes. */
+TM_LONG int64_t tm_property_sets_from_json(const uint8_t *data, const int32_t *ends, int64_t count,
+    uint8_t *out, int64_t capacity, tm_interval *bounds);
 /* Convert text values to the log's tagged form. `out` must hold the strings, plus nine bytes for each. Return
  * the bytes written, or -1 if a number is malformed. */
-TM_LONG int64_t tm_tag_texts(const int8_t *kinds, const uint8_t *data, const int32_t *ends, int64_t count,
-    uint8_t *out, tm_interval *bounds);
+TM_LONG int64_t tm_encode_text_values(const int8_t *kinds, const uint8_t *data, const int32_t *ends,
+    int64_t count, uint8_t *out, tm_interval *bounds);
 
 #endif

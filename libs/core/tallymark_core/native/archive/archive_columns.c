@@ -10,11 +10,12 @@
 #include "chunks/record_batches.h"
 #include "common/defects.h"
 
-enum { UUID_CHARACTERS = 36, LIMBS = 72 /* of 32 bits: an integer id has at most 255 bytes */ };
+enum { UUID_CHARACTERS = 36, LIMBS = 72 /* 32-bit words: enough for an id of 255 bytes */ };
 
 /* ---------------------------------------------------------------- metric codes */
 
-static int64_t find_code(const tm_code_table *table, const uint8_t *code, int64_t length, int64_t *slot) {
+static int64_t find_metric_code(
+    const tm_code_table *table, const uint8_t *code, int64_t length, int64_t *slot) {
     int64_t mask = table->index_size - 1;
     *slot = (int64_t)(hash_bytes(code, length, 0) & (uint64_t)mask);
     for (; table->index[*slot] >= 0; *slot = (*slot + 1) & mask) {
@@ -26,8 +27,9 @@ static int64_t find_code(const tm_code_table *table, const uint8_t *code, int64_
 }
 
 /* Return the metric that had a code at an offset, or -1. */
-static int64_t metric_at(const tm_code_table *table, const uint8_t *code, int64_t length, int64_t offset) {
-    int64_t slot, number = find_code(table, code, length, &slot), metric = -1;
+static int64_t metric_at_offset(
+    const tm_code_table *table, const uint8_t *code, int64_t length, int64_t offset) {
+    int64_t slot, number = find_metric_code(table, code, length, &slot), metric = -1;
     if (number < 0) return -1;
     const tm_code *known = &table->codes[number];
     for (int64_t v = known->first; v < known->first + known->count; v++)
@@ -49,13 +51,13 @@ void tm_index_codes(const tm_code_table *table, int64_t count) {
 /* ---------------------------------------------------------------- columns of fixed width */
 
 /* Return the number of a record's property set within the run, assigning the next number on first use. */
-static int64_t number_of_set(const tm_decoding *to, const uint8_t *data, const tm_columns *columns,
+static int64_t property_set_number(const tm_decoding *to, const uint8_t *data, const tm_columns *columns,
     int64_t properties, int64_t first) {
     int64_t *number = &to->memo[properties - 1];
     /* Memo entries left by earlier records are below `first`, the number of this record's first set. */
     if (*number >= first) return *number;
     *number = to->state->sets++;
-    span set = property_set_of(data, columns, properties);
+    span set = property_set_span(data, columns, properties);
     to->sets[*number] = (tm_interval){set.start, set.end};
     return *number;
 }
@@ -63,19 +65,20 @@ static int64_t number_of_set(const tm_decoding *to, const uint8_t *data, const t
 static void decode_event(const tm_decoding *to, const uint8_t *data, const tm_columns *columns,
     const tm_record *record, int64_t i, int64_t metric, int64_t first_set) {
     tm_decoding_state *state = to->state;
-    int64_t row = state->rows++, sent = sent_time_of(data, columns, i),
-            properties = properties_of(data, columns, i);
-    span id = id_of(data, columns, i), text = text_of(data, columns, i);
+    int64_t row = state->rows++, sent = event_time_as_sent(data, columns, i),
+            properties = event_set_number(data, columns, i);
+    span id = event_id_span(data, columns, i), text = event_text_span(data, columns, i);
     to->wide[WIDE_METRIC * to->capacity + row] = metric;
-    to->wide[WIDE_ACCOUNT * to->capacity + row] = (int64_t)account_of(data, columns, i);
+    to->wide[WIDE_ACCOUNT * to->capacity + row] = (int64_t)event_account(data, columns, i);
     to->wide[WIDE_TIME * to->capacity + row] = sent == TIME_ABSENT ? record->append_ns : sent;
     to->wide[WIDE_APPEND * to->capacity + row] = record->append_ns;
-    to->wide[WIDE_VALUE * to->capacity + row] = value_of(data, columns, i);
+    to->wide[WIDE_VALUE * to->capacity + row] = event_value(data, columns, i);
     to->wide[WIDE_OFFSET * to->capacity + row] = record->base_offset + i;
     to->wide[WIDE_SET * to->capacity + row] =
-        properties == 0 ? 0
-                        : 1 + state->sets_before + number_of_set(to, data, columns, properties, first_set);
-    to->narrow[NARROW_OPERATION * to->capacity + row] = (uint8_t)operation_of(data, columns, i);
+        properties == 0
+            ? 0
+            : 1 + state->sets_before + property_set_number(to, data, columns, properties, first_set);
+    to->narrow[NARROW_OPERATION * to->capacity + row] = (uint8_t)event_operation(data, columns, i);
     to->narrow[NARROW_TIME_GIVEN * to->capacity + row] = sent != TIME_ABSENT;
     to->narrow[NARROW_ID_KIND * to->capacity + row] = id.end > id.start ? data[id.start] : 0;
     to->narrow[NARROW_TEXT_KIND * to->capacity + row] = text.end > text.start ? data[text.start] : 0;
@@ -92,20 +95,20 @@ int64_t tm_decode_records(const uint8_t *data, int64_t size, const tm_record *re
     for (int64_t r = 0; r < count; r++) {
         to->state->record = r;
         tm_columns columns;
-        int64_t verdicts = open_record(data, size, &records[r], &columns);
+        int64_t verdicts = parse_record(data, size, &records[r], &columns);
         if (verdicts == RECORD_MALFORMED) return DECODE_MALFORMED;
         int64_t metrics = columns.encoding[COLUMN_METRIC] == ABSENT ? 1 : columns.metrics;
         for (int64_t k = 0; k < metrics; k++) {
-            span code = metric_code_of(data, &columns, k);
+            span code = metric_code_span(data, &columns, k);
             to->metrics[k] =
-                metric_at(codes, data + code.start, code.end - code.start, records[r].base_offset);
+                metric_at_offset(codes, data + code.start, code.end - code.start, records[r].base_offset);
         }
         int64_t first_set = to->state->sets;
         for (int64_t i = 0; i < columns.events; i++) {
             uint8_t verdict = verdicts < 0 ? ACCEPTED : data[verdicts + i];
             if (verdict != ACCEPTED && !(HAS_DEFECT(DEFECT_ARCHIVE_REPEATS) && verdict == DUPLICATE))
                 continue;
-            int64_t metric = to->metrics[metric_of(data, &columns, i)];
+            int64_t metric = to->metrics[event_metric_index(data, &columns, i)];
             if (metric < 0) return DECODE_NO_METRIC;
             decode_event(to, data, &columns, &records[r], i, metric, first_set);
         }
@@ -116,7 +119,7 @@ int64_t tm_decode_records(const uint8_t *data, int64_t size, const tm_record *re
 /* ---------------------------------------------------------------- ids and texts */
 
 /* Write a little-endian integer of any length in decimal. Return the end of the output. */
-static uint8_t *write_number(uint8_t *to, const uint8_t *number, int64_t length, bool is_signed) {
+static uint8_t *write_decimal(uint8_t *to, const uint8_t *number, int64_t length, bool is_signed) {
     uint32_t limbs[LIMBS] = {0};
     bool is_negative = is_signed && number[length - 1] >= 0x80;
     uint32_t carry = 1;
@@ -166,7 +169,7 @@ static uint8_t *write_hex(uint8_t *to, uint8_t byte) {
 static uint8_t *write_id(uint8_t *to, const uint8_t *id, int64_t length) {
     uint8_t tag = *id++;
     length--;
-    if (tag == TAG_INTEGER) return write_number(to, id, length, true);
+    if (tag == TAG_INTEGER) return write_decimal(to, id, length, true);
     if (tag == TAG_TEXT) {
         copy_bytes(to, id, length);
         return to + length;
@@ -199,7 +202,7 @@ int64_t tm_write_texts(
             copy_bytes(to, text + 1, length);
             to += length;
         } else if (length >= 0) {
-            to = write_number(to, text + 1, length, false);
+            to = write_decimal(to, text + 1, length, false);
         }
         ends[i] = to - pool;
     }
@@ -208,7 +211,7 @@ int64_t tm_write_texts(
 
 /* ---------------------------------------------------------------- property sets */
 
-void tm_copy_sets(const uint8_t *data, tm_interval *sets, int64_t count, uint8_t *pool) {
+void tm_copy_property_sets(const uint8_t *data, tm_interval *sets, int64_t count, uint8_t *pool) {
     int64_t at = 0;
     for (int64_t s = 0; s < count; s++) {
         int64_t length = sets[s].end - sets[s].start;
@@ -218,9 +221,9 @@ void tm_copy_sets(const uint8_t *data, tm_interval *sets, int64_t count, uint8_t
     }
 }
 
-int64_t tm_number_sets(const int64_t *numbers, const int64_t *metrics, int64_t rows, const int64_t *alike,
-    const tm_interval *sets, int64_t bytes_max, int64_t *memo, tm_set_entry *entries, int64_t *found,
-    int64_t *entry_count) {
+int64_t tm_list_property_set_entries(const int64_t *numbers, const int64_t *metrics, int64_t rows,
+    const int64_t *alike, const tm_interval *sets, int64_t bytes_max, int64_t *memo, tm_set_entry *entries,
+    int64_t *found, int64_t *entry_count) {
     int64_t count = 0, total = 0, row = 0;
     for (; row < rows; row++) {
         int64_t set = numbers[row] - 1;
@@ -240,7 +243,7 @@ int64_t tm_number_sets(const int64_t *numbers, const int64_t *metrics, int64_t r
 }
 
 /* Write a JSON string. Non-ASCII characters aren't escaped. */
-static uint8_t *write_quoted(uint8_t *to, const uint8_t *text, int64_t length) {
+static uint8_t *write_json_string(uint8_t *to, const uint8_t *text, int64_t length) {
     static const uint8_t escape[] = {'\\', 'u', '0', '0'};
     *to++ = '"';
     for (int64_t i = 0; i < length; i++) {
@@ -256,7 +259,7 @@ static uint8_t *write_quoted(uint8_t *to, const uint8_t *text, int64_t length) {
     return to;
 }
 
-static bool is_declared(
+static bool is_declared_dimension(
     const tm_declared_keys *declared, int64_t metric, const uint8_t *key, int64_t length) {
     tm_interval keys = declared->of_metric[metric];
     for (int64_t k = keys.start; k < keys.end; k++) {
@@ -267,7 +270,7 @@ static bool is_declared(
     return false;
 }
 
-void tm_write_sets(const uint8_t *data, const tm_set_entry *entries, int64_t count,
+void tm_property_sets_to_json(const uint8_t *data, const tm_set_entry *entries, int64_t count,
     const tm_declared_keys *declared, uint8_t *declared_pool, int64_t *declared_ends, uint8_t *other_pool,
     int64_t *other_ends) {
     uint8_t *to[2] = {other_pool, declared_pool};
@@ -278,12 +281,12 @@ void tm_write_sets(const uint8_t *data, const tm_set_entry *entries, int64_t cou
             position = found.value.end;
             const uint8_t *key = data + found.key.start;
             int64_t key_length = found.key.end - found.key.start;
-            int which = is_declared(declared, entries[e].metric, key, key_length);
+            int which = is_declared_dimension(declared, entries[e].metric, key, key_length);
             *to[which] = to[which] == start[which] ? '{' : ',';
-            to[which] = write_quoted(to[which] + 1, key, key_length);
+            to[which] = write_json_string(to[which] + 1, key, key_length);
             *to[which]++ = ':';
             to[which] =
-                write_quoted(to[which], data + found.value.start, found.value.end - found.value.start);
+                write_json_string(to[which], data + found.value.start, found.value.end - found.value.start);
         }
         for (int which = 0; which < 2; which++)
             if (to[which] > start[which]) *to[which]++ = '}';

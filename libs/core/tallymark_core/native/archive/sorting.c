@@ -5,13 +5,13 @@
 
 enum { DIGIT_BITS = 11, DIGITS = 1 << DIGIT_BITS };
 
-bool tm_is_ordered(const uint64_t *key, int64_t count) {
+bool tm_are_keys_sorted(const uint64_t *key, int64_t count) {
     bool is_ordered = true;
     for (int64_t i = 1; i < count; i++) is_ordered &= key[i] >= key[i - 1];
     return is_ordered;
 }
 
-bool tm_order_by(const uint64_t *key, int64_t count, int64_t bits, int32_t *order, int32_t *spare) {
+bool tm_sort_rows_by_key(const uint64_t *key, int64_t count, int64_t bits, int32_t *order, int32_t *spare) {
     int32_t *source = order, *target = spare;
     for (int64_t shift = 0; shift < bits; shift += DIGIT_BITS) {
         int64_t starts[DIGITS] = {0};
@@ -42,7 +42,7 @@ typedef struct {
 
 /* Whether the next row of run `a` sorts before that of run `b`. Ties go to the lower run number, and
  * exhausted runs sort last. */
-static inline bool comes_first(const run_head *runs, int64_t a, int64_t b) {
+static inline bool run_sorts_before(const run_head *runs, int64_t a, int64_t b) {
     const run_head *x = &runs[a], *y = &runs[b];
     if (y->left == 0) return true;
     if (x->left == 0) return false;
@@ -51,7 +51,7 @@ static inline bool comes_first(const run_head *runs, int64_t a, int64_t b) {
     return x->time != y->time ? x->time < y->time : a < b;
 }
 
-static inline void read_keys(
+static inline void load_sort_keys(
     run_head *run, const uint64_t *uid, const uint64_t *account, const uint64_t *time) {
     if (run->left == 0) return;
     run->uid = uid[run->row];
@@ -61,7 +61,7 @@ static inline void read_keys(
 
 /* A k-way merge with a loser tree. With sixteen runs a row needs four comparisons, on keys that are adjacent
  * in memory. */
-int64_t tm_merge_runs(const uint64_t *uid, const uint64_t *account, const uint64_t *time, int64_t *at,
+int64_t tm_merge_sorted_rows(const uint64_t *uid, const uint64_t *account, const uint64_t *time, int64_t *at,
     const int64_t *ends, int64_t run_count, int32_t *order, int64_t count) {
     int64_t leaves = 1;
     while (leaves < run_count) leaves *= 2;
@@ -76,13 +76,13 @@ int64_t tm_merge_runs(const uint64_t *uid, const uint64_t *account, const uint64
     for (int64_t run = 0; run < run_count; run++) {
         runs[run].row = at[run];
         runs[run].left = ends[run] - at[run];
-        read_keys(&runs[run], uid, account, time);
+        load_sort_keys(&runs[run], uid, account, time);
     }
     /* Build the tree bottom-up. `winners` has the inner nodes, then the leaves. */
     for (int64_t leaf = 0; leaf < leaves; leaf++) winners[leaves + leaf] = leaf;
     for (int64_t node = leaves - 1; node > 0; node--) {
         int64_t a = winners[2 * node], b = winners[2 * node + 1];
-        bool is_first = comes_first(runs, a, b);
+        bool is_first = run_sorts_before(runs, a, b);
         winners[node] = is_first ? a : b;
         losers[node] = is_first ? b : a;
     }
@@ -91,16 +91,15 @@ int64_t tm_merge_runs(const uint64_t *uid, const uint64_t *account, const uint64
         order[position] = (int32_t)best;
         runs[best].row++;
         runs[best].left--;
-        read_keys(&runs[best], uid, account, time);
+        load_sort_keys(&runs[best], uid, account, time);
         for (int64_t node = (leaves + best) >> 1; node > 0; node >>= 1) {
-            if (comes_first(runs, best, losers[node])) continue;
+            if (run_sorts_before(runs, best, losers[node])) continue;
             int64_t loser = best;
             best = losers[node];
             losers[node] = loser;
         }
     }
-    /* `order` holds run numbers so far. Convert them to row numbers: the rows of each run were consumed in
-     * order. */
+    /* Convert the run numbers in `order` to row numbers. The rows of each run were consumed in order. */
     int64_t taken = 0;
     for (int64_t run = 0; run < run_count; run++) {
         int64_t length = runs[run].row - at[run];

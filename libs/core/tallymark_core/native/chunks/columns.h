@@ -7,20 +7,19 @@
 
 #include "api/chunks.h"
 
-static inline uint64_t account_of(const uint8_t *data, const tm_columns *columns, int64_t event) {
+static inline uint64_t event_account(const uint8_t *data, const tm_columns *columns, int64_t event) {
     const uint8_t *column = data + columns->at[COLUMN_ACCOUNT];
     return get_u64(columns->encoding[COLUMN_ACCOUNT] == PLAIN ? column + 8 * event : column);
 }
 
 /* Return the index of the event's metric code in the payload's metric table. */
-static inline int64_t metric_of(const uint8_t *data, const tm_columns *columns, int64_t event) {
+static inline int64_t event_metric_index(const uint8_t *data, const tm_columns *columns, int64_t event) {
     if (columns->encoding[COLUMN_METRIC] != PLAIN) return 0;
     return get_u16(data + columns->at[COLUMN_METRIC] + 2 * event);
 }
 
-/* Return the event's value, which is 1 by default. A UINT64 value of a COUNT_UNIQUE metric has the same
- * bits. */
-static inline int64_t value_of(const uint8_t *data, const tm_columns *columns, int64_t event) {
+/* Return the event's value, which is 1 by default. For a UINT64 COUNT_UNIQUE metric, read it as unsigned. */
+static inline int64_t event_value(const uint8_t *data, const tm_columns *columns, int64_t event) {
     const uint8_t *column = data + columns->at[COLUMN_VALUE];
     switch (columns->encoding[COLUMN_VALUE]) {
         case PLAIN: return get_i64(column + 8 * event);
@@ -30,7 +29,7 @@ static inline int64_t value_of(const uint8_t *data, const tm_columns *columns, i
 }
 
 /* Return the event time as the client sent it, or TIME_ABSENT if it sent none. */
-static inline int64_t sent_time_of(const uint8_t *data, const tm_columns *columns, int64_t event) {
+static inline int64_t event_time_as_sent(const uint8_t *data, const tm_columns *columns, int64_t event) {
     const uint8_t *column = data + columns->at[COLUMN_TIME];
     switch (columns->encoding[COLUMN_TIME]) {
         case PLAIN: return get_i64(column + 8 * event);
@@ -40,14 +39,14 @@ static inline int64_t sent_time_of(const uint8_t *data, const tm_columns *column
 }
 
 /* Return the event time, which defaults to the append time. */
-static inline int64_t time_of(
+static inline int64_t event_time(
     const uint8_t *data, const tm_columns *columns, int64_t event, int64_t append_ns) {
-    int64_t time = sent_time_of(data, columns, event);
+    int64_t time = event_time_as_sent(data, columns, event);
     return time == TIME_ABSENT ? append_ns : time;
 }
 
 /* Return the event's operation byte. It isn't validated yet, and may be out of range. */
-static inline int64_t operation_of(const uint8_t *data, const tm_columns *columns, int64_t event) {
+static inline int64_t event_operation(const uint8_t *data, const tm_columns *columns, int64_t event) {
     const uint8_t *column = data + columns->at[COLUMN_OPERATION];
     switch (columns->encoding[COLUMN_OPERATION]) {
         case PLAIN: return column[event];
@@ -57,7 +56,7 @@ static inline int64_t operation_of(const uint8_t *data, const tm_columns *column
 }
 
 /* Return the index of the event's property set in the property table, plus one; 0 if it has no properties. */
-static inline int64_t properties_of(const uint8_t *data, const tm_columns *columns, int64_t event) {
+static inline int64_t event_set_number(const uint8_t *data, const tm_columns *columns, int64_t event) {
     const uint8_t *column = data + columns->at[COLUMN_PROPERTIES];
     switch (columns->encoding[COLUMN_PROPERTIES]) {
         case PLAIN: return get_u32(column + 4 * event);
@@ -74,40 +73,39 @@ typedef struct {
 
 /* Return the bytes of one entry of a table. `ends` is the position of the table's array of end offsets, and
  * `content` the position of its concatenated entries. */
-static inline span entry_of(const uint8_t *data, int64_t ends, int64_t content, int64_t number) {
+static inline span table_entry_span(const uint8_t *data, int64_t ends, int64_t content, int64_t number) {
     int64_t start = number == 0 ? 0 : get_u32(data + ends + 4 * (number - 1));
     return (span){content + start, content + get_u32(data + ends + 4 * number)};
 }
 
-static inline span metric_code_of(const uint8_t *data, const tm_columns *columns, int64_t metric) {
-    return entry_of(data, columns->metric_ends, columns->metric_bytes, metric);
+static inline span metric_code_span(const uint8_t *data, const tm_columns *columns, int64_t metric) {
+    return table_entry_span(data, columns->metric_ends, columns->metric_bytes, metric);
 }
 
-/* Return the bytes of the property set for a result of `properties_of`; an empty range for 0. */
-static inline span property_set_of(const uint8_t *data, const tm_columns *columns, int64_t properties) {
+/* Return the bytes of the property set for a result of `event_set_number`; an empty range for 0. */
+static inline span property_set_span(const uint8_t *data, const tm_columns *columns, int64_t properties) {
     if (properties == 0) return (span){0, 0};
-    return entry_of(data, columns->property_ends, columns->property_bytes, properties - 1);
+    return table_entry_span(data, columns->property_ends, columns->property_bytes, properties - 1);
 }
 
 /* Return the event id, including its leading type tag; an empty range if the event has no id. */
-static inline span id_of(const uint8_t *data, const tm_columns *columns, int64_t event) {
+static inline span event_id_span(const uint8_t *data, const tm_columns *columns, int64_t event) {
     if (columns->encoding[COLUMN_ID] != PLAIN) return (span){0, 0};
-    return entry_of(data, columns->id_ends, columns->id_bytes, event);
+    return table_entry_span(data, columns->id_ends, columns->id_bytes, event);
 }
 
 /* Return the event's value, with its leading type tag, if that is a string or too large for the value column.
  * Otherwise return an empty range. */
-static inline span text_of(const uint8_t *data, const tm_columns *columns, int64_t event) {
+static inline span event_text_span(const uint8_t *data, const tm_columns *columns, int64_t event) {
     if (columns->encoding[COLUMN_TEXT] != PLAIN) return (span){0, 0};
-    return entry_of(data, columns->text_ends, columns->text_bytes, event);
+    return table_entry_span(data, columns->text_ends, columns->text_bytes, event);
 }
 
-/* Return an event's value as the 128-bit key of a COUNT_UNIQUE set: the number itself, or the hash of a
- * string. */
+/* Return an event's value as the 128-bit key of a COUNT_UNIQUE set: the number, or the string's hash. */
 static inline tm_key unique_value(
     const uint8_t *data, const tm_columns *columns, int64_t event, uint64_t uid) {
-    span text = text_of(data, columns, event);
-    if (text.end == text.start) return (tm_key){(uint64_t)value_of(data, columns, event), 0};
+    span text = event_text_span(data, columns, event);
+    if (text.end == text.start) return (tm_key){(uint64_t)event_value(data, columns, event), 0};
     if (data[text.start] == TAG_U64) return (tm_key){get_u64(data + text.start + 1), 0};
     return blake2b_128(0, uid, data + text.start, text.end - text.start);
 }

@@ -6,11 +6,11 @@
 #include "api/scans.h"
 #include "chunks/columns.h"
 
-enum { ALL_ACCEPTED = -1, RECORD_MALFORMED = -2 }; /* results of `open_record` that aren't positions */
+enum { ALL_ACCEPTED = -1, RECORD_MALFORMED = -2 }; /* results of `parse_record` that aren't positions */
 
 /* Locate the columns of a record's payload. Return the position of the record's verdicts, ALL_ACCEPTED if it
  * stores none, or RECORD_MALFORMED. */
-static inline int64_t open_record(
+static inline int64_t parse_record(
     const uint8_t *data, int64_t size, const tm_record *record, tm_columns *columns) {
     if (record->length < BATCH_PREFIX_BYTES || record->body < 0 || record->body > size - record->length)
         return RECORD_MALFORMED;

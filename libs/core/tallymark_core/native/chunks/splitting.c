@@ -45,7 +45,7 @@ typedef struct {
     /* [partition][number]: the index in the partition's own table, plus one; 0 if it isn't there */
     int32_t *local_indexes;
     int32_t *order; /* [partition][index in its table]: the number */
-} numbering;
+} intern_table;
 
 typedef struct {
     const uint8_t *data;
@@ -60,10 +60,10 @@ typedef struct {
     int64_t *sets;              /* index of the chunk's first property set in `set_table.numbers` */
     uint16_t *event_partitions; /* the partition of each event */
     payload_plan *plans;
-    numbering metric_table;
-    numbering set_table;
+    intern_table metric_table;
+    intern_table set_table;
     bool has_sets;
-} split;
+} split_state;
 
 /* ---------------------------------------------------------------- assigning partitions */
 
@@ -71,7 +71,7 @@ int64_t tm_partition_of(uint64_t account, int64_t partition_count) {
     return (int64_t)(mix64(account) % (uint64_t)partition_count);
 }
 
-static int64_t assign_partitions(const split *s, int64_t c) {
+static int64_t assign_partitions(const split_state *s, int64_t c) {
     const tm_columns *columns = &s->columns[c];
     uint16_t *event_partitions = s->event_partitions + s->firsts[c];
     int64_t *counts = s->counts + c * s->partitions;
@@ -96,7 +96,7 @@ static int64_t assign_partitions(const split *s, int64_t c) {
 
 /* ---------------------------------------------------------------- interning table entries */
 
-static bool begin_numbering(numbering *table, int64_t entries) {
+static bool init_intern_table(intern_table *table, int64_t entries) {
     int64_t size = 2;
     while (size < 2 * entries) size *= 2;
     table->mask = size - 1;
@@ -108,14 +108,14 @@ static bool begin_numbering(numbering *table, int64_t entries) {
     return true;
 }
 
-static bool allocate_local_tables(numbering *table, int64_t partitions) {
+static bool allocate_local_tables(intern_table *table, int64_t partitions) {
     size_t local_indexes = (size_t)(partitions * table->known + 1);
     table->local_indexes = calloc(local_indexes, sizeof *table->local_indexes);
     table->order = malloc(local_indexes * sizeof *table->order);
     return table->local_indexes && table->order;
 }
 
-static void end_numbering(numbering *table) {
+static void free_intern_table(intern_table *table) {
     free(table->slots);
     free(table->spans);
     free(table->numbers);
@@ -123,10 +123,10 @@ static void end_numbering(numbering *table) {
     free(table->order);
 }
 
-static void number_entries(numbering *table, const uint8_t *data, int64_t ends, int64_t content,
+static void intern_entries(intern_table *table, const uint8_t *data, int64_t ends, int64_t content,
     int64_t count, int64_t base, uint64_t seed) {
     for (int64_t k = 0; k < count; k++) {
-        span entry = entry_of(data, ends, content, k);
+        span entry = table_entry_span(data, ends, content, k);
         int64_t length = entry.end - entry.start;
         int64_t slot = (int64_t)(hash_bytes(data + entry.start, length, seed) & (uint64_t)table->mask);
         for (;; slot = (slot + 1) & table->mask) {
@@ -149,8 +149,8 @@ static void number_entries(numbering *table, const uint8_t *data, int64_t ends, 
 
 /* Return the index, plus one, of an interned string in a partition's own table. The first use appends it to
  * that table. */
-static inline int64_t use_entry(
-    numbering *table, int64_t partition, int64_t number, int64_t *count, int64_t *bytes) {
+static inline int64_t add_to_partition_table(
+    intern_table *table, int64_t partition, int64_t number, int64_t *count, int64_t *bytes) {
     int32_t *local_index = &table->local_indexes[partition * table->known + number];
     if (*local_index == 0) {
         table->order[partition * table->known + *count] = (int32_t)number;
@@ -162,7 +162,7 @@ static inline int64_t use_entry(
 
 /* ---------------------------------------------------------------- computing sizes */
 
-static inline void note_value(payload_plan *plan, int column, int64_t value) {
+static inline void update_encoding(payload_plan *plan, int column, int64_t value) {
     if (plan->encoding[column] == ABSENT) {
         plan->encoding[column] = CONSTANT;
         plan->constant[column] = value;
@@ -171,24 +171,24 @@ static inline void note_value(payload_plan *plan, int column, int64_t value) {
     }
 }
 
-static inline int64_t number_in(const uint8_t *data, const tm_columns *columns, int column, int64_t event) {
+static inline int64_t column_value(
+    const uint8_t *data, const tm_columns *columns, int column, int64_t event) {
     switch (column) {
-        case COLUMN_ACCOUNT: return (int64_t)account_of(data, columns, event);
-        case COLUMN_VALUE: return value_of(data, columns, event);
-        case COLUMN_TIME: return sent_time_of(data, columns, event);
-        default: return operation_of(data, columns, event);
+        case COLUMN_ACCOUNT: return (int64_t)event_account(data, columns, event);
+        case COLUMN_VALUE: return event_value(data, columns, event);
+        case COLUMN_TIME: return event_time_as_sent(data, columns, event);
+        default: return event_operation(data, columns, event);
     }
 }
 
-/* Track for each partition whether its values, times or operations are all equal, so that the column can be
- * CONSTANT. */
-static void note_column(split *s, int64_t c, int column) {
+/* Track whether each partition's values, times or operations are all equal, allowing a CONSTANT column. */
+static void detect_constant_column(split_state *s, int64_t c, int column) {
     const tm_columns *columns = &s->columns[c];
     const int64_t *counts = s->counts + c * s->partitions;
     if (columns->encoding[column] != PLAIN) {
-        int64_t value = number_in(s->data, columns, column, 0);
+        int64_t value = column_value(s->data, columns, column, 0);
         for (int64_t p = 0; p < s->partitions; p++)
-            if (counts[p] > 0) note_value(&s->plans[p], column, value);
+            if (counts[p] > 0) update_encoding(&s->plans[p], column, value);
         return;
     }
     int64_t undecided = 0;
@@ -198,60 +198,62 @@ static void note_column(split *s, int64_t c, int column) {
     for (int64_t i = 0; i < columns->events && undecided > 0; i++) {
         payload_plan *plan = &s->plans[event_partitions[i]];
         if (plan->encoding[column] == PLAIN) continue;
-        note_value(plan, column, number_in(s->data, columns, column, i));
+        update_encoding(plan, column, column_value(s->data, columns, column, i));
         undecided -= plan->encoding[column] == PLAIN;
     }
 }
 
-static void count_metrics(split *s, int64_t c) {
+static void count_metrics(split_state *s, int64_t c) {
     const tm_columns *columns = &s->columns[c];
     const int32_t *numbers = s->metric_table.numbers + s->metrics[c];
     if (columns->encoding[COLUMN_METRIC] != PLAIN) {
         for (int64_t p = 0; p < s->partitions; p++) {
             payload_plan *plan = &s->plans[p];
             if (s->counts[c * s->partitions + p] > 0)
-                use_entry(&s->metric_table, p, numbers[0], &plan->metrics, &plan->metric_bytes);
+                add_to_partition_table(&s->metric_table, p, numbers[0], &plan->metrics, &plan->metric_bytes);
         }
         return;
     }
     const uint16_t *event_partitions = s->event_partitions + s->firsts[c];
     for (int64_t i = 0; i < columns->events; i++) {
         payload_plan *plan = &s->plans[event_partitions[i]];
-        int32_t number = numbers[metric_of(s->data, columns, i)];
-        use_entry(&s->metric_table, event_partitions[i], number, &plan->metrics, &plan->metric_bytes);
+        int32_t number = numbers[event_metric_index(s->data, columns, i)];
+        add_to_partition_table(
+            &s->metric_table, event_partitions[i], number, &plan->metrics, &plan->metric_bytes);
     }
 }
 
-static inline void note_set(split *s, int64_t partition, int64_t properties, const int32_t *numbers) {
+static inline void count_property_set(
+    split_state *s, int64_t partition, int64_t properties, const int32_t *numbers) {
     payload_plan *plan = &s->plans[partition];
     int64_t local_index = 0;
     if (properties > 0)
-        local_index =
-            use_entry(&s->set_table, partition, numbers[properties - 1], &plan->sets, &plan->set_bytes);
-    note_value(plan, COLUMN_PROPERTIES, local_index);
+        local_index = add_to_partition_table(
+            &s->set_table, partition, numbers[properties - 1], &plan->sets, &plan->set_bytes);
+    update_encoding(plan, COLUMN_PROPERTIES, local_index);
 }
 
-static void count_sets(split *s, int64_t c) {
+static void count_property_sets(split_state *s, int64_t c) {
     const tm_columns *columns = &s->columns[c];
     const int32_t *numbers = s->set_table.numbers + s->sets[c];
     if (columns->encoding[COLUMN_PROPERTIES] != PLAIN) {
-        int64_t properties = properties_of(s->data, columns, 0);
+        int64_t properties = event_set_number(s->data, columns, 0);
         for (int64_t p = 0; p < s->partitions; p++)
-            if (s->counts[c * s->partitions + p] > 0) note_set(s, p, properties, numbers);
+            if (s->counts[c * s->partitions + p] > 0) count_property_set(s, p, properties, numbers);
         return;
     }
     const uint16_t *event_partitions = s->event_partitions + s->firsts[c];
     for (int64_t i = 0; i < columns->events; i++)
-        note_set(s, event_partitions[i], properties_of(s->data, columns, i), numbers);
+        count_property_set(s, event_partitions[i], event_set_number(s->data, columns, i), numbers);
 }
 
-static void count_texts(split *s, int64_t c) {
+static void count_text_bytes(split_state *s, int64_t c) {
     const tm_columns *columns = &s->columns[c];
     const uint16_t *event_partitions = s->event_partitions + s->firsts[c];
     bool has_ids = columns->encoding[COLUMN_ID] == PLAIN, has_texts = columns->encoding[COLUMN_TEXT] == PLAIN;
     for (int64_t i = 0; (has_ids || has_texts) && i < columns->events; i++) {
         payload_plan *plan = &s->plans[event_partitions[i]];
-        span id = id_of(s->data, columns, i), text = text_of(s->data, columns, i);
+        span id = event_id_span(s->data, columns, i), text = event_text_span(s->data, columns, i);
         plan->id_bytes += id.end - id.start;
         plan->text_bytes += text.end - text.start;
     }
@@ -290,7 +292,8 @@ static int64_t lay_out_payload(payload_plan *plan, int64_t position) {
 
 /* ---------------------------------------------------------------- writing */
 
-static void write_table(const split *s, const numbering *table, int64_t p, int64_t count, uint8_t *out) {
+static void write_string_table(
+    const split_state *s, const intern_table *table, int64_t p, int64_t count, uint8_t *out) {
     uint8_t *content = out + 4 * count;
     int64_t end = 0;
     for (int64_t k = 0; k < count; k++) {
@@ -302,7 +305,7 @@ static void write_table(const split *s, const numbering *table, int64_t p, int64
 }
 
 /* Write a payload's header, its metric and property tables, and its CONSTANT columns. */
-static void write_head(const split *s, int64_t p, uint8_t *out) {
+static void write_payload_header(const split_state *s, int64_t p, uint8_t *out) {
     const payload_plan *plan = &s->plans[p];
     uint8_t *header = out + plan->start;
     uint32_t encodings = 0;
@@ -321,8 +324,8 @@ static void write_head(const split *s, int64_t p, uint8_t *out) {
     put_u32(header + 36, (uint32_t)plan->id_bytes);
     put_u32(header + 40, (uint32_t)plan->text_bytes);
     put_u32(header + 44, 0);
-    write_table(s, &s->metric_table, p, plan->metrics, out + plan->metric_ends);
-    write_table(s, &s->set_table, p, plan->sets, out + plan->set_ends);
+    write_string_table(s, &s->metric_table, p, plan->metrics, out + plan->metric_ends);
+    write_string_table(s, &s->set_table, p, plan->sets, out + plan->set_ends);
     for (int column = COLUMN_VALUE; column < COLUMN_ID; column++)
         if (plan->encoding[column] == CONSTANT) /* little-endian: the low bytes come first */
             memcpy(out + plan->at[column], &plan->constant[column], (size_t)COLUMN_WIDTH[column]);
@@ -330,8 +333,8 @@ static void write_head(const split *s, int64_t p, uint8_t *out) {
 
 /* Add a chunk to the chunk table of each payload that contains some of its events. Record the chunk's number
  * and its event count in `summary`. */
-static void write_entries(
-    split *s, int64_t c, const int64_t *bounds, uint8_t *out, int64_t *summary, int64_t entries) {
+static void write_chunk_entries(
+    split_state *s, int64_t c, const int64_t *bounds, uint8_t *out, int64_t *summary, int64_t entries) {
     const uint8_t *chunk = s->data + bounds[c];
     for (int64_t p = 0; p < s->partitions; p++) {
         int64_t count = s->counts[c * s->partitions + p];
@@ -350,7 +353,7 @@ static void write_entries(
 }
 
 /* Set each payload's write position for a column. Return whether any payload has the column. */
-static bool begin_column(split *s, int column) {
+static bool begin_column(split_state *s, int column) {
     bool is_wanted = false;
     for (int64_t p = 0; p < s->partitions; p++) {
         payload_plan *plan = &s->plans[p];
@@ -362,12 +365,12 @@ static bool begin_column(split *s, int column) {
 }
 
 /* Write one 64-bit column of a chunk to the payloads: accounts, values or times. */
-static void write_words(split *s, int64_t c, int column, uint8_t *out) {
+static void write_64_bit_column(split_state *s, int64_t c, int column, uint8_t *out) {
     const tm_columns *columns = &s->columns[c];
     const uint8_t *source = s->data + columns->at[column];
     if (!begin_column(s, column)) return;
     if (columns->encoding[column] != PLAIN) {
-        uint64_t word = (uint64_t)number_in(s->data, columns, column, 0);
+        uint64_t word = (uint64_t)column_value(s->data, columns, column, 0);
         for (int64_t p = 0; p < s->partitions; p++)
             for (int64_t i = 0; s->plans[p].next >= 0 && i < s->counts[c * s->partitions + p]; i++)
                 put_u64(out + s->plans[p].next + 8 * i, word);
@@ -388,10 +391,10 @@ static void write_words(split *s, int64_t c, int column, uint8_t *out) {
 }
 
 /* Write one narrow column of a chunk to the payloads: metric indexes, operations or property set indexes. */
-static void write_small(split *s, int64_t c, int column, uint8_t *out) {
+static void write_narrow_column(split_state *s, int64_t c, int column, uint8_t *out) {
     const tm_columns *columns = &s->columns[c];
     const uint16_t *event_partitions = s->event_partitions + s->firsts[c];
-    const numbering *metrics = &s->metric_table, *sets = &s->set_table;
+    const intern_table *metrics = &s->metric_table, *sets = &s->set_table;
     if (!begin_column(s, column)) return;
     for (int64_t i = 0; i < columns->events; i++) {
         int64_t p = event_partitions[i];
@@ -400,12 +403,12 @@ static void write_small(split *s, int64_t c, int column, uint8_t *out) {
         uint8_t *to = out + plan->next;
         plan->next += COLUMN_WIDTH[column];
         if (column == COLUMN_METRIC) {
-            int32_t number = metrics->numbers[s->metrics[c] + metric_of(s->data, columns, i)];
+            int32_t number = metrics->numbers[s->metrics[c] + event_metric_index(s->data, columns, i)];
             put_u16(to, (uint16_t)(metrics->local_indexes[p * metrics->known + number] - 1));
         } else if (column == COLUMN_OPERATION) {
-            *to = (uint8_t)operation_of(s->data, columns, i);
+            *to = (uint8_t)event_operation(s->data, columns, i);
         } else {
-            int64_t k = properties_of(s->data, columns, i);
+            int64_t k = event_set_number(s->data, columns, i);
             int32_t local_index =
                 k == 0 ? 0 : sets->local_indexes[p * sets->known + sets->numbers[s->sets[c] + k - 1]];
             put_u32(to, (uint32_t)local_index);
@@ -414,14 +417,15 @@ static void write_small(split *s, int64_t c, int column, uint8_t *out) {
 }
 
 /* Write one variable-length column of a chunk to the payloads: ids or text values. */
-static void write_texts(split *s, int64_t c, int column, uint8_t *out) {
+static void write_text_column(split_state *s, int64_t c, int column, uint8_t *out) {
     const tm_columns *columns = &s->columns[c];
     const uint16_t *event_partitions = s->event_partitions + s->firsts[c];
     if (!begin_column(s, column)) return;
     for (int64_t i = 0; i < columns->events; i++) {
         payload_plan *plan = &s->plans[event_partitions[i]];
         if (plan->next < 0) continue;
-        span text = column == COLUMN_ID ? id_of(s->data, columns, i) : text_of(s->data, columns, i);
+        span text =
+            column == COLUMN_ID ? event_id_span(s->data, columns, i) : event_text_span(s->data, columns, i);
         int64_t *written = column == COLUMN_ID ? &plan->written_ids : &plan->written_texts;
         int64_t content = column == COLUMN_ID ? plan->ids_at : plan->texts_at;
         copy_bytes(out + content + *written, s->data + text.start, text.end - text.start);
@@ -433,18 +437,18 @@ static void write_texts(split *s, int64_t c, int column, uint8_t *out) {
 
 /* ---------------------------------------------------------------- entry points */
 
-static void *zeros(int64_t count, size_t size) {
+static void *allocate_zeroed(int64_t count, size_t size) {
     return calloc((size_t)count + 1, size);
 }
 
 /* Validate the chunks, and find each event's partition. Return the total number of entries in the payloads'
  * chunk tables, or -1 if memory runs out. */
 static int64_t begin_split(
-    split *s, int64_t size, const int64_t *bounds, uint16_t *event_partitions, uint64_t seed) {
-    s->columns = zeros(s->chunks, sizeof *s->columns);
-    s->status = zeros(6 * s->chunks + 1, sizeof *s->status);
-    s->counts = zeros(s->chunks * s->partitions, sizeof *s->counts);
-    s->plans = zeros(s->partitions, sizeof *s->plans);
+    split_state *s, int64_t size, const int64_t *bounds, uint16_t *event_partitions, uint64_t seed) {
+    s->columns = allocate_zeroed(s->chunks, sizeof *s->columns);
+    s->status = allocate_zeroed(6 * s->chunks + 1, sizeof *s->status);
+    s->counts = allocate_zeroed(s->chunks * s->partitions, sizeof *s->counts);
+    s->plans = allocate_zeroed(s->partitions, sizeof *s->plans);
     if (!s->columns || !s->status || !s->counts || !s->plans) return -1;
     s->sole_partitions = s->status + s->chunks;
     s->metrics = s->sole_partitions + s->chunks;
@@ -467,7 +471,7 @@ static int64_t begin_split(
         }
     }
     s->firsts[s->chunks] = events;
-    if (!begin_numbering(&s->metric_table, metrics) || !begin_numbering(&s->set_table, sets)) return -1;
+    if (!init_intern_table(&s->metric_table, metrics) || !init_intern_table(&s->set_table, sets)) return -1;
     int64_t entries = 0;
     for (int64_t c = 0; c < s->chunks; c++) {
         if (s->status[c] != OK) continue;
@@ -478,10 +482,10 @@ static int64_t begin_split(
             s->plans[p].chunks += s->counts[c * s->partitions + p] > 0;
             entries += s->counts[c * s->partitions + p] > 0;
         }
-        number_entries(&s->metric_table, s->data, columns->metric_ends, columns->metric_bytes,
+        intern_entries(&s->metric_table, s->data, columns->metric_ends, columns->metric_bytes,
             columns->metrics, s->metrics[c], seed);
         if (columns->encoding[COLUMN_PROPERTIES] != ABSENT)
-            number_entries(&s->set_table, s->data, columns->property_ends, columns->property_bytes,
+            intern_entries(&s->set_table, s->data, columns->property_ends, columns->property_bytes,
                 columns->property_sets, s->sets[c], seed);
     }
     bool has_local_tables = allocate_local_tables(&s->metric_table, s->partitions) &&
@@ -490,13 +494,14 @@ static int64_t begin_split(
 }
 
 /* Compute the layout of each payload. Return the total length of all payloads. */
-static int64_t plan_payloads(split *s) {
+static int64_t plan_payloads(split_state *s) {
     for (int64_t c = 0; c < s->chunks; c++) {
         if (s->status[c] != OK) continue;
         count_metrics(s, c);
-        if (s->has_sets) count_sets(s, c);
-        for (int column = COLUMN_VALUE; column <= COLUMN_OPERATION; column++) note_column(s, c, column);
-        count_texts(s, c);
+        if (s->has_sets) count_property_sets(s, c);
+        for (int column = COLUMN_VALUE; column <= COLUMN_OPERATION; column++)
+            detect_constant_column(s, c, column);
+        count_text_bytes(s, c);
     }
     int64_t end = 0, first_entry = 0;
     for (int64_t p = 0; p < s->partitions; p++) {
@@ -507,20 +512,21 @@ static int64_t plan_payloads(split *s) {
     return end;
 }
 
-static void write_payloads(split *s, const int64_t *bounds, uint8_t *out, int64_t *summary, int64_t entries) {
+static void write_payloads(
+    split_state *s, const int64_t *bounds, uint8_t *out, int64_t *summary, int64_t entries) {
     for (int64_t p = 0; p < s->partitions; p++)
-        if (s->plans[p].events > 0) write_head(s, p, out);
+        if (s->plans[p].events > 0) write_payload_header(s, p, out);
     for (int64_t c = 0; c < s->chunks; c++) {
         if (s->status[c] != OK) continue;
-        write_entries(s, c, bounds, out, summary, entries);
-        write_words(s, c, COLUMN_ACCOUNT, out);
-        write_small(s, c, COLUMN_METRIC, out);
-        write_words(s, c, COLUMN_VALUE, out);
-        write_words(s, c, COLUMN_TIME, out);
-        write_small(s, c, COLUMN_OPERATION, out);
-        write_small(s, c, COLUMN_PROPERTIES, out);
-        write_texts(s, c, COLUMN_ID, out);
-        write_texts(s, c, COLUMN_TEXT, out);
+        write_chunk_entries(s, c, bounds, out, summary, entries);
+        write_64_bit_column(s, c, COLUMN_ACCOUNT, out);
+        write_narrow_column(s, c, COLUMN_METRIC, out);
+        write_64_bit_column(s, c, COLUMN_VALUE, out);
+        write_64_bit_column(s, c, COLUMN_TIME, out);
+        write_narrow_column(s, c, COLUMN_OPERATION, out);
+        write_narrow_column(s, c, COLUMN_PROPERTIES, out);
+        write_text_column(s, c, COLUMN_ID, out);
+        write_text_column(s, c, COLUMN_TEXT, out);
         for (int64_t p = 0; p < s->partitions; p++) s->plans[p].written += s->counts[c * s->partitions + p];
     }
 }
@@ -528,7 +534,7 @@ static void write_payloads(split *s, const int64_t *bounds, uint8_t *out, int64_
 int64_t tm_split_chunks(const uint8_t *data, int64_t size, const int64_t *bounds, int64_t chunk_count,
     int64_t partition_count, uint64_t seed, int64_t *summary, uint16_t *event_partitions, uint8_t *out,
     int64_t out_size) {
-    split s = {.data = data, .chunks = chunk_count, .partitions = partition_count};
+    split_state s = {.data = data, .chunks = chunk_count, .partitions = partition_count};
     int64_t entries = begin_split(&s, size, bounds, event_partitions, seed);
     int64_t result = NO_MEMORY;
     if (entries >= 0) {
@@ -556,13 +562,13 @@ int64_t tm_split_chunks(const uint8_t *data, int64_t size, const int64_t *bounds
     free(s.status);
     free(s.counts);
     free(s.plans);
-    end_numbering(&s.metric_table);
-    end_numbering(&s.set_table);
+    free_intern_table(&s.metric_table);
+    free_intern_table(&s.set_table);
     return result;
 }
 
-int64_t tm_split_few(const tm_splitter *splitter, const uint8_t *data, int64_t size, const int64_t *bounds,
-    int64_t chunk_count) {
+int64_t tm_split_small_chunks(const tm_splitter *splitter, const uint8_t *data, int64_t size,
+    const int64_t *bounds, int64_t chunk_count) {
     const int64_t whole[] = {0, size};
     if (!bounds) chunk_count = 1;
     return tm_split_chunks(data, size, bounds ? bounds : whole, chunk_count, splitter->partition_count,

@@ -16,7 +16,7 @@ typedef struct {
     int64_t texts;
 } table_sizes;
 
-static bool are_ends(const uint8_t *ends, int64_t count, int64_t total, int64_t least, int64_t most) {
+static bool are_valid_ends(const uint8_t *ends, int64_t count, int64_t total, int64_t least, int64_t most) {
     int64_t previous = 0;
     for (int64_t k = 0; k < count; k++) {
         int64_t end = get_u32(ends + 4 * k);
@@ -27,7 +27,7 @@ static bool are_ends(const uint8_t *ends, int64_t count, int64_t total, int64_t 
     return previous == total;
 }
 
-static bool are_codes(const uint8_t *text, int64_t length) {
+static bool has_only_code_characters(const uint8_t *text, int64_t length) {
     for (int64_t i = 0; i < length; i++) {
         uint8_t c = text[i];
         bool is_digit = c >= '0' && c <= ':'; /* includes the colon, which follows '9' in ASCII */
@@ -66,7 +66,7 @@ static bool is_key_before(const uint8_t *data, span a, span b) {
     return order < 0 || (order == 0 && a_length < b_length);
 }
 
-static bool is_property_set(const uint8_t *data, span set) {
+static bool is_valid_property_set(const uint8_t *data, span set) {
     span previous = {0, 0};
     for (int64_t position = set.start; position < set.end;) {
         int64_t key_length = data[position];
@@ -85,7 +85,7 @@ static bool is_property_set(const uint8_t *data, span set) {
 }
 
 /* Whether the bytes are an event id in the encoding of Python's `identifiers.encode_event_id`. */
-static bool is_event_id(const uint8_t *id, int64_t length) {
+static bool is_valid_event_id(const uint8_t *id, int64_t length) {
     int64_t content = length - 1;
     if (content < 1) return false;
     switch (id[0]) {
@@ -96,15 +96,14 @@ static bool is_event_id(const uint8_t *id, int64_t length) {
         default: return false;
     }
     if (content == 1) return true;
-    /* An integer id must be in its shortest two's complement form: the last byte can't be just a sign
-     * extension. */
+    /* An integer id must be in its shortest two's complement form, without a redundant sign byte. */
     uint8_t last = id[length - 1];
     bool is_negative = (id[length - 2] & 0x80) != 0;
     return !(last == 0 && !is_negative) && !(last == 0xFF && is_negative);
 }
 
 /* Whether the bytes are a valid text value: TAG_TEXT and UTF-8, or TAG_U64 and a number of at least 2^63. */
-static bool is_text(const uint8_t *text, int64_t length) {
+static bool is_valid_text_value(const uint8_t *text, int64_t length) {
     if (text[0] == TAG_TEXT) return is_utf8(text + 1, length - 1);
     return text[0] == TAG_U64 && length == 9 && text[8] >= 0x80;
 }
@@ -141,32 +140,35 @@ static int64_t locate_sections(
 
 static int64_t check_sections(const uint8_t *data, const tm_columns *columns, const table_sizes *sizes) {
     int64_t n = columns->events;
-    if (!are_ends(data + columns->metric_ends, columns->metrics, sizes->metrics, 1, METRIC_CODE_BYTES_MAX))
+    if (!are_valid_ends(
+            data + columns->metric_ends, columns->metrics, sizes->metrics, 1, METRIC_CODE_BYTES_MAX))
         return BAD_METRIC_TABLE;
-    if (!are_codes(data + columns->metric_bytes, sizes->metrics)) return BAD_METRIC_TABLE;
+    if (!has_only_code_characters(data + columns->metric_bytes, sizes->metrics)) return BAD_METRIC_TABLE;
     int64_t sets = columns->property_sets;
-    if (!are_ends(data + columns->property_ends, sets, sizes->properties, 1, PROPERTIES_BYTES_MAX))
+    if (!are_valid_ends(data + columns->property_ends, sets, sizes->properties, 1, PROPERTIES_BYTES_MAX))
         return BAD_PROPERTY_TABLE;
     for (int64_t k = 1; k <= sets; k++)
-        if (!is_property_set(data, property_set_of(data, columns, k))) return BAD_PROPERTY_TABLE;
+        if (!is_valid_property_set(data, property_set_span(data, columns, k))) return BAD_PROPERTY_TABLE;
     if (columns->encoding[COLUMN_METRIC] == PLAIN)
         for (int64_t i = 0; i < n; i++)
-            if (metric_of(data, columns, i) >= columns->metrics) return BAD_METRIC_INDEX;
+            if (event_metric_index(data, columns, i) >= columns->metrics) return BAD_METRIC_INDEX;
     if (columns->encoding[COLUMN_PROPERTIES] != ABSENT)
         for (int64_t i = 0; i < (columns->encoding[COLUMN_PROPERTIES] == PLAIN ? n : 1); i++)
-            if (properties_of(data, columns, i) > sets) return BAD_PROPERTY_INDEX;
+            if (event_set_number(data, columns, i) > sets) return BAD_PROPERTY_INDEX;
     if (columns->encoding[COLUMN_ID] == PLAIN) {
-        if (!are_ends(data + columns->id_ends, n, sizes->ids, 0, EVENT_ID_BYTES_MAX)) return BAD_ID;
+        if (!are_valid_ends(data + columns->id_ends, n, sizes->ids, 0, EVENT_ID_BYTES_MAX)) return BAD_ID;
         for (int64_t i = 0; i < n; i++) {
-            span id = id_of(data, columns, i);
-            if (id.end > id.start && !is_event_id(data + id.start, id.end - id.start)) return BAD_ID;
+            span id = event_id_span(data, columns, i);
+            if (id.end > id.start && !is_valid_event_id(data + id.start, id.end - id.start)) return BAD_ID;
         }
     }
     if (columns->encoding[COLUMN_TEXT] == PLAIN) {
-        if (!are_ends(data + columns->text_ends, n, sizes->texts, 0, VALUE_TEXT_BYTES_MAX)) return BAD_TEXT;
+        if (!are_valid_ends(data + columns->text_ends, n, sizes->texts, 0, VALUE_TEXT_BYTES_MAX))
+            return BAD_TEXT;
         for (int64_t i = 0; i < n; i++) {
-            span text = text_of(data, columns, i);
-            if (text.end > text.start && !is_text(data + text.start, text.end - text.start)) return BAD_TEXT;
+            span text = event_text_span(data, columns, i);
+            if (text.end > text.start && !is_valid_text_value(data + text.start, text.end - text.start))
+                return BAD_TEXT;
         }
     }
     return OK;

@@ -16,7 +16,7 @@ static const uint64_t IV[8] = {
 /* The first word of the parameter block: digest length 16, no key, fan-out and depth 1. */
 static const uint64_t PARAMETERS = 0x01010000u ^ 16u;
 
-/* Works on a 64-bit word and on a vector of words. */
+/* Rotates a 64-bit word, or each word of a vector. */
 #define ROTATE_RIGHT(word, bits) (((word) >> (bits)) | ((word) << (64 - (bits))))
 
 /* The mixing function G of RFC 7693, section 3.1. */
@@ -66,10 +66,10 @@ static const uint64_t PARAMETERS = 0x01010000u ^ 16u;
 
 /* Fill the message block from index `word` on with the next bytes of the text, padded with zeros. Return the
  * address of the first byte that didn't fit. */
-static const uint8_t *fill_block(uint64_t m[16], int word, const uint8_t *text, const uint8_t *end) {
+static const uint8_t *fill_message_block(uint64_t m[16], int word, const uint8_t *text, const uint8_t *end) {
     for (; word < 16 && end - text >= 8; word++, text += 8) m[word] = get_u64(text);
     if (word < 16) {
-        m[word++] = get_tail(text, end - text);
+        m[word++] = get_partial_u64(text, end - text);
         text = end;
         for (; word < 16; word++) m[word] = 0;
     }
@@ -84,7 +84,7 @@ tm_key blake2b_128(uint64_t first, uint64_t second, const uint8_t *text, int64_t
     const uint8_t *end = text + length;
     int64_t left = PREFIX_BYTES + length;
     uint64_t hashed = 0;
-    text = fill_block(m, 2, text, end);
+    text = fill_message_block(m, 2, text, end);
     for (;;) {
         bool is_last = left <= BLOCK_BYTES;
         hashed += (uint64_t)(is_last ? left : BLOCK_BYTES);
@@ -102,7 +102,7 @@ tm_key blake2b_128(uint64_t first, uint64_t second, const uint8_t *text, int64_t
         h[7] ^= v7 ^ v15;
         if (is_last) return (tm_key){h[0], h[1]};
         left -= BLOCK_BYTES;
-        text = fill_block(m, 0, text, end);
+        text = fill_message_block(m, 0, text, end);
     }
 }
 
@@ -116,7 +116,7 @@ __attribute__((target("avx2"))) static void hash_in_lanes(
     for (int lane = 0; lane < HASH_LANES; lane++) {
         const hashed_message *message = &messages[lane];
         uint64_t block[16] = {message->first, message->second};
-        fill_block(block, 2, message->text, message->text + message->length);
+        fill_message_block(block, 2, message->text, message->text + message->length);
         for (int word = 0; word < 16; word++) words[word][lane] = block[word];
         lengths[lane] = (uint64_t)(PREFIX_BYTES + message->length);
     }

@@ -63,8 +63,7 @@ static inline int64_t max_i64(int64_t a, int64_t b) {
     return a > b ? a : b;
 }
 
-/* Most strings here have a few dozen bytes. For those, an inline loop is faster than `memcmp` and
- * `memcpy`. */
+/* Most strings here have a few dozen bytes, for which an inline loop beats `memcmp` and `memcpy`. */
 static inline bool equal_bytes(const uint8_t *a, const uint8_t *b, int64_t length) {
     int64_t i = 0;
     for (; i + 8 <= length; i += 8)
@@ -74,7 +73,7 @@ static inline bool equal_bytes(const uint8_t *a, const uint8_t *b, int64_t lengt
     return true;
 }
 
-/* The ranges must not overlap. */
+/* Copy bytes between ranges that don't overlap. */
 static inline void copy_bytes(uint8_t *target, const uint8_t *source, int64_t length) {
     int64_t i = 0;
     if (length > 256) {
@@ -93,13 +92,13 @@ static inline uint64_t mix64(uint64_t z) {
 }
 
 /* Return the xor of both halves of a 128-bit product: a fast mixing step for hashes. */
-static inline uint64_t fold_multiply(uint64_t a, uint64_t b) {
+static inline uint64_t multiply_and_xor(uint64_t a, uint64_t b) {
     unsigned __int128 product = (unsigned __int128)a * b;
     return (uint64_t)(product >> 64) ^ (uint64_t)product;
 }
 
 /* Read up to seven bytes as a little-endian integer. */
-static inline uint64_t get_tail(const uint8_t *at, int64_t length) {
+static inline uint64_t get_partial_u64(const uint8_t *at, int64_t length) {
     uint64_t tail = 0;
     for (int64_t i = 0; i < length; i++) tail |= (uint64_t)at[i] << (8 * i);
     return tail;
@@ -109,7 +108,7 @@ static inline uint64_t get_tail(const uint8_t *at, int64_t length) {
 static inline uint64_t hash_bytes(const uint8_t *at, int64_t length, uint64_t seed) {
     uint64_t state = seed ^ (uint64_t)length;
     for (; length >= 8; at += 8, length -= 8) state = mix64(state ^ get_u64(at)) + TM_GOLDEN;
-    return mix64(state ^ get_tail(at, length));
+    return mix64(state ^ get_partial_u64(at, length));
 }
 
 /* A 128-bit key: the hash of an event id, or a value in the set of a COUNT_UNIQUE metric. */

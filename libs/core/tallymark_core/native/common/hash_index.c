@@ -14,8 +14,7 @@ bool unindex_row(const tm_index *index, uint64_t hash, int64_t row) {
     }
     for (int64_t at = hole + 1 == capacity ? 0 : hole + 1; entries[at] != 0;
         at = at + 1 == capacity ? 0 : at + 1) {
-        /* Backward-shift deletion: an entry fills the hole, unless its probe sequence starts after the
-         * hole. */
+        /* Backward-shift deletion: an entry fills the hole, unless its probe sequence starts past it. */
         int64_t first_slot = index_first_slot(entries[at] >> 32, capacity);
         bool stays =
             hole <= at ? hole < first_slot && first_slot <= at : hole < first_slot || first_slot <= at;

@@ -24,7 +24,7 @@ static inline int64_t index_first_slot(uint64_t tag, int64_t capacity) {
     return (int64_t)((tag * (uint64_t)capacity) >> 32);
 }
 
-static inline bool is_full(const tm_index *index) {
+static inline bool is_index_full(const tm_index *index) {
     return index->stats->full != 0;
 }
 
@@ -76,7 +76,7 @@ static inline void index_row(const tm_index *index, uint64_t hash, int64_t row) 
         index->stats->full = INDEX_BROKEN;
         return;
     }
-    if (2 * count > capacity && !is_full(index)) index->stats->full = INDEX_FULL;
+    if (2 * count > capacity && !is_index_full(index)) index->stats->full = INDEX_FULL;
     index->stats->shards[number].count = count;
     uint64_t entry = index_tag(hash) << 32 | (uint64_t)(row + 1);
     store_entry(index->entries + number * index->stats->stride, capacity, entry);

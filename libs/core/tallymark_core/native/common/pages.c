@@ -6,8 +6,7 @@
 #include "api/common.h"
 
 void tm_load_pages(const uint8_t *const *pages, int64_t count, int64_t page_bytes) {
-    /* `posix_madvise` lets the disk read all pages concurrently. Sequential page faults take three times as
-     * long. */
+    /* `posix_madvise` lets the disk read all pages concurrently: three times as fast as page faults. */
     for (int64_t first = 0, end = 0; first < count; first = end) {
         end++;
         while (end < count && (uintptr_t)pages[end] == (uintptr_t)pages[end - 1] + (uintptr_t)page_bytes)

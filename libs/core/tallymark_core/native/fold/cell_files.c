@@ -17,7 +17,7 @@ int64_t tm_gather_groups(const tm_cell_group *groups, const int64_t *order, int6
     return end;
 }
 
-static void seal_block(tm_cell_block *block, int64_t count, int64_t number) {
+static void finish_block(tm_cell_block *block, int64_t count, int64_t number) {
     block->count = count;
     block->checksum = block_checksum(block, number);
 }
@@ -25,7 +25,7 @@ static void seal_block(tm_cell_block *block, int64_t count, int64_t number) {
 void tm_pack_groups(const tm_cell *records, int64_t count, tm_cell_block *blocks, int64_t first_block,
     tm_cell_file_stats *stats, tm_group_name *index, uint64_t *filter, int64_t filter_lines) {
     for (int64_t i = 0; i < count; i++) {
-        tm_group_name group = name_of(&records[i]);
+        tm_group_name group = cell_group_name(&records[i]);
         int64_t number = stats->records / CELL_BLOCK_RECORDS, position = stats->records % CELL_BLOCK_RECORDS;
         tm_cell_block *block = &blocks[number - first_block];
         if (position == 0) {
@@ -42,20 +42,19 @@ void tm_pack_groups(const tm_cell *records, int64_t count, tm_cell_block *blocks
             add_to_group_filter(filter, filter_lines, group_hash(group));
         }
         stats->records++;
-        if (position == CELL_BLOCK_RECORDS - 1) seal_block(block, CELL_BLOCK_RECORDS, number);
+        if (position == CELL_BLOCK_RECORDS - 1) finish_block(block, CELL_BLOCK_RECORDS, number);
     }
 }
 
-void tm_seal_last_block(tm_cell_block *blocks, int64_t first_block, const tm_cell_file_stats *stats) {
+void tm_finish_last_block(tm_cell_block *blocks, int64_t first_block, const tm_cell_file_stats *stats) {
     int64_t number = stats->records / CELL_BLOCK_RECORDS;
-    seal_block(&blocks[number - first_block], stats->records % CELL_BLOCK_RECORDS, number);
+    finish_block(&blocks[number - first_block], stats->records % CELL_BLOCK_RECORDS, number);
 }
 
-/* Return the number of records of the cell group at a file's cursor, or DAMAGED if one of its blocks is
- * damaged. */
-static int64_t length_at(const tm_cell_file_view *file, int64_t record, int64_t *checked) {
+/* Return the number of records of the cell group at `record`, or DAMAGED if one of its blocks is damaged. */
+static int64_t verified_group_length(const tm_cell_file_view *file, int64_t record, int64_t *checked) {
     int64_t block = record / CELL_BLOCK_RECORDS;
-    if (*checked != block && !is_intact(file, block)) return DAMAGED;
+    if (*checked != block && !is_block_intact(file, block)) return DAMAGED;
     *checked = block;
     return group_length(file, record);
 }
@@ -68,9 +67,9 @@ int64_t tm_merge_groups(const tm_cell_file_view *files, int64_t file_count, int6
         tm_group_name first = {0, 0, 0};
         for (int64_t f = 0; f < file_count; f++) {
             if (cursors[f] >= files[f].records) continue;
-            if (lengths[f] < 0) lengths[f] = length_at(&files[f], cursors[f], &checked[f]);
+            if (lengths[f] < 0) lengths[f] = verified_group_length(&files[f], cursors[f], &checked[f]);
             if (lengths[f] < 0) return DAMAGED;
-            tm_group_name group = name_of(record_of(&files[f], cursors[f]));
+            tm_group_name group = cell_group_name(file_record(&files[f], cursors[f]));
             bool is_same = HAS_DEFECT(DEFECT_MERGE_OLDER) && is_same_group(group, first);
             if (best >= 0 && !is_same && !is_group_before(group, first)) continue;
             best = f;
@@ -78,10 +77,10 @@ int64_t tm_merge_groups(const tm_cell_file_view *files, int64_t file_count, int6
         }
         if (best < 0 || count + lengths[best] > capacity) return count;
         for (int64_t j = 0; j < lengths[best]; j++)
-            out[count++] = *record_of(&files[best], cursors[best] + j);
+            out[count++] = *file_record(&files[best], cursors[best] + j);
         for (int64_t f = 0; f < file_count; f++) {
             if (cursors[f] >= files[f].records) continue;
-            if (!is_same_group(name_of(record_of(&files[f], cursors[f])), first)) continue;
+            if (!is_same_group(cell_group_name(file_record(&files[f], cursors[f])), first)) continue;
             cursors[f] += lengths[f];
             lengths[f] = -1;
         }

@@ -11,22 +11,22 @@ int64_t block_checksum(const tm_cell_block *block, int64_t number) {
     uint64_t c = (uint64_t)number + TM_GOLDEN, d = (uint64_t)number + lane;
     /* Four independent lanes let the processor overlap the multiplications. */
     for (size_t word = 0; word < sizeof block->records / 8; word += 4) {
-        a = fold_multiply(a ^ words[word], TM_GOLDEN) + lane;
-        b = fold_multiply(b ^ words[word + 1], TM_GOLDEN) + lane;
-        c = fold_multiply(c ^ words[word + 2], TM_GOLDEN) + lane;
-        d = fold_multiply(d ^ words[word + 3], TM_GOLDEN) + lane;
+        a = multiply_and_xor(a ^ words[word], TM_GOLDEN) + lane;
+        b = multiply_and_xor(b ^ words[word + 1], TM_GOLDEN) + lane;
+        c = multiply_and_xor(c ^ words[word + 2], TM_GOLDEN) + lane;
+        d = multiply_and_xor(d ^ words[word + 3], TM_GOLDEN) + lane;
     }
     return (int64_t)mix64(mix64(mix64(mix64((uint64_t)block->count ^ a) ^ b) ^ c) ^ d);
 }
 
-bool is_intact(const tm_cell_file_view *file, int64_t block) {
+bool is_block_intact(const tm_cell_file_view *file, int64_t block) {
     const tm_cell_block *found = &file->blocks[block];
     int64_t expected = min_i64(file->records - block * CELL_BLOCK_RECORDS, CELL_BLOCK_RECORDS);
     return found->count == expected && found->checksum == block_checksum(found, block);
 }
 
-static bool passes_filter(const tm_cell_file_view *file, uint64_t hash) {
-    const uint64_t *line = filter_line(file->filter, file->filter_lines, hash);
+static bool passes_bloom_filter(const tm_cell_file_view *file, uint64_t hash) {
+    const uint64_t *line = group_filter_line(file->filter, file->filter_lines, hash);
     uint64_t bits = mix64(hash);
     for (int probe = 0; probe < FILTER_PROBES; probe++, bits >>= 9)
         if (((line[(bits & 0x1FF) >> 6] >> (bits & 63)) & 1) == 0) return false;
@@ -34,7 +34,7 @@ static bool passes_filter(const tm_cell_file_view *file, uint64_t hash) {
 }
 
 void add_to_group_filter(uint64_t *filter, int64_t lines, uint64_t hash) {
-    uint64_t *line = filter_line(filter, lines, hash);
+    uint64_t *line = group_filter_line(filter, lines, hash);
     uint64_t bits = mix64(hash);
     for (int probe = 0; probe < FILTER_PROBES; probe++, bits >>= 9)
         line[(bits & 0x1FF) >> 6] |= 1ull << (bits & 63);
@@ -43,7 +43,7 @@ void add_to_group_filter(uint64_t *filter, int64_t lines, uint64_t hash) {
 bool may_have_group(const tm_cell_file_view *file, tm_group_name group) {
     int64_t kind = group.kind & 1;
     if (group.start < file->first_start[kind] || group.start > file->last_start[kind]) return false;
-    return !file->filter || passes_filter(file, group_hash(group));
+    return !file->filter || passes_bloom_filter(file, group_hash(group));
 }
 
 int64_t first_block_from(const tm_cell_file_view *file, tm_group_name group) {
@@ -63,48 +63,52 @@ int64_t first_block_from(const tm_cell_file_view *file, tm_group_name group) {
  *
  * The index of a cold file is never verified, so it is only a hint: the verified blocks on both sides of the
  * result confirm it. */
-static int64_t first_from(const tm_cell_file_view *file, tm_group_name group) {
+static int64_t first_record_from(const tm_cell_file_view *file, tm_group_name group) {
     int64_t block = first_block_from(file, group), low = 0;
     if (block > 0) { /* the cell group may start in the previous block */
         low = (block - 1) * CELL_BLOCK_RECORDS;
-        if (!is_intact(file, block - 1) || !is_group_before(name_of(record_of(file, low)), group))
+        if (!is_block_intact(file, block - 1) ||
+            !is_group_before(cell_group_name(file_record(file, low)), group))
             return DAMAGED;
         int64_t end = min_i64(low + CELL_BLOCK_RECORDS, file->records), high = end;
         while (low < high) {
             int64_t middle = (low + high) >> 1;
-            if (is_group_before(name_of(record_of(file, middle)), group))
+            if (is_group_before(cell_group_name(file_record(file, middle)), group))
                 low = middle + 1;
             else
                 high = middle;
         }
         if (low < end || block == file->block_count) return low;
     }
-    return is_intact(file, block) && !is_group_before(name_of(record_of(file, low)), group) ? low : DAMAGED;
+    return is_block_intact(file, block) && !is_group_before(cell_group_name(file_record(file, low)), group)
+               ? low
+               : DAMAGED;
 }
 
-int64_t tm_first_of_kind(const tm_cell_file_view *file, int64_t kind) {
-    return first_from(file, (tm_group_name){kind, 0, INT64_MIN});
+int64_t tm_first_record_of_kind(const tm_cell_file_view *file, int64_t kind) {
+    return first_record_from(file, (tm_group_name){kind, 0, INT64_MIN});
 }
 
-/* Search a range of files. The result is that of `find_group_in_files`. */
+/* Search a range of files for a cell group. The result is as for `find_group_in_files`. */
 static int64_t search_files(
     const tm_cell_file_view *files, tm_interval range, tm_group_name group, int64_t *record) {
     for (int64_t number = range.start; number < range.end; number++) {
         int64_t f = HAS_DEFECT(DEFECT_OLDEST_UNIT) ? range.start + range.end - 1 - number : number;
         const tm_cell_file_view *file = &files[f];
         if (!may_have_group(file, group)) continue;
-        *record = first_from(file, group);
+        *record = first_record_from(file, group);
         if (*record == DAMAGED) {
             *record = f;
             return DAMAGED;
         }
-        if (*record < file->records && is_same_group(name_of(record_of(file, *record)), group)) return f;
+        if (*record < file->records && is_same_group(cell_group_name(file_record(file, *record)), group))
+            return f;
     }
     *record = -1;
     return -1;
 }
 
-tm_interval files_of_group(const tm_cell_file_view *files, int64_t count, tm_group_name group) {
+tm_interval month_files_of_group(const tm_cell_file_view *files, int64_t count, tm_group_name group) {
     int64_t kind = (group.kind & 1) + 1, low = 0, high = count;
     while (low < high) {
         int64_t middle = (low + high) >> 1;
@@ -119,30 +123,31 @@ tm_interval files_of_group(const tm_cell_file_view *files, int64_t count, tm_gro
     return (tm_interval){low, high};
 }
 
-tm_interval unsorted_files(const tm_cell_file_view *files, int64_t count) {
+tm_interval mixed_month_files(const tm_cell_file_view *files, int64_t count) {
     int64_t first = count;
     while (first > 0 && files[first - 1].month_kind == 0) first--;
     return (tm_interval){first, count};
 }
 
-/* Search the first `count` files. The result is that of `find_group_in_files`. */
+/* Search the first `count` files for a cell group. The result is as for `find_group_in_files`. */
 static int64_t find_group(
     const tm_cell_file_view *files, int64_t count, tm_group_name group, int64_t *record) {
-    int64_t found = search_files(files, files_of_group(files, count, group), group, record);
+    int64_t found = search_files(files, month_files_of_group(files, count, group), group, record);
     if (found != -1) return found;
-    return search_files(files, unsorted_files(files, count), group, record);
+    return search_files(files, mixed_month_files(files, count), group, record);
 }
 
 int64_t find_group_in_files(const tm_fold *fold, tm_group_name group, int64_t *record) {
-    return find_group(fold->files, is_dropped(fold, group) ? 0 : fold->file_count, group, record);
+    return find_group(
+        fold->files, is_dropped_by_retention(fold, group) ? 0 : fold->file_count, group, record);
 }
 
 int64_t group_length(const tm_cell_file_view *file, int64_t record) {
-    tm_group_name group = name_of(record_of(file, record));
+    tm_group_name group = cell_group_name(file_record(file, record));
     int64_t end = record + 1;
     for (; end < file->records; end++) {
-        if (end % CELL_BLOCK_RECORDS == 0 && !is_intact(file, end / CELL_BLOCK_RECORDS)) return DAMAGED;
-        if (!is_same_group(name_of(record_of(file, end)), group)) break;
+        if (end % CELL_BLOCK_RECORDS == 0 && !is_block_intact(file, end / CELL_BLOCK_RECORDS)) return DAMAGED;
+        if (!is_same_group(cell_group_name(file_record(file, end)), group)) break;
     }
     return end - record;
 }
@@ -151,30 +156,29 @@ int64_t group_length(const tm_cell_file_view *file, int64_t record) {
 
 static void load_thresholds(const tm_fold *fold, const tm_cell *record) {
     const tm_cell *cell = &fold->cells[fold->counters->loaded];
-    const tm_total *totals = content_of(record);
+    const tm_total *totals = record_content(record);
     for (int64_t q = 0; q < THRESHOLDS_PER_RECORD; q++) {
         int64_t t = record->links * THRESHOLDS_PER_RECORD + q;
         if (t >= 0 && t < cell->thresholds) fold->rows[(int64_t)cell->threshold_row - 1 + t] = totals[q];
     }
 }
 
-static void load_members(const tm_fold *fold, const tm_cell *record, bool is_indexed) {
-    const tm_stored_member *stored = content_of(record);
+static void load_set_entries(const tm_fold *fold, const tm_cell *record, bool is_indexed) {
+    const tm_stored_member *stored = record_content(record);
     int64_t owner = fold->counters->loaded;
     for (int q = 0; q < MEMBERS_PER_RECORD; q++) {
         int64_t operation = ((record->links >> (8 * q)) & 0xFF) - 1;
         if (operation < 0) continue;
-        int64_t row = new_member_row(fold);
+        int64_t row = new_set_entry_row(fold);
         fold->members[row] = (tm_member){(uint32_t)owner, (uint32_t)operation, stored[q].lo, stored[q].hi,
             stored[q].time, stored[q].offset};
         if (!is_indexed) continue;
         fold->counters->spilled_members--;
-        index_row(&fold->member_index, member_hash(owner, stored[q].lo, stored[q].hi, fold->seed), row);
+        index_row(&fold->member_index, set_entry_hash(owner, stored[q].lo, stored[q].hi, fold->seed), row);
     }
 }
 
-/* Load the cell in the `j`-th record of a cell group. Return false if such a record is invalid at that
- * position. */
+/* Load the cell in the `j`-th record of a cell group. Return false if the record is invalid there. */
 static bool load_cell(const tm_fold *fold, const tm_cell *record, int64_t j, bool is_indexed) {
     bool is_period = record->combination == PERIOD;
     if (is_period && (record->thresholds > THRESHOLD_POSITIONS_MAX || j > 0)) return false;
@@ -207,7 +211,7 @@ static bool load_cell(const tm_fold *fold, const tm_cell *record, int64_t j, boo
 int64_t load_group(const tm_fold *fold, const tm_cell_file_view *file, int64_t record, int64_t length,
     int64_t done, int64_t combination_count, bool is_indexed) {
     for (int64_t j = done; j < length; j++) {
-        const tm_cell *found = record_of(file, record + j);
+        const tm_cell *found = file_record(file, record + j);
         if (found->combination == THRESHOLDS_RECORD) {
             if (j == 0) return -1;
             load_thresholds(fold, found);
@@ -215,11 +219,12 @@ int64_t load_group(const tm_fold *fold, const tm_cell_file_view *file, int64_t r
         }
         /* Load at least two records in a call, so that a small group is reloaded at once. The indexes have
          * enough spare capacity for that. */
-        if (is_indexed && j >= done + 2 && (is_full(&fold->cell_index) || is_full(&fold->member_index)))
+        if (is_indexed && j >= done + 2 &&
+            (is_index_full(&fold->cell_index) || is_index_full(&fold->member_index)))
             return j;
         if (found->combination == MEMBERS_RECORD) {
             if (j == 0) return -1;
-            load_members(fold, found, is_indexed);
+            load_set_entries(fold, found, is_indexed);
             continue;
         }
         if (found->combination != PERIOD && found->combination >= combination_count) return -1;
@@ -233,7 +238,7 @@ int64_t find_group_in_memory(const tm_fold *fold, const tm_schemas *schemas, tm_
     int64_t key = cell_key(metric, group.kind & 1 ? PERIOD : NO_COMBINATION);
     if (!(group.kind & 1) && schemas->metrics[metric].dimensions > 0) {
         uint64_t hash = cell_hash(group.account, group.start, cell_key(metric, HEAD_KEY), fold->seed);
-        return find_head(fold, hash, group.account, group.start, metric);
+        return find_day_head(fold, hash, group.account, group.start, metric);
     }
     return find_cell(
         fold, cell_hash(group.account, group.start, key, fold->seed), group.account, group.start, key);
@@ -253,15 +258,15 @@ int64_t tm_copy_groups(const tm_fold *fold, const tm_schemas *schemas, int64_t f
     int64_t checked = -1;
     while (record < end) {
         int64_t block = record / CELL_BLOCK_RECORDS;
-        if (block != checked && !is_intact(source, block)) return -1;
+        if (block != checked && !is_block_intact(source, block)) return -1;
         checked = block;
         int64_t length = group_length(source, record);
         if (length < 0) return -1;
-        tm_group_name group = name_of(record_of(source, record));
+        tm_group_name group = cell_group_name(file_record(source, record));
         if (group.kind >> 1 >= schemas->count) return -1;
         bool is_asked =
             (kind < 0 || group.kind == kind) && first_start <= group.start && group.start < end_start;
-        if (is_asked && !is_dropped(fold, group)) {
+        if (is_asked && !is_dropped_by_retention(fold, group)) {
             int64_t used = copy->counters->cells + copy->counters->members / MEMBERS_PER_RECORD;
             if (used + length > copy->cell_capacity) return used > 0 ? record : -1;
             int64_t newer = -1, ignored;
@@ -281,12 +286,12 @@ bool count_shadowed_group(const tm_fold *fold, int64_t row, int64_t *counts) {
     const tm_cell *cell = &fold->cells[row];
     if (cell->key == FREE_CELL || (cell->combination != PERIOD && !(cell->aux & CELL_HEAD))) return true;
     int64_t first;
-    int64_t file = find_group_in_files(fold, name_of(cell), &first);
+    int64_t file = find_group_in_files(fold, cell_group_name(cell), &first);
     if (file == -1) return true;
     int64_t length = file == DAMAGED ? DAMAGED : group_length(&fold->files[file], first);
     if (length < 0) return false;
     for (int64_t record = first; record < first + length; record++) {
-        const tm_cell *found = record_of(&fold->files[file], record);
+        const tm_cell *found = file_record(&fold->files[file], record);
         if (found->combination == MEMBERS_RECORD)
             counts[1] += ((found->links & 0xFF) != 0) + ((found->links & 0xFF00) != 0);
         else if (found->combination != THRESHOLDS_RECORD)
@@ -295,7 +300,7 @@ bool count_shadowed_group(const tm_fold *fold, int64_t row, int64_t *counts) {
     return true;
 }
 
-bool tm_count_hidden_groups(const tm_fold *fold, int64_t rows, int64_t *counts) {
+bool tm_count_shadowed_groups(const tm_fold *fold, int64_t rows, int64_t *counts) {
     for (int64_t row = 0; row < rows; row++)
         if (!count_shadowed_group(fold, row, counts + 2 * row)) return false;
     return true;
@@ -303,7 +308,7 @@ bool tm_count_hidden_groups(const tm_fold *fold, int64_t rows, int64_t *counts) 
 
 int64_t tm_find_damaged_block(const tm_cell_file_view *file, int64_t first, int64_t end) {
     for (int64_t block = first; block < min_i64(end, file->block_count); block++) {
-        if (!is_intact(file, block)) return block;
+        if (!is_block_intact(file, block)) return block;
         for (size_t i = 0; i < sizeof file->blocks->zeros / 8; i++)
             if (file->blocks[block].zeros[i] != 0) return block;
     }

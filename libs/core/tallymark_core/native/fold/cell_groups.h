@@ -1,8 +1,8 @@
 /* Cell groups in files. A **cell group** is the fold's whole state for one account and metric in one billing
  * period or one day.
  *
- * In a file, a group is a run of records that are laid out like cells. The first three words of each record
- * identify the group. A period's records are:
+ * In a file, a group is a sequence of records that are laid out like cells. The first three words of each
+ * record identify the group. A period's records are:
  *
  * - the cell, whose `links` keep only the fired thresholds and the number of thresholds
  * - one record with the combination THRESHOLDS_RECORD for every four thresholds
@@ -23,7 +23,7 @@
 enum { DAMAGED = -2 }; /* returned instead of a record number or a file number */
 
 /* Return the name of a record's cell group. Its `kind` is twice the metric's slot, plus one for a period. */
-static inline tm_group_name name_of(const tm_cell *record) {
+static inline tm_group_name cell_group_name(const tm_cell *record) {
     int64_t is_period = record->combination >= MEMBERS_RECORD;
     return (tm_group_name){(int64_t)record->metric << 1 | is_period, record->account, record->start};
 }
@@ -42,8 +42,7 @@ static inline bool is_own_month(int64_t start) {
     return start < OWN_MONTH / 2;
 }
 
-/* Whether a cell group starts below its metric's retention floor, which means that retention has deleted
- * it. */
+/* Whether a cell group starts below its metric's retention floor, and therefore counts as deleted. */
 static inline bool is_below_floors(const tm_floors *floors, int64_t count, tm_group_name group) {
     if (group.kind >> 1 >= count) return false;
     const tm_floors *own = &floors[group.kind >> 1];
@@ -51,7 +50,7 @@ static inline bool is_below_floors(const tm_floors *floors, int64_t count, tm_gr
     return max_i64(group.start, 0) < (group.kind & 1 ? own->periods : own->days);
 }
 
-static inline bool is_dropped(const tm_fold *fold, tm_group_name group) {
+static inline bool is_dropped_by_retention(const tm_fold *fold, tm_group_name group) {
     return is_below_floors(fold->floors, fold->floor_count, group);
 }
 
@@ -60,20 +59,20 @@ static inline uint64_t group_hash(tm_group_name group) {
     return mix64(mix64(mix64((uint64_t)group.kind + TM_GOLDEN) ^ group.account) ^ (uint64_t)group.start);
 }
 
-static inline const tm_cell *record_of(const tm_cell_file_view *file, int64_t record) {
+static inline const tm_cell *file_record(const tm_cell_file_view *file, int64_t record) {
     return &file->blocks[record / CELL_BLOCK_RECORDS].records[record % CELL_BLOCK_RECORDS];
 }
 
-/* Return the words of a record that follow the group's name: statistics, thresholds or set entries. */
-static inline void *content_of(const tm_cell *record) {
+/* Return the part of a record that follows the group's name: statistics, thresholds or set entries. */
+static inline void *record_content(const tm_cell *record) {
     return (uint8_t *)record + offsetof(tm_cell, count);
 }
 
-/* From `count` up to `links`. */
+/* The size of a cell's statistics: its fields from `count` up to `links`. */
 enum { STATISTICS_BYTES = offsetof(tm_cell, links) - offsetof(tm_cell, count) };
 
 /* Return the 512-bit line of a Bloom filter that holds the six bits of a hash. */
-static inline uint64_t *filter_line(const uint64_t *filter, int64_t lines, uint64_t hash) {
+static inline uint64_t *group_filter_line(const uint64_t *filter, int64_t lines, uint64_t hash) {
     return (uint64_t *)filter + (((hash >> 32) * (uint64_t)lines) >> 32) * 8;
 }
 
@@ -81,22 +80,21 @@ void add_to_group_filter(uint64_t *filter, int64_t lines, uint64_t hash);
 
 int64_t block_checksum(const tm_cell_block *block, int64_t number);
 
-bool is_intact(const tm_cell_file_view *file, int64_t block);
+bool is_block_intact(const tm_cell_file_view *file, int64_t block);
 
 /* Return whether a file may contain a cell group, judging by its range of start times and by its Bloom
  * filter, if that is loaded. */
 bool may_have_group(const tm_cell_file_view *file, tm_group_name group);
 
-/* Return the first block whose first cell group doesn't sort before `group`, according to the file's
- * index. */
+/* Use a file's index to find the first block whose first cell group doesn't sort before `group`. */
 int64_t first_block_from(const tm_cell_file_view *file, tm_group_name group);
 
 /* Return the range of the files that aren't limited to one month, among the first `count` files. */
-tm_interval unsorted_files(const tm_cell_file_view *files, int64_t count);
+tm_interval mixed_month_files(const tm_cell_file_view *files, int64_t count);
 
 /* Return the range of the files of a cell group's month, among the first `count` files. The group may also be
- * in one of the `unsorted_files`. */
-tm_interval files_of_group(const tm_cell_file_view *files, int64_t count, tm_group_name group);
+ * in one of the `mixed_month_files`. */
+tm_interval month_files_of_group(const tm_cell_file_view *files, int64_t count, tm_group_name group);
 
 /* Return the number of the newest file that contains a cell group, and set `record` to the group's first
  * record. Return -1 if no file contains it. If a damaged block prevents the answer, return DAMAGED and set

@@ -1,7 +1,7 @@
 /* Interns dimension values and their combinations. See dimensions.h. */
 #include "fold/dimensions.h"
 
-/* The seed prevents hash flooding with chosen values. */
+/* Hash a dimension value. The seed prevents hash flooding with chosen values. */
 static uint64_t value_hash(const uint8_t *text, int64_t length, int64_t owner, uint64_t seed) {
     return mix64(hash_bytes(text, length, mix64(seed) ^ ((uint64_t)owner * TM_GOLDEN)));
 }
@@ -55,8 +55,8 @@ static int64_t find_combination(
 
 /* Return the code of a dimension value. If the dimension accepts any value and this value is new, intern it
  * when `intern` is set, and return -1 otherwise. */
-static int64_t code_of(const tm_dimensions *dimensions, int64_t owner, const uint8_t *text, int64_t length,
-    int64_t offset, bool intern) {
+static int64_t dimension_value_code(const tm_dimensions *dimensions, int64_t owner, const uint8_t *text,
+    int64_t length, int64_t offset, bool intern) {
     bool takes_any = dimensions->dimensions[owner].any != 0;
     if (takes_any && intern) return CODE_VALUES + intern_value(dimensions, text, length, owner, 0);
     uint64_t hash = value_hash(text, length, owner, dimensions->seed);
@@ -80,7 +80,8 @@ int64_t resolve_combination(const tm_dimensions *dimensions, int64_t metric, int
             if (!equal_bytes(dimensions->pool + dimension->key_start, data + found.key.start, key_length))
                 continue;
             int64_t length = found.value.end - found.value.start;
-            int64_t code = code_of(dimensions, owner, data + found.value.start, length, offset, intern);
+            int64_t code =
+                dimension_value_code(dimensions, owner, data + found.value.start, length, offset, intern);
             if (code >= 0)
                 codes[d] = (int32_t)code;
             else
@@ -114,7 +115,8 @@ int64_t tm_intern_value(
 }
 
 int64_t tm_reindex_combinations(const tm_dimensions *dimensions, int64_t row) {
-    for (; row < dimensions->counters->combinations && !is_full(&dimensions->combination_index); row++) {
+    for (; row < dimensions->counters->combinations && !is_index_full(&dimensions->combination_index);
+        row++) {
         const tm_combination *combination = &dimensions->combinations[row];
         uint64_t hash = combination_hash(combination->metric, combination->codes, dimensions->seed);
         index_row(&dimensions->combination_index, hash, row);
@@ -123,7 +125,7 @@ int64_t tm_reindex_combinations(const tm_dimensions *dimensions, int64_t row) {
 }
 
 int64_t tm_reindex_values(const tm_dimensions *dimensions, int64_t row) {
-    for (; row < dimensions->counters->values && !is_full(&dimensions->value_index); row++) {
+    for (; row < dimensions->counters->values && !is_index_full(&dimensions->value_index); row++) {
         const tm_dimension_value *value = &dimensions->values[row];
         const uint8_t *text = dimensions->pool + value->start;
         uint64_t hash = value_hash(text, value->end - value->start, value->owner, dimensions->seed);
@@ -135,5 +137,5 @@ int64_t tm_reindex_values(const tm_dimensions *dimensions, int64_t row) {
 void tm_mask_combinations(const tm_combination *combinations, const tm_filter_code *choices,
     int64_t choice_count, bool *mask, int64_t count) {
     for (int64_t row = 0; row < count; row++)
-        mask[row] = is_selected(&combinations[row], choices, choice_count);
+        mask[row] = passes_filters(&combinations[row], choices, choice_count);
 }

@@ -20,7 +20,7 @@ int64_t resolve_combination(const tm_dimensions *dimensions, int64_t metric, int
 
 /* Whether a combination passes all filters. `choices` lists the allowed (dimension, code) pairs, sorted by
  * dimension; the combination must match one pair of each listed dimension. */
-static inline bool is_selected(
+static inline bool passes_filters(
     const tm_combination *combination, const tm_filter_code *choices, int64_t count) {
     for (int64_t i = 0; i < count;) {
         int64_t dimension = choices[i].dimension;

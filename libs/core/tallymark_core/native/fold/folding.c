@@ -49,30 +49,29 @@ typedef struct {
     int64_t base_offset;
     int64_t append_ns;
     event_order order;
-} pass;
+} fold_pass;
 
-static int64_t resolve(const pass *p, int64_t event, int64_t metric, bool intern) {
-    span set = property_set_of(p->data, p->columns, properties_of(p->data, p->columns, event));
+static int64_t event_combination(const fold_pass *p, int64_t event, int64_t metric, bool intern) {
+    span set = property_set_span(p->data, p->columns, event_set_number(p->data, p->columns, event));
     int64_t width = p->schemas->metrics[metric].dimensions;
     return resolve_combination(p->dimensions, metric, width, p->data, set, p->base_offset + event, intern);
 }
 
 /* Return the number of an event's combination, or -1 if it isn't interned. Property sets repeat often, so
  * results are memoized. */
-static int64_t known_combination(const pass *p, int64_t event, int64_t metric_index, int64_t metric) {
-    int64_t properties = properties_of(p->data, p->columns, event);
+static int64_t memoized_combination(const fold_pass *p, int64_t event, int64_t metric_index, int64_t metric) {
+    int64_t properties = event_set_number(p->data, p->columns, event);
     int64_t asked = metric_index << 32 | properties;
     tm_memo *memo = &p->memo[(metric_index * 31 + properties) & p->memo_mask];
     if (memo->asked == asked) return memo->combination;
-    int64_t combination = resolve(p, event, metric, false);
+    int64_t combination = event_combination(p, event, metric, false);
     if (combination >= 0) *memo = (tm_memo){asked, combination};
     return combination;
 }
 
 /* ---------------------------------------------------------------- the planning step */
 
-/* The values that are the same for all events of one metric, period and day. They are reused from event to
- * event. */
+/* The values that all events of one metric, period and day have in common. Consecutive events reuse them. */
 typedef struct {
     int64_t metric_index;
     int64_t metric;
@@ -86,7 +85,7 @@ typedef struct {
     uint64_t day_hash;
 } common_fields;
 
-static void fill_common(const pass *p, common_fields *s, int64_t metric_index, int64_t time) {
+static void fill_common_fields(const fold_pass *p, common_fields *s, int64_t metric_index, int64_t time) {
     int64_t metric = p->slots[metric_index];
     s->metric_index = metric_index;
     s->metric = metric;
@@ -94,25 +93,25 @@ static void fill_common(const pass *p, common_fields *s, int64_t metric_index, i
     s->width = p->schemas->metrics[metric].dimensions;
     s->skips_zero =
         p->schemas->metrics[metric].is_audit_log && p->base_offset >= p->fold->counters->uncounted_from;
-    s->period = period_of(p->schemas, metric, time);
-    tm_interval day = day_of(p->schemas, metric, time);
+    s->period = metric_period_at(p->schemas, metric, time);
+    tm_interval day = metric_day_at(p->schemas, metric, time);
     s->day_start = day.start;
     s->valid = (tm_interval){max_i64(s->period.start, day.start), min_i64(s->period.end, day.end)};
-    s->period_hash = start_hash(s->period.start, cell_key(metric, PERIOD), p->fold->seed);
-    s->day_hash = start_hash(day.start, cell_key(metric, NO_COMBINATION), p->fold->seed);
+    s->period_hash = start_and_key_hash(s->period.start, cell_key(metric, PERIOD), p->fold->seed);
+    s->day_hash = start_and_key_hash(day.start, cell_key(metric, NO_COMBINATION), p->fold->seed);
 }
 
-static uint64_t head_hash(const pass *p, const planned_event *event) {
+static uint64_t day_head_hash(const fold_pass *p, const planned_event *event) {
     return cell_hash(event->account, event->day_start, cell_key(event->metric, HEAD_KEY), p->fold->seed);
 }
 
-static inline bool has_month(const planned_event *event) {
+static inline bool has_month_cell(const planned_event *event) {
     return event->month.start < event->month.end;
 }
 
-static void plan_month(const pass *p, planned_event *event, int64_t time) {
-    own_month own = month_at(p->billings, event->account, time);
-    if (!has_cell(own)) return;
+static void plan_month_cell(const fold_pass *p, planned_event *event, int64_t time) {
+    own_month own = account_month_at(p->billings, event->account, time);
+    if (!month_has_cell(own)) return;
     event->month = own.month;
     event->month_hash = cell_hash(
         event->account, own.month.start | OWN_MONTH, cell_key(event->metric, PERIOD), p->fold->seed);
@@ -120,9 +119,9 @@ static void plan_month(const pass *p, planned_event *event, int64_t time) {
 }
 
 /* Compute the cells of the events [first, first + count), and prefetch them. */
-static void plan_block(const pass *p, int64_t first, int64_t count, planned_event *block) {
+static void plan_block(const fold_pass *p, int64_t first, int64_t count, planned_event *block) {
     const tm_fold *fold = p->fold;
-    int64_t latest = time_bound(p->base_offset, p->append_ns, p->order);
+    int64_t latest = order_time_limit(p->base_offset, p->append_ns, p->order);
     common_fields s = {.metric_index = -1};
     bool has_more = false; /* whether some event's metric has thresholds or dimensions */
     for (int64_t j = 0; j < count; j++) {
@@ -130,23 +129,24 @@ static void plan_block(const pass *p, int64_t first, int64_t count, planned_even
         planned_event *event = &block[j];
         event->metric = -1;
         if (p->verdicts && p->verdicts[i] != ACCEPTED) continue;
-        int64_t metric_index = metric_of(p->data, p->columns, i);
-        int64_t time = time_of(p->data, p->columns, i, p->append_ns);
+        int64_t metric_index = event_metric_index(p->data, p->columns, i);
+        int64_t time = event_time(p->data, p->columns, i, p->append_ns);
         if (metric_index != s.metric_index || time < s.valid.start || time >= s.valid.end) {
-            fill_common(p, &s, metric_index, time);
+            fill_common_fields(p, &s, metric_index, time);
             has_more = has_more || s.width > 0 || p->schemas->metrics[s.metric].thresholds > 0;
         }
-        if (s.skips_zero && value_of(p->data, p->columns, i) == 0) continue;
+        if (s.skips_zero && event_value(p->data, p->columns, i) == 0) continue;
         event->metric = s.metric;
         event->aggregation = s.aggregation;
-        event->account = account_of(p->data, p->columns, i);
-        event->time = is_over_time(s.aggregation) ? time : min_i64(time, latest);
+        event->account = event_account(p->data, p->columns, i);
+        event->time = is_time_weighted(s.aggregation) ? time : min_i64(time, latest);
         event->period = s.period;
         event->period_hash = account_hash(event->account, s.period_hash, fold->seed);
         prefetch_entry(&fold->cell_index, event->period_hash);
         event->month = (tm_interval){0, 0};
         event->month_row = -1;
-        if (p->billings && p->schemas->metrics[s.metric].months != MONTHS_IGNORED) plan_month(p, event, time);
+        if (p->billings && p->schemas->metrics[s.metric].months != MONTHS_IGNORED)
+            plan_month_cell(p, event, time);
         event->combination = -1;
         if (s.aggregation == AGGREGATION_COUNT_UNIQUE) continue;
         event->day_start = s.day_start;
@@ -154,7 +154,7 @@ static void plan_block(const pass *p, int64_t first, int64_t count, planned_even
             event->combination = NO_COMBINATION;
             event->day_hash = account_hash(event->account, s.day_hash, fold->seed);
         } else {
-            event->combination = known_combination(p, i, metric_index, s.metric);
+            event->combination = memoized_combination(p, i, metric_index, s.metric);
             if (event->combination < 0) continue;
             int64_t key = cell_key(s.metric, (uint32_t)event->combination);
             event->day_hash = cell_hash(event->account, s.day_start, key, fold->seed);
@@ -164,13 +164,13 @@ static void plan_block(const pass *p, int64_t first, int64_t count, planned_even
     for (int64_t j = 0; j < count; j++) {
         planned_event *event = &block[j];
         if (event->metric < 0) continue;
-        event->period_row = guess_cell(fold, event->period_hash);
-        if (has_month(event)) event->month_row = guess_cell(fold, event->month_hash);
-        event->day_row = event->combination >= 0 ? guess_cell(fold, event->day_hash) : -1;
+        event->period_row = guess_cell_row(fold, event->period_hash);
+        if (has_month_cell(event)) event->month_row = guess_cell_row(fold, event->month_hash);
+        event->day_row = event->combination >= 0 ? guess_cell_row(fold, event->day_hash) : -1;
         bool is_new = event->combination >= 0 && event->day_row < 0;
         /* A new cell will need the head of its day's chain. */
         if (is_new && p->schemas->metrics[event->metric].dimensions > 0)
-            prefetch_entry(&fold->cell_index, head_hash(p, event));
+            prefetch_entry(&fold->cell_index, day_head_hash(p, event));
     }
     for (int64_t j = 0; has_more && j < count; j++) {
         const planned_event *event = &block[j];
@@ -180,7 +180,7 @@ static void plan_block(const pass *p, int64_t first, int64_t count, planned_even
             fold->cells[event->period_row].threshold_row > 0)
             TM_PREFETCH(&fold->rows[fold->cells[event->period_row].threshold_row - 1]);
         if (event->combination >= 0 && event->day_row < 0 && metric->dimensions > 0)
-            guess_cell(fold, head_hash(p, event));
+            guess_cell_row(fold, day_head_hash(p, event));
     }
 }
 
@@ -190,11 +190,11 @@ static void plan_block(const pass *p, int64_t first, int64_t count, planned_even
  * day already has the maximum number of combinations.
  *
  * If `event->combination` is known, the caller has already searched for the cell in vain. */
-static int64_t day_cell(const pass *p, int64_t i, const planned_event *event) {
+static int64_t find_or_add_day_cell(const fold_pass *p, int64_t i, const planned_event *event) {
     const tm_fold *fold = p->fold;
     int64_t combination = event->combination;
     if (combination < 0) { /* an earlier event of the block may have interned it */
-        combination = resolve(p, i, event->metric, false);
+        combination = event_combination(p, i, event->metric, false);
         if (combination >= 0) {
             int64_t key = cell_key(event->metric, (uint32_t)combination);
             uint64_t hash = cell_hash(event->account, event->day_start, key, fold->seed);
@@ -202,26 +202,27 @@ static int64_t day_cell(const pass *p, int64_t i, const planned_event *event) {
             if (row >= 0) return row;
         }
     }
-    int64_t head = find_head(fold, head_hash(p, event), event->account, event->day_start, event->metric);
+    int64_t head =
+        find_day_head(fold, day_head_hash(p, event), event->account, event->day_start, event->metric);
     if (head >= 0 && (fold->cells[head].aux & CELL_LENGTH) >= DIMENSION_COMBINATIONS_MAX) {
         fold->cells[head].aux |= CELL_OVERFLOW;
         return -1;
     }
-    if (combination < 0) combination = resolve(p, i, event->metric, true);
+    if (combination < 0) combination = event_combination(p, i, event->metric, true);
     int64_t key = cell_key(event->metric, (uint32_t)combination);
     uint64_t hash = cell_hash(event->account, event->day_start, key, fold->seed);
     int64_t row = new_cell(fold, hash, event->account, event->day_start, key);
-    join_chain(fold, head, row);
+    link_into_day_chain(fold, head, row);
     return row;
 }
 
 /* Reload an event's period and day from files, if they were spilled. Return false if Python has to do it (see
  * `reload_group`). */
-static bool reload_cells(const pass *p, planned_event *event) {
+static bool reload_cells(const fold_pass *p, planned_event *event) {
     const tm_fold *fold = p->fold;
     bool is_set = event->aggregation == AGGREGATION_COUNT_UNIQUE;
     int64_t start = event->period.start, key = cell_key(event->metric, PERIOD);
-    if (event->period_row < 0 || !is_cell(&fold->cells[event->period_row], event->account, start, key)) {
+    if (event->period_row < 0 || !cell_has_key(&fold->cells[event->period_row], event->account, start, key)) {
         event->period_row = find_cell(fold, event->period_hash, event->account, start, key);
         tm_group_name group = {event->metric << 1 | 1, event->account, start};
         if (event->period_row < 0 && !reload_group(fold, p->dimensions, group, is_set)) return false;
@@ -230,7 +231,7 @@ static bool reload_cells(const pass *p, planned_event *event) {
     start = event->day_start;
     if (event->combination >= 0) {
         key = cell_key(event->metric, (uint32_t)event->combination);
-        if (event->day_row < 0 || !is_cell(&fold->cells[event->day_row], event->account, start, key))
+        if (event->day_row < 0 || !cell_has_key(&fold->cells[event->day_row], event->account, start, key))
             event->day_row = find_cell(fold, event->day_hash, event->account, start, key);
         if (event->day_row >= 0) return true;
     }
@@ -239,22 +240,22 @@ static bool reload_cells(const pass *p, planned_event *event) {
            reload_group(fold, p->dimensions, group, false);
 }
 
-static bool is_any_full(const pass *p) {
-    return is_full(&p->fold->cell_index) || is_full(&p->fold->member_index) ||
-           is_full(&p->dimensions->combination_index) || is_full(&p->dimensions->value_index);
+static bool is_any_index_full(const fold_pass *p) {
+    return is_index_full(&p->fold->cell_index) || is_index_full(&p->fold->member_index) ||
+           is_index_full(&p->dimensions->combination_index) || is_index_full(&p->dimensions->value_index);
 }
 
 /* Find, reload or create an event's period cell and day cell, and store their rows in `event`.
  *
  * The day's row is -1 if the day has too many combinations. Return false if the pass must stop before this
  * event. */
-static bool fetch_cells(const pass *p, int64_t i, planned_event *event) {
+static bool fetch_cells(const fold_pass *p, int64_t i, planned_event *event) {
     const tm_fold *fold = p->fold;
-    if (is_any_full(p)) return false;
+    if (is_any_index_full(p)) return false;
     if (fold->file_count > 0 && !reload_cells(p, event)) return false;
     int64_t start = event->period.start, key = cell_key(event->metric, PERIOD);
     int64_t row = event->period_row;
-    if (row < 0 || !is_cell(&fold->cells[row], event->account, start, key))
+    if (row < 0 || !cell_has_key(&fold->cells[row], event->account, start, key))
         row = find_cell(fold, event->period_hash, event->account, start, key);
     if (row < 0) row = new_cell(fold, event->period_hash, event->account, start, key);
     event->period_row = row;
@@ -269,52 +270,51 @@ static bool fetch_cells(const pass *p, int64_t i, planned_event *event) {
         row = new_cell(fold, event->day_hash, event->account, start, key);
         fold->cells[row].aux = CELL_HEAD | 1;
     } else if (row < 0) {
-        row = day_cell(p, i, event);
+        row = find_or_add_day_cell(p, i, event);
     }
     event->day_row = row;
     return true;
 }
 
-/* Find, reload or create the cell of the account's billing month. The result is that of `fetch_cells`. */
-static bool fetch_month(const pass *p, planned_event *event) {
+/* Find, reload or create the cell of the account's billing month. Return false if the pass must stop. */
+static bool fetch_month_cell(const fold_pass *p, planned_event *event) {
     const tm_fold *fold = p->fold;
     int64_t start = event->month.start | OWN_MONTH, key = cell_key(event->metric, PERIOD);
-    if (event->month_row >= 0 && is_cell(&fold->cells[event->month_row], event->account, start, key))
+    if (event->month_row >= 0 && cell_has_key(&fold->cells[event->month_row], event->account, start, key))
         return true;
-    if (is_any_full(p)) return false;
+    if (is_any_index_full(p)) return false;
     int64_t row = find_cell(fold, event->month_hash, event->account, start, key);
     if (row < 0 && fold->file_count > 0) {
         tm_group_name group = {event->metric << 1 | 1, event->account, start};
         if (!reload_group(fold, p->dimensions, group, event->aggregation == AGGREGATION_COUNT_UNIQUE))
             return false;
-        if (is_any_full(p)) return false;
+        if (is_any_index_full(p)) return false;
         row = find_cell(fold, event->month_hash, event->account, start, key);
     }
     event->month_row = row >= 0 ? row : new_cell(fold, event->month_hash, event->account, start, key);
     return true;
 }
 
-/* Whether the rows guessed in the planning step are the event's cells. They usually are, which saves the
- * search. */
-static inline bool are_guesses_right(const tm_fold *fold, const planned_event *event) {
+/* Whether the rows guessed in the planning step are the event's cells. If so, as usual, no search runs. */
+static inline bool are_guessed_rows_right(const tm_fold *fold, const planned_event *event) {
     if (event->period_row < 0) return false;
     const tm_cell *cell = &fold->cells[event->period_row];
-    if (!is_cell(cell, event->account, event->period.start, cell_key(event->metric, PERIOD))) return false;
+    if (!cell_has_key(cell, event->account, event->period.start, cell_key(event->metric, PERIOD)))
+        return false;
     if (event->aggregation == AGGREGATION_COUNT_UNIQUE) return true;
     if (event->combination < 0 || event->day_row < 0) return false;
     int64_t key = cell_key(event->metric, (uint32_t)event->combination);
-    return is_cell(&fold->cells[event->day_row], event->account, event->day_start, key);
+    return cell_has_key(&fold->cells[event->day_row], event->account, event->day_start, key);
 }
 
 /* ---------------------------------------------------------------- the update step */
 
-/* Apply an add or remove operation to the set of the period cell `owner`. Return the change in the number of
- * members. */
-static int64_t apply_operation(const tm_fold *fold, int64_t owner, tm_key value, int64_t time, int64_t offset,
-    int64_t operation, event_order order) {
+/* Apply an add or remove operation to the set of the period cell `owner`. Return the change in its size. */
+static int64_t apply_set_operation(const tm_fold *fold, int64_t owner, tm_key value, int64_t time,
+    int64_t offset, int64_t operation, event_order order) {
     int64_t added = operation != OPERATION_REMOVE;
-    uint64_t hash = member_hash(owner, value.lo, value.hi, fold->seed);
-    tm_member *member = find_member(fold, hash, owner, value);
+    uint64_t hash = set_entry_hash(owner, value.lo, value.hi, fold->seed);
+    tm_member *member = find_set_entry(fold, hash, owner, value);
     if (member) {
         if (!is_new_latest(time, member->time, member->offset, order) && !HAS_DEFECT(DEFECT_SET_BY_ARRIVAL))
             return 0;
@@ -324,28 +324,27 @@ static int64_t apply_operation(const tm_fold *fold, int64_t owner, tm_key value,
         member->offset = offset;
         return added - before;
     }
-    int64_t row = new_member_row(fold);
+    int64_t row = new_set_entry_row(fold);
     fold->members[row] = (tm_member){(uint32_t)owner, (uint32_t)operation, value.lo, value.hi, time, offset};
     index_row(&fold->member_index, hash, row);
     return added;
 }
 
-/* Add a change of a level to the level cells. `day` is the event's day cell, or NULL if the day has
- * overflowed. */
-static void update_levels(
+/* Add a change of a level to the level cells. `day` is the event's day cell; NULL if the day overflowed. */
+static void update_level_cells(
     const tm_fold *fold, const planned_event *event, const tm_cell *day, int64_t value) {
     tm_cell change = {.account = event->account, .key = cell_key(event->metric, PERIOD)};
-    add_change(&change, value, event->time, 0, order_of(fold));
-    add_to_level(fold, &change, false);
+    add_change_to_cell(&change, value, event->time, 0, fold_event_order(fold));
+    add_to_level_cell(fold, &change, false);
     if (!day) {
         flag_level_overflow(fold, event->account, event->metric);
-    } else if (counts_for_level(day)) {
+    } else if (adds_to_level_cell(day)) {
         change.key = day->key;
-        add_to_level(fold, &change, false);
+        add_to_level_cell(fold, &change, false);
     }
 }
 
-static inline void update_cells(const pass *p, int64_t i, const planned_event *event) {
+static inline void update_cells(const fold_pass *p, int64_t i, const planned_event *event) {
     const tm_fold *fold = p->fold;
     tm_cell *cell = &fold->cells[event->period_row];
     /* An event has no day cell if its day has too many combinations. */
@@ -354,53 +353,54 @@ static inline void update_cells(const pass *p, int64_t i, const planned_event *e
     int64_t offset = p->base_offset + i;
     if (event->time < fold->counters->earliest) fold->counters->earliest = event->time;
     if (event->aggregation == AGGREGATION_COUNT) {
-        add_count(cell, event->time, offset, p->order);
-        if (day) add_count(day, event->time, offset, p->order);
-        if (month) add_count(month, event->time, offset, p->order);
+        count_event_in_cell(cell, event->time, offset, p->order);
+        if (day) count_event_in_cell(day, event->time, offset, p->order);
+        if (month) count_event_in_cell(month, event->time, offset, p->order);
     } else if (event->aggregation == AGGREGATION_COUNT_UNIQUE) {
         tm_key value = unique_value(p->data, p->columns, i, p->schemas->uids[event->metric]);
-        int64_t operation = operation_of(p->data, p->columns, i);
-        cell->lo += (uint64_t)apply_operation(
+        int64_t operation = event_operation(p->data, p->columns, i);
+        cell->lo += (uint64_t)apply_set_operation(
             fold, event->period_row, value, event->time, offset, operation, p->order);
         cell->count++;
         if (month) {
-            month->lo += (uint64_t)apply_operation(
+            month->lo += (uint64_t)apply_set_operation(
                 fold, event->month_row, value, event->time, offset, operation, p->order);
             month->count++;
         }
-    } else if (is_over_time(event->aggregation)) {
-        int64_t value = value_of(p->data, p->columns, i);
-        add_change(cell, value, event->time, offset, p->order);
-        if (day) add_change(day, value, event->time, offset, p->order);
-        if (month) add_change(month, value, event->time, offset, p->order);
-        if (has_levels(fold, &p->schemas->metrics[event->metric])) update_levels(fold, event, day, value);
+    } else if (is_time_weighted(event->aggregation)) {
+        int64_t value = event_value(p->data, p->columns, i);
+        add_change_to_cell(cell, value, event->time, offset, p->order);
+        if (day) add_change_to_cell(day, value, event->time, offset, p->order);
+        if (month) add_change_to_cell(month, value, event->time, offset, p->order);
+        if (has_level_cells(fold, &p->schemas->metrics[event->metric]))
+            update_level_cells(fold, event, day, value);
         fold->counters->changes_from = min_i64(fold->counters->changes_from, event->time);
         fold->counters->changes++;
         return; /* the leader checks time-weighted thresholds: see reached_totals.c */
     } else {
-        int64_t value = value_of(p->data, p->columns, i);
-        add_value(cell, value, event->time, offset, p->order);
-        if (day) add_value(day, value, event->time, offset, p->order);
-        if (month) add_value(month, value, event->time, offset, p->order);
+        int64_t value = event_value(p->data, p->columns, i);
+        add_value_to_cell(cell, value, event->time, offset, p->order);
+        if (day) add_value_to_cell(day, value, event->time, offset, p->order);
+        if (month) add_value_to_cell(month, value, event->time, offset, p->order);
     }
     const tm_metric *metric = &p->schemas->metrics[event->metric];
     int64_t count = metric->thresholds;
     if ((count | metric->role) == 0) return;
     /* An event of the alerts metric with a value other than 0 records withheld overage, not an alert. */
-    if (metric->role == ROLE_ALERTS && value_of(p->data, p->columns, i) == 0)
+    if (metric->role == ROLE_ALERTS && event_value(p->data, p->columns, i) == 0)
         record_feature_alert(
             fold, cell, p->data, p->columns, i, (crossing){.offset = offset, .append_ns = p->append_ns});
     if (metric->role == ROLE_ALERTS || count == 0) return;
     bool is_own = month && metric->months == MONTHS_BILLED;
     if (is_own) cell = month;
-    wide aggregate = total_of(event->aggregation, stats_of(cell));
+    wide aggregate = total_from_stats(event->aggregation, cell_stats(cell));
     if (is_below_thresholds(fold, cell, count, aggregate)) return;
     crossing found = {is_own ? event->month : event->period, offset, p->append_ns};
     check_thresholds(fold, cell, &p->schemas->thresholds[event->metric * THRESHOLD_POSITIONS_MAX], count,
         aggregate, found);
 }
 
-static int64_t fold_payload(const pass *p, int64_t first) {
+static int64_t fold_payload(const fold_pass *p, int64_t first) {
     planned_event block[BLOCK];
     int64_t n = p->columns->events;
     for (; first < n; first += BLOCK) {
@@ -409,14 +409,15 @@ static int64_t fold_payload(const pass *p, int64_t first) {
         for (int64_t j = 0; j < count; j++) {
             planned_event *event = &block[j];
             if (event->metric < 0) continue;
-            if (has_month(event) && !fetch_month(p, event)) return first + j;
-            if (!are_guesses_right(p->fold, event)) {
+            if (has_month_cell(event) && !fetch_month_cell(p, event)) return first + j;
+            if (!are_guessed_rows_right(p->fold, event)) {
                 if (!fetch_cells(p, first + j, event))
                     return first + j - (HAS_DEFECT(DEFECT_FOLD_AGAIN) && j > 0);
-            } else if (event->aggregation == AGGREGATION_COUNT_UNIQUE && is_full(&p->fold->member_index)) {
+            } else if (event->aggregation == AGGREGATION_COUNT_UNIQUE &&
+                       is_index_full(&p->fold->member_index)) {
                 return first + j;
             }
-            if (is_over_time(event->aggregation) && is_full(&p->fold->cell_index))
+            if (is_time_weighted(event->aggregation) && is_index_full(&p->fold->cell_index))
                 return first + j; /* the event may create level cells */
             update_cells(p, first + j, event);
         }
@@ -428,8 +429,8 @@ int64_t tm_fold_events(const uint8_t *data, const tm_columns *columns, const uin
     int64_t base_offset, int64_t append_ns, const int64_t *slots, const tm_schemas *schemas,
     const tm_dimensions *dimensions, const tm_fold *fold, const tm_billings *billings, tm_memo *memo,
     int64_t memo_length) {
-    pass p = {data, columns, verdicts, slots, schemas, dimensions, fold, billings, memo, memo_length - 1,
-        base_offset, append_ns, order_of(fold)};
+    fold_pass p = {data, columns, verdicts, slots, schemas, dimensions, fold, billings, memo, memo_length - 1,
+        base_offset, append_ns, fold_event_order(fold)};
     return fold_payload(&p, first);
 }
 
@@ -482,16 +483,17 @@ void tm_fold_run(const uint8_t *data, const tm_batch *batches, int64_t count, co
 
 /* ---------------------------------------------------------------- checks and reindexing */
 
-bool tm_names_unknown_metric(
+bool tm_has_unknown_metric(
     const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, const int64_t *slots) {
     for (int64_t i = 0; i < columns->events; i++)
-        if ((!verdicts || verdicts[i] == ACCEPTED) && slots[metric_of(data, columns, i)] < 0) return true;
+        if ((!verdicts || verdicts[i] == ACCEPTED) && slots[event_metric_index(data, columns, i)] < 0)
+            return true;
     return false;
 }
 
 int64_t tm_reindex_cells(const tm_fold *fold, int64_t row) {
     int64_t count = fold->counters->cells;
-    for (; row < count && !is_full(&fold->cell_index); row++) {
+    for (; row < count && !is_index_full(&fold->cell_index); row++) {
         if (row + REINDEX_AHEAD < count) {
             const tm_cell *ahead = &fold->cells[row + REINDEX_AHEAD];
             prefetch_entry(
@@ -500,7 +502,7 @@ int64_t tm_reindex_cells(const tm_fold *fold, int64_t row) {
         const tm_cell *cell = &fold->cells[row];
         if (cell->key == FREE_CELL) continue;
         index_row(&fold->cell_index, cell_hash(cell->account, cell->start, cell->key, fold->seed), row);
-        if (cell->start == LEVEL_START) note_level(fold, cell);
+        if (cell->start == LEVEL_START) raise_levels_until(fold, cell);
         if (cell->combination == PERIOD || cell->combination == NO_COMBINATION || !(cell->aux & CELL_HEAD))
             continue;
         /* The head of a chain with combinations has a second index entry. */
@@ -510,11 +512,12 @@ int64_t tm_reindex_cells(const tm_fold *fold, int64_t row) {
     return row;
 }
 
-int64_t tm_reindex_members(const tm_fold *fold, int64_t row) {
-    for (; row < fold->counters->members && !is_full(&fold->member_index); row++) {
+int64_t tm_reindex_set_entries(const tm_fold *fold, int64_t row) {
+    for (; row < fold->counters->members && !is_index_full(&fold->member_index); row++) {
         const tm_member *member = &fold->members[row];
-        if (is_free_member(member)) continue;
-        index_row(&fold->member_index, member_hash(member->owner, member->lo, member->hi, fold->seed), row);
+        if (is_free_set_entry(member)) continue;
+        index_row(
+            &fold->member_index, set_entry_hash(member->owner, member->lo, member->hi, fold->seed), row);
     }
     return row;
 }
@@ -530,19 +533,19 @@ static bool is_valid_chain(const tm_fold *fold, const tm_cell *head) {
     int64_t left = head->aux & CELL_LENGTH;
     const tm_cell *cell = head;
     for (int64_t row; --left > 0; cell = &fold->cells[row]) {
-        row = next_in_day(cell);
+        row = next_cell_in_day(cell);
         if (row < 0 || row >= fold->counters->cells) return false;
         const tm_cell *next = &fold->cells[row];
         bool is_of_day =
             next->metric == head->metric && next->start == head->start && next->account == head->account;
         if (!is_of_day || next->combination == PERIOD || (next->aux & CELL_HEAD)) return false;
     }
-    return left == 0 && next_in_day(cell) < 0;
+    return left == 0 && next_cell_in_day(cell) < 0;
 }
 
 int64_t tm_check_references(const tm_fold *fold, int64_t metrics, int64_t combinations) {
     int64_t cells = fold->counters->cells, members = fold->counters->members, entries = 0;
-    int64_t chained = 0; /* total length of all chains so far; chains can't share cells */
+    int64_t chained = 0; /* total length of all chains so far; no cell is in two chains */
     for (int64_t row = 0; row < cells; row++) {
         const tm_cell *cell = &fold->cells[row];
         if (cell->key == FREE_CELL) continue;
@@ -565,14 +568,16 @@ int64_t tm_check_references(const tm_fold *fold, int64_t metrics, int64_t combin
         if (row + REINDEX_AHEAD < members && fold->members[row + REINDEX_AHEAD].owner < cells)
             TM_PREFETCH(&fold->cells[fold->members[row + REINDEX_AHEAD].owner].key);
         const tm_member *member = &fold->members[row];
-        if (is_free_member(member)) continue;
+        if (is_free_set_entry(member)) continue;
         if (member->owner >= cells || fold->cells[member->owner].key == FREE_CELL) return -1;
     }
     return entries;
 }
 
-void tm_bounds(const tm_schemas *schemas, int64_t metric, int64_t time, bool is_day, int64_t *bounds) {
-    tm_interval found = is_day ? day_of(schemas, metric, time) : period_of(schemas, metric, time);
+void tm_day_or_period_bounds(
+    const tm_schemas *schemas, int64_t metric, int64_t time, bool is_day, int64_t *bounds) {
+    tm_interval found =
+        is_day ? metric_day_at(schemas, metric, time) : metric_period_at(schemas, metric, time);
     bounds[0] = found.start;
     bounds[1] = found.end;
 }

@@ -3,37 +3,36 @@
 
 static int64_t find_level_head(const tm_fold *fold, uint64_t account, int64_t metric) {
     uint64_t hash = cell_hash(account, LEVEL_START, cell_key(metric, HEAD_KEY), fold->seed);
-    return find_head(fold, hash, account, LEVEL_START, metric);
+    return find_day_head(fold, hash, account, LEVEL_START, metric);
 }
 
-/* Find or create the level cell with the same account and key as `cell`. The index must have space for two
- * entries. */
-static tm_cell *level_of(const tm_fold *fold, const tm_cell *cell) {
+/* Find or create the level cell with the account and key of `cell`. The index needs room for two entries. */
+static tm_cell *find_or_add_level_cell(const tm_fold *fold, const tm_cell *cell) {
     uint64_t hash = cell_hash(cell->account, LEVEL_START, cell->key, fold->seed);
     int64_t row = find_cell(fold, hash, cell->account, LEVEL_START, cell->key);
     if (row >= 0) return &fold->cells[row];
     int64_t head = cell->combination == PERIOD ? -1 : find_level_head(fold, cell->account, cell->metric);
     row = new_cell(fold, hash, cell->account, LEVEL_START, cell->key);
-    if (cell->combination != PERIOD) join_chain(fold, head, row);
+    if (cell->combination != PERIOD) link_into_day_chain(fold, head, row);
     return &fold->cells[row];
 }
 
-static tm_moment_sum opposite_moment(tm_moment_sum moment) {
+static tm_moment_sum negate_moment_sum(tm_moment_sum moment) {
     tm_moment_sum opposite = {~moment.lo, ~moment.mid, ~moment.hi};
-    add_moment(&opposite, (tm_moment_sum){1, 0, 0});
+    add_to_moment_sum(&opposite, (tm_moment_sum){1, 0, 0});
     return opposite;
 }
 
-void add_to_level(const tm_fold *fold, const tm_cell *more, bool subtracts) {
+void add_to_level_cell(const tm_fold *fold, const tm_cell *more, bool subtracts) {
     if (more->count == 0) return;
-    tm_cell *level = level_of(fold, more);
+    tm_cell *level = find_or_add_level_cell(fold, more);
     uint64_t lo = subtracts ? ~more->lo + 1 : more->lo;
     level->lo += lo;
     level->hi += (subtracts ? ~more->hi + (more->lo == 0) : more->hi) + (level->lo < lo);
     level->count += subtracts ? -more->count : more->count;
-    add_moment(&level->moment, subtracts ? opposite_moment(more->moment) : more->moment);
+    add_to_moment_sum(&level->moment, subtracts ? negate_moment_sum(more->moment) : more->moment);
     level->last_time = max_i64(level->last_time, more->last_time);
-    note_level(fold, level);
+    raise_levels_until(fold, level);
 }
 
 void flag_level_overflow(const tm_fold *fold, uint64_t account, int64_t metric) {
@@ -43,13 +42,15 @@ void flag_level_overflow(const tm_fold *fold, uint64_t account, int64_t metric) 
 
 int64_t tm_add_to_levels(
     const tm_fold *fold, const tm_schemas *schemas, const tm_cell *cells, int64_t first, int64_t end) {
-    for (; first < end && !is_full(&fold->cell_index); first++) {
+    for (; first < end && !is_index_full(&fold->cell_index); first++) {
         const tm_cell *cell = &cells[first];
-        if (cell->key == FREE_CELL || !schemas->metrics[cell->metric].carries_over || !counts_for_level(cell))
+        if (cell->key == FREE_CELL || !schemas->metrics[cell->metric].carries_over ||
+            !adds_to_level_cell(cell))
             continue;
-        add_to_level(fold, cell, false);
+        add_to_level_cell(fold, cell, false);
         if (cell->combination == PERIOD || !(cell->aux & CELL_HEAD) || !(cell->aux & CELL_OVERFLOW)) continue;
-        level_of(fold, cell); /* creates the chain's head even if corrections have emptied the day's head */
+        find_or_add_level_cell(
+            fold, cell); /* creates the chain's head even if corrections have emptied the day's head */
         flag_level_overflow(fold, cell->account, cell->metric);
     }
     return first;

@@ -7,17 +7,16 @@
 
 #define MONTH_NS_MAX (INT64_C(1000000000) * 86400 * 32)
 
-/* An output list. `count` keeps growing when `capacity` is exhausted, so the caller learns the required
- * size. */
+/* A list of cell groups to prefetch. `count` may exceed `capacity`, to report the size needed. */
 typedef struct {
     const tm_fold *fold;
     const tm_schemas *schemas;
     tm_wanted_groups *entries;
     int64_t capacity;
     int64_t count;
-} wanted_list;
+} prefetch_list;
 
-static void list_in_files(wanted_list *list, tm_interval files, tm_group_name group) {
+static void list_reads_in_files(prefetch_list *list, tm_interval files, tm_group_name group) {
     for (int64_t f = files.start; f < files.end; f++) {
         if (!may_have_group(&list->fold->files[f], group)) continue;
         if (find_group_in_memory(list->fold, list->schemas, group) >= 0) return;
@@ -27,17 +26,18 @@ static void list_in_files(wanted_list *list, tm_interval files, tm_group_name gr
     }
 }
 
-static void list_group(wanted_list *list, tm_group_name group) {
+static void list_group_reads(prefetch_list *list, tm_group_name group) {
     const tm_fold *fold = list->fold;
-    if (is_dropped(fold, group)) return;
-    list_in_files(list, files_of_group(fold->files, fold->file_count, group), group);
-    list_in_files(list, unsorted_files(fold->files, fold->file_count), group);
+    if (is_dropped_by_retention(fold, group)) return;
+    list_reads_in_files(list, month_files_of_group(fold->files, fold->file_count, group), group);
+    list_reads_in_files(list, mixed_month_files(fold->files, fold->file_count), group);
 }
 
 int64_t tm_list_period_reads(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
     int64_t time, tm_wanted_groups *wanted, int64_t capacity) {
-    wanted_list list = {fold, schemas, wanted, capacity, 0};
-    list_group(&list, (tm_group_name){metric << 1 | 1, account, period_of(schemas, metric, time).start});
+    prefetch_list list = {fold, schemas, wanted, capacity, 0};
+    list_group_reads(
+        &list, (tm_group_name){metric << 1 | 1, account, metric_period_at(schemas, metric, time).start});
     return list.count;
 }
 
@@ -48,7 +48,7 @@ typedef struct {
     int64_t own_month; /* without the OWN_MONTH bit */
 } latest_starts;
 
-static latest_starts latest_starts_of(const tm_fold *fold) {
+static latest_starts latest_starts_in_files(const tm_fold *fold) {
     latest_starts latest = {INT64_MIN, INT64_MIN, INT64_MIN};
     for (int64_t f = 0; f < fold->file_count; f++) {
         const tm_cell_file_view *file = &fold->files[f];
@@ -61,47 +61,48 @@ static latest_starts latest_starts_of(const tm_fold *fold) {
     return latest;
 }
 
-static void list_groups_of_events(wanted_list *list, latest_starts latest, const uint8_t *data,
+static void list_groups_of_events(prefetch_list *list, latest_starts latest, const uint8_t *data,
     const tm_columns *columns, bool has_verdicts, const uint8_t *verdicts, int64_t append_ns,
     const int64_t *slots, const tm_billings *billings) {
     int64_t metric = -1;
     tm_interval period = {0, 0}, day = {0, 0};
     for (int64_t i = 0; i < columns->events; i++) {
         if (has_verdicts && verdicts[i] != ACCEPTED) continue;
-        int64_t slot = slots[metric_of(data, columns, i)], time = time_of(data, columns, i, append_ns);
+        int64_t slot = slots[event_metric_index(data, columns, i)],
+                time = event_time(data, columns, i, append_ns);
         if (slot != metric || time < max_i64(period.start, day.start) ||
             time >= min_i64(period.end, day.end)) {
             metric = slot;
-            period = period_of(list->schemas, metric, time);
-            day = day_of(list->schemas, metric, time);
+            period = metric_period_at(list->schemas, metric, time);
+            day = metric_day_at(list->schemas, metric, time);
         }
         const tm_metric *schema = &list->schemas->metrics[metric];
-        uint64_t account = account_of(data, columns, i);
+        uint64_t account = event_account(data, columns, i);
         if (period.start <= latest.period)
-            list_group(list, (tm_group_name){metric << 1 | 1, account, period.start});
+            list_group_reads(list, (tm_group_name){metric << 1 | 1, account, period.start});
         if (day.start <= latest.day && schema->aggregation != AGGREGATION_COUNT_UNIQUE)
-            list_group(list, (tm_group_name){metric << 1, account, day.start});
+            list_group_reads(list, (tm_group_name){metric << 1, account, day.start});
         if (!billings || schema->months == MONTHS_IGNORED || time - MONTH_NS_MAX > latest.own_month) continue;
-        own_month own = month_at(billings, account, time);
-        if (has_cell(own))
-            list_group(list, (tm_group_name){metric << 1 | 1, account, own.month.start | OWN_MONTH});
+        own_month own = account_month_at(billings, account, time);
+        if (month_has_cell(own))
+            list_group_reads(list, (tm_group_name){metric << 1 | 1, account, own.month.start | OWN_MONTH});
     }
 }
 
 int64_t tm_list_event_reads(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
     int64_t append_ns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
     const tm_billings *billings, tm_wanted_groups *wanted, int64_t capacity) {
-    wanted_list list = {fold, schemas, wanted, capacity, 0};
-    list_groups_of_events(
-        &list, latest_starts_of(fold), data, columns, verdicts != NULL, verdicts, append_ns, slots, billings);
+    prefetch_list list = {fold, schemas, wanted, capacity, 0};
+    list_groups_of_events(&list, latest_starts_in_files(fold), data, columns, verdicts != NULL, verdicts,
+        append_ns, slots, billings);
     return list.count;
 }
 
 int64_t tm_list_run_reads(const uint8_t *data, const tm_batch *batches, int64_t count,
     const tm_columns *columns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
     const tm_billings *billings, tm_wanted_groups *wanted, int64_t capacity) {
-    wanted_list list = {fold, schemas, wanted, capacity, 0};
-    latest_starts latest = latest_starts_of(fold);
+    prefetch_list list = {fold, schemas, wanted, capacity, 0};
+    latest_starts latest = latest_starts_in_files(fold);
     for (int64_t b = 0; b < count; b++) {
         const tm_batch *batch = &batches[b];
         list_groups_of_events(&list, latest, data, &columns[b], batch->verdicts_end > batch->verdicts,

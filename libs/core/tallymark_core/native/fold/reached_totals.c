@@ -10,14 +10,14 @@
 int64_t tm_apply_reached_totals(const tm_reached *totals, int64_t first, int64_t count, int64_t metric,
     int64_t time, int64_t offset, int64_t append_ns, const tm_schemas *schemas,
     const tm_dimensions *dimensions, const tm_fold *fold, const tm_billings *billings) {
-    crossing found = {period_of(schemas, metric, time), offset, append_ns};
+    crossing found = {metric_period_at(schemas, metric, time), offset, append_ns};
     const tm_threshold *thresholds = &schemas->thresholds[metric * THRESHOLD_POSITIONS_MAX];
     int64_t start = found.period.start, key = cell_key(metric, PERIOD);
-    for (; first < count && !is_full(&fold->cell_index); first++) {
+    for (; first < count && !is_index_full(&fold->cell_index); first++) {
         uint64_t account = totals[first].account;
         if (billings) {
-            own_month own = month_at(billings, account, time);
-            if (!has_cell(own)) continue;
+            own_month own = account_month_at(billings, account, time);
+            if (!month_has_cell(own)) continue;
             found.period = own.month;
             start = own.month.start | OWN_MONTH;
         }

@@ -9,13 +9,13 @@
 
 enum { KIND_CELL = 1, KIND_OVERFLOW = 2, KIND_THRESHOLD = 3, KIND_MEMBER = 4, KIND_ALERT = 5 };
 
-static inline uint64_t join(uint64_t hash, uint64_t word) {
+static inline uint64_t mix_in(uint64_t hash, uint64_t word) {
     return mix64(hash ^ word) + TM_GOLDEN;
 }
 
-static uint64_t cell_identity(const tm_cell *cell, const uint64_t *uids) {
-    uint64_t hash = join(mix64(uids[cell->metric]), cell->account);
-    return join(join(hash, (uint64_t)cell->start), cell->combination == PERIOD);
+static uint64_t cell_identity_hash(const tm_cell *cell, const uint64_t *uids) {
+    uint64_t hash = mix_in(mix64(uids[cell->metric]), cell->account);
+    return mix_in(mix_in(hash, (uint64_t)cell->start), cell->combination == PERIOD);
 }
 
 static uint64_t combination_digest(const tm_dimensions *dimensions, uint32_t number) {
@@ -23,11 +23,11 @@ static uint64_t combination_digest(const tm_dimensions *dimensions, uint32_t num
     for (int d = 0; d < DIMENSIONS_MAX; d++) {
         int32_t code = dimensions->combinations[number].codes[d];
         if (code < CODE_VALUES) {
-            hash = join(hash, (uint64_t)(int64_t)code);
+            hash = mix_in(hash, (uint64_t)(int64_t)code);
         } else {
             const tm_dimension_value *value = &dimensions->values[code - CODE_VALUES];
             hash = hash_bytes(
-                dimensions->pool + value->start, value->end - value->start, join(hash, CODE_VALUES));
+                dimensions->pool + value->start, value->end - value->start, mix_in(hash, CODE_VALUES));
         }
     }
     return mix64(hash);
@@ -35,35 +35,38 @@ static uint64_t combination_digest(const tm_dimensions *dimensions, uint32_t num
 
 static uint64_t digest_cell(
     const tm_fold *fold, const tm_dimensions *dimensions, const uint64_t *uids, const tm_cell *cell) {
-    uint64_t identity = cell_identity(cell, uids), total = 0;
+    uint64_t identity = cell_identity_hash(cell, uids), total = 0;
     uint64_t hash = identity ^ KIND_CELL;
-    if (cell->combination != PERIOD) hash = join(hash, combination_digest(dimensions, cell->combination));
+    if (cell->combination != PERIOD) hash = mix_in(hash, combination_digest(dimensions, cell->combination));
     const uint64_t *words = (const uint64_t *)cell;
     for (size_t word = offsetof(tm_cell, count) / 8; word < offsetof(tm_cell, links) / 8; word++)
-        hash = join(hash, words[word]);
+        hash = mix_in(hash, words[word]);
     if (cell->combination == PERIOD) {
-        hash = join(hash, cell->fired | (uint64_t)cell->fired_later << 8);
+        hash = mix_in(hash, cell->fired | (uint64_t)cell->fired_later << 8);
         for (int64_t t = 0; t < cell->thresholds; t++) {
             tm_total next = fold->rows[(int64_t)cell->threshold_row - 1 + t];
-            total += join(join(join(identity ^ KIND_THRESHOLD, (uint64_t)t), next.lo), (uint64_t)next.hi);
+            total +=
+                mix_in(mix_in(mix_in(identity ^ KIND_THRESHOLD, (uint64_t)t), next.lo), (uint64_t)next.hi);
         }
     } else if ((cell->aux & CELL_HEAD) && (cell->aux & CELL_OVERFLOW)) {
-        total += join(identity, KIND_OVERFLOW);
+        total += mix_in(identity, KIND_OVERFLOW);
     }
     return total + mix64(hash);
 }
 
-static uint64_t digest_member(const tm_fold *fold, const uint64_t *uids, const tm_member *member) {
-    uint64_t hash = join(cell_identity(&fold->cells[member->owner], uids) ^ KIND_MEMBER, member->operation);
-    hash = join(join(hash, member->lo), member->hi);
-    return mix64(join(join(hash, (uint64_t)member->time), (uint64_t)member->offset));
+static uint64_t digest_set_entry(const tm_fold *fold, const uint64_t *uids, const tm_member *member) {
+    uint64_t hash =
+        mix_in(cell_identity_hash(&fold->cells[member->owner], uids) ^ KIND_MEMBER, member->operation);
+    hash = mix_in(mix_in(hash, member->lo), member->hi);
+    return mix64(mix_in(mix_in(hash, (uint64_t)member->time), (uint64_t)member->offset));
 }
 
 static uint64_t digest_alert(const tm_alert *alert, int64_t number, const uint64_t *uids) {
-    uint64_t hash = join(join(join(KIND_ALERT, (uint64_t)number), uids[alert->metric]), alert->threshold);
+    uint64_t hash =
+        mix_in(mix_in(mix_in(KIND_ALERT, (uint64_t)number), uids[alert->metric]), alert->threshold);
     const uint64_t *words = (const uint64_t *)alert;
     for (size_t word = 0; word < sizeof *alert / 8; word++)
-        if (word != offsetof(tm_alert, metric) / 8) hash = join(hash, words[word]);
+        if (word != offsetof(tm_alert, metric) / 8) hash = mix_in(hash, words[word]);
     return mix64(hash);
 }
 
@@ -73,7 +76,8 @@ uint64_t tm_digest_state(const tm_fold *fold, const tm_dimensions *dimensions, c
         if (fold->cells[row].key != FREE_CELL)
             total += digest_cell(fold, dimensions, uids, &fold->cells[row]);
     for (int64_t row = 0; row < fold->counters->members; row++)
-        if (!is_free_member(&fold->members[row])) total += digest_member(fold, uids, &fold->members[row]);
+        if (!is_free_set_entry(&fold->members[row]))
+            total += digest_set_entry(fold, uids, &fold->members[row]);
     for (int64_t row = 0; row < fold->counters->alerts; row++)
         total += digest_alert(&fold->alerts[row], fold->counters->alert_base + row, uids);
     return total;

@@ -6,7 +6,8 @@
 static const tm_total NEVER_FIRES = {UINT64_MAX, INT64_MAX};
 
 /* Reallocate a cell's threshold rows, so that it has one for each threshold of its metric. */
-static void renew_rows(const tm_fold *fold, tm_cell *cell, const tm_threshold *thresholds, int64_t count) {
+static void resize_threshold_rows(
+    const tm_fold *fold, tm_cell *cell, const tm_threshold *thresholds, int64_t count) {
     int64_t had = cell->thresholds, old = (int64_t)cell->threshold_row - 1;
     int64_t first = new_threshold_rows(fold, count);
     for (int64_t t = 0; t < count; t++)
@@ -18,7 +19,7 @@ static void renew_rows(const tm_fold *fold, tm_cell *cell, const tm_threshold *t
 
 void check_thresholds(const tm_fold *fold, tm_cell *cell, const tm_threshold *thresholds, int64_t count,
     wide aggregate, crossing event) {
-    if (cell->thresholds != count) renew_rows(fold, cell, thresholds, count);
+    if (cell->thresholds != count) resize_threshold_rows(fold, cell, thresholds, count);
     tm_total *rows = &fold->rows[(int64_t)cell->threshold_row - 1];
     for (int64_t t = 0; t < count; t++) {
         wide reached = to_wide(rows[t]);
@@ -53,7 +54,7 @@ void check_thresholds(const tm_fold *fold, tm_cell *cell, const tm_threshold *th
 }
 
 /* Parse the decimal value of a property. Return 0 if the property set doesn't have the key. */
-static int64_t number_under(const uint8_t *data, span set, const char *key) {
+static int64_t property_as_number(const uint8_t *data, span set, const char *key) {
     int64_t length = (int64_t)strlen(key);
     for (int64_t position = set.start; position < set.end;) {
         property found = property_at(data, position);
@@ -71,9 +72,10 @@ static int64_t number_under(const uint8_t *data, span set, const char *key) {
 
 void record_feature_alert(const tm_fold *fold, const tm_cell *cell, const uint8_t *data,
     const tm_columns *columns, int64_t event, crossing at) {
-    span set = property_set_of(data, columns, properties_of(data, columns, event));
-    int64_t percent = number_under(data, set, "percent"), label = number_under(data, set, "cap");
-    int64_t runs_out = number_under(data, set, "runs_out_ns"), below = number_under(data, set, "below");
+    span set = property_set_span(data, columns, event_set_number(data, columns, event));
+    int64_t percent = property_as_number(data, set, "percent"), label = property_as_number(data, set, "cap");
+    int64_t runs_out = property_as_number(data, set, "runs_out_ns"),
+            below = property_as_number(data, set, "below");
     fold->alerts[fold->counters->alerts++] = (tm_alert){
         .account = cell->account,
         .metric = cell->metric,
@@ -81,13 +83,13 @@ void record_feature_alert(const tm_fold *fold, const tm_cell *cell, const uint8_
                      : percent  ? PENDING_PERCENT
                      : runs_out ? PENDING_PACE
                                 : PENDING_BELOW,
-        .period = {number_under(data, set, "from_ns"), number_under(data, set, "to_ns")},
-        .value = to_total(number_under(data, set, "used")),
+        .period = {property_as_number(data, set, "from_ns"), property_as_number(data, set, "to_ns")},
+        .value = to_total(property_as_number(data, set, "used")),
         .first_multiple = to_total(percent    ? percent
                                    : runs_out ? runs_out
                                               : below),
-        .last_multiple = {(uint64_t)number_under(data, set, "included"),
-            label ? label : number_under(data, set, "left")},
+        .last_multiple = {(uint64_t)property_as_number(data, set, "included"),
+            label ? label : property_as_number(data, set, "left")},
         .offset = at.offset,
         .append_ns = at.append_ns,
     };

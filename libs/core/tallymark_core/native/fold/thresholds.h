@@ -12,15 +12,13 @@
 #include "fold/cells.h"
 #include "metrics/aggregations.h"
 
-/* Return a cell's statistics. For a COUNT_UNIQUE metric, `lo` holds the number of members instead of a
- * sum. */
-static inline event_stats stats_of(const tm_cell *cell) {
+/* Return a cell's statistics. For a COUNT_UNIQUE metric, `lo` holds the size of the set instead of a sum. */
+static inline event_stats cell_stats(const tm_cell *cell) {
     return (event_stats){
         cell->count, {cell->lo, cell->hi}, cell->min, cell->max, cell->last_value, (int64_t)cell->lo};
 }
 
-/* Allocate `count` consecutive threshold rows, from the free list of that length if possible. Return the
- * first row. */
+/* Allocate `count` consecutive threshold rows, from a free list if possible. Return the first row. */
 static inline int64_t new_threshold_rows(const tm_fold *fold, int64_t count) {
     tm_counters *counters = fold->counters;
     int64_t first = counters->free_rows[count - 1] - 1;
@@ -55,8 +53,7 @@ typedef struct {
     int64_t append_ns;
 } crossing;
 
-/* Compare a period cell's total with its metric's thresholds, and write an alert record for each threshold
- * that is reached. */
+/* Write an alert record for each of a metric's thresholds that a period cell's total has reached. */
 void check_thresholds(const tm_fold *fold, tm_cell *cell, const tm_threshold *thresholds, int64_t count,
     wide aggregate, crossing event);
 

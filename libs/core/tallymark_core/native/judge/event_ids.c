@@ -29,14 +29,14 @@ typedef enum { IS_FREE, IS_REUSABLE, IS_FOUND } outcome;
 typedef struct {
     outcome outcome;
     tm_id *slot;
-} probed;
+} probe_result;
 
 static inline id_shard shard_at(const tm_shards *table, uint64_t shard) {
     tm_id *slots = (tm_id *)(table->words + (int64_t)shard * table->stride);
     return (id_shard){slots, slots + table->capacity[shard], (uint64_t)table->capacity[shard]};
 }
 
-static inline uint64_t shard_of(uint64_t hashed) {
+static inline uint64_t shard_number(uint64_t hashed) {
     return hashed >> 58;
 }
 
@@ -46,40 +46,41 @@ static inline tm_id *first_slot_of(const id_shard *shard, uint64_t hashed) {
     return shard->slots + ((((hashed >> 26) & 0xFFFFFFFFu) * shard->capacity) >> 32);
 }
 
-static inline tm_id *next_of(const id_shard *shard, tm_id *slot) {
+static inline tm_id *next_slot(const id_shard *shard, tm_id *slot) {
     return slot + 1 == shard->end ? shard->slots : slot + 1;
 }
 
 static inline void prefetch_id(const tm_shards *table, uint64_t lo) {
     uint64_t hashed = mix64(lo ^ table->salt);
-    id_shard shard = shard_at(table, shard_of(hashed));
+    id_shard shard = shard_at(table, shard_number(hashed));
     tm_id *slot = first_slot_of(&shard, hashed);
     for (int64_t line = 0; line < CHAIN_LINES; line++) TM_PREFETCH(slot + 2 * line);
 }
 
 /* Find the key's entry with `lowest <= stamp < lowest + stamps`. If there is none, return a slot for
  * inserting the key; an entry whose stamp is below `kept_stamp` may be overwritten. */
-static inline probed probe(const id_shard *shard, uint64_t hashed, uint64_t lo, uint64_t hi, uint64_t lowest,
-    uint64_t stamps, uint64_t kept_stamp) {
+static inline probe_result probe_for_id(const id_shard *shard, uint64_t hashed, uint64_t lo, uint64_t hi,
+    uint64_t lowest, uint64_t stamps, uint64_t kept_stamp) {
     tm_id *expired = NULL;
     tm_id *slot = first_slot_of(shard, hashed);
-    for (; slot->stamp != STAMP_EMPTY; slot = next_of(shard, slot)) {
+    for (; slot->stamp != STAMP_EMPTY; slot = next_slot(shard, slot)) {
         if (slot->lo == lo && slot->hi == hi && slot->stamp - lowest < stamps)
-            return (probed){IS_FOUND, slot};
+            return (probe_result){IS_FOUND, slot};
         if (slot->stamp < kept_stamp && expired == NULL) expired = slot;
     }
-    return expired ? (probed){IS_REUSABLE, expired} : (probed){IS_FREE, slot};
+    return expired ? (probe_result){IS_REUSABLE, expired} : (probe_result){IS_FREE, slot};
 }
 
 /* Return the offset of the original event of an entry. For a renewal, the origin slot has that offset. */
-static int64_t original_of(const id_shard *shard, uint64_t hashed, const tm_id *entry) {
-    probed origin = probe(shard, hashed, entry->lo, entry->hi ^ ID_ORIGIN, entry->stamp, 1, 0);
+static int64_t original_event_offset(const id_shard *shard, uint64_t hashed, const tm_id *entry) {
+    probe_result origin = probe_for_id(shard, hashed, entry->lo, entry->hi ^ ID_ORIGIN, entry->stamp, 1, 0);
     return origin.outcome == IS_FOUND ? (int64_t)origin.slot->fingerprint
                                       : (int64_t)entry->stamp - STAMP_BIAS;
 }
 
 /* Insert an entry at the slot where an unsuccessful search ended. Return false if the shard is full. */
-static inline bool put_id(const tm_shards *table, uint64_t shard, const probed *probe_end, tm_id entry) {
+static inline bool put_id(
+    const tm_shards *table, uint64_t shard, const probe_result *probe_end, tm_id entry) {
     if (probe_end->outcome == IS_FREE) {
         if (table->used[shard] >= table->limit[shard]) return false;
         table->used[shard]++;
@@ -99,16 +100,17 @@ int64_t tm_judge_ids(const tm_shards *table, const uint64_t *keys_lo, const uint
         if (i + AHEAD < count && wants[i + AHEAD]) prefetch_id(table, keys_lo[i + AHEAD]);
         if (!wants[i]) continue;
         uint64_t hashed = mix64(keys_lo[i] ^ table->salt);
-        id_shard shard = shard_at(table, shard_of(hashed));
-        probed probe_end = probe(&shard, hashed, keys_lo[i], keys_hi[i], lowest, ~0ull - lowest, kept_stamp);
+        id_shard shard = shard_at(table, shard_number(hashed));
+        probe_result probe_end =
+            probe_for_id(&shard, hashed, keys_lo[i], keys_hi[i], lowest, ~0ull - lowest, kept_stamp);
         if (probe_end.outcome == IS_FOUND) {
             verdicts[i] = probe_end.slot->fingerprint == fingerprints[i] ? DUPLICATE : CONFLICT;
             fingerprints[i] = probe_end.slot->fingerprint;
-            originals[i] = original_of(&shard, hashed, probe_end.slot);
+            originals[i] = original_event_offset(&shard, hashed, probe_end.slot);
         } else if (wants[i] == LOOK_UP_AND_REMEMBER) {
             uint64_t stamp = (uint64_t)(base_offset + i) + STAMP_BIAS;
             tm_id entry = {keys_lo[i], keys_hi[i], fingerprints[i], stamp};
-            if (!put_id(table, shard_of(hashed), &probe_end, entry)) return i;
+            if (!put_id(table, shard_number(hashed), &probe_end, entry)) return i;
         }
     }
     return count;
@@ -119,30 +121,31 @@ void tm_forget_ids(const tm_shards *table, const uint64_t *keys_lo, const uint64
     for (int64_t i = 0; i < count; i++) {
         if (wants[i] != LOOK_UP_AND_REMEMBER || verdicts[i] != ACCEPTED) continue;
         uint64_t hashed = mix64(keys_lo[i] ^ table->salt);
-        id_shard shard = shard_at(table, shard_of(hashed));
-        probed probe_end =
-            probe(&shard, hashed, keys_lo[i], keys_hi[i], (uint64_t)(base_offset + i) + STAMP_BIAS, 1, 0);
+        id_shard shard = shard_at(table, shard_number(hashed));
+        probe_result probe_end = probe_for_id(
+            &shard, hashed, keys_lo[i], keys_hi[i], (uint64_t)(base_offset + i) + STAMP_BIAS, 1, 0);
         if (probe_end.outcome == IS_FOUND) probe_end.slot->stamp = STAMP_TOMBSTONE;
     }
 }
 
-int64_t tm_apply_ids(const tm_shards *table, const uint64_t *keys_lo, const uint64_t *keys_hi,
+int64_t tm_insert_ids(const tm_shards *table, const uint64_t *keys_lo, const uint64_t *keys_hi,
     const uint64_t *fingerprints, const int64_t *offsets, int64_t begin, int64_t count, int64_t keep_offset) {
     for (int64_t i = begin; i < count; i++) {
         if (i + AHEAD < count) prefetch_id(table, keys_lo[i + AHEAD]);
         if (offsets[i] < keep_offset) continue; /* already expired: no lookup would find it */
         uint64_t hashed = mix64(keys_lo[i] ^ table->salt);
-        id_shard shard = shard_at(table, shard_of(hashed));
+        id_shard shard = shard_at(table, shard_number(hashed));
         tm_id entry = {keys_lo[i], keys_hi[i], fingerprints[i], (uint64_t)offsets[i] + STAMP_BIAS};
-        probed probe_end =
-            probe(&shard, hashed, entry.lo, entry.hi, entry.stamp, 1, (uint64_t)keep_offset + STAMP_BIAS);
-        if (probe_end.outcome != IS_FOUND && !put_id(table, shard_of(hashed), &probe_end, entry)) return i;
+        probe_result probe_end = probe_for_id(
+            &shard, hashed, entry.lo, entry.hi, entry.stamp, 1, (uint64_t)keep_offset + STAMP_BIAS);
+        if (probe_end.outcome != IS_FOUND && !put_id(table, shard_number(hashed), &probe_end, entry))
+            return i;
     }
     return count;
 }
 
 int64_t tm_id_shard(const tm_shards *table, uint64_t lo) {
-    return (int64_t)shard_of(mix64(lo ^ table->salt));
+    return (int64_t)shard_number(mix64(lo ^ table->salt));
 }
 
 int64_t tm_count_ids(const tm_shards *table, int64_t number, uint64_t lowest, uint64_t past) {
@@ -168,7 +171,7 @@ void tm_refill_ids(const tm_shards *table, int64_t number, const tm_id *entries,
      * almost sequential. */
     for (int64_t i = 0; i < count; i++) {
         tm_id *slot = first_slot_of(&shard, mix64(entries[i].lo ^ table->salt));
-        while (slot->stamp != STAMP_EMPTY) slot = next_of(&shard, slot);
+        while (slot->stamp != STAMP_EMPTY) slot = next_slot(&shard, slot);
         *slot = entries[i];
     }
 }
@@ -185,9 +188,9 @@ int64_t tm_truncate_ids(const tm_shards *table, int64_t number, uint64_t lowest)
 }
 
 /* Whether the table has an entry of the key whose stamp is greater than `stamp` and less than `past`. */
-static bool has_newer(
+static bool has_newer_entry(
     const id_shard *shard, uint64_t salt, uint64_t lo, uint64_t hi, uint64_t stamp, uint64_t past) {
-    return probe(shard, mix64(lo ^ salt), lo, hi, stamp + 1, past - stamp - 1, 0).outcome == IS_FOUND;
+    return probe_for_id(shard, mix64(lo ^ salt), lo, hi, stamp + 1, past - stamp - 1, 0).outcome == IS_FOUND;
 }
 
 int64_t tm_drop_renewed_ids(const tm_shards *table, int64_t number, uint64_t lowest, uint64_t past) {
@@ -196,7 +199,7 @@ int64_t tm_drop_renewed_ids(const tm_shards *table, int64_t number, uint64_t low
     for (const tm_id *newer = shard.slots; newer < shard.end; newer++) {
         if (newer->stamp < lowest || newer->stamp >= past) continue;
         tm_id *slot = first_slot_of(&shard, mix64(newer->lo ^ table->salt));
-        for (; slot->stamp != STAMP_EMPTY; slot = next_of(&shard, slot)) {
+        for (; slot->stamp != STAMP_EMPTY; slot = next_slot(&shard, slot)) {
             bool is_older = slot->stamp < newer->stamp && slot->stamp != STAMP_TOMBSTONE;
             if (slot->lo == newer->lo && slot->hi == newer->hi && is_older) {
                 slot->stamp = STAMP_TOMBSTONE;
@@ -211,8 +214,9 @@ void tm_skip_renewed_ids(const tm_shards *table, const tm_id *entries, uint8_t *
     uint64_t lowest, uint64_t past) {
     for (int64_t i = 0; i < count; i++) {
         if (!wants[i]) continue;
-        id_shard shard = shard_at(table, shard_of(mix64(entries[i].lo ^ table->salt)));
-        if (has_newer(&shard, table->salt, entries[i].lo, entries[i].hi, lowest - 1, past)) wants[i] = 0;
+        id_shard shard = shard_at(table, shard_number(mix64(entries[i].lo ^ table->salt)));
+        if (has_newer_entry(&shard, table->salt, entries[i].lo, entries[i].hi, lowest - 1, past))
+            wants[i] = 0;
     }
 }
 
@@ -230,7 +234,8 @@ void tm_digest_ids(const tm_shards *table, int64_t number, uint64_t lowest, uint
     id_shard shard = shard_at(table, (uint64_t)number);
     for (const tm_id *slot = shard.slots; slot < shard.end; slot++) {
         if (slot->stamp < lowest || slot->stamp >= past) continue;
-        if (has_renewed && has_newer(&shard, table->salt, slot->lo, slot->hi, slot->stamp, past)) continue;
+        if (has_renewed && has_newer_entry(&shard, table->salt, slot->lo, slot->hi, slot->stamp, past))
+            continue;
         add_to_digest(sums, slot, slot->stamp);
     }
 }

@@ -1,5 +1,4 @@
-/* The judge's fast path: handles a small payload in one call, if all its chunks and events are new and
- * accepted. */
+/* The judge's fast path: judges a small payload in one call, if all of it is new and accepted. */
 #include "api/judge.h"
 
 /* Insert the events' ids into the deduplication table. If an id is already known or a shard is full, insert
@@ -9,7 +8,8 @@ static bool remember_ids(const uint8_t *payload, const tm_columns *columns, cons
     uint64_t lo[FRESH_EVENTS_MAX], hi[FRESH_EVENTS_MAX], fingerprints[FRESH_EVENTS_MAX];
     uint8_t wants[FRESH_EVENTS_MAX];
     int64_t originals[FRESH_EVENTS_MAX];
-    if (!tm_event_keys(payload, columns, slots, schemas, verdicts, wants, lo, hi, fingerprints)) return true;
+    if (!tm_event_id_keys(payload, columns, slots, schemas, verdicts, wants, lo, hi, fingerprints))
+        return true;
     int64_t judged = tm_judge_ids(ids, lo, hi, fingerprints, wants, 0, columns->events, context->base_offset,
         context->floor_offset, context->keep_offset, verdicts, originals);
     bool are_new = judged == columns->events;
@@ -18,7 +18,7 @@ static bool remember_ids(const uint8_t *payload, const tm_columns *columns, cons
     return are_new;
 }
 
-int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics,
+int64_t tm_judge_fresh_payload(const tm_judge *judge, const tm_payload_metrics *metrics,
     const tm_append_context *context, const tm_billings *billings, const uint8_t *payload, int64_t length) {
     tm_columns *columns = judge->columns;
     const int64_t *slots = metrics->slots;
@@ -39,10 +39,10 @@ int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics,
     memset(verdicts, ACCEPTED, (size_t)n);
     if (tm_judge_events(payload, columns, slots, metrics->schemas, context->append_ns, verdicts) != n)
         return 0;
-    if (tm_sealed_events(
+    if (tm_flag_sealed_events(
             payload, columns, slots, metrics->calendar, billings, context->sealing_ns, verdicts, is_sealed))
         return 0;
-    tm_time_range(payload, columns, context->append_ns, verdicts, judge->times);
+    tm_event_time_range(payload, columns, context->append_ns, verdicts, judge->times);
     if (judge->times[0] < context->earliest_ns) return 0;
     if (columns->encoding[COLUMN_ID] == PLAIN &&
         !remember_ids(payload, columns, slots, metrics->schemas, judge->ids, context, verdicts))

@@ -11,13 +11,13 @@
 
 enum { LINE_WORDS = 8, HASHES = 7, AHEAD = 16 /* prefetch distance, in events */ };
 
-static inline const uint64_t *line_of(const uint64_t *filter, uint64_t lines, uint64_t lo) {
+static inline const uint64_t *bloom_filter_line(const uint64_t *filter, uint64_t lines, uint64_t lo) {
     return filter + (((lo >> 32) * lines) >> 32) * LINE_WORDS;
 }
 
 void tm_fill_id_filter(uint64_t *filter, int64_t words, const tm_id *entries, int64_t count) {
     for (int64_t i = 0; i < count; i++) {
-        uint64_t *line = (uint64_t *)line_of(filter, (uint64_t)(words / LINE_WORDS), entries[i].lo);
+        uint64_t *line = (uint64_t *)bloom_filter_line(filter, (uint64_t)(words / LINE_WORDS), entries[i].lo);
         uint64_t rest = entries[i].hi;
         for (int k = 0; k < HASHES; k++, rest >>= 9) line[(rest & 511) >> 6] |= 1ull << (rest & 63);
     }
@@ -27,11 +27,12 @@ int64_t tm_pass_id_filter(const uint64_t *filter, int64_t words, const uint64_t 
     const uint64_t *keys_hi, const uint8_t *wants, int64_t count, int64_t *chosen) {
     uint64_t lines = (uint64_t)(words / LINE_WORDS);
     int64_t chosen_count = 0;
-    for (int64_t j = 0; j < min_i64(AHEAD, count); j++) TM_PREFETCH(line_of(filter, lines, keys_lo[j]));
+    for (int64_t j = 0; j < min_i64(AHEAD, count); j++)
+        TM_PREFETCH(bloom_filter_line(filter, lines, keys_lo[j]));
     for (int64_t i = 0; i < count; i++) {
-        if (i + AHEAD < count) TM_PREFETCH(line_of(filter, lines, keys_lo[i + AHEAD]));
+        if (i + AHEAD < count) TM_PREFETCH(bloom_filter_line(filter, lines, keys_lo[i + AHEAD]));
         if (!wants[i]) continue;
-        const uint64_t *line = line_of(filter, lines, keys_lo[i]);
+        const uint64_t *line = bloom_filter_line(filter, lines, keys_lo[i]);
         uint64_t rest = keys_hi[i];
         int k = 0;
         while (k < HASHES && ((line[(rest & 511) >> 6] >> (rest & 63)) & 1)) {
@@ -46,8 +47,7 @@ int64_t tm_pass_id_filter(const uint64_t *filter, int64_t words, const uint64_t 
 void tm_locate_ids(const uint64_t *fences, int64_t fence_count, const uint64_t *keys_lo,
     const int64_t *chosen, int64_t chosen_count, int64_t *blocks) {
     for (int64_t c = 0; c < chosen_count; c++) {
-        /* Keys are nearly uniform, so the search starts at the interpolated position and gallops from
-         * there. */
+        /* Keys are nearly uniform, so guess the position by interpolation, then search exponentially. */
         uint64_t lo = keys_lo[chosen[c]];
         int64_t guess = (int64_t)(((lo >> 32) * (uint64_t)fence_count) >> 32);
         int64_t low, high, step = 1;
@@ -76,8 +76,7 @@ void tm_locate_ids(const uint64_t *fences, int64_t fence_count, const uint64_t *
             else
                 high = middle;
         }
-        /* `low` is the first block that starts at or above the key. The key may also be in the previous
-         * block. */
+        /* `low` is the first block that starts at or above the key, but the block before may hold the key. */
         blocks[c] = max_i64(low - 1, 0);
     }
 }
@@ -87,13 +86,13 @@ typedef struct {
     int64_t offset;
     uint64_t fingerprint;
     int64_t original;
-} remembered;
+} id_lookup_result;
 
 /* Look up a key, starting at a block. Return -1 when done, or the number of a block whose checksum the caller
  * must verify first. */
-static int64_t look_up(
-    const tm_id_file *file, int64_t block, uint64_t lo, uint64_t hi, int64_t floor, remembered *found) {
-    *found = (remembered){-1, 0, -1};
+static int64_t look_up_id_in_file(
+    const tm_id_file *file, int64_t block, uint64_t lo, uint64_t hi, int64_t floor, id_lookup_result *found) {
+    *found = (id_lookup_result){-1, 0, -1};
     if (!file->verified[block]) return block;
     int64_t at = block * ID_BLOCK_ENTRIES;
     int64_t end = min_i64(at + ID_BLOCK_ENTRIES, file->count), high = end;
@@ -133,8 +132,8 @@ int64_t tm_judge_ids_in_file(const tm_id_file *file, const int64_t *blocks, cons
     int64_t chosen_count, int64_t floor_offset, uint8_t *verdicts, int64_t *originals, int64_t *unverified) {
     for (int64_t c = begin; c < chosen_count; c++) {
         int64_t i = chosen[c];
-        remembered found;
-        *unverified = look_up(file, blocks[c], keys_lo[i], keys_hi[i], floor_offset, &found);
+        id_lookup_result found;
+        *unverified = look_up_id_in_file(file, blocks[c], keys_lo[i], keys_hi[i], floor_offset, &found);
         if (*unverified >= 0) return c;
         if (found.offset < 0) continue;
         verdicts[i] = found.fingerprint == fingerprints[i] ? DUPLICATE : CONFLICT;

@@ -1,5 +1,4 @@
-/* Judges events one by one: validates their fields, finds sealed periods, and computes the keys of their
- * ids. */
+/* Judges events one by one: validates their fields, finds sealed periods, and hashes their ids. */
 #include "api/judge.h"
 #include "chunks/columns.h"
 #include "metrics/billings.h"
@@ -7,7 +6,7 @@
 #include <inttypes.h>
 #include <stdio.h>
 
-static int value_reason(const tm_metric *metric, int text_tag, int64_t value) {
+static int verdict_for_value(const tm_metric *metric, int text_tag, int64_t value) {
     bool is_unique = metric->aggregation == AGGREGATION_COUNT_UNIQUE;
     if (metric->aggregation == AGGREGATION_COUNT) return ACCEPTED;
     if (is_unique && metric->unique_type == UNIQUE_STRING)
@@ -18,23 +17,23 @@ static int value_reason(const tm_metric *metric, int text_tag, int64_t value) {
     return text_tag == TAG_U64 ? VALUE_OUT_OF_RANGE : ACCEPTED;
 }
 
-static int event_reason(const uint8_t *data, const tm_columns *columns, int64_t event, const int64_t *slots,
-    const tm_schemas *schemas, int64_t time_max) {
-    int64_t slot = slots[metric_of(data, columns, event)];
+static int verdict_for_event(const uint8_t *data, const tm_columns *columns, int64_t event,
+    const int64_t *slots, const tm_schemas *schemas, int64_t time_max) {
+    int64_t slot = slots[event_metric_index(data, columns, event)];
     if (slot < 0) return UNKNOWN_METRIC;
     const tm_metric *metric = &schemas->metrics[slot];
     if (metric->role != ROLE_USAGE) return LEDGER_METRIC;
-    int64_t operation = operation_of(data, columns, event);
+    int64_t operation = event_operation(data, columns, event);
     if (operation > OPERATION_REMOVE) return BAD_OPERATION;
     if (operation != OPERATION_NONE && metric->aggregation != AGGREGATION_COUNT_UNIQUE) return BAD_OPERATION;
-    int64_t time = sent_time_of(data, columns, event);
+    int64_t time = event_time_as_sent(data, columns, event);
     if (time != TIME_ABSENT) {
         if (time < 0) return TIME_BEFORE_EPOCH;
         if (time > time_max) return TIME_IN_FUTURE;
     }
-    span text = text_of(data, columns, event);
+    span text = event_text_span(data, columns, event);
     int text_tag = text.end > text.start ? data[text.start] : 0;
-    return value_reason(metric, text_tag, value_of(data, columns, event));
+    return verdict_for_value(metric, text_tag, event_value(data, columns, event));
 }
 
 int64_t tm_judge_events(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
@@ -42,36 +41,36 @@ int64_t tm_judge_events(const uint8_t *data, const tm_columns *columns, const in
     int64_t accepted = 0;
     for (int64_t i = 0; i < columns->events; i++) {
         if (verdicts[i] != ACCEPTED) continue;
-        verdicts[i] = (uint8_t)event_reason(data, columns, i, slots, schemas, append_ns + TIME_FUTURE_NS_MAX);
+        verdicts[i] =
+            (uint8_t)verdict_for_event(data, columns, i, slots, schemas, append_ns + TIME_FUTURE_NS_MAX);
         accepted += verdicts[i] == ACCEPTED;
     }
     return accepted;
 }
 
-int64_t tm_event_keys(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
+int64_t tm_event_id_keys(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
     const tm_schemas *schemas, const uint8_t *verdicts, uint8_t *wants, uint64_t *keys_lo, uint64_t *keys_hi,
     uint64_t *fingerprints) {
     int64_t count = 0;
     hashed_message waiting[HASH_LANES];
     for (int64_t i = 0; i < columns->events; i++) {
         wants[i] = 0;
-        span id = id_of(data, columns, i);
-        int64_t metric = slots[metric_of(data, columns, i)];
+        span id = event_id_span(data, columns, i);
+        int64_t metric = slots[event_metric_index(data, columns, i)];
         if (verdicts[i] != ACCEPTED || id.end == id.start || metric < 0) continue;
         waiting[count % HASH_LANES] = (hashed_message){
-            account_of(data, columns, i), schemas->uids[metric], data + id.start, id.end - id.start, i};
+            event_account(data, columns, i), schemas->uids[metric], data + id.start, id.end - id.start, i};
         if (++count % HASH_LANES == 0) blake2b_128_of_several(waiting, HASH_LANES, keys_lo, keys_hi);
-        uint64_t state = mix64((uint64_t)value_of(data, columns, i));
-        state = mix64(state ^ (uint64_t)sent_time_of(data, columns, i));
-        state = mix64(state + (uint64_t)operation_of(data, columns, i));
-        int64_t properties = properties_of(data, columns, i);
+        uint64_t state = mix64((uint64_t)event_value(data, columns, i));
+        state = mix64(state ^ (uint64_t)event_time_as_sent(data, columns, i));
+        state = mix64(state + (uint64_t)event_operation(data, columns, i));
+        int64_t properties = event_set_number(data, columns, i);
         if (properties > 0) {
-            span set = property_set_of(data, columns, properties);
+            span set = property_set_span(data, columns, properties);
             state = hash_bytes(data + set.start, set.end - set.start, state);
         }
-        span text = text_of(data, columns, i);
-        /* Hashing no empty text keeps the fingerprint the same whether or not the payload has a text column.
-         */
+        span text = event_text_span(data, columns, i);
+        /* An empty text is skipped, so the fingerprint is the same with or without a text column. */
         if (text.end > text.start) state = mix64(hash_bytes(data + text.start, text.end - text.start, state));
         fingerprints[i] = state;
         wants[i] = 1;
@@ -80,8 +79,8 @@ int64_t tm_event_keys(const uint8_t *data, const tm_columns *columns, const int6
     return count;
 }
 
-void tm_copy_keys(int64_t partition, const uint64_t *accounts, const uint64_t *uids, const int64_t *offsets,
-    int64_t count, uint64_t *keys_lo, uint64_t *keys_hi) {
+void tm_void_id_keys(int64_t partition, const uint64_t *accounts, const uint64_t *uids,
+    const int64_t *offsets, int64_t count, uint64_t *keys_lo, uint64_t *keys_hi) {
     for (int64_t i = 0; i < count; i++) {
         char id[48]; /* TAG_TEXT, then the id in the format of Python's `voids.id_of_copy` */
         int length = snprintf(id, sizeof id, "\x01%" PRId64 ":%" PRId64, partition, offsets[i]);
@@ -91,43 +90,44 @@ void tm_copy_keys(int64_t partition, const uint64_t *accounts, const uint64_t *u
     }
 }
 
-static inline bool is_past(int64_t end, int64_t grace, int64_t now) {
+static inline bool is_past_grace_period(int64_t end, int64_t grace, int64_t now) {
     return end < now && now - end > grace;
 }
 
-int64_t tm_sealed_events(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
+int64_t tm_flag_sealed_events(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
     const tm_schemas *schemas, const tm_billings *billings, int64_t sealing_ns, const uint8_t *verdicts,
     uint8_t *sealed) {
     int64_t count = 0;
     for (int64_t i = 0; i < columns->events; i++) {
         sealed[i] = 0;
         if (verdicts[i] != ACCEPTED) continue;
-        int64_t slot = slots[metric_of(data, columns, i)];
+        int64_t slot = slots[event_metric_index(data, columns, i)];
         int64_t grace = schemas->metrics[slot].grace_ns;
-        int64_t time = sent_time_of(data, columns, i);
+        int64_t time = event_time_as_sent(data, columns, i);
         if (grace < 0 || time == TIME_ABSENT) continue;
-        int64_t end = period_of(schemas, slot, time).end;
-        sealed[i] = is_past(end, grace, sealing_ns);
-        if (billings && schemas->metrics[slot].months == MONTHS_BILLED && is_past(time, grace, sealing_ns)) {
-            own_month own = month_at(billings, account_of(data, columns, i), time);
-            /* Setting a billing day doesn't reopen a period that had usage and was already sealed at that
-             * time. */
+        int64_t end = metric_period_at(schemas, slot, time).end;
+        sealed[i] = is_past_grace_period(end, grace, sealing_ns);
+        if (billings && schemas->metrics[slot].months == MONTHS_BILLED &&
+            is_past_grace_period(time, grace, sealing_ns)) {
+            own_month own = account_month_at(billings, event_account(data, columns, i), time);
+            /* A new billing day doesn't reopen a period that had usage and was sealed when it was set. */
             int64_t until_ns = own.is_own ? min_i64(own.set_ns, sealing_ns) : sealing_ns;
-            sealed[i] = is_past(own.month.end, grace, sealing_ns) || is_past(end, grace, until_ns);
+            sealed[i] = is_past_grace_period(own.month.end, grace, sealing_ns) ||
+                        is_past_grace_period(end, grace, until_ns);
         }
         count += sealed[i];
     }
     return count;
 }
 
-void tm_time_range(const uint8_t *data, const tm_columns *columns, int64_t append_ns, const uint8_t *verdicts,
-    int64_t *range) {
+void tm_event_time_range(const uint8_t *data, const tm_columns *columns, int64_t append_ns,
+    const uint8_t *verdicts, int64_t *range) {
     range[0] = range[1] = append_ns;
     if (columns->encoding[COLUMN_TIME] == ABSENT) return;
     bool has_any = false;
     for (int64_t i = 0; i < columns->events; i++) {
         if (verdicts[i] != ACCEPTED) continue;
-        int64_t time = time_of(data, columns, i, append_ns);
+        int64_t time = event_time(data, columns, i, append_ns);
         range[0] = has_any ? min_i64(range[0], time) : time;
         range[1] = has_any ? max_i64(range[1], time) : time;
         has_any = true;

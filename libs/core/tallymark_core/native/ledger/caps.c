@@ -20,16 +20,16 @@ typedef struct {
     int64_t length;
 } cap_text;
 
-static cap_text text_at(const tm_caps *caps, uint32_t position) {
+static cap_text count_text_at(const tm_caps *caps, uint32_t position) {
     if (position >= TEXT_SHARED) return (cap_text){position, NULL, 0};
     const uint8_t *at = caps->texts + position;
     return (cap_text){0, at + 2, at[0] | at[1] << 8};
 }
 
 static uint64_t count_hash(const tm_caps *caps, uint64_t account, tm_shape shape, cap_text value) {
-    uint64_t inner = fold_multiply(
+    uint64_t inner = multiply_and_xor(
         ((uint64_t)value.kind << 32 | (uint64_t)shape.checksum) ^ shape.lo ^ caps->seed, TM_GOLDEN);
-    uint64_t hash = fold_multiply(account ^ inner, TM_GOLDEN ^ (caps->seed | 1));
+    uint64_t hash = multiply_and_xor(account ^ inner, TM_GOLDEN ^ (caps->seed | 1));
     return value.kind ? hash : mix64(hash_bytes(value.bytes, value.length, hash));
 }
 
@@ -51,7 +51,7 @@ static tm_count *find_count(const tm_caps *caps, uint64_t account, tm_shape shap
     for (int64_t row; (row = next_match(&search)) >= 0;) {
         tm_count *count = &caps->counts[row];
         if (count->account == account && is_same_shape(shape_of(count), shape) &&
-            is_same_text(text_at(caps, count->text), value))
+            is_same_text(count_text_at(caps, count->text), value))
             return count;
     }
     return NULL;
@@ -81,12 +81,12 @@ static void write_count(const tm_caps *caps, int64_t offset, tm_count *count, tm
     count->tally = tally;
 }
 
-static bool has_space_for(const tm_caps *caps, int64_t counts) {
+static bool has_space_for_counts(const tm_caps *caps, int64_t counts) {
     const tm_cap_state *state = caps->state;
     return state->counts + counts <= caps->counts_capacity &&
            state->changes + counts <= caps->changes_capacity &&
            state->text_bytes + counts * (2 + PROPERTY_VALUE_BYTES_MAX) <= caps->texts_capacity &&
-           !is_full(&caps->index);
+           !is_index_full(&caps->index);
 }
 
 void tm_roll_back_counts(const tm_caps *caps, int64_t offset) {
@@ -113,10 +113,10 @@ int64_t tm_copy_counts(const tm_count *counts, const uint8_t *texts, const int64
 }
 
 int64_t tm_index_counts(const tm_caps *caps, int64_t row) {
-    for (; row < caps->state->counts && !is_full(&caps->index); row++) {
+    for (; row < caps->state->counts && !is_index_full(&caps->index); row++) {
         const tm_count *count = &caps->counts[row];
-        index_row(
-            &caps->index, count_hash(caps, count->account, shape_of(count), text_at(caps, count->text)), row);
+        index_row(&caps->index,
+            count_hash(caps, count->account, shape_of(count), count_text_at(caps, count->text)), row);
     }
     return row;
 }
@@ -139,7 +139,7 @@ uint64_t tm_digest_counts(const tm_count *counts, const uint8_t *texts, int64_t 
 bool tm_assign_caps(const tm_caps *caps, uint64_t account, int64_t feature, int64_t rule, int64_t until_ns) {
     cap_text assigned = {TEXT_ASSIGNED, NULL, 0};
     tm_count *count = find_count(caps, account, (tm_shape){feature, 0, 0}, assigned);
-    if (!count && !has_space_for(caps, 1)) return false;
+    if (!count && !has_space_for_counts(caps, 1)) return false;
     if (!count) count = new_count(caps, account, (tm_shape){feature, 0, 0}, assigned);
     count->tally =
         (tm_tally){.since_ns = until_ns, .end_ns = TIME_END, .used = caps->state->generation << 32 | rule};
@@ -147,7 +147,7 @@ bool tm_assign_caps(const tm_caps *caps, uint64_t account, int64_t feature, int6
 }
 
 /* Return the first of an account's cap rules, or NULL if Python has to assign them first. */
-static const tm_cap *rules_of(const tm_caps *caps, const tm_ledger *ledger, const feature_use *event) {
+static const tm_cap *find_cap_rules(const tm_caps *caps, const tm_ledger *ledger, const feature_use *event) {
     const tm_count *count = find_count(
         caps, event->account, (tm_shape){event->feature, 0, 0}, (cap_text){TEXT_ASSIGNED, NULL, 0});
     /* Every subscriber has a billing day, so this account has no plan. */
@@ -163,7 +163,7 @@ static const tm_cap *rules_of(const tm_caps *caps, const tm_ledger *ledger, cons
 /* ---------------------------------------------------------------- windows */
 
 static tm_interval month_window(const tm_ledger *ledger, const feature_use *event) {
-    own_month own = month_at(ledger->billings, event->account, event->append_ns);
+    own_month own = account_month_at(ledger->billings, event->account, event->append_ns);
     tm_interval calendar = ledger->features[event->feature].month;
     return own.is_own ? own.month : (tm_interval){calendar.start, min_i64(calendar.end, own.month.end)};
 }
@@ -172,16 +172,16 @@ static bool is_monthly(const tm_cap *rule) {
     return rule->window == WINDOW_MONTH || rule->window == WINDOW_PLAN_MONTH;
 }
 
-/* Return the window of a cap that contains an event's append time. A first-use window would start with the
- * event. */
+/* Return a cap's window that contains an event's append time. A first-use window starts at that time. */
 static tm_interval cap_window(
     const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const feature_use *event) {
     int64_t now = event->append_ns;
     if (rule->window == WINDOW_FIRST_USE) return (tm_interval){now, now + rule->length_ns};
     if (rule->window == WINDOW_MONTH) return month_window(ledger, event);
     if (rule->window == WINDOW_PLAN_MONTH) return rule->plan_month;
-    const int64_t *zone = zone_at(ledger->billings, event->account, now);
-    tm_interval days = local_days(zone ? zone : caps->zones + rule->zone, now, rule->window == WINDOW_WEEK);
+    const int64_t *zone = account_zone_at(ledger->billings, event->account, now);
+    tm_interval days =
+        local_day_or_week(zone ? zone : caps->zones + rule->zone, now, rule->window == WINDOW_WEEK);
     if (rule->window != WINDOW_CLOCK) return days;
     int64_t start = now - (now - days.start) % rule->length_ns;
     return (tm_interval){start, min_i64(start + rule->length_ns, days.end)};
@@ -194,7 +194,7 @@ static int64_t month_usage(const tm_ledger *ledger, const tm_cap *rule, const fe
     int64_t row = first < 0 ? -1 : tm_find_month(ledger, first, event->append_ns);
     if (row < 0) return 0;
     const tm_month *month = &ledger->months[row];
-    return clamped(to_wide(month->over) + (rule->is_of_overage ? 0 : to_wide(month->included)));
+    return clamp_to_int64(to_wide(month->over) + (rule->is_of_overage ? 0 : to_wide(month->included)));
 }
 
 static bool awaits_recount(const tm_ledger *ledger, const feature_use *event) {
@@ -202,7 +202,7 @@ static bool awaits_recount(const tm_ledger *ledger, const feature_use *event) {
     return first >= 0 && side_row_of(ledger, first)->recount.is_stale;
 }
 
-static bool is_running(
+static bool is_count_running(
     const tm_ledger *ledger, const tm_cap *rule, const feature_use *event, const tm_count *count) {
     if (!count || count->tally.end_ns <= event->append_ns) return false;
     if (rule->window == WINDOW_PLAN_MONTH) return count->tally.since_ns >= rule->plan_month.start;
@@ -211,20 +211,20 @@ static bool is_running(
 
 /* Return a rule's count for a dimension value, or NULL. A count from before rules version 13 is keyed only by
  * the shape's checksum, and is used until its window ends. */
-static tm_count *count_of(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+static tm_count *find_count_for_rule(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
     const feature_use *event, cap_text value) {
     tm_count *count = find_count(caps, event->account, rule->shape, value);
     if (count && count->tally.end_ns > event->append_ns) return count;
     tm_count *former = find_count(caps, event->account, (tm_shape){rule->shape.checksum, 0, 0}, value);
-    return is_running(ledger, rule, event, former) ? former : count;
+    return is_count_running(ledger, rule, event, former) ? former : count;
 }
 
 /* Return the current state of a count, which is empty once its window has ended. An unfiltered monthly cap
  * counts at least the month's usage in the ledger, which includes usage from before the cap was set. */
-static tm_tally tally_of(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+static tm_tally current_tally(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
     const feature_use *event, const tm_count *count) {
     bool is_of_month = rule->window == WINDOW_MONTH && !rule->per.end && !rule->where_key.end;
-    if (is_running(ledger, rule, event, count)) {
+    if (is_count_running(ledger, rule, event, count)) {
         tm_tally tally = count->tally;
         bool has_digest = rule->shape.lo || rule->shape.hi;
         if (has_digest && is_monthly(rule)) /* a new anchor may have moved the month's end */
@@ -238,9 +238,8 @@ static tm_tally tally_of(const tm_caps *caps, const tm_ledger *ledger, const tm_
     return (tm_tally){window.start, window.end, month_usage(ledger, rule, event)};
 }
 
-/* Whether an event, stored at `stored_ns`, has an event time too far before a count's window to be counted in
- * it. */
-static bool is_late(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+/* Whether an event, stored at `stored_ns`, happened too long before a count's window to be counted in it. */
+static bool is_too_late_for_window(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
     const feature_use *event, int64_t stored_ns, tm_tally tally) {
     if (event->time >= stored_ns - CAP_SLACK_NS) return false;
     int64_t start =
@@ -261,7 +260,7 @@ typedef struct {
 } property_sets;
 
 /* Return the value of an event's property, or TEXT_SHARED if the property is missing or empty. */
-static cap_text value_under(const property_sets *event, cap_text key) {
+static cap_text property_value(const property_sets *event, cap_text key) {
     for (int k = 0; k < 2; k++)
         for (int64_t position = event->set[k].start; position < event->set[k].end;) {
             const uint8_t *data = event->data[k];
@@ -274,7 +273,7 @@ static cap_text value_under(const property_sets *event, cap_text key) {
     return (cap_text){TEXT_SHARED, NULL, 0};
 }
 
-static int64_t amount_for(const tm_caps *caps, const tm_cap *rule, cap_text value) {
+static int64_t cap_amount_for_value(const tm_caps *caps, const tm_cap *rule, cap_text value) {
     if (value.kind) return rule->amount;
     for (int64_t low = rule->amounts.start, high = rule->amounts.end; low < high;) {
         int64_t middle = low + (high - low) / 2;
@@ -295,17 +294,17 @@ typedef struct {
     bool applies;
     bool lacks_dimension;
     cap_text value; /* the dimension value under which the event is counted */
-} match;
+} cap_match;
 
-static match match_of(const tm_caps *caps, const tm_cap *rule, const property_sets *sets) {
-    match found = {true, false, {TEXT_SHARED, NULL, 0}};
+static cap_match match_event_to_cap(const tm_caps *caps, const tm_cap *rule, const property_sets *sets) {
+    cap_match found = {true, false, {TEXT_SHARED, NULL, 0}};
     if (rule->where_key.end) {
-        cap_text value = value_under(sets, rule_text(caps, rule->where_key));
+        cap_text value = property_value(sets, rule_text(caps, rule->where_key));
         found.lacks_dimension = value.kind != 0;
         found.applies = found.lacks_dimension || is_same_text(value, rule_text(caps, rule->where_value));
     }
     if (rule->per.end) {
-        found.value = value_under(sets, rule_text(caps, rule->per));
+        found.value = property_value(sets, rule_text(caps, rule->per));
         found.lacks_dimension |= found.value.kind != 0;
     }
     return found;
@@ -313,75 +312,75 @@ static match match_of(const tm_caps *caps, const tm_cap *rule, const property_se
 
 /* Return how many distinct dimension values an account has used under a rule in the running window. Set
  * `count` to the row that stores this number, or NULL. */
-static tm_tally values_of(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+static tm_tally distinct_values_tally(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
     const feature_use *event, tm_count **count) {
-    *count = count_of(caps, ledger, rule, event, (cap_text){TEXT_VALUES, NULL, 0});
-    return tally_of(caps, ledger, rule, event, *count);
+    *count = find_count_for_rule(caps, ledger, rule, event, (cap_text){TEXT_VALUES, NULL, 0});
+    return current_tally(caps, ledger, rule, event, *count);
 }
 
 /* ---------------------------------------------------------------- judging and counting */
 
-/* Return the REFUSED_ reason for which a cap refuses an event, or 0. Set `tally` to the count that
- * decided. */
-static int64_t refusal_by(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
-    const feature_use *event, match found, tm_tally *tally) {
-    int64_t amount = amount_for(caps, rule, found.value);
+/* Return why a cap refuses an event (a REFUSED_ value), or 0. Set `tally` to the count that decided. */
+static int64_t cap_refusal_reason(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+    const feature_use *event, cap_match found, tm_tally *tally) {
+    int64_t amount = cap_amount_for_value(caps, rule, found.value);
     if (!found.applies || (rule->is_of_overage && event->added_overage == 0)) return 0;
     if (found.lacks_dimension && !rule->shares_missing) return REFUSED_MISSING;
     if (amount == UNLIMITED) return 0;
-    tm_count *count = rule->is_of_overage ? NULL : count_of(caps, ledger, rule, event, found.value);
-    *tally = tally_of(caps, ledger, rule, event, count);
-    if (is_late(caps, ledger, rule, event, event->append_ns, *tally)) return REFUSED_LATE;
+    tm_count *count =
+        rule->is_of_overage ? NULL : find_count_for_rule(caps, ledger, rule, event, found.value);
+    *tally = current_tally(caps, ledger, rule, event, count);
+    if (is_too_late_for_window(caps, ledger, rule, event, event->append_ns, *tally)) return REFUSED_LATE;
     if (rule->is_of_overage && event->time < tally->since_ns)
         return REFUSED_LATE; /* the overage would belong to an earlier month */
     wide cost = rule->is_of_overage ? event->added_overage : event->cost;
     if (cost > amount && !rule->is_of_overage) return REFUSED_TOO_LARGE;
     if (tally->used + cost > amount) return REFUSED_FULL;
-    if (found.value.kind || is_running(ledger, rule, event, count)) return 0;
-    *tally = values_of(caps, ledger, rule, event, &count);
+    if (found.value.kind || is_count_running(ledger, rule, event, count)) return 0;
+    *tally = distinct_values_tally(caps, ledger, rule, event, &count);
     return tally->used >= rule->values_max ? REFUSED_VALUES : 0;
 }
 
 /* Return what is left of a cap that has refused an event; -1 if the refusal isn't about amounts. */
-static int64_t left_of(
+static int64_t amount_left_of_cap(
     int64_t amount, const tm_cap *rule, const feature_use *event, int64_t reason, tm_tally tally) {
     if (reason != REFUSED_FULL && reason != REFUSED_TOO_LARGE) return -1;
     /* The overage of reservations and of earlier events in the payload isn't counted yet. */
     wide pending =
         rule->is_of_overage && event->added_overage > event->cost ? event->added_overage - event->cost : 0;
     wide left = (wide)amount - tally.used - pending;
-    return left > 0 ? clamped(left) : 0;
+    return left > 0 ? clamp_to_int64(left) : 0;
 }
 
-/* Return whether all caps allow an event. If not, `caps->state` describes the refusing cap with the latest
- * retry time. */
+/* Whether all caps allow an event. If not, `caps->state` describes the refusal that lasts longest. */
 static bool all_caps_allow(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
     const feature_use *event, const property_sets *sets) {
     tm_cap_state *state = caps->state;
     for (state->retry_ns = 0; rule->shape.checksum; rule++) {
         tm_tally tally = {0};
-        match found = match_of(caps, rule, sets);
-        int64_t reason = refusal_by(caps, ledger, rule, event, found, &tally);
+        cap_match found = match_event_to_cap(caps, rule, sets);
+        int64_t reason = cap_refusal_reason(caps, ledger, rule, event, found, &tally);
         int64_t retry_ns = reason == REFUSED_FULL || reason == REFUSED_VALUES ? tally.end_ns : TIME_END;
         if (!reason || retry_ns <= state->retry_ns) continue;
         state->rule = rule - caps->rules;
         state->reason = reason;
         state->retry_ns = retry_ns;
-        state->left = left_of(amount_for(caps, rule, found.value), rule, event, reason, tally);
+        state->left =
+            amount_left_of_cap(cap_amount_for_value(caps, rule, found.value), rule, event, reason, tally);
     }
     return state->retry_ns == 0;
 }
 
 /* Add an event to its count for a rule's shape. Return the count, and set `before` to its previous usage.
  * Return NULL if the event is late, or would exceed the limit on distinct values. */
-static tm_count *add_event(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+static tm_count *add_event_to_count(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
     const feature_use *event, cap_text value, int64_t *before) {
     tm_shape shape = rule->shape;
-    tm_count *count = count_of(caps, ledger, rule, event, value), *values;
-    tm_tally tally = tally_of(caps, ledger, rule, event, count);
-    if (is_late(caps, ledger, rule, event, event->append_ns, tally)) return NULL;
-    if (!value.kind && !is_running(ledger, rule, event, count)) {
-        tm_tally known = values_of(caps, ledger, rule, event, &values);
+    tm_count *count = find_count_for_rule(caps, ledger, rule, event, value), *values;
+    tm_tally tally = current_tally(caps, ledger, rule, event, count);
+    if (is_too_late_for_window(caps, ledger, rule, event, event->append_ns, tally)) return NULL;
+    if (!value.kind && !is_count_running(ledger, rule, event, count)) {
+        tm_tally known = distinct_values_tally(caps, ledger, rule, event, &values);
         if (known.used >= rule->values_max) return NULL;
         known.used += 1 + (rule->value_bytes ? value.length / rule->value_bytes : 0);
         if (!values) values = new_count(caps, event->account, shape, (cap_text){TEXT_VALUES, NULL, 0});
@@ -389,13 +388,13 @@ static tm_count *add_event(const tm_caps *caps, const tm_ledger *ledger, const t
     }
     if (!count) count = new_count(caps, event->account, shape, value);
     *before = tally.used;
-    tally.used = clamped(tally.used + event->cost);
+    tally.used = clamp_to_int64(tally.used + event->cost);
     write_count(caps, event->offset, count, tally);
     return count;
 }
 
 /* Count an alert against the account's daily limit of cap alerts. Return false if the limit is reached. */
-static bool add_alert(const tm_caps *caps, const tm_cap *rule, const feature_use *event) {
+static bool try_count_alert(const tm_caps *caps, const tm_cap *rule, const feature_use *event) {
     cap_text alerts = {TEXT_VALUES, NULL, 0};
     tm_count *count = find_count(caps, event->account, (tm_shape){0, 0, 0}, alerts);
     if (!count) count = new_count(caps, event->account, (tm_shape){0, 0, 0}, alerts);
@@ -407,13 +406,13 @@ static bool add_alert(const tm_caps *caps, const tm_cap *rule, const feature_use
     return true;
 }
 
-static void note_crossings(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+static void record_threshold_crossings(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
     const feature_use *event, const tm_count *count, int64_t before) {
-    int64_t amount = amount_for(caps, rule, text_at(caps, count->text));
+    int64_t amount = cap_amount_for_value(caps, rule, count_text_at(caps, count->text));
     for (int k = 0; amount > 0 && k < FEATURE_THRESHOLDS_MAX && rule->percents[k]; k++) {
         wide threshold = (wide)amount * rule->percents[k];
         if ((wide)before * 100 >= threshold || (wide)count->tally.used * 100 < threshold) continue;
-        if (rule->alerts_max && !add_alert(caps, rule, event)) return;
+        if (rule->alerts_max && !try_count_alert(caps, rule, event)) return;
         int64_t start = rule->window == WINDOW_FIRST_USE ? count->tally.since_ns
                                                          : cap_window(caps, ledger, rule, event).start;
         caps->crossings[caps->state->crossings++] = (tm_crossing){rule - caps->rules, count - caps->counts,
@@ -421,32 +420,32 @@ static void note_crossings(const tm_caps *caps, const tm_ledger *ledger, const t
     }
 }
 
-/* Count an event under all of an account's rules. Rules with the same shape are adjacent and use the same
- * count. */
-static void count_event(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+/* Count an event under all of an account's caps. Caps of the same shape are adjacent and use one count. */
+static void count_event_for_caps(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
     const feature_use *event, const property_sets *sets) {
     const tm_count *count = NULL;
     int64_t before = 0;
     for (tm_shape shape = {0, 0, 0}; rule->shape.checksum; shape = rule->shape, rule++) {
         if (rule->is_of_overage) continue;
         if (!is_same_shape(rule->shape, shape)) {
-            match found = match_of(caps, rule, sets);
-            count = found.applies ? add_event(caps, ledger, rule, event, found.value, &before) : NULL;
+            cap_match found = match_event_to_cap(caps, rule, sets);
+            count =
+                found.applies ? add_event_to_count(caps, ledger, rule, event, found.value, &before) : NULL;
         }
-        if (count && event->offset != TENTATIVE) note_crossings(caps, ledger, rule, event, count, before);
+        if (count && event->offset != TENTATIVE)
+            record_threshold_crossings(caps, ledger, rule, event, count, before);
     }
 }
 
-/* Find an account's rules, and check that there is space to count an event. Return 0, or a CAPS_NEED_
- * value. */
-static int64_t prepare(
+/* Find an account's cap rules, and check that an event's counts fit. Return 0, or a CAPS_NEED_ value. */
+static int64_t find_rules_and_check_space(
     const tm_caps *caps, const tm_ledger *ledger, const feature_use *event, const tm_cap **rules) {
-    *rules = rules_of(caps, ledger, event);
+    *rules = find_cap_rules(caps, ledger, event);
     if (!*rules) return CAPS_NEED_RULES;
     int64_t count = 0, alerts = 0;
     for (; (*rules)[count].shape.checksum; count++)
         alerts += (*rules)[count].alerts_max ? FEATURE_THRESHOLDS_MAX : 0;
-    bool has_space = has_space_for(caps, 2 * count + alerts) &&
+    bool has_space = has_space_for_counts(caps, 2 * count + alerts) &&
                      caps->state->crossings + count * FEATURE_THRESHOLDS_MAX <= caps->crossings_capacity;
     return has_space ? 0 : CAPS_NEED_SPACE;
 }
@@ -458,28 +457,30 @@ int64_t tm_judge_caps(
     feature_use event = {TENTATIVE, request.now_ns, request.time, request.account, request.feature,
         request.cost, {request.over}, 0, false, NULL};
     const tm_cap *rules;
-    int64_t need = prepare(caps, ledger, &event, &rules);
+    int64_t need = find_rules_and_check_space(caps, ledger, &event, &rules);
     if (need) return need;
     if (request.checks &&
         !all_caps_allow(caps, ledger, rules, &event, &(property_sets){{set}, {{0, length}}}))
         return CAPS_REFUSED;
-    if (request.counts) count_event(caps, ledger, rules, &event, &(property_sets){{set}, {{0, length}}});
+    if (request.counts)
+        count_event_for_caps(caps, ledger, rules, &event, &(property_sets){{set}, {{0, length}}});
     return 0;
 }
 
-int64_t tm_count_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
+int64_t tm_count_events_for_caps(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
     int64_t first, int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots,
     const uint8_t *others, int64_t length, const tm_ledger *ledger, const tm_caps *caps) {
     for (int64_t i = first; i < last; i++) {
         feature_use event;
         if (verdicts && verdicts[i] != ACCEPTED) continue;
-        if (!use_of(data, columns, i, base_offset, append_ns, slots, ledger, &event)) continue;
+        if (!read_feature_use(data, columns, i, base_offset, append_ns, slots, ledger, &event)) continue;
         if (event.source || event.cost <= 0 || caps->common[event.feature] < 0) continue;
         const tm_cap *rules;
-        caps->state->need = prepare(caps, ledger, &event, &rules);
+        caps->state->need = find_rules_and_check_space(caps, ledger, &event, &rules);
         if (caps->state->need) return i;
-        span own = property_set_of(data, columns, properties_of(data, columns, i));
-        count_event(caps, ledger, rules, &event, &(property_sets){{data, others}, {own, {0, length}}});
+        span own = property_set_span(data, columns, event_set_number(data, columns, i));
+        count_event_for_caps(
+            caps, ledger, rules, &event, &(property_sets){{data, others}, {own, {0, length}}});
     }
     return last;
 }
@@ -498,13 +499,14 @@ bool tm_correct_counts(const tm_caps *caps, const tm_ledger *ledger, int64_t fir
     while (rule[rules].shape.checksum) rules++;
     if (caps->state->changes + rules > caps->changes_capacity) return false;
     for (tm_shape shape = {0, 0, 0}; rule->shape.checksum; shape = rule->shape, rule++) {
-        match found = match_of(caps, rule, &(property_sets){{set}, {{0, length}}});
+        cap_match found = match_event_to_cap(caps, rule, &(property_sets){{set}, {{0, length}}});
         if (is_same_shape(rule->shape, shape) || !found.applies) continue;
-        tm_count *count = count_of(caps, ledger, rule, &event, found.value);
-        if (!is_running(ledger, rule, &event, count) || stored_ns < count->tally.since_ns) continue;
+        tm_count *count = find_count_for_rule(caps, ledger, rule, &event, found.value);
+        if (!is_count_running(ledger, rule, &event, count) || stored_ns < count->tally.since_ns) continue;
         tm_tally tally = count->tally;
-        tally.used = max_i64(clamped((wide)tally.used + request.cost), 0);
-        if (!is_late(caps, ledger, rule, &event, stored_ns, tally)) write_count(caps, offset, count, tally);
+        tally.used = max_i64(clamp_to_int64((wide)tally.used + request.cost), 0);
+        if (!is_too_late_for_window(caps, ledger, rule, &event, stored_ns, tally))
+            write_count(caps, offset, count, tally);
     }
     return true;
 }
@@ -513,9 +515,10 @@ void tm_read_cap(const tm_caps *caps, const tm_ledger *ledger, int64_t rule, uin
     int64_t feature, int64_t now, int64_t *found) {
     feature_use event = {.append_ns = now, .account = account, .feature = feature};
     const tm_cap *own = &caps->rules[rule];
-    const tm_count *count = count_of(caps, ledger, own, &event, (cap_text){TEXT_SHARED, NULL, 0});
-    tm_tally tally = tally_of(caps, ledger, own, &event, count);
+    const tm_count *count = find_count_for_rule(caps, ledger, own, &event, (cap_text){TEXT_SHARED, NULL, 0});
+    tm_tally tally = current_tally(caps, ledger, own, &event, count);
     found[0] = tally.used;
-    found[1] = own->window == WINDOW_FIRST_USE && !is_running(ledger, own, &event, count) ? 0 : tally.end_ns;
+    found[1] =
+        own->window == WINDOW_FIRST_USE && !is_count_running(ledger, own, &event, count) ? 0 : tally.end_ns;
     found[2] = is_monthly(own) ? cap_window(caps, ledger, own, &event).start : 0;
 }

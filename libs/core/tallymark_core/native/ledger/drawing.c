@@ -12,7 +12,7 @@
 
 /* ---------------------------------------------------------------- balances */
 
-static inline wide left_of(int64_t amount, const tm_window_usage *window) {
+static inline wide amount_left_in_window(int64_t amount, const tm_window_usage *window) {
     if (amount == UNLIMITED) return WIDE_UNLIMITED;
     wide left = (wide)amount - to_wide(window->used);
     return left > 0 ? left : 0;
@@ -27,12 +27,12 @@ static inline wide wide_amount(int64_t amount) {
 }
 
 static void add_to_balance(const tm_ledger *ledger, feature_balance *found, const tm_grant *grant) {
-    int64_t amount = amount_of(ledger, grant);
+    int64_t amount = grant_amount(ledger, grant);
     found->is_granted = true;
-    found->left = saturating_sum(found->left, left_of(amount, &grant->present));
+    found->left = saturating_sum(found->left, amount_left_in_window(amount, &grant->present));
     found->over += to_wide(grant->present.beyond);
-    found->overage_max = saturating_sum(found->overage_max, wide_amount(overage_max_of(ledger, grant)));
-    if (!recurs(grant)) return;
+    found->overage_max = saturating_sum(found->overage_max, wide_amount(grant_overage_max(ledger, grant)));
+    if (!is_recurring(grant)) return;
     found->included = saturating_sum(found->included, wide_amount(amount));
     found->used += to_wide(grant->present.used) + to_wide(grant->present.beyond);
     found->period_start = max_i64(found->period_start, grant->window_start);
@@ -41,7 +41,7 @@ static void add_to_balance(const tm_ledger *ledger, feature_balance *found, cons
     if (grant->window_end < grant->expires_ns) found->resets = min_i64(found->resets, grant->window_end);
 }
 
-feature_balance balance_of(
+feature_balance sum_feature_balance(
     const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now) {
     const tm_feature *allowance = &ledger->features[feature];
     feature_balance found = {.resets = TIME_END, .next_change = TIME_END};
@@ -49,24 +49,24 @@ feature_balance balance_of(
     bool is_replaced = false;
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
-        if (is_default(grant)) {
+        if (is_default_allowance(grant)) {
             default_grant = grant;
         } else if (is_in_force(grant, now)) {
             is_replaced |= replaces_default(grant);
-            found.is_stale |= now >= renewal_of(ledger, grant);
+            found.is_stale |= now >= grant_renewal_time(ledger, grant);
             found.next_change =
-                min_i64(found.next_change, min_i64(grant->expires_ns, terms_change_of(ledger, grant)));
+                min_i64(found.next_change, min_i64(grant->expires_ns, terms_change_time(ledger, grant)));
             add_to_balance(ledger, &found, grant);
         } else if (now < grant->starts_ns && grant->starts_ns < grant->expires_ns) {
             found.next_change = min_i64(found.next_change, grant->starts_ns);
         }
     }
     if (is_replaced || allowance->amount == NOTHING) return found;
-    if (default_grant && is_running(default_grant, allowance, now)) {
+    if (default_grant && is_default_window_current(default_grant, allowance, now)) {
         add_to_balance(ledger, &found, default_grant);
         return found;
     }
-    tm_grant unused = unused_default(ledger, feature);
+    tm_grant unused = unused_default_allowance(ledger, feature);
     found.is_stale |= allowance->tracks_usage && has_billing_day(ledger, account);
     add_to_balance(ledger, &found, &unused);
     return found;
@@ -75,11 +75,13 @@ feature_balance balance_of(
 void tm_read_balance(
     const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now, int64_t *balance) {
     feature_balance found =
-        balance_of(ledger, tm_first_grant(ledger, account, feature), account, feature, now);
-    balance[0] = !found.is_granted ? NOTHING : found.left >= WIDE_UNLIMITED ? UNLIMITED : clamped(found.left);
+        sum_feature_balance(ledger, tm_first_grant(ledger, account, feature), account, feature, now);
+    balance[0] = !found.is_granted              ? NOTHING
+                 : found.left >= WIDE_UNLIMITED ? UNLIMITED
+                                                : clamp_to_int64(found.left);
     balance[1] = found.is_stale ? now : found.resets;
-    balance[2] = clamped(found.over);
-    balance[3] = found.overage_max >= WIDE_UNLIMITED ? UNLIMITED : clamped(found.overage_max);
+    balance[2] = clamp_to_int64(found.over);
+    balance[3] = found.overage_max >= WIDE_UNLIMITED ? UNLIMITED : clamp_to_int64(found.overage_max);
 }
 
 void tm_read_balances(const tm_ledger *ledger, const uint64_t *accounts, const int64_t *features,
@@ -96,20 +98,20 @@ typedef struct {
     int64_t default_row; /* row of the default allowance; -1 if there is none, or a grant replaces it */
     int64_t in_force;    /* only the grants in force at this instant apply */
     bool has_tranches;   /* whether plan grants are drawn tranche by tranche */
-} chain;
+} drawable_grants;
 
-static bool needs_window(const tm_ledger *ledger, int64_t row) {
+static bool request_window_renewal(const tm_ledger *ledger, int64_t row) {
     ledger->counters->need = row;
     ledger->counters->need_ns = -1;
     return false;
 }
 
-static bool has_space(const tm_ledger *ledger, int64_t length) {
+static bool has_space_for_draw(const tm_ledger *ledger, int64_t length) {
     const tm_ledger_counters *counters = ledger->counters;
     /* Reserve one undo entry for each grant of the chain, and ten more: for a new grant row, window, month or
      * usage row, for overage, and for two alert checks. */
     return counters->changes + length + 10 <= ledger->changes_capacity &&
-           counters->grants < ledger->grants_capacity && !is_full(&ledger->index) &&
+           counters->grants < ledger->grants_capacity && !is_index_full(&ledger->index) &&
            counters->months < ledger->months_capacity &&
            counters->month_changes + 3 <= ledger->month_changes_capacity &&
            counters->usages < ledger->usages_capacity &&
@@ -118,9 +120,8 @@ static bool has_space(const tm_ledger *ledger, int64_t length) {
                ledger->pending_events_capacity;
 }
 
-/* Reset an account's default allowance to the feature's current window. Python's `GrantWindows.renewed` does
- * the same. */
-static void renew_default(const tm_ledger *ledger, const feature_use *event, int64_t row) {
+/* Reset an account's default allowance to the feature's current window, like `GrantWindows.renewed`. */
+static void renew_default_allowance(const tm_ledger *ledger, const feature_use *event, int64_t row) {
     const tm_feature *feature = &ledger->features[event->feature];
     tm_grant *default_grant = &ledger->grants[row];
     tm_save_grant(ledger, event->offset, row);
@@ -144,32 +145,33 @@ static void renew_default(const tm_ledger *ledger, const feature_use *event, int
 
 /* Find an account's grants, and make sure that each is in its latest window. Return false if Python first has
  * to grow a table or renew a window. */
-static bool find_chain(const tm_ledger *ledger, const feature_use *event, chain *found) {
+static bool find_drawable_grants(const tm_ledger *ledger, const feature_use *event, drawable_grants *found) {
     const tm_feature *feature = &ledger->features[event->feature];
     int64_t now = event->append_ns, default_row = -1, length = 0;
-    *found = (chain){tm_first_grant(ledger, event->account, event->feature), -1,
+    *found = (drawable_grants){tm_first_grant(ledger, event->account, event->feature), -1,
         feature->tracks_usage ? event->time : now, false};
     bool was_replaced = false, is_replaced = false;
     for (int64_t row = found->first; row >= 0; row = next_grant(ledger, row), length++) {
         const tm_grant *grant = &ledger->grants[row];
-        if (is_default(grant)) default_row = row;
-        if (is_default(grant) || now < grant->starts_ns) continue;
+        if (is_default_allowance(grant)) default_row = row;
+        if (is_default_allowance(grant) || now < grant->starts_ns) continue;
         was_replaced |= replaces_default(grant) && is_in_force(grant, found->in_force);
         is_replaced |= replaces_default(grant) && is_in_force(grant, now);
-        bool is_over = min_i64(now, grant->expires_ns - 1) >= renewal_of(ledger, grant);
-        if (is_over && (feature->tracks_usage || is_in_force(grant, now))) return needs_window(ledger, row);
+        bool is_over = min_i64(now, grant->expires_ns - 1) >= grant_renewal_time(ledger, grant);
+        if (is_over && (feature->tracks_usage || is_in_force(grant, now)))
+            return request_window_renewal(ledger, row);
     }
-    if (!has_space(ledger, length)) return false;
+    if (!has_space_for_draw(ledger, length)) return false;
     bool has_default = feature->amount != NOTHING && !(was_replaced && is_replaced);
     if (default_row < 0 && (has_default || (feature->tracks_usage && found->first < 0))) {
-        default_row = tm_add_default(ledger, event->account, event->feature, event->offset);
+        default_row = tm_add_default_allowance(ledger, event->account, event->feature, event->offset);
         if (found->first < 0) found->first = default_row;
     }
     if (!has_default) return true;
-    if (!is_running(&ledger->grants[default_row], feature, now)) {
+    if (!is_default_window_current(&ledger->grants[default_row], feature, now)) {
         if (feature->tracks_usage && has_billing_day(ledger, event->account))
-            return needs_window(ledger, default_row);
-        renew_default(ledger, event, default_row);
+            return request_window_renewal(ledger, default_row);
+        renew_default_allowance(ledger, event, default_row);
     }
     if (!was_replaced) found->default_row = default_row;
     return true;
@@ -188,36 +190,36 @@ typedef struct {
     int64_t seniority;
 } grant_window;
 
-static inline bool applies(const tm_grant *grant, int64_t row, chain grants) {
-    return is_default(grant) ? row == grants.default_row : is_in_force(grant, grants.in_force);
+static inline bool grant_applies(const tm_grant *grant, int64_t row, drawable_grants grants) {
+    return is_default_allowance(grant) ? row == grants.default_row : is_in_force(grant, grants.in_force);
 }
 
-static grant_window grant_window_of(const tm_ledger *ledger, int64_t row, int64_t time) {
+static grant_window grant_window_at(const tm_ledger *ledger, int64_t row, int64_t time) {
     tm_grant *grant = &ledger->grants[row];
     if (time >= grant->window_start) {
         int64_t end = min_i64(grant->window_end, grant->expires_ns);
-        return (grant_window){row, &grant->present, amount_of(ledger, grant), end, end, grant->starts_ns};
+        return (grant_window){row, &grant->present, grant_amount(ledger, grant), end, end, grant->starts_ns};
     }
     tm_side_row *side_row = side_row_of(ledger, row);
     int64_t end = grant->window_start;
     if (time >= end - side_row->past_ns)
         return (grant_window){row, &side_row->past, side_row->past_amount, end, end, grant->starts_ns};
-    return (grant_window){.row = row, .amount = amount_of(ledger, grant)};
+    return (grant_window){.row = row, .amount = grant_amount(ledger, grant)};
 }
 
-static inline bool is_in_tranches(const tm_ledger *ledger, int64_t row) {
+static inline bool is_drawn_by_tranches(const tm_ledger *ledger, int64_t row) {
     return ledger->grants[row].every & EVERY_PLAN && ledger->grants[row].window_start >= ledger->tranches_ns;
 }
 
 /* Enable drawing by tranches for an event of the running interval, if several grants apply. Return false if
  * Python has to compute the tranches first. */
-static bool find_tranches(const tm_ledger *ledger, const feature_use *event, chain *grants) {
+static bool enable_tranches(const tm_ledger *ledger, const feature_use *event, drawable_grants *grants) {
     int64_t count = 0;
     bool lacks_tranches = false;
     for (int64_t row = grants->first; row >= 0; row = next_grant(ledger, row)) {
-        if (!applies(&ledger->grants[row], row, *grants)) continue;
+        if (!grant_applies(&ledger->grants[row], row, *grants)) continue;
         count++;
-        lacks_tranches |= is_in_tranches(ledger, row) &&
+        lacks_tranches |= is_drawn_by_tranches(ledger, row) &&
                           (row >= ledger->tranche_start_count || !ledger->tranche_starts[row]);
     }
     grants->has_tranches = count > 1;
@@ -237,16 +239,17 @@ static void narrow_to_tranche(const tm_ledger *ledger, grant_window *one) {
 }
 
 /* Compare two grants by window end, seniority and offset, as Python's `draw_order.Rank` does. */
-static bool ranks_before(const tm_ledger *ledger, grant_window one, grant_window other) {
+static bool grant_ranks_before(const tm_ledger *ledger, grant_window one, grant_window other) {
     if (one.end != other.end) return one.end < other.end;
     if (one.seniority != other.seniority) return one.seniority < other.seniority;
     return ledger->grants[one.row].offset < ledger->grants[other.row].offset;
 }
 
 /* Whether one grant is drawn on before another. The order is that of Python's `draw_order.split_cost`. */
-static bool is_before(const tm_ledger *ledger, grant_window one, grant_window other) {
+static bool is_drawn_before(const tm_ledger *ledger, grant_window one, grant_window other) {
     if (other.row < 0) return true;
-    return one.expires != other.expires ? one.expires < other.expires : ranks_before(ledger, one, other);
+    return one.expires != other.expires ? one.expires < other.expires
+                                        : grant_ranks_before(ledger, one, other);
 }
 
 /* Whether overage is recorded on one grant rather than another. With usage tracking, recurring grants are
@@ -255,65 +258,67 @@ static bool is_preferred_for_overage(const tm_ledger *ledger, grant_window one, 
     if (other.row < 0) return true;
     const tm_grant *a = &ledger->grants[one.row], *b = &ledger->grants[other.row];
     if (ledger->features[a->feature].tracks_usage) {
-        if (recurs(a) != recurs(b)) return recurs(a);
-        bool is_soft = overage_max_of(ledger, a) != 0;
-        if (is_soft != (overage_max_of(ledger, b) != 0)) return is_soft;
+        if (is_recurring(a) != is_recurring(b)) return is_recurring(a);
+        bool is_soft = grant_overage_max(ledger, a) != 0;
+        if (is_soft != (grant_overage_max(ledger, b) != 0)) return is_soft;
     }
-    return ranks_before(ledger, one, other);
+    return grant_ranks_before(ledger, one, other);
 }
 
 /* Draw a cost from the grants in order, and return the uncovered rest, which is overage. If `month` isn't
  * NULL, add the part drawn from one-time grants to `month->prepaid`. */
-static wide draw(
-    const tm_ledger *ledger, const feature_use *event, chain grants, wide cost, tm_month *month) {
+static wide draw_from_grants(
+    const tm_ledger *ledger, const feature_use *event, drawable_grants grants, wide cost, tm_month *month) {
     while (cost > 0) {
         /* `next` is the grant to draw on, and `overage_grant` the grant that records any overage. */
         grant_window next = {.row = -1}, overage_grant = {.row = -1};
         for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
-            if (!applies(&ledger->grants[row], row, grants)) continue;
-            grant_window one = grant_window_of(ledger, row, event->time);
+            if (!grant_applies(&ledger->grants[row], row, grants)) continue;
+            grant_window one = grant_window_at(ledger, row, event->time);
             if (!one.window) continue;
-            if (grants.has_tranches && is_in_tranches(ledger, row)) narrow_to_tranche(ledger, &one);
+            if (grants.has_tranches && is_drawn_by_tranches(ledger, row)) narrow_to_tranche(ledger, &one);
             if (is_preferred_for_overage(ledger, one, overage_grant)) overage_grant = one;
-            if (left_of(one.amount, one.window) > 0 && is_before(ledger, one, next)) next = one;
+            if (amount_left_in_window(one.amount, one.window) > 0 && is_drawn_before(ledger, one, next))
+                next = one;
         }
         if (overage_grant.row < 0) break;
         tm_save_grant(ledger, event->offset, next.row < 0 ? overage_grant.row : next.row);
         if (next.row < 0) {
-            add_to(&overage_grant.window->beyond, cost);
+            add_to_total(&overage_grant.window->beyond, cost);
             break;
         }
-        wide left = left_of(next.amount, next.window), part = cost < left ? cost : left;
-        add_to(&next.window->used, part);
+        wide left = amount_left_in_window(next.amount, next.window), part = cost < left ? cost : left;
+        add_to_total(&next.window->used, part);
         cost -= part;
-        if (month && !recurs(&ledger->grants[next.row])) month->prepaid = clamped(month->prepaid + part);
+        if (month && !is_recurring(&ledger->grants[next.row]))
+            month->prepaid = clamp_to_int64(month->prepaid + part);
     }
     return cost;
 }
 
 /* Whether a late event falls into a window of an unlimited grant that is too old to be known. */
-static bool was_unlimited(const tm_ledger *ledger, const feature_use *event, chain grants) {
+static bool was_window_unlimited(const tm_ledger *ledger, const feature_use *event, drawable_grants grants) {
     for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
-        if (!applies(&ledger->grants[row], row, grants)) continue;
-        grant_window one = grant_window_of(ledger, row, event->time);
+        if (!grant_applies(&ledger->grants[row], row, grants)) continue;
+        grant_window one = grant_window_at(ledger, row, event->time);
         if (!one.window && one.amount == UNLIMITED) return true;
     }
     return false;
 }
 
-/* If no grant was in force for an event, extend the month's `bare` range to its offset: no window records its
- * overage. */
-static void note_if_ungranted(
-    const tm_ledger *ledger, const feature_use *event, chain grants, tm_month *month) {
+/* If no grant was in force for an event, no window records its overage. Extend the month's `bare` range of
+ * offsets to include the event. */
+static void record_if_no_grant_applies(
+    const tm_ledger *ledger, const feature_use *event, drawable_grants grants, tm_month *month) {
     for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row))
-        if (applies(&ledger->grants[row], row, grants)) return;
+        if (grant_applies(&ledger->grants[row], row, grants)) return;
     if (month->bare.end == 0) month->bare.start = event->event_offset;
     month->bare.end = event->event_offset + 1;
 }
 
 /* Copy the feature's current default amount to the account's default allowance row. It becomes `past_amount`
  * when the window resets. */
-static void note_amount(const tm_ledger *ledger, const feature_use *event, int64_t default_row) {
+static void update_default_amount(const tm_ledger *ledger, const feature_use *event, int64_t default_row) {
     const tm_feature *feature = &ledger->features[event->feature];
     if (default_row < 0 ||
         (ledger->grants[default_row].amount == feature->amount && ledger->grants[default_row].terms))
@@ -323,15 +328,15 @@ static void note_amount(const tm_ledger *ledger, const feature_use *event, int64
     ledger->grants[default_row].terms = (uint32_t)feature->rule;
 }
 
-/* Return the last time at which one of a chain's grants, one of its windows or the default allowance
- * changed. */
-static int64_t last_change(const tm_ledger *ledger, const feature_use *event, chain grants) {
+/* Return when one of a chain's grants, one of its windows or the default allowance last changed. */
+static int64_t last_chain_change_time(
+    const tm_ledger *ledger, const feature_use *event, drawable_grants grants) {
     int64_t now = event->append_ns;
     int64_t found = max_i64(
         ledger->features[event->feature].changed_ns, side_row_of(ledger, grants.first)->recount.changed_ns);
     for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
-        if (is_default(grant) ? row != grants.default_row : now < grant->starts_ns) continue;
+        if (is_default_allowance(grant) ? row != grants.default_row : now < grant->starts_ns) continue;
         found = max_i64(found, grant->expires_ns <= now ? grant->expires_ns : grant->window_start);
         found = max_i64(found, grant->starts_ns);
     }
@@ -340,52 +345,52 @@ static int64_t last_change(const tm_ledger *ledger, const feature_use *event, ch
 
 /* Whether the account's overage is payable: a soft limit applies outside a trial. Python's
  * `account_grants.is_payable` has the same rule. */
-static bool is_payable(const tm_ledger *ledger, chain grants) {
+static bool is_overage_payable(const tm_ledger *ledger, drawable_grants grants) {
     for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
         bool is_trial = (grant->every & EVERY_PLAN) && grant->terms;
-        if (applies(grant, row, grants) && overage_max_of(ledger, grant) && !is_trial) return true;
+        if (grant_applies(grant, row, grants) && grant_overage_max(ledger, grant) && !is_trial) return true;
     }
     return false;
 }
 
-/* Draw for an event of a feature that keeps usage rows for recounts. Return false if Python has to act first
- * (see `find_chain`). */
-static bool draw_recounted(const tm_ledger *ledger, const feature_use *event, chain grants) {
-    int64_t since = last_change(ledger, event, grants), month_row = -1;
+/* Draw the cost of an event whose feature keeps usage rows for recounts. Return false if Python has to act
+ * first (see `find_drawable_grants`). */
+static bool draw_with_usage_rows(const tm_ledger *ledger, const feature_use *event, drawable_grants grants) {
+    int64_t since = last_chain_change_time(ledger, event, grants), month_row = -1;
     if (event->source == 0 && event->time >= since) {
-        month_row = month_of(ledger, event, grants.first);
+        month_row = find_or_add_month(ledger, event, grants.first);
         if (month_row < 0) return false;
         tm_interval month = ledger->months[month_row].period;
         since = event->append_ns < month.end ? max_i64(since, month.start) : TIME_END;
     }
     bool is_running = month_row >= 0 && event->time >= since;
     bool is_stale = side_row_of(ledger, grants.first)->recount.is_stale;
-    if (is_running && !is_stale && !find_tranches(ledger, event, &grants)) return false;
-    int64_t row = is_running ? running_usage(ledger, event, grants.first, since)
-                             : usage_of(ledger, event, grants.first);
+    if (is_running && !is_stale && !enable_tranches(ledger, event, &grants)) return false;
+    int64_t row = is_running ? running_usage_row(ledger, event, grants.first, since)
+                             : find_or_add_usage_row(ledger, event, grants.first);
     if (row < 0) return false;
-    note_amount(ledger, event, grants.default_row);
+    update_default_amount(ledger, event, grants.default_row);
     bool has_thresholds = ledger->features[event->feature].thresholds_hash != 0;
     if (has_thresholds) check_alerts(ledger, event, grants.first, true);
     if (!is_running || is_stale) {
-        add_to_usage(ledger, event, row, 0);
+        add_to_usage_row(ledger, event, row, 0);
         if (event->is_staged) return true;
-        make_stale(ledger, event->offset, grants.first);
+        flag_chain_stale(ledger, event->offset, grants.first);
         /* This draw is provisional until the recount, but the alert thresholds need it. */
-        draw(ledger, event, grants, event->cost, NULL);
+        draw_from_grants(ledger, event, grants, event->cost, NULL);
         return true;
     }
-    wide over = draw(ledger, event, grants, event->cost, NULL);
-    add_to_usage(ledger, event, row, over);
+    wide over = draw_from_grants(ledger, event, grants, event->cost, NULL);
+    add_to_usage_row(ledger, event, row, over);
     tm_save_month(ledger, event->offset, month_row);
     tm_month *month = &ledger->months[month_row];
-    add_to(&month->included, event->cost - over);
+    add_to_total(&month->included, event->cost - over);
     if (over) {
-        add_to(&month->over, over);
-        int64_t hard = is_payable(ledger, grants) ? 0 : (int64_t)over;
+        add_to_total(&month->over, over);
+        int64_t hard = is_overage_payable(ledger, grants) ? 0 : (int64_t)over;
         int64_t withheld = event->time >= ledger->features[event->feature].withholds_ns ? hard : 0;
-        month->hard = clamped((wide)month->hard + hard);
+        month->hard = clamp_to_int64((wide)month->hard + hard);
         if (withheld) ledger->usages[row].is_withheld = 1;
         tm_queue_overage(
             ledger, event->offset, event->account, event->feature, event->time, (int64_t)over, withheld);
@@ -394,30 +399,30 @@ static bool draw_recounted(const tm_ledger *ledger, const feature_use *event, ch
     return true;
 }
 
-/* Draw an event's cost. Return false if Python has to act first (see `find_chain`). */
+/* Draw an event's cost. Return false if Python has to act first (see `find_drawable_grants`). */
 static bool draw_event(const tm_ledger *ledger, feature_use *event) {
     const tm_feature *feature = &ledger->features[event->feature];
     if (feature->tracks_usage) {
         event->time = min_i64(event->time, event->append_ns);
     }
-    chain grants;
-    if (!find_chain(ledger, event, &grants)) return false;
-    if (feature->is_recounted) return draw_recounted(ledger, event, grants);
+    drawable_grants grants;
+    if (!find_drawable_grants(ledger, event, &grants)) return false;
+    if (feature->is_recounted) return draw_with_usage_rows(ledger, event, grants);
     if (!feature->tracks_usage) {
-        draw(ledger, event, grants, event->cost, NULL);
+        draw_from_grants(ledger, event, grants, event->cost, NULL);
         return true;
     }
-    int64_t row = month_of(ledger, event, grants.first);
+    int64_t row = find_or_add_month(ledger, event, grants.first);
     if (row < 0) return false;
-    note_amount(ledger, event, grants.default_row);
+    update_default_amount(ledger, event, grants.default_row);
     if (feature->thresholds_hash) check_alerts(ledger, event, grants.first, true);
     tm_save_month(ledger, event->offset, row);
     tm_month *month = &ledger->months[row];
-    bool is_covered = event->time < event->append_ns && was_unlimited(ledger, event, grants);
-    wide over = is_covered ? 0 : draw(ledger, event, grants, event->cost, month);
-    if (over) note_if_ungranted(ledger, event, grants, month);
-    add_to(&month->included, event->cost - over);
-    add_to(&month->over, over);
+    bool is_covered = event->time < event->append_ns && was_window_unlimited(ledger, event, grants);
+    wide over = is_covered ? 0 : draw_from_grants(ledger, event, grants, event->cost, month);
+    if (over) record_if_no_grant_applies(ledger, event, grants, month);
+    add_to_total(&month->included, event->cost - over);
+    add_to_total(&month->over, over);
     if (over)
         tm_queue_overage(
             ledger, event->offset, event->account, event->feature, event->time, (int64_t)over, 0);
@@ -434,27 +439,27 @@ bool tm_draw_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, in
 bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t source, int64_t cost,
     int64_t time, int64_t offset, int64_t append_ns) {
     feature_use event = {offset, append_ns, time, account, feature, cost, {offset}, source, false, NULL};
-    chain grants;
-    if (!find_chain(ledger, &event, &grants)) return false;
-    int64_t row = usage_of(ledger, &event, grants.first);
+    drawable_grants grants;
+    if (!find_drawable_grants(ledger, &event, &grants)) return false;
+    int64_t row = find_or_add_usage_row(ledger, &event, grants.first);
     if (row < 0) return false;
-    add_to_usage(ledger, &event, row, 0);
-    make_stale(ledger, offset, grants.first);
+    add_to_usage_row(ledger, &event, row, 0);
+    flag_chain_stale(ledger, offset, grants.first);
     return true;
 }
 
-bool tm_find_changes(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset,
+bool tm_find_grant_change_times(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset,
     int64_t append_ns, int64_t *instants) {
     feature_use event = {offset, append_ns, append_ns, account, feature, 0, {offset}, 0, false, NULL};
-    chain grants;
-    if (!find_chain(ledger, &event, &grants)) return false;
-    feature_balance found = balance_of(ledger, grants.first, account, feature, append_ns);
-    instants[0] = last_change(ledger, &event, grants);
+    drawable_grants grants;
+    if (!find_drawable_grants(ledger, &event, &grants)) return false;
+    feature_balance found = sum_feature_balance(ledger, grants.first, account, feature, append_ns);
+    instants[0] = last_chain_change_time(ledger, &event, grants);
     instants[1] = min_i64(found.resets, found.next_change);
     return true;
 }
 
-int64_t tm_last_change(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now) {
+int64_t tm_last_grant_change_time(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now) {
     int64_t first = tm_first_grant(ledger, account, feature);
     if (first < 0) return 0;
     int64_t found =
@@ -462,7 +467,7 @@ int64_t tm_last_change(const tm_ledger *ledger, uint64_t account, int64_t featur
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
         int64_t instants[] = {
-            grant->starts_ns, grant->expires_ns, grant->window_start, renewal_of(ledger, grant)};
+            grant->starts_ns, grant->expires_ns, grant->window_start, grant_renewal_time(ledger, grant)};
         for (size_t k = 0; k < sizeof instants / sizeof *instants; k++)
             if (instants[k] <= now) found = max_i64(found, instants[k]);
     }
@@ -474,9 +479,9 @@ int64_t tm_check_alerts(const tm_ledger *ledger, const uint64_t *accounts, int64
     for (; first < last; first++) {
         feature_use event = {
             offset, append_ns, append_ns, accounts[first], feature, 0, {offset}, 0, false, NULL};
-        chain grants;
+        drawable_grants grants;
         if (tm_first_grant(ledger, event.account, feature) < 0) continue;
-        if (!find_chain(ledger, &event, &grants)) break;
+        if (!find_drawable_grants(ledger, &event, &grants)) break;
         check_alerts(ledger, &event, grants.first, arms);
     }
     return first;
@@ -484,8 +489,7 @@ int64_t tm_check_alerts(const tm_ledger *ledger, const uint64_t *accounts, int64
 
 /* ---------------------------------------------------------------- the cost of events */
 
-/* Compare a string in a payload with a string in `ledger->texts`: by length, then by bytes, as `value_rates`
- * is sorted. */
+/* Compare a payload's string with one in `ledger->texts`, in `value_rates` order: by length, then bytes. */
 static int compare_texts(
     const uint8_t *data, span text, const tm_ledger *ledger, int64_t start, int64_t end) {
     int64_t length = text.end - text.start;
@@ -493,7 +497,7 @@ static int compare_texts(
     return length ? memcmp(data + text.start, ledger->texts + start, (size_t)length) : 0;
 }
 
-int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger) {
+int64_t rate_for_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger) {
     for (int64_t low = rule->first_value_rate, high = rule->end_value_rate; low < high;) {
         int64_t middle = low + (high - low) / 2;
         const tm_value_rate *entry = &ledger->value_rates[middle];
@@ -507,33 +511,34 @@ int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, cons
     return rule->rate;
 }
 
-static int64_t rate_of(const uint8_t *data, const tm_columns *columns, int64_t event, const tm_draw *rule,
+static int64_t event_rate(const uint8_t *data, const tm_columns *columns, int64_t event, const tm_draw *rule,
     const tm_ledger *ledger) {
     if (rule->first_value_rate == rule->end_value_rate) return rule->rate;
-    span set = property_set_of(data, columns, properties_of(data, columns, event));
+    span set = property_set_span(data, columns, event_set_number(data, columns, event));
     for (int64_t position = set.start; position < set.end;) {
         property found = property_at(data, position);
         if (compare_texts(data, found.key, ledger, rule->key_start, rule->key_end) == 0)
-            return rate_of_value(data, found.value, rule, ledger);
+            return rate_for_value(data, found.value, rule, ledger);
         position = found.value.end;
     }
     return rule->rate;
 }
 
-bool use_of(const uint8_t *data, const tm_columns *columns, int64_t position, int64_t base_offset,
+bool read_feature_use(const uint8_t *data, const tm_columns *columns, int64_t position, int64_t base_offset,
     int64_t append_ns, const int64_t *slots, const tm_ledger *ledger, feature_use *event) {
-    const tm_draw *newest = &ledger->draws[slots[metric_of(data, columns, position)]], *rule = newest;
-    int64_t time = time_of(data, columns, position, append_ns);
+    const tm_draw *newest = &ledger->draws[slots[event_metric_index(data, columns, position)]],
+                  *rule = newest;
+    int64_t time = event_time(data, columns, position, append_ns);
     while (time < rule->since_ns) rule = &ledger->draws[rule->earlier];
     if (rule->feature < 0) return false;
-    int64_t rate = rate_of(data, columns, position, rule, ledger);
+    int64_t rate = event_rate(data, columns, position, rule, ledger);
     *event = (feature_use){
         .offset = base_offset,
         .append_ns = append_ns,
         .time = time,
-        .account = account_of(data, columns, position),
+        .account = event_account(data, columns, position),
         .feature = rule->feature,
-        .cost = (wide)rate * (rule->counts ? 1 : value_of(data, columns, position)),
+        .cost = (wide)rate * (rule->counts ? 1 : event_value(data, columns, position)),
         .event_offset = base_offset + position,
         .source = newest->source,
         .is_staged = newest->is_staged,
@@ -548,9 +553,9 @@ int64_t tm_cost_of_events(const uint8_t *data, const tm_columns *columns, const 
     for (int64_t i = first; i < last; i++) {
         feature_use event;
         if (verdicts && verdicts[i] != ACCEPTED) continue;
-        if (!use_of(data, columns, i, 0, append_ns, slots, ledger, &event)) continue;
+        if (!read_feature_use(data, columns, i, 0, append_ns, slots, ledger, &event)) continue;
         if (event.account == account && event.feature == feature && event.cost > 0)
-            cost = clamped(cost + event.cost);
+            cost = clamp_to_int64(cost + event.cost);
     }
     return cost;
 }
@@ -563,9 +568,9 @@ int64_t tm_draw_events(const uint8_t *data, const tm_columns *columns, const uin
     for (; i < last; i++) {
         feature_use event;
         if (verdicts && verdicts[i] != ACCEPTED) continue;
-        if (!use_of(data, columns, i, base_offset, append_ns, slots, ledger, &event)) continue;
+        if (!read_feature_use(data, columns, i, base_offset, append_ns, slots, ledger, &event)) continue;
         if (event.cost > 0 && ledger->features[event.feature].tracks_usage)
-            event.cost = clamped(event.cost) - (kept ? kept[i] : 0);
+            event.cost = clamp_to_int64(event.cost) - (kept ? kept[i] : 0);
         event.indexes = &indexes;
         if (event.cost > 0 && !draw_event(ledger, &event)) break;
     }

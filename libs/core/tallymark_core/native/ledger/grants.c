@@ -6,8 +6,8 @@
 #include "ledger/ledger.h"
 
 static uint64_t chain_hash(const tm_ledger *ledger, uint64_t account, uint64_t feature) {
-    uint64_t inner = fold_multiply(feature ^ ledger->seed, TM_GOLDEN);
-    return fold_multiply(account ^ inner, TM_GOLDEN ^ (ledger->seed | 1));
+    uint64_t inner = multiply_and_xor(feature ^ ledger->seed, TM_GOLDEN);
+    return multiply_and_xor(account ^ inner, TM_GOLDEN ^ (ledger->seed | 1));
 }
 
 int64_t tm_first_grant(const tm_ledger *ledger, uint64_t account, int64_t feature) {
@@ -31,8 +31,7 @@ void tm_allocate_side_row(const tm_ledger *ledger, int64_t row) {
     if (!ledger->side_row_index[row]) ledger->side_row_index[row] = (uint32_t)++ledger->counters->side_rows;
 }
 
-/* Write a grant and its side row. An unchanged side row isn't written, so its page may never need physical
- * memory. */
+/* Write a grant, and its side row if that has changed: a page that is never written needs no memory. */
 static void put_grant(const tm_ledger *ledger, int64_t row, const tm_whole_grant *whole) {
     ledger->grants[row] = whole->grant;
     if (memcmp(side_row_of(ledger, row), &whole->side_row, sizeof whole->side_row) == 0) return;
@@ -67,7 +66,7 @@ int64_t add_grant(const tm_ledger *ledger, int64_t offset, const tm_whole_grant 
     return row;
 }
 
-int64_t tm_add_default(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset) {
+int64_t tm_add_default_allowance(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset) {
     tm_grant made = {
         .account = account, .feature = (uint32_t)feature, .every = EVERY_DEFAULT, .expires_ns = TIME_END};
     return add_grant(ledger, offset, &(tm_whole_grant){.grant = made});
@@ -75,23 +74,23 @@ int64_t tm_add_default(const tm_ledger *ledger, uint64_t account, int64_t featur
 
 /* ---------------------------------------------------------------- granting */
 
-static inline bool makes_grant(const uint8_t *data, const tm_columns *columns, int64_t event) {
-    span id = id_of(data, columns, event);
-    return id.end > id.start && value_of(data, columns, event) >= 0;
+static inline bool is_valid_grant_event(const uint8_t *data, const tm_columns *columns, int64_t event) {
+    span id = event_id_span(data, columns, event);
+    return id.end > id.start && event_value(data, columns, event) >= 0;
 }
 
-static tm_grant grant_of(const uint8_t *data, const tm_columns *columns, int64_t event,
+static tm_grant grant_from_event(const uint8_t *data, const tm_columns *columns, int64_t event,
     const tm_grant *pattern, const tm_ledger *ledger) {
     tm_grant grant = *pattern;
-    grant.account = account_of(data, columns, event);
-    span id = id_of(data, columns, event);
+    grant.account = event_account(data, columns, event);
+    span id = event_id_span(data, columns, event);
     uint64_t uid = ledger->features[grant.feature].uid;
     tm_key key = blake2b_128(grant.account, uid, data + id.start, id.end - id.start);
     grant.id_lo = key.lo;
     grant.id_hi = key.hi;
-    int64_t value = value_of(data, columns, event);
+    int64_t value = event_value(data, columns, event);
     if (grant.amount != UNLIMITED) grant.amount = value;
-    span set = property_set_of(data, columns, properties_of(data, columns, event));
+    span set = property_set_span(data, columns, event_set_number(data, columns, event));
     grant.terms = (uint32_t)mix64(hash_bytes(data + set.start, set.end - set.start, mix64((uint64_t)value)));
     return grant;
 }
@@ -100,13 +99,12 @@ void tm_judge_grants(const uint8_t *data, const tm_columns *columns, const int64
     const int64_t *pattern_of, int64_t count, const tm_whole_grant *patterns, const tm_ledger *ledger,
     uint8_t *verdicts) {
     for (int64_t i = 0; i < count; i++) {
-        if (!makes_grant(data, columns, events[i])) {
+        if (!is_valid_grant_event(data, columns, events[i])) {
             verdicts[events[i]] = INVALID_GRANT;
             continue;
         }
-        tm_grant grant = grant_of(data, columns, events[i], &patterns[pattern_of[i]].grant, ledger);
-        /* A grant that expires before it starts is invalid, unless the loop below finds that its id exists
-         * already. */
+        tm_grant grant = grant_from_event(data, columns, events[i], &patterns[pattern_of[i]].grant, ledger);
+        /* A grant that expires before it starts is invalid, unless the loop below finds its id in use. */
         if (grant.expires_ns <= grant.starts_ns) verdicts[events[i]] = INVALID_GRANT;
         int64_t row = tm_first_grant(ledger, grant.account, grant.feature);
         for (; row >= 0; row = next_grant(ledger, row)) {
@@ -125,11 +123,11 @@ int64_t tm_make_grants(const uint8_t *data, const tm_columns *columns, const int
     for (; done < count; done++) {
         if (counters->grants >= ledger->grants_capacity || counters->changes + 3 > ledger->changes_capacity)
             break;
-        if (is_full(&ledger->index)) break;
-        if (!makes_grant(data, columns, events[done])) continue;
+        if (is_index_full(&ledger->index)) break;
+        if (!is_valid_grant_event(data, columns, events[done])) continue;
         tm_whole_grant made = patterns[pattern_of[done]];
         tm_grant *grant = &made.grant;
-        *grant = grant_of(data, columns, events[done], grant, ledger);
+        *grant = grant_from_event(data, columns, events[done], grant, ledger);
         grant->offset = base_offset + events[done];
         if (grant->window_end < TIME_END && ledger->features[grant->feature].tracks_usage &&
             has_billing_day(ledger, grant->account)) {
@@ -143,13 +141,13 @@ int64_t tm_make_grants(const uint8_t *data, const tm_columns *columns, const int
         if (!feature->is_recounted) continue;
         int64_t first = tm_first_grant(ledger, grant->account, grant->feature);
         if (grant->starts_ns < feature->unmeasured_ns || tm_has_usage_from(ledger, first, grant->starts_ns))
-            make_stale(ledger, base_offset, first);
+            flag_chain_stale(ledger, base_offset, first);
     }
     return done;
 }
 
 int64_t tm_index_grants(const tm_ledger *ledger, int64_t row) {
-    for (; row < ledger->counters->grants && !is_full(&ledger->index); row++) link_grant(ledger, row);
+    for (; row < ledger->counters->grants && !is_index_full(&ledger->index); row++) link_grant(ledger, row);
     return row;
 }
 
@@ -173,7 +171,7 @@ void tm_roll_back_grants(const tm_ledger *ledger, int64_t offset) {
     }
 }
 
-int64_t tm_earlier_grants(const tm_ledger *ledger, int64_t offset, tm_grant *copy) {
+int64_t tm_roll_back_grant_copy(const tm_ledger *ledger, int64_t offset, tm_grant *copy) {
     int64_t count = ledger->counters->grants;
     for (int64_t i = ledger->counters->changes - 1; i >= 0 && ledger->changes[i].offset >= offset; i--) {
         const tm_grant_change *change = &ledger->changes[i];

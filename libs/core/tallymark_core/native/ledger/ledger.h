@@ -14,7 +14,7 @@
 
 typedef struct usage_indexes usage_indexes;
 
-/* What one event costs of a feature. */
+/* One event's use of a feature, with its cost. */
 typedef struct {
     int64_t offset; /* offset of the record */
     int64_t append_ns;
@@ -26,7 +26,7 @@ typedef struct {
         int64_t event_offset;
         int64_t added_overage; /* for a check against caps: the overage that the event would add */
     };
-    int64_t source; /* as in `tm_usage` */
+    int64_t source; /* 0, or the slot of a load's metric plus one */
     bool is_staged;
     usage_indexes *indexes; /* shared by the events of one call; may be NULL */
 } feature_use;
@@ -46,8 +46,7 @@ typedef struct {
     int64_t next_change;  /* the next time at which a grant starts, expires or changes its terms */
 } feature_balance;
 
-/* Whether the entry at index `hint` of an undo log with `count` entries already saves this row for this
- * record. */
+/* Whether entry `hint` of an undo log with `count` entries already saves this row for this record. */
 #define IS_SAVED(changes, count, hint, record_offset, row_number) \
     ((hint) < (count) && (changes)[hint].row == (row_number) && (changes)[hint].offset == (record_offset))
 
@@ -61,11 +60,11 @@ static inline int64_t next_grant(const tm_ledger *ledger, int64_t row) {
     return (int64_t)ledger->grants[row].next - 1;
 }
 
-static inline int64_t first_usage(const tm_ledger *ledger, int64_t first) {
+static inline int64_t first_usage_row(const tm_ledger *ledger, int64_t first) {
     return (int64_t)side_row_of(ledger, first)->recount.usage - 1;
 }
 
-static inline int64_t next_usage(const tm_ledger *ledger, int64_t row) {
+static inline int64_t next_usage_row(const tm_ledger *ledger, int64_t row) {
     return (int64_t)ledger->usages[row].next - 1;
 }
 
@@ -77,11 +76,11 @@ static inline bool is_in_force(const tm_grant *grant, int64_t time) {
     return grant->starts_ns <= time && time < grant->expires_ns;
 }
 
-static inline int64_t clamped(wide number) {
+static inline int64_t clamp_to_int64(wide number) {
     return number > INT64_MAX ? INT64_MAX : (int64_t)number;
 }
 
-static inline void add_to(tm_total *total, wide number) {
+static inline void add_to_total(tm_total *total, wide number) {
     *total = to_total(to_wide(*total) + number);
 }
 
@@ -92,20 +91,19 @@ static inline bool has_billing_day(const tm_ledger *ledger, uint64_t account) {
 /* Add a grant, and return its row. The caller has reserved space for it and for two undo entries. */
 int64_t add_grant(const tm_ledger *ledger, int64_t offset, const tm_whole_grant *whole);
 
-feature_balance balance_of(
+feature_balance sum_feature_balance(
     const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now);
 
 /* Return the rate for one value of the dimension on which a metric's rate depends. */
-int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger);
+int64_t rate_for_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger);
 
-/* Fill `event` with the feature and the cost of a payload's event. Return false if the event draws on no
- * feature. */
-bool use_of(const uint8_t *data, const tm_columns *columns, int64_t position, int64_t base_offset,
+/* Fill `event` with the feature and the cost of a payload's event. Return false if it draws on no feature. */
+bool read_feature_use(const uint8_t *data, const tm_columns *columns, int64_t position, int64_t base_offset,
     int64_t append_ns, const int64_t *slots, const tm_ledger *ledger, feature_use *event);
 
 /* Return the row of the account's month that contains an event's time, adding it if possible. Return -1 if
  * Python has to add it (`counters->need`). */
-int64_t month_of(const tm_ledger *ledger, const feature_use *event, int64_t first);
+int64_t find_or_add_month(const tm_ledger *ledger, const feature_use *event, int64_t first);
 
 /* Check one chain's alert thresholds, as `tm_check_alerts` describes. Its windows are already renewed to the
  * append time. */
@@ -114,23 +112,23 @@ void check_alerts(const tm_ledger *ledger, const feature_use *event, int64_t fir
 /* Set `found` to the interval around `time` in which none of a chain's grants, windows or months changes. The
  * chain's windows are already renewed to the append time. Return false if Python has to supply boundary rules
  * first. */
-bool interval_of(const tm_ledger *ledger, int64_t first, int64_t time, tm_interval *found);
+bool find_usage_interval(const tm_ledger *ledger, int64_t first, int64_t time, tm_interval *found);
 
-/* Invalidate a chain's boundary rules when it gets its first usage row from a partial load, which adds
- * boundaries. */
-void forget_boundaries(const tm_ledger *ledger, int64_t first, int64_t source);
+/* Invalidate a chain's boundary rules when it gets its first usage row from a load that counts only in some
+ * periods: such a load adds boundaries. */
+void forget_boundary_rules(const tm_ledger *ledger, int64_t first, int64_t source);
 
 /* Find or create the usage row for an event. Return -1 if Python has to supply boundary rules first
  * (`counters->need`). */
-int64_t usage_of(const tm_ledger *ledger, const feature_use *event, int64_t first);
+int64_t find_or_add_usage_row(const tm_ledger *ledger, const feature_use *event, int64_t first);
 
 /* Find or create the usage row of the running interval, which started at `since`. */
-int64_t running_usage(const tm_ledger *ledger, const feature_use *event, int64_t first, int64_t since);
+int64_t running_usage_row(const tm_ledger *ledger, const feature_use *event, int64_t first, int64_t since);
 
 /* Add an event's cost, of which `over` is overage, to a usage row. */
-void add_to_usage(const tm_ledger *ledger, const feature_use *event, int64_t row, wide over);
+void add_to_usage_row(const tm_ledger *ledger, const feature_use *event, int64_t row, wide over);
 
 /* Flag a chain as needing a recount. The caller has reserved space for one undo entry. */
-void make_stale(const tm_ledger *ledger, int64_t offset, int64_t first);
+void flag_chain_stale(const tm_ledger *ledger, int64_t offset, int64_t first);
 
 #endif

@@ -7,16 +7,16 @@
 #include <stdlib.h>
 
 #define SLOTS 4096    /* a power of two; at most half are used */
-#define LONG_WALKS 24 /* long walks of one list, after which sorting it pays off */
+#define LONG_WALKS 24 /* the number of long walks of one list after which sorting it pays off */
 
-static usage_index *slot_of(const usage_indexes *indexes, int64_t first) {
+static usage_index *find_index_slot(const usage_indexes *indexes, int64_t first) {
     uint64_t slot = mix64((uint64_t)first) % SLOTS;
     while (indexes->slots[slot].chain && indexes->slots[slot].chain != first + 1) slot = (slot + 1) % SLOTS;
     return &indexes->slots[slot];
 }
 
-usage_index *index_of(const usage_indexes *indexes, int64_t first) {
-    usage_index *index = indexes && indexes->slots ? slot_of(indexes, first) : NULL;
+usage_index *find_usage_index(const usage_indexes *indexes, int64_t first) {
+    usage_index *index = indexes && indexes->slots ? find_index_slot(indexes, first) : NULL;
     return index && index->entries ? index : NULL;
 }
 
@@ -31,7 +31,7 @@ void free_indexes(usage_indexes *indexes) {
     free(indexes->slots);
 }
 
-int64_t entries_until(const usage_index *index, int64_t time) {
+int64_t count_entries_until(const usage_index *index, int64_t time) {
     int64_t low = 0;
     for (int64_t high = index->count; low < high;) {
         int64_t middle = low + (high - low) / 2;
@@ -43,7 +43,7 @@ int64_t entries_until(const usage_index *index, int64_t time) {
     return low;
 }
 
-void insert_entry(usage_index *index, int64_t position, usage_entry entry) {
+void insert_index_entry(usage_index *index, int64_t position, usage_entry entry) {
     if (index->count == index->capacity) {
         drop_index(index);
         return;
@@ -59,25 +59,26 @@ static int compare_entries(const void *one, const void *other) {
     return (a > b) - (a < b);
 }
 
-void note_long_walk(usage_indexes *indexes, const tm_ledger *ledger, int64_t first, int64_t source) {
+void count_long_walk(usage_indexes *indexes, const tm_ledger *ledger, int64_t first, int64_t source) {
     if (indexes && !indexes->slots) indexes->slots = calloc(SLOTS, sizeof(usage_index));
     if (!indexes || !indexes->slots) return;
-    usage_index *index = slot_of(indexes, first);
+    usage_index *index = find_index_slot(indexes, first);
     if (!index->chain && indexes->count >= SLOTS / 2) return;
     indexes->count += !index->chain;
     index->chain = first + 1;
     if (index->entries || ++index->walks < LONG_WALKS) return;
     int64_t capacity = LONG_WALKS, count = 0;
-    for (int64_t row = first_usage(ledger, first); row >= 0; row = next_usage(ledger, row)) capacity += 2;
+    for (int64_t row = first_usage_row(ledger, first); row >= 0; row = next_usage_row(ledger, row))
+        capacity += 2;
     usage_entry *entries = malloc((size_t)capacity * sizeof *entries);
     if (!entries) return;
-    for (int64_t row = first_usage(ledger, first); row >= 0; row = next_usage(ledger, row)) {
+    for (int64_t row = first_usage_row(ledger, first); row >= 0; row = next_usage_row(ledger, row)) {
         const tm_usage *usage = &ledger->usages[row];
         if (usage->source == source && usage->period.start < usage->period.end)
             entries[count++] = (usage_entry){usage->period, row};
     }
     qsort(entries, (size_t)count, sizeof *entries, compare_entries);
-    *index = (usage_index){first + 1, 0, source, entries, count, capacity, first_usage(ledger, first)};
+    *index = (usage_index){first + 1, 0, source, entries, count, capacity, first_usage_row(ledger, first)};
     for (int64_t i = 1; i < index->count; i++) /* with overlapping rows, only a walk finds the right row */
         if (index->entries[i - 1].period.end > index->entries[i].period.start) drop_index(index);
 }

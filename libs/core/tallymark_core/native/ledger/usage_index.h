@@ -4,14 +4,14 @@
 
 #include "ledger/ledger.h"
 
-#define LONG_WALK 128 /* rows visited, from which a walk counts as long */
+#define LONG_WALK 128 /* a walk of a list counts as long if it visits this many rows */
 
 typedef struct {
     tm_interval period;
     int64_t row;
 } usage_entry;
 
-/* The usage rows of one chain and source that have a non-empty interval, sorted by time. */
+/* The usage rows of one chain and `source` that have a non-empty interval, sorted by time. */
 typedef struct {
     int64_t chain; /* the chain's first grant, plus one; 0: the slot is empty */
     int64_t walks; /* long walks since the index was last dropped */
@@ -28,17 +28,16 @@ struct usage_indexes {
 };
 
 /* Return the index of the chain whose first grant is `first`, or NULL. `indexes` may be NULL. */
-usage_index *index_of(const usage_indexes *indexes, int64_t first);
+usage_index *find_usage_index(const usage_indexes *indexes, int64_t first);
 
-/* Count a long walk of a chain's usage rows, and build an index once such walks are frequent. `indexes` may
- * be NULL. */
-void note_long_walk(usage_indexes *indexes, const tm_ledger *ledger, int64_t first, int64_t source);
+/* Count a long walk of a chain's usage rows, and index them after many such walks. `indexes` may be NULL. */
+void count_long_walk(usage_indexes *indexes, const tm_ledger *ledger, int64_t first, int64_t source);
 
 /* Return the number of entries that start at or before `time`. */
-int64_t entries_until(const usage_index *index, int64_t time);
+int64_t count_entries_until(const usage_index *index, int64_t time);
 
 /* Insert an entry at a position. If the index is full, drop the index instead. */
-void insert_entry(usage_index *index, int64_t position, usage_entry entry);
+void insert_index_entry(usage_index *index, int64_t position, usage_entry entry);
 
 void drop_index(usage_index *index);
 

@@ -64,7 +64,7 @@ void tm_drop_month(const tm_ledger *ledger, int64_t offset, int64_t row) {
     ledger->months[row] = ledger->months[last];
 }
 
-int64_t month_of(const tm_ledger *ledger, const feature_use *event, int64_t first) {
+int64_t find_or_add_month(const tm_ledger *ledger, const feature_use *event, int64_t first) {
     int64_t row = tm_find_month(ledger, first, event->time);
     if (row >= 0) return row;
     tm_interval month = ledger->features[event->feature].month;
@@ -75,7 +75,7 @@ int64_t month_of(const tm_ledger *ledger, const feature_use *event, int64_t firs
     return -1;
 }
 
-int64_t tm_earlier_months(const tm_ledger *ledger, int64_t offset, tm_month *months) {
+int64_t tm_roll_back_months(const tm_ledger *ledger, int64_t offset, tm_month *months) {
     int64_t count = ledger->counters->months;
     for (int64_t i = ledger->counters->month_changes - 1; i >= 0 && ledger->month_changes[i].offset >= offset;
         i--) {
@@ -121,23 +121,22 @@ static void queue_alert(const tm_ledger *ledger, const feature_use *event, const
         .value = threshold,
         .feature = (uint32_t)event->feature,
         .kind = kind,
-        .used = clamped(found->used),
-        .included = clamped(found->included),
-        .left = clamped(found->left),
+        .used = clamp_to_int64(found->used),
+        .included = clamp_to_int64(found->included),
+        .left = clamp_to_int64(found->left),
         .period = found->period,
     };
 }
 
 /* ---------------------------------------------------------------- alert thresholds */
 
-static uint32_t percent_of(const feature_balance *found) {
+static uint32_t percent_used(const feature_balance *found) {
     if (found->included == 0 || found->included >= WIDE_UNLIMITED) return 0;
     wide percent = found->used * 100 / found->included;
     return percent > UINT32_MAX ? UINT32_MAX : (uint32_t)percent;
 }
 
-/* Re-arm the alert thresholds that the account is no longer past, because of a new window or a larger
- * amount. */
+/* Re-arm the alert thresholds that the account is below again, after a new window or a larger amount. */
 static void rearm_thresholds(
     tm_alert_state *alerts, const feature_balance *found, uint32_t percent, int64_t left) {
     bool is_new = found->period_start != alerts->period_start;
@@ -148,7 +147,7 @@ static void rearm_thresholds(
 
 /* Return the default allowance if, since the last alert check, it has resumed a window that a grant had
  * interrupted. Otherwise return NULL. */
-static const tm_grant *resumed_default(const tm_ledger *ledger, int64_t first, int64_t now) {
+static const tm_grant *resumed_default_allowance(const tm_ledger *ledger, int64_t first, int64_t now) {
     const tm_grant *default_grant = NULL;
     bool was_replaced = false;
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
@@ -167,10 +166,11 @@ static const tm_grant *resumed_default(const tm_ledger *ledger, int64_t first, i
 
 void check_alerts(const tm_ledger *ledger, const feature_use *event, int64_t first, bool arms) {
     const tm_feature *feature = &ledger->features[event->feature];
-    feature_balance found = balance_of(ledger, first, event->account, event->feature, event->append_ns);
+    feature_balance found =
+        sum_feature_balance(ledger, first, event->account, event->feature, event->append_ns);
     tm_alert_state alerts = side_row_of(ledger, first)->alerts;
-    uint32_t percent = percent_of(&found);
-    int64_t left = clamped(found.left);
+    uint32_t percent = percent_used(&found);
+    int64_t left = clamp_to_int64(found.left);
     if (alerts.thresholds_hash == 0) {
         alerts.percent_high = percent;
         alerts.left_low = left;
@@ -178,13 +178,14 @@ void check_alerts(const tm_ledger *ledger, const feature_use *event, int64_t fir
         rearm_thresholds(&alerts, &found, percent, left);
     }
     wide earlier = 0; /* usage of a resumed default allowance, whose alerts were already raised */
-    const tm_grant *default_grant =
-        found.period_start < alerts.period_start ? resumed_default(ledger, first, event->append_ns) : NULL;
+    const tm_grant *default_grant = found.period_start < alerts.period_start
+                                        ? resumed_default_allowance(ledger, first, event->append_ns)
+                                        : NULL;
     if (default_grant && feature->amount > 0) {
         earlier = to_wide(default_grant->present.used);
         feature_balance alone = {
             .included = feature->amount, .used = earlier + to_wide(default_grant->present.beyond)};
-        alerts.percent_high = (uint32_t)max_i64(alerts.percent_high, min_i64(percent, percent_of(&alone)));
+        alerts.percent_high = (uint32_t)max_i64(alerts.percent_high, min_i64(percent, percent_used(&alone)));
     }
     for (int k = 0; k < FEATURE_THRESHOLDS_MAX; k++)
         if (alerts.percent_high < feature->percents[k] && feature->percents[k] <= percent)
@@ -198,8 +199,8 @@ void check_alerts(const tm_ledger *ledger, const feature_use *event, int64_t fir
     alerts.left = left;
     alerts.period_start = found.period_start;
     alerts.thresholds_hash = (uint32_t)feature->thresholds_hash;
-    /* A reset crosses no threshold. But it re-arms thresholds, which a later start or expiry of a grant may
-     * cross. */
+    /* A grant's reset crosses no threshold. But it re-arms thresholds, and the later start or expiry of a
+     * grant may cross those. */
     alerts.due_ns = found.next_change == TIME_END ? 0 : min_i64(found.next_change, found.resets);
     if (alerts.due_ns) ledger->counters->due_ns = min_i64(ledger->counters->due_ns, alerts.due_ns);
     if (memcmp(&alerts, &side_row_of(ledger, first)->alerts, sizeof alerts) == 0) return;

@@ -17,7 +17,7 @@ static inline tm_total to_total(wide number) {
 
 enum { QUOTIENT_SCALE = 1000000 }; /* see `tallymark_protocol.arithmetic.quotients` */
 
-static inline bool is_over_time(int64_t aggregation) {
+static inline bool is_time_weighted(int64_t aggregation) {
     return aggregation == AGGREGATION_TIME_SUM || aggregation == AGGREGATION_TIME_AVERAGE;
 }
 
@@ -45,7 +45,7 @@ typedef struct {
 
 /* Return the total that is compared with a metric's thresholds. Time-weighted totals depend on the clock, so
  * the leader computes them instead (fold/reached_totals.c). */
-static inline wide total_of(int64_t aggregation, event_stats of) {
+static inline wide total_from_stats(int64_t aggregation, event_stats of) {
     switch ((enum tm_aggregation)aggregation) { /* the cast makes the compiler warn of a missing case */
         case AGGREGATION_COUNT: return of.count;
         case AGGREGATION_SUM: return to_wide(of.sum);
@@ -61,18 +61,18 @@ static inline wide total_of(int64_t aggregation, event_stats of) {
 }
 
 /* Return the sort key by which accounts are ranked: the total, but with more precision for an average. */
-static inline wide rank_of(int64_t aggregation, event_stats of) {
+static inline wide ranking_key(int64_t aggregation, event_stats of) {
     if (aggregation == AGGREGATION_AVERAGE && of.count > 0) return scaled_average(to_wide(of.sum), of.count);
-    return total_of(aggregation, of);
+    return total_from_stats(aggregation, of);
 }
 
-static inline void add_moment(tm_moment_sum *sum, tm_moment_sum more) {
+static inline void add_to_moment_sum(tm_moment_sum *sum, tm_moment_sum more) {
     unsigned __int128 low = (unsigned __int128)sum->mid << 64 | sum->lo;
     unsigned __int128 added = low + ((unsigned __int128)more.mid << 64 | more.lo);
     *sum = (tm_moment_sum){(uint64_t)added, (uint64_t)(added >> 64), sum->hi + more.hi + (added < low)};
 }
 
-static inline tm_moment_sum moment_of(int64_t value, int64_t time) {
+static inline tm_moment_sum value_times_time(int64_t value, int64_t time) {
     wide product = (wide)value * time;
     return (tm_moment_sum){(uint64_t)product, (uint64_t)(product >> 64), (uint64_t)(product >> 127)};
 }

@@ -10,7 +10,7 @@
 #define MARGIN_NS (3 * DAY_S * SECOND_NS)
 
 static uint64_t billing_hash(const tm_billings *billings, uint64_t account) {
-    return fold_multiply(account ^ billings->seed, TM_GOLDEN ^ (billings->seed | 1));
+    return multiply_and_xor(account ^ billings->seed, TM_GOLDEN ^ (billings->seed | 1));
 }
 
 int64_t tm_find_billings(const tm_billings *billings, uint64_t account, int64_t *rows, int64_t capacity) {
@@ -25,7 +25,7 @@ int64_t tm_find_billings(const tm_billings *billings, uint64_t account, int64_t 
 }
 
 int64_t tm_index_billings(const tm_billings *billings, int64_t row, int64_t end) {
-    for (; row < end && !is_full(&billings->index); row++)
+    for (; row < end && !is_index_full(&billings->index); row++)
         index_row(&billings->index, billing_hash(billings, billings->rows[row].account), row);
     return row;
 }
@@ -44,7 +44,7 @@ typedef struct {
 } zone_table;
 
 /* Return the number of a time zone's transitions up to and including a Unix time in seconds. */
-static int64_t transitions_until(zone_table zone, int64_t seconds) {
+static int64_t count_transitions_until(zone_table zone, int64_t seconds) {
     int64_t low = 0;
     for (int64_t high = zone.count; low < high;) {
         int64_t middle = low + (high - low) / 2;
@@ -56,7 +56,7 @@ static int64_t transitions_until(zone_table zone, int64_t seconds) {
     return low;
 }
 
-static zone_table zone_of(const int64_t *table) {
+static zone_table parse_zone_table(const int64_t *table) {
     return (zone_table){table[0], table + 1, table + 1 + table[0]};
 }
 
@@ -66,13 +66,13 @@ static int64_t floor_divide(int64_t number, int64_t divisor) {
 
 /* Convert a Unix time to local wall-clock time, both in seconds since 1970-01-01 00:00. */
 static int64_t local_time_at(zone_table zone, int64_t seconds) {
-    return seconds + zone.offsets[transitions_until(zone, seconds)];
+    return seconds + zone.offsets[count_transitions_until(zone, seconds)];
 }
 
 /* Return the first Unix time at which the local wall clock shows `local` or later. This handles skipped and
  * repeated hours. */
-static int64_t first_time_showing(zone_table zone, int64_t local) {
-    for (int64_t index = transitions_until(zone, local - OFFSET_S_MAX);; index++) {
+static int64_t local_to_unix_time(zone_table zone, int64_t local) {
+    for (int64_t index = count_transitions_until(zone, local - OFFSET_S_MAX);; index++) {
         int64_t start = local - zone.offsets[index];
         if (index > 0) start = max_i64(start, zone.instants[index - 1]);
         if (index == zone.count || start < zone.instants[index]) return start;
@@ -81,16 +81,16 @@ static int64_t first_time_showing(zone_table zone, int64_t local) {
 
 /* Return the Unix time at which a local day starts. Days count from 1970-01-01. */
 static int64_t day_start(zone_table zone, int64_t day) {
-    return first_time_showing(zone, day * DAY_S);
+    return local_to_unix_time(zone, day * DAY_S);
 }
 
 /* Convert seconds and nanoseconds to nanoseconds, saturating at TIME_END. */
-static int64_t instant_of(int64_t seconds, int64_t rest_ns) {
+static int64_t to_nanoseconds(int64_t seconds, int64_t rest_ns) {
     return seconds > (TIME_END - rest_ns) / SECOND_NS ? TIME_END : seconds * SECOND_NS + rest_ns;
 }
 
-tm_interval local_days(const int64_t *table, int64_t time, bool is_week) {
-    zone_table zone = zone_of(table);
+tm_interval local_day_or_week(const int64_t *table, int64_t time, bool is_week) {
+    zone_table zone = parse_zone_table(table);
     int64_t seconds = time / SECOND_NS, day = floor_divide(local_time_at(zone, seconds), DAY_S);
     while (day_start(zone, day + 1) <= seconds) day++; /* the clocks were set back across midnight */
     if (is_week) day -= (day + 3) % 7;                 /* day 0 is a Thursday */
@@ -99,78 +99,81 @@ tm_interval local_days(const int64_t *table, int64_t time, bool is_week) {
 }
 
 /* Return the first day of a month. Months count from January of the year 0, and days from 1970-01-01. */
-static int64_t first_day(int64_t month) {
+static int64_t first_day_of_month(int64_t month) {
     int64_t year = (month - 2) / 12, from_march = (month - 2) % 12;
     return 365 * year + year / 4 - year / 100 + year / 400 + (153 * from_march + 2) / 5 - 719468;
 }
 
-/* Return the month that contains a day, both numbered as for `first_day`. */
-static int64_t month_with(int64_t day) {
+/* Return the month that contains a day, both numbered as for `first_day_of_month`. */
+static int64_t month_containing_day(int64_t day) {
     int64_t month = (int64_t)1970 * 12 + day * DAY_S / MEAN_MONTH_S + 2;
-    while (first_day(month) > day) month--;
+    while (first_day_of_month(month) > day) month--;
     return month;
 }
 
-/* Return the day number of the `day`-th day of a month, or of the month's last day if the month is
- * shorter. */
-static int64_t day_in(int64_t month, int64_t day) {
-    return min_i64(first_day(month) + day, first_day(month + 1)) - 1;
+/* Return the `day`-th day of a month, or its last day if the month is shorter, in days since 1970-01-01. */
+static int64_t clamped_day_of_month(int64_t month, int64_t day) {
+    return min_i64(first_day_of_month(month) + day, first_day_of_month(month + 1)) - 1;
 }
 
 /* Return the first instant at which the local clock shows a given day of a month and a time of day. */
-static int64_t start_in(zone_table zone, int64_t month, int64_t day, int64_t clock_ns) {
-    return instant_of(
-        first_time_showing(zone, day_in(month, day) * DAY_S + clock_ns / SECOND_NS), clock_ns % SECOND_NS);
+static int64_t local_instant_in_month(zone_table zone, int64_t month, int64_t day, int64_t clock_ns) {
+    return to_nanoseconds(
+        local_to_unix_time(zone, clamped_day_of_month(month, day) * DAY_S + clock_ns / SECOND_NS),
+        clock_ns % SECOND_NS);
 }
 
 /* Return the period of `length` months that contains `time`, where periods start on a given day of the month
  * at a given time of day. Periods of 12 months start in January. */
-static tm_interval months_from(zone_table zone, int64_t day, int64_t clock_ns, int64_t length, int64_t time) {
+static tm_interval period_of_months_at(
+    zone_table zone, int64_t day, int64_t clock_ns, int64_t length, int64_t time) {
     int64_t month = ((int64_t)1970 * 12 + floor_divide(time, SECOND_NS) / MEAN_MONTH_S + 1) / length * length;
     time = min_i64(time, TIME_END - 1);
-    while (start_in(zone, month, day, clock_ns) > time) month -= length;
-    while (start_in(zone, month + length, day, clock_ns) <= time) month += length;
-    return (tm_interval){start_in(zone, month, day, clock_ns), start_in(zone, month + length, day, clock_ns)};
+    while (local_instant_in_month(zone, month, day, clock_ns) > time) month -= length;
+    while (local_instant_in_month(zone, month + length, day, clock_ns) <= time) month += length;
+    return (tm_interval){local_instant_in_month(zone, month, day, clock_ns),
+        local_instant_in_month(zone, month + length, day, clock_ns)};
 }
 
-tm_interval local_months(const int64_t *table, int64_t time, bool is_year) {
-    return months_from(zone_of(table), 1, 0, is_year ? 12 : 1, time);
+tm_interval local_month_or_year(const int64_t *table, int64_t time, bool is_year) {
+    return period_of_months_at(parse_zone_table(table), 1, 0, is_year ? 12 : 1, time);
 }
 
 /* Return the full billing month that contains `time`, according to one billing day row. */
-static tm_interval billing_month_of(const tm_billings *billings, const tm_billing *billing, int64_t time) {
-    zone_table zone = zone_of(billings->zones + billings->zone_starts[billing->zone]);
-    return months_from(zone, billing->day, billing->clock_ns, 1, time);
+static tm_interval full_billing_month(const tm_billings *billings, const tm_billing *billing, int64_t time) {
+    zone_table zone = parse_zone_table(billings->zones + billings->zone_starts[billing->zone]);
+    return period_of_months_at(zone, billing->day, billing->clock_ns, 1, time);
 }
 
 /* Return the start of the window `number` of a recurring grant. Window 0 starts at the anchor. */
-static int64_t window_start(zone_table zone, int64_t anchor_ns, int64_t every, int64_t number) {
+static int64_t nth_window_start(zone_table zone, int64_t anchor_ns, int64_t every, int64_t number) {
     if (number == 0) return anchor_ns;
     int64_t seconds = floor_divide(anchor_ns, SECOND_NS), local = local_time_at(zone, seconds);
     int64_t day = floor_divide(local, DAY_S), begins = day + number;
     if (every != EVERY_DAY) {
-        int64_t month = month_with(day);
-        begins = day_in(month + number * (every == EVERY_YEAR ? 12 : 1), day - first_day(month) + 1);
+        int64_t month = month_containing_day(day);
+        begins = clamped_day_of_month(
+            month + number * (every == EVERY_YEAR ? 12 : 1), day - first_day_of_month(month) + 1);
     }
-    return instant_of(
-        first_time_showing(zone, local + (begins - day) * DAY_S), anchor_ns - seconds * SECOND_NS);
+    return to_nanoseconds(
+        local_to_unix_time(zone, local + (begins - day) * DAY_S), anchor_ns - seconds * SECOND_NS);
 }
 
 tm_interval anchored_window(const int64_t *table, int64_t anchor_ns, int64_t every, int64_t time) {
-    zone_table zone = zone_of(table);
+    zone_table zone = parse_zone_table(table);
     int64_t length_s = every == EVERY_DAY ? DAY_S : MEAN_MONTH_S * (every == EVERY_YEAR ? 12 : 1);
     int64_t number = (time / SECOND_NS - anchor_ns / SECOND_NS) / length_s;
-    while (number > 0 && window_start(zone, anchor_ns, every, number) > time) number--;
-    while (window_start(zone, anchor_ns, every, number + 1) <= time) number++;
-    return (tm_interval){
-        window_start(zone, anchor_ns, every, number), window_start(zone, anchor_ns, every, number + 1)};
+    while (number > 0 && nth_window_start(zone, anchor_ns, every, number) > time) number--;
+    while (nth_window_start(zone, anchor_ns, every, number + 1) <= time) number++;
+    return (tm_interval){nth_window_start(zone, anchor_ns, every, number),
+        nth_window_start(zone, anchor_ns, every, number + 1)};
 }
 
 /* ---------------------------------------------------------------- an account's billing months */
 
 /* Return the account's billing day row that applies at `time`, considering only rows below `end`; -1 if none
  * applies. Set `next` to the instant at which the next row takes over. */
-static int64_t row_at(
+static int64_t billing_row_at(
     const tm_billings *billings, uint64_t account, int64_t time, int64_t end, int64_t *next) {
     int64_t found = -1;
     bool has_later = false;
@@ -190,38 +193,38 @@ static int64_t row_at(
     return found;
 }
 
-static tm_interval month_of_row(const tm_billings *billings, int64_t row, int64_t time) {
+static tm_interval effective_billing_month(const tm_billings *billings, int64_t row, int64_t time) {
     const tm_billing *billing = &billings->rows[row];
-    tm_interval month = billing_month_of(billings, billing, time),
-                first = billing_month_of(billings, billing, billing->from_ns);
-    int64_t next, before = row_at(billings, billing->account, billing->from_ns - 1, row, &next);
-    /* When only the time zone or the time of day changes, the few hours until the new start of the month are
-     * merged into the next month. */
+    tm_interval month = full_billing_month(billings, billing, time),
+                first = full_billing_month(billings, billing, billing->from_ns);
+    int64_t next, before = billing_row_at(billings, billing->account, billing->from_ns - 1, row, &next);
+    /* If only the time zone or the time of day changes, the month starts anew a few hours later. Those hours
+     * are merged into the next month. */
     int64_t joined_ns = billing->clock_ns ? DAY_S * SECOND_NS : 0;
     if (before >= 0 && billings->rows[before].day == billing->day) joined_ns = MARGIN_NS;
     if (before >= 0 && first.end - billing->from_ns < joined_ns && month.start <= first.end &&
         first.end < TIME_END)
-        return (tm_interval){billing->from_ns, billing_month_of(billings, billing, first.end).end};
+        return (tm_interval){billing->from_ns, full_billing_month(billings, billing, first.end).end};
     return (tm_interval){max_i64(month.start, billing->from_ns), month.end};
 }
 
-own_month month_at(const tm_billings *billings, uint64_t account, int64_t time) {
-    int64_t next = TIME_END, row = billings ? row_at(billings, account, time, INT64_MAX, &next) : -1;
+own_month account_month_at(const tm_billings *billings, uint64_t account, int64_t time) {
+    int64_t next = TIME_END, row = billings ? billing_row_at(billings, account, time, INT64_MAX, &next) : -1;
     if (row < 0) return (own_month){{INT64_MIN, next}, false, 0};
     tm_interval *known = &billings->cache[row];
-    if (time < known->start || time >= known->end) *known = month_of_row(billings, row, time);
+    if (time < known->start || time >= known->end) *known = effective_billing_month(billings, row, time);
     int64_t set_ns = billings->rows[row].set_ns;
     return (own_month){
         {known->start, min_i64(known->end, next)}, true, set_ns < 0 ? billings->upgraded_ns : set_ns};
 }
 
-const int64_t *zone_at(const tm_billings *billings, uint64_t account, int64_t time) {
-    int64_t next, row = billings ? row_at(billings, account, time, INT64_MAX, &next) : -1;
+const int64_t *account_zone_at(const tm_billings *billings, uint64_t account, int64_t time) {
+    int64_t next, row = billings ? billing_row_at(billings, account, time, INT64_MAX, &next) : -1;
     return row < 0 ? NULL : billings->zones + billings->zone_starts[billings->rows[row].zone];
 }
 
 bool tm_own_month(const tm_billings *billings, uint64_t account, int64_t time, int64_t *bounds) {
-    own_month found = month_at(billings, account, time);
+    own_month found = account_month_at(billings, account, time);
     bounds[0] = found.month.start;
     bounds[1] = found.month.end;
     return found.is_own;

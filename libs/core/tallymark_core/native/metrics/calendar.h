@@ -22,14 +22,14 @@ static inline tm_interval find_interval(const tm_calendar *calendar, const int64
     return (tm_interval){starts[i], starts[i + 1]};
 }
 
-static inline tm_interval period_of(const tm_schemas *schemas, int64_t metric, int64_t time) {
+static inline tm_interval metric_period_at(const tm_schemas *schemas, int64_t metric, int64_t time) {
     tm_interval *known = &schemas->cache[metric].period;
     if (time < known->start || time >= known->end)
         *known = find_interval(&schemas->metrics[metric].period, schemas->bounds, time);
     return *known;
 }
 
-static inline tm_interval day_of(const tm_schemas *schemas, int64_t metric, int64_t time) {
+static inline tm_interval metric_day_at(const tm_schemas *schemas, int64_t metric, int64_t time) {
     tm_interval *known = &schemas->cache[metric].day;
     if (time < known->start || time >= known->end)
         *known = find_interval(&schemas->metrics[metric].day, schemas->bounds, time);

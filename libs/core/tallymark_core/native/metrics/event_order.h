@@ -19,7 +19,7 @@ typedef struct {
 } event_order;
 
 /* Return the upper bound of the order times of a record's events. */
-static inline int64_t time_bound(int64_t base_offset, int64_t append_ns, event_order order) {
+static inline int64_t order_time_limit(int64_t base_offset, int64_t append_ns, event_order order) {
     return base_offset >= order.from ? append_ns : INT64_MAX;
 }
 
@@ -30,7 +30,7 @@ static inline bool is_new_latest(int64_t time, int64_t last_time, int64_t last_o
 }
 
 /* Whether an event is later than another one. Both times are order times. */
-static inline bool is_later(
+static inline bool is_later_event(
     int64_t time, int64_t offset, int64_t other_time, int64_t other_offset, event_order order) {
     if (offset < order.from && order.from <= other_offset)
         time = min_i64(time, order.since);

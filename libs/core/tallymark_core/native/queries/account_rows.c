@@ -1,4 +1,4 @@
-/* Reads the balances of many accounts, for the list of customers and for pace alerts (ADR 57). It changes no
+/* Reads the balances of many accounts, for the list of accounts and for pace alerts (ADR 57). It changes no
  * state.
  *
  * Only Python can renew windows. If an account's window has ended, the `known` field of its row says which
@@ -6,7 +6,7 @@
 #include "api/queries.h"
 #include "ledger/grants.h"
 
-enum { BALANCES_MAX = 256 }; /* for one account; Python reads an account with more grants itself */
+enum { BALANCES_MAX = 256 }; /* per account; Python itself reads an account that has more grants */
 
 typedef struct {
     tm_balance all[BALANCES_MAX];
@@ -14,7 +14,7 @@ typedef struct {
     int64_t changes_ns;     /* the next time at which a grant starts, or the default allowance may resume */
     int64_t plan_resets_ns; /* the earliest end of a plan grant's window */
     bool has_long_window;   /* whether a grant recurs monthly or yearly */
-} balances;
+} balance_list;
 
 int64_t tm_list_accounts(const tm_ledger *ledger, int64_t feature, int64_t *row, int64_t end,
     uint64_t *accounts, int64_t capacity) {
@@ -27,27 +27,29 @@ int64_t tm_list_accounts(const tm_ledger *ledger, int64_t feature, int64_t *row,
     return count;
 }
 
-static void add_balance(tm_account_row *found, balances *list, tm_balance one) {
+static void add_balance(tm_account_row *found, balance_list *list, tm_balance one) {
     if (list->count < BALANCES_MAX)
         list->all[list->count++] = one;
     else
         found->known = KNOWN_NOTHING;
 }
 
-static bool was_used_up(const tm_ledger *ledger, const tm_grant *grant) {
+static bool was_previous_window_used_up(const tm_ledger *ledger, const tm_grant *grant) {
     const tm_side_row *side_row = side_row_of(ledger, grant - ledger->grants);
     return side_row->past_ns && side_row->past_amount > 0 &&
            to_wide(side_row->past.used) >= side_row->past_amount;
 }
 
-static int64_t every_of(const tm_ledger *ledger, const tm_grant *grant) {
-    int64_t every = is_default(grant) ? ledger->features[grant->feature].rule : grant->every % EVERY_PLAN;
+static int64_t reset_schedule(const tm_ledger *ledger, const tm_grant *grant) {
+    int64_t every =
+        is_default_allowance(grant) ? ledger->features[grant->feature].rule : grant->every % EVERY_PLAN;
     return every <= EVERY_YEAR ? every : 0;
 }
 
 /* Choose the window within which the account gets at most one pace alert. Monthly and yearly windows are
  * preferred, so that a daily allowance doesn't repeat the alert every day. */
-static void add_window(const tm_grant *grant, int64_t every, tm_account_row *found, balances *list) {
+static void choose_alert_window(
+    const tm_grant *grant, int64_t every, tm_account_row *found, balance_list *list) {
     bool is_long = every > EVERY_DAY;
     if (!every || (list->has_long_window && !is_long)) return;
     if (!found->window.end || is_long != list->has_long_window || grant->window_end < found->window.end)
@@ -55,35 +57,35 @@ static void add_window(const tm_grant *grant, int64_t every, tm_account_row *fou
     list->has_long_window = is_long;
 }
 
-static void add_running(
-    const tm_ledger *ledger, const tm_grant *grant, tm_account_row *found, balances *list) {
-    int64_t amount = amount_of(ledger, grant), used = clamped(to_wide(grant->present.used));
+static void add_running_grant(
+    const tm_ledger *ledger, const tm_grant *grant, tm_account_row *found, balance_list *list) {
+    int64_t amount = grant_amount(ledger, grant), used = clamp_to_int64(to_wide(grant->present.used));
     bool is_unlimited = amount == UNLIMITED || found->amount == UNLIMITED;
-    found->amount = is_unlimited ? UNLIMITED : clamped((wide)found->amount + max_i64(amount, used));
-    found->used = clamped((wide)found->used + used + to_wide(grant->present.beyond));
+    found->amount = is_unlimited ? UNLIMITED : clamp_to_int64((wide)found->amount + max_i64(amount, used));
+    found->used = clamp_to_int64((wide)found->used + used + to_wide(grant->present.beyond));
     add_balance(found, list,
         (tm_balance){
             .amount = amount,
             .next_amount = amount,
             .left = amount == UNLIMITED ? UNLIMITED : max_i64(amount - used, 0),
-            .overage = clamped(to_wide(grant->present.beyond)),
-            .overage_max = overage_max_of(ledger, grant),
+            .overage = clamp_to_int64(to_wide(grant->present.beyond)),
+            .overage_max = grant_overage_max(ledger, grant),
             .starts_ns = max_i64(grant->window_start, grant->starts_ns),
             .ends_ns = min_i64(grant->window_end, grant->expires_ns),
             .expires_ns = grant->expires_ns,
-            .every = every_of(ledger, grant),
+            .every = reset_schedule(ledger, grant),
             .kind = grant->every,
             /* An unused default allowance may have no row. */
-            .was_used_up = used && was_used_up(ledger, grant),
+            .was_used_up = used && was_previous_window_used_up(ledger, grant),
         });
-    found->overage = clamped((wide)found->overage + to_wide(grant->present.beyond));
-    add_window(grant, every_of(ledger, grant), found, list);
+    found->overage = clamp_to_int64((wide)found->overage + to_wide(grant->present.beyond));
+    choose_alert_window(grant, reset_schedule(ledger, grant), found, list);
     if (replaces_default(grant)) list->changes_ns = min_i64(list->changes_ns, grant->expires_ns);
     if (grant->every & EVERY_PLAN) list->plan_resets_ns = min_i64(list->plan_resets_ns, grant->window_end);
 }
 
 /* Whether the current window of an out-of-date grant row is known to have no usage. */
-static bool is_unused(const tm_ledger *ledger, int64_t first, const tm_grant *grant, int64_t now) {
+static bool is_window_unused(const tm_ledger *ledger, int64_t first, const tm_grant *grant, int64_t now) {
     if (grant->window_start < grant->window_end) return now >= grant->window_end;
     /* A plan's first window may inherit usage that other grants have covered. */
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row))
@@ -91,21 +93,21 @@ static bool is_unused(const tm_ledger *ledger, int64_t first, const tm_grant *gr
     return true;
 }
 
-static void add_default(const tm_ledger *ledger, const tm_grant *default_grant, int64_t feature, int64_t now,
-    tm_account_row *found, balances *list) {
+static void add_default_allowance(const tm_ledger *ledger, const tm_grant *default_grant, int64_t feature,
+    int64_t now, tm_account_row *found, balance_list *list) {
     const tm_feature *allowance = &ledger->features[feature];
-    if (default_grant && is_running(default_grant, allowance, now)) {
-        add_running(ledger, default_grant, found, list);
+    if (default_grant && is_default_window_current(default_grant, allowance, now)) {
+        add_running_grant(ledger, default_grant, found, list);
     } else if (allowance->tracks_usage && has_billing_day(ledger, found->account)) {
         found->known = min_i64(found->known, KNOWN_USAGE);
     } else {
-        tm_grant unused = unused_default(ledger, feature);
-        add_running(ledger, &unused, found, list);
+        tm_grant unused = unused_default_allowance(ledger, feature);
+        add_running_grant(ledger, &unused, found, list);
     }
 }
 
-static void read_account(
-    const tm_ledger *ledger, int64_t feature, int64_t now, tm_account_row *found, balances *list) {
+static void fill_account_row(
+    const tm_ledger *ledger, int64_t feature, int64_t now, tm_account_row *found, balance_list *list) {
     int64_t first = tm_first_grant(ledger, found->account, feature);
     *found = (tm_account_row){.account = found->account, .known = KNOWN_ALL, .refused_ns = found->refused_ns};
     list->count = 0;
@@ -115,25 +117,25 @@ static void read_account(
     bool is_replaced = false;
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
-        if (is_default(grant)) {
+        if (is_default_allowance(grant)) {
             default_grant = grant;
             continue;
         }
         if (now < grant->starts_ns && grant->starts_ns < grant->expires_ns)
             list->changes_ns = min_i64(list->changes_ns, grant->starts_ns);
-        if (now >= grant->starts_ns && !recurs(grant) && grant->amount > 0)
-            found->granted = clamped((wide)found->granted + grant->amount);
+        if (now >= grant->starts_ns && !is_recurring(grant) && grant->amount > 0)
+            found->granted = clamp_to_int64((wide)found->granted + grant->amount);
         if (!is_in_force(grant, now)) continue;
         is_replaced |= replaces_default(grant);
         found->has_own_grants |= !(grant->every & EVERY_PLAN);
-        if (now < renewal_of(ledger, grant))
-            add_running(ledger, grant, found, list);
+        if (now < grant_renewal_time(ledger, grant))
+            add_running_grant(ledger, grant, found, list);
         else
-            found->known =
-                min_i64(found->known, is_unused(ledger, first, grant, now) ? KNOWN_USAGE : KNOWN_NOTHING);
+            found->known = min_i64(
+                found->known, is_window_unused(ledger, first, grant, now) ? KNOWN_USAGE : KNOWN_NOTHING);
     }
     if (!is_replaced && ledger->features[feature].amount != NOTHING)
-        add_default(ledger, default_grant, feature, now, found, list);
+        add_default_allowance(ledger, default_grant, feature, now, found, list);
     if (first >= 0 && ledger->features[feature].is_recounted && side_row_of(ledger, first)->recount.is_stale)
         found->known = KNOWN_NOTHING;
     for (int64_t row = first < 0 ? -1 : (int64_t)side_row_of(ledger, first)->alerts.month - 1; row >= 0;) {
@@ -144,21 +146,21 @@ static void read_account(
         row = (int64_t)month->next - 1;
     }
     if (found->known != KNOWN_ALL) return;
-    feature_balance all = balance_of(ledger, first, found->account, feature, now);
-    found->left = all.left >= WIDE_UNLIMITED ? UNLIMITED : clamped(all.left);
+    feature_balance all = sum_feature_balance(ledger, first, found->account, feature, now);
+    found->left = all.left >= WIDE_UNLIMITED ? UNLIMITED : clamp_to_int64(all.left);
     found->allows_take = all.left > 0 || all.overage_max > all.over;
-    found->recurring_amount = clamped(all.included);
-    found->recurring_used = clamped(all.used);
+    found->recurring_amount = clamp_to_int64(all.included);
+    found->recurring_used = clamp_to_int64(all.used);
 }
 
 int64_t tm_read_accounts(const tm_ledger *ledger, const tm_fold *fold, const tm_schemas *schemas,
     const tm_dimensions *dimensions, const tm_cost_source *sources, int64_t source_count, int64_t feature,
     int64_t now, tm_account_row *rows, int64_t count, int64_t cells_max) {
-    balances list;
+    balance_list list;
     int64_t done = 0;
     for (int64_t cells = 0; done < count && cells < cells_max; done++) {
         tm_account_row *found = &rows[done];
-        read_account(ledger, feature, now, found, &list);
+        fill_account_row(ledger, feature, now, found, &list);
         if (source_count == 0) continue;
         tm_recent_costs recent;
         int64_t read = tm_read_recent_costs(
@@ -166,7 +168,7 @@ int64_t tm_read_accounts(const tm_ledger *ledger, const tm_fold *fold, const tm_
         if (read < 0) return -1;
         cells += read;
         tm_forecast forecast;
-        tm_estimate(&recent, list.all, list.count, found->refused_ns, now, 0, &forecast);
+        tm_estimate_run_out(&recent, list.all, list.count, found->refused_ns, now, 0, &forecast);
         cells += forecast.steps;
         found->has_run_out = found->known == KNOWN_ALL && forecast.days > 0 && forecast.has_run_out;
         found->has_pace = forecast.days > 0;

@@ -7,7 +7,7 @@
 
 bool tm_running_total(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
     int64_t time, int64_t *found) {
-    tm_interval period = period_of(schemas, metric, time);
+    tm_interval period = metric_period_at(schemas, metric, time);
     *found++ = period.start;
     *found++ = period.end;
     int64_t key = cell_key(metric, PERIOD);
@@ -21,7 +21,7 @@ bool tm_running_total(const tm_fold *fold, const tm_schemas *schemas, int64_t me
 
 /* Return an account's period cell from memory or from a file, or NULL. Set `is_damaged` if a damaged file
  * prevents the answer. */
-static const tm_cell *period_cell(
+static const tm_cell *find_period_cell(
     const tm_fold *fold, int64_t metric, uint64_t account, int64_t start, bool *is_damaged) {
     int64_t key = cell_key(metric, PERIOD);
     int64_t row = find_cell(fold, cell_hash(account, start, key, fold->seed), account, start, key);
@@ -29,25 +29,25 @@ static const tm_cell *period_cell(
     if (fold->file_count == 0 || start == LEVEL_START) return NULL;
     int64_t file = find_group_in_files(fold, (tm_group_name){metric << 1 | 1, account, start}, &row);
     *is_damaged |= file == DAMAGED;
-    return file < 0 ? NULL : record_of(&fold->files[file], row);
+    return file < 0 ? NULL : file_record(&fold->files[file], row);
 }
 
 int64_t tm_period_cell(const tm_fold *fold, int64_t metric, uint64_t account, int64_t start, int64_t *found) {
     bool is_damaged = false;
-    const tm_cell *cell = period_cell(fold, metric, account, start, &is_damaged);
+    const tm_cell *cell = find_period_cell(fold, metric, account, start, &is_damaged);
     if (cell) memcpy(found, &cell->count, sizeof *cell - offsetof(tm_cell, count));
     return is_damaged ? -1 : cell != NULL;
 }
 
-bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
-    int64_t time, bool carries_over, int64_t *found) {
+bool tm_read_time_weighted_period(const tm_fold *fold, const tm_schemas *schemas, int64_t metric,
+    uint64_t account, int64_t time, bool carries_over, int64_t *found) {
     const tm_calendar *calendar = &schemas->metrics[metric].period;
     tm_interval period = find_interval(calendar, schemas->bounds, time);
     bool is_damaged = false;
     wide amount = 0;
     int64_t count = 0;
     int64_t from = fold->counters->changes_from, until = carries_over ? period.start : 0, sign = 1;
-    if (has_levels(fold, &schemas->metrics[metric]) &&
+    if (has_level_cells(fold, &schemas->metrics[metric]) &&
         from < until) { /* start from the sum of all changes, and subtract those from this period on */
         int64_t key = cell_key(metric, PERIOD);
         int64_t row =
@@ -61,20 +61,20 @@ bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t m
     }
     while (from < until) {
         tm_interval other = find_interval(calendar, schemas->bounds, from);
-        const tm_cell *cell = period_cell(fold, metric, account, other.start, &is_damaged);
+        const tm_cell *cell = find_period_cell(fold, metric, account, other.start, &is_damaged);
         if (cell) {
             amount += sign * to_wide((tm_total){cell->lo, cell->hi});
             count += sign * cell->count;
         }
         from = other.end;
     }
-    const tm_cell *cell = period_cell(fold, metric, account, period.start, &is_damaged), none = {0};
+    const tm_cell *cell = find_period_cell(fold, metric, account, period.start, &is_damaged), none = {0};
     *found++ = period.start;
     *found++ = period.end;
     *found++ = (int64_t)amount;
     *found++ = (int64_t)(amount >> 64);
     *found++ = count;
-    memcpy(found, content_of(cell ? cell : &none), sizeof none - offsetof(tm_cell, count));
+    memcpy(found, record_content(cell ? cell : &none), sizeof none - offsetof(tm_cell, count));
     return !is_damaged;
 }
 
@@ -85,18 +85,19 @@ static void merge_cell(tm_merged *merged, const tm_cell *cell, bool are_changes,
     merged->hi += cell->hi + (merged->lo < cell->lo);
     merged->count += cell->count;
     if (are_changes) {
-        add_moment(&merged->moment, cell->moment);
+        add_to_moment_sum(&merged->moment, cell->moment);
     } else {
         merged->min = min_i64(merged->min, cell->min);
         merged->max = max_i64(merged->max, cell->max);
     }
-    if (!is_later(cell->last_time, cell->last_offset, merged->last_time, merged->last_offset, order)) return;
+    if (!is_later_event(cell->last_time, cell->last_offset, merged->last_time, merged->last_offset, order))
+        return;
     if (!are_changes) merged->last_value = cell->last_value;
     merged->last_time = cell->last_time;
     merged->last_offset = cell->last_offset;
 }
 
-static bool has_same_codes(
+static bool has_same_dimension_codes(
     const tm_combination *a, const tm_combination *b, const int64_t *dimensions, int64_t count) {
     for (int64_t d = 0; d < count; d++)
         if (a->codes[dimensions[d]] != b->codes[dimensions[d]]) return false;
@@ -117,11 +118,12 @@ typedef struct {
     tm_merged *merged;
     int64_t capacity;
     int64_t count; /* rows used; exceeds `capacity` once a row didn't fit */
-} merging;
+} merge_state;
 
-static void add_to_group(merging *m, const tm_cell *cell) {
+static void merge_into_result_row(merge_state *m, const tm_cell *cell) {
     const tm_combination *combination = &m->dimensions->combinations[cell->combination];
-    if (m->count > m->capacity || cell->count == 0 || !is_selected(combination, m->choices, m->choice_count))
+    if (m->count > m->capacity || cell->count == 0 ||
+        !passes_filters(combination, m->choices, m->choice_count))
         return;
     int64_t day = m->per_day ? cell->start : 0, mask = 2 * m->capacity - 1;
     uint64_t hash = mix64((uint64_t)day);
@@ -131,18 +133,18 @@ static void add_to_group(merging *m, const tm_cell *cell) {
     for (; m->groups[at] >= 0; at = (at + 1) & mask) {
         tm_merged *group = &m->merged[m->groups[at]];
         const tm_combination *other = &m->dimensions->combinations[group->combination];
-        if (group->day != day || !has_same_codes(combination, other, m->by, m->by_count)) continue;
+        if (group->day != day || !has_same_dimension_codes(combination, other, m->by, m->by_count)) continue;
         merge_cell(group, cell, m->are_changes, m->order);
         return;
     }
     if (m->count++ == m->capacity) return;
     tm_merged *group = &m->merged[m->groups[at] = m->count - 1];
     *group = (tm_merged){.combination = cell->combination, .day = day};
-    memcpy((uint8_t *)group + offsetof(tm_merged, count), content_of(cell), STATISTICS_BYTES);
+    memcpy((uint8_t *)group + offsetof(tm_merged, count), record_content(cell), STATISTICS_BYTES);
 }
 
 /* If a day had too many combinations, add a row that reports this, and return true. */
-static bool add_overflow(merging *m, const tm_cell *head) {
+static bool report_if_day_overflowed(merge_state *m, const tm_cell *head) {
     if (!(head->aux & CELL_OVERFLOW)) return false;
     if (m->count++ < m->capacity)
         m->merged[m->count - 1] = (tm_merged){.combination = -1, .day = head->start};
@@ -150,27 +152,28 @@ static bool add_overflow(merging *m, const tm_cell *head) {
 }
 
 /* Merge a day's cells from the newest file that contains them. Return false if a file is damaged. */
-static bool add_day_from_file(merging *m, const tm_fold *fold, tm_group_name group) {
+static bool merge_day_from_file(merge_state *m, const tm_fold *fold, tm_group_name group) {
     int64_t first;
     int64_t number = find_group_in_files(fold, group, &first);
     if (number < 0) return number != DAMAGED;
     const tm_cell_file_view *file = &fold->files[number];
     int64_t length = group_length(file, first);
     if (length < 0) return false;
-    if (add_overflow(m, record_of(file, first))) return true;
+    if (report_if_day_overflowed(m, file_record(file, first))) return true;
     for (int64_t record = first; record < first + length; record++) {
-        if (record_of(file, record)->combination >= m->dimensions->counters->combinations) return false;
-        add_to_group(m, record_of(file, record));
+        if (file_record(file, record)->combination >= m->dimensions->counters->combinations) return false;
+        merge_into_result_row(m, file_record(file, record));
     }
     return true;
 }
 
 /* Merge a day's cells from memory. Return false if the day isn't in memory. */
-static bool add_day(merging *m, const tm_fold *fold, const tm_schemas *schemas, tm_group_name group) {
+static bool merge_day_from_memory(
+    merge_state *m, const tm_fold *fold, const tm_schemas *schemas, tm_group_name group) {
     int64_t row = find_group_in_memory(fold, schemas, group);
     if (row < 0) return false;
-    if (add_overflow(m, &fold->cells[row])) return true;
-    for (; row >= 0; row = next_in_day(&fold->cells[row])) add_to_group(m, &fold->cells[row]);
+    if (report_if_day_overflowed(m, &fold->cells[row])) return true;
+    for (; row >= 0; row = next_cell_in_day(&fold->cells[row])) merge_into_result_row(m, &fold->cells[row]);
     return true;
 }
 
@@ -178,13 +181,17 @@ int64_t tm_merge_days(const tm_fold *fold, const tm_schemas *schemas, const tm_d
     uint64_t account, int64_t metric, int64_t first, int64_t end, const tm_filter_code *choices,
     int64_t choice_count, const int64_t *by, int64_t by_count, bool per_day, int64_t *groups,
     tm_merged *merged, int64_t capacity) {
-    merging m = {dimensions, choices, choice_count, by, by_count, per_day,
-        is_over_time(schemas->metrics[metric].aggregation), order_of(fold), groups, merged, capacity, 0};
+    merge_state m = {dimensions, choices, choice_count, by, by_count, per_day,
+        is_time_weighted(schemas->metrics[metric].aggregation), fold_event_order(fold), groups, merged,
+        capacity, 0};
     memset(groups, 0xFF, 2 * (size_t)capacity * sizeof *groups);
-    if (first == LEVEL_START) add_day(&m, fold, schemas, (tm_group_name){metric << 1, account, LEVEL_START});
-    for (int64_t day = first; day < end && m.count <= capacity; day = day_of(schemas, metric, day).end) {
+    if (first == LEVEL_START)
+        merge_day_from_memory(&m, fold, schemas, (tm_group_name){metric << 1, account, LEVEL_START});
+    for (int64_t day = first; day < end && m.count <= capacity;
+        day = metric_day_at(schemas, metric, day).end) {
         tm_group_name group = {metric << 1, account, day};
-        if (!add_day(&m, fold, schemas, group) && fold->file_count > 0 && !add_day_from_file(&m, fold, group))
+        if (!merge_day_from_memory(&m, fold, schemas, group) && fold->file_count > 0 &&
+            !merge_day_from_file(&m, fold, group))
             return -1;
     }
     return m.count;
@@ -193,13 +200,13 @@ int64_t tm_merge_days(const tm_fold *fold, const tm_schemas *schemas, const tm_d
 /* ---------------------------------------------------------------- all accounts */
 
 /* Whether cell `a` ranks before cell `b`: it has a larger total, or an equal total and a lower account id. */
-static bool ranks_before(const tm_fold *fold, int64_t a, int64_t b, int64_t rank_by) {
-    wide number_a = rank_of(rank_by, stats_of(&fold->cells[a]));
-    wide number_b = rank_of(rank_by, stats_of(&fold->cells[b]));
+static bool cell_ranks_before(const tm_fold *fold, int64_t a, int64_t b, int64_t rank_by) {
+    wide number_a = ranking_key(rank_by, cell_stats(&fold->cells[a]));
+    wide number_b = ranking_key(rank_by, cell_stats(&fold->cells[b]));
     return number_a != number_b ? number_a > number_b : fold->cells[a].account < fold->cells[b].account;
 }
 
-int64_t tm_rank_period(
+int64_t tm_rank_period_cells(
     const tm_fold *fold, int64_t metric, int64_t start, int64_t rank_by, int64_t *heap, int64_t capacity) {
     int64_t key = cell_key(metric, PERIOD), n = 0;
     /* The heap's root is the worst cell kept so far, so most cells need only one comparison. */
@@ -208,15 +215,15 @@ int64_t tm_rank_period(
             continue;
         int64_t at = 0;
         if (n < capacity) {
-            for (at = n++; at > 0 && ranks_before(fold, heap[(at - 1) >> 1], row, rank_by);
+            for (at = n++; at > 0 && cell_ranks_before(fold, heap[(at - 1) >> 1], row, rank_by);
                 at = (at - 1) >> 1)
                 heap[at] = heap[(at - 1) >> 1];
             heap[at] = row;
-        } else if (n > 0 && ranks_before(fold, row, heap[0], rank_by)) {
+        } else if (n > 0 && cell_ranks_before(fold, row, heap[0], rank_by)) {
             while (2 * at + 1 < n) {
                 int64_t child = 2 * at + 1;
-                if (child + 1 < n && ranks_before(fold, heap[child], heap[child + 1], rank_by)) child++;
-                if (ranks_before(fold, heap[child], row, rank_by)) break;
+                if (child + 1 < n && cell_ranks_before(fold, heap[child], heap[child + 1], rank_by)) child++;
+                if (cell_ranks_before(fold, heap[child], row, rank_by)) break;
                 heap[at] = heap[child];
                 at = child;
             }
@@ -234,14 +241,13 @@ int64_t tm_scan_accounts(const tm_fold *fold, const tm_schemas *schemas, const i
         if (cell->combination != PERIOD || cell->key == FREE_CELL || cell->account < lowest) continue;
         int64_t first = firsts[cell->metric];
         if (first == TIME_END || cell->start < first || cell->count == 0) continue;
-        /* `last_time` is an order time, which may be before the event time. The cells of sets have no such
-         * time. */
+        /* `last_time` is an order time, which may precede the event time. A set's cell has none. */
         bool is_recent = cell->last_time >= start - TIME_FUTURE_NS_MAX ||
                          schemas->metrics[cell->metric].aggregation == AGGREGATION_COUNT_UNIQUE;
         if (cell->start == LEVEL_START) {
             if (!is_recent && cell->lo == 0 && cell->hi == 0) continue;
         } else if (cell->start >= end ||
-                   (!is_recent && !is_over_time(schemas->metrics[cell->metric].aggregation))) {
+                   (!is_recent && !is_time_weighted(schemas->metrics[cell->metric].aggregation))) {
             continue;
         }
         if (n < capacity) found[n] = cell->account;
@@ -274,7 +280,7 @@ int64_t tm_scan_days(const tm_fold *fold, const tm_combination *combinations, in
             if (n < capacity) found[n] = -1 - row;
             n++;
         }
-        if (!is_selected(&combinations[cell->combination], choices, choice_count)) continue;
+        if (!passes_filters(&combinations[cell->combination], choices, choice_count)) continue;
         if (n < capacity) found[n] = row;
         n++;
     }

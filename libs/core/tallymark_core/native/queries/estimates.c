@@ -1,15 +1,15 @@
 /* Estimates an account's pace, and when its grants will run out at that pace (ADR 57).
  *
- * `tm_estimate` and `run_out.c` compute the estimate. The other functions collect its input from day cells
- * and the ledger. */
+ * `tm_estimate_run_out` and `run_out.c` compute the estimate. The other functions collect its input from day
+ * cells and the ledger. */
 #include "fold/cell_groups.h"
 #include "metrics/calendar.h"
 #include "queries/run_out.h"
 
 enum {
     PACE_DAYS = 7,       /* a whole week, so that one weekend is included */
-    ACTIVE_DAYS_MIN = 3, /* with usage on fewer of the recent days, there is no pace */
-    BREAK_DAYS_MIN = 3,  /* idle days that count as a stop: more than a weekend */
+    ACTIVE_DAYS_MIN = 3, /* an account with usage on fewer recent days has no pace */
+    BREAK_DAYS_MIN = 3,  /* this many idle days, more than a weekend, count as being blocked */
     OUTLIER_FACTOR = 3,
 };
 
@@ -23,13 +23,13 @@ typedef struct {
     bool was_used_up;      /* whether some grant was exhausted in this window or the previous one */
     bool is_unenforced;    /* overage exceeds its maximum, so no limit is stopping the account */
     bool is_replaced;      /* whether a grant replaces the default allowance */
-} summary;
+} balance_summary;
 
-static summary summary_of(const tm_balance *balances, int64_t count, int64_t now) {
-    summary found = {.is_replaced = is_default_replaced(balances, count, now)};
+static balance_summary summarize_balances(const tm_balance *balances, int64_t count, int64_t now) {
+    balance_summary found = {.is_replaced = is_default_replaced(balances, count, now)};
     bool is_unlimited = false, has_unlimited_overage = false;
     for (const tm_balance *one = balances; one < balances + count; one++) {
-        if (!is_usable(one, now, found.is_replaced)) continue;
+        if (!is_balance_in_force(one, now, found.is_replaced)) continue;
         found.began_ns = max_i64(found.began_ns, one->starts_ns);
         found.left += one->left;
         found.was_used_up |= one->was_used_up || one->left == 0;
@@ -43,9 +43,8 @@ static summary summary_of(const tm_balance *balances, int64_t count, int64_t now
     return found;
 }
 
-/* Return the range of consecutive days without usage around `day`, or an empty range if that day has
- * usage. */
-static tm_interval idle_days(const int64_t *costs, int64_t day) {
+/* Return the range of consecutive days without usage around `day`; it is empty if `day` has usage. */
+static tm_interval idle_days_around(const int64_t *costs, int64_t day) {
     if (day >= RECENT_DAYS || costs[day]) return (tm_interval){0, 0};
     tm_interval run = {day, day + 1};
     while (run.start > 0 && !costs[run.start - 1]) run.start--;
@@ -53,11 +52,11 @@ static tm_interval idle_days(const int64_t *costs, int64_t day) {
     return run;
 }
 
-/* Whether a limit is blocking the account: nothing is left, or a take was refused with less than a day's
- * usage left. */
-static bool is_stopped(const tm_recent_costs *recent, summary all, int64_t refused_ns) {
+/* Whether a limit is blocking the account: either nothing is left, or a take was refused and less than a
+ * day's usage is left. */
+static bool is_blocked_by_limit(const tm_recent_costs *recent, balance_summary all, int64_t refused_ns) {
     if (!all.began_ns || all.left >= WIDE_UNLIMITED || all.overage_capacity >= WIDE_UNLIMITED) return false;
-    int64_t last = idle_days(recent->costs, 0).end;
+    int64_t last = idle_days_around(recent->costs, 0).end;
     wide available = all.left + all.overage_capacity;
     return available == 0 ||
            (refused_ns >= all.began_ns && last < RECENT_DAYS && available < recent->costs[last]);
@@ -65,16 +64,17 @@ static bool is_stopped(const tm_recent_costs *recent, summary all, int64_t refus
 
 /* Return the past days on which a limit blocked the account, until a reset, a top-up or a change of plan
  * unblocked it. */
-static tm_interval earlier_stop(const tm_recent_costs *recent, summary all, int64_t refused_ns) {
+static tm_interval earlier_blocked_days(
+    const tm_recent_costs *recent, balance_summary all, int64_t refused_ns) {
     int64_t day_before = (max_i64(recent->today_ns - all.began_ns, 0) + ONE_DAY_NS - 1) / ONE_DAY_NS;
-    tm_interval run = idle_days(recent->costs, day_before);
+    tm_interval run = idle_days_around(recent->costs, day_before);
     bool has_resumed = run.start > 0,
          was_refused = refused_ns >= recent->today_ns - (run.end + 1) * ONE_DAY_NS;
     bool was_stopped = was_refused || (all.was_used_up && all.overage_capacity < WIDE_UNLIMITED);
     return has_resumed && was_stopped && run.end - run.start >= BREAK_DAYS_MIN ? run : (tm_interval){0, 0};
 }
 
-static void find_pace(const tm_recent_costs *recent, tm_interval stopped, tm_forecast *found) {
+static void compute_pace(const tm_recent_costs *recent, tm_interval stopped, tm_forecast *found) {
     const int64_t *costs = recent->costs;
     int64_t active = 0, oldest = 0, largest = 0, second = 0;
     for (int64_t day = 0; day < RECENT_DAYS; day++) {
@@ -92,23 +92,24 @@ static void find_pace(const tm_recent_costs *recent, tm_interval stopped, tm_for
         cost += costs[day] > (wide)OUTLIER_FACTOR * second ? second : costs[day];
         found->days++;
     }
-    found->cost = clamped(cost);
+    found->cost = clamp_to_int64(cost);
 }
 
-void tm_estimate(const tm_recent_costs *recent, tm_balance *balances, int64_t count, int64_t refused_ns,
-    int64_t now, int64_t month_end_ns, tm_forecast *found) {
-    summary all = summary_of(balances, count, now);
-    bool has_stopped = is_stopped(recent, all, refused_ns);
+void tm_estimate_run_out(const tm_recent_costs *recent, tm_balance *balances, int64_t count,
+    int64_t refused_ns, int64_t now, int64_t month_end_ns, tm_forecast *found) {
+    balance_summary all = summarize_balances(balances, count, now);
+    bool has_stopped = is_blocked_by_limit(recent, all, refused_ns);
     *found = (tm_forecast){.has_run_out = has_stopped || (all.began_ns && all.left == 0)};
-    find_pace(
-        recent, has_stopped ? idle_days(recent->costs, 0) : earlier_stop(recent, all, refused_ns), found);
+    compute_pace(recent,
+        has_stopped ? idle_days_around(recent->costs, 0) : earlier_blocked_days(recent, all, refused_ns),
+        found);
     if (!found->cost) return;
     for (tm_balance *one = balances; has_stopped && one < balances + count; one++) {
-        if (!is_usable(one, now, all.is_replaced)) continue;
+        if (!is_balance_in_force(one, now, all.is_replaced)) continue;
         one->left = 0; /* the amount left is too small for the account's takes */
         one->overage = one->overage_max;
     }
-    draw_pace(balances, count, now, month_end_ns,
+    simulate_usage_at_pace(balances, count, now, month_end_ns,
         !found->has_run_out && all.left > 0 && all.left < WIDE_UNLIMITED, found);
     if (all.is_unenforced) found->allowed = found->wanted;
 }
@@ -147,10 +148,10 @@ static int64_t cost_of_cell(cost_reader *reader, const tm_cell *cell) {
     if (code >= CODE_VALUES) {
         const tm_dimension_value *value = &dimensions->values[code - CODE_VALUES];
         rate =
-            rate_of_value(dimensions->pool, (span){value->start, value->end}, reader->rule, reader->ledger);
+            rate_for_value(dimensions->pool, (span){value->start, value->end}, reader->rule, reader->ledger);
     }
     wide amount = reader->rule->counts ? cell->count : to_wide((tm_total){cell->lo, cell->hi});
-    return amount > 0 ? clamped((wide)clamped(amount) * rate) : 0;
+    return amount > 0 ? clamp_to_int64((wide)clamp_to_int64(amount) * rate) : 0;
 }
 
 static wide cost_of_day(
@@ -158,7 +159,7 @@ static wide cost_of_day(
     wide cost = 0;
     int64_t row = find_group_in_memory(fold, schemas, group);
     if (row >= 0 || fold->file_count == 0) {
-        for (; row >= 0; row = next_in_day(&fold->cells[row]))
+        for (; row >= 0; row = next_cell_in_day(&fold->cells[row]))
             cost += cost_of_cell(reader, &fold->cells[row]);
         return cost;
     }
@@ -166,7 +167,7 @@ static wide cost_of_day(
     int64_t length = number < 0 ? 0 : group_length(&fold->files[number], row);
     bool is_valid = number != DAMAGED && length >= 0;
     for (int64_t record = row; is_valid && record < row + length; record++) {
-        const tm_cell *cell = record_of(&fold->files[number], record);
+        const tm_cell *cell = file_record(&fold->files[number], record);
         is_valid = cell->combination < reader->dimensions->counters->combinations;
         if (is_valid) cost += cost_of_cell(reader, cell);
     }
@@ -193,6 +194,6 @@ int64_t tm_read_recent_costs(const tm_ledger *ledger, const tm_fold *fold, const
         }
     }
     for (int64_t day = 0; day < RECENT_DAYS; day++)
-        found->costs[day] = costs[day] > 0 ? clamped(costs[day]) : 0;
+        found->costs[day] = costs[day] > 0 ? clamp_to_int64(costs[day]) : 0;
     return reader.cells;
 }

@@ -1,7 +1,7 @@
 /* Simulates future usage at an account's pace, to find when its balances run out (ADR 57).
  *
  * Each step lasts until the next reset, expiry or start of a grant. The steps don't depend on the end of the
- * month, so the list of customers, which passes no month, gets the same date as an entitlement. */
+ * month, so the list of accounts, which passes no month, gets the same date as an entitlement. */
 #include "metrics/billings.h"
 #include "queries/run_out.h"
 
@@ -22,38 +22,41 @@ typedef struct {
     int64_t windows_end;   /* the latest end of a running window */
     bool has_credits;      /* whether a one-time grant has something left */
     bool is_covered;       /* whether one allowance alone covers the pace, in this and all later windows */
-} step;
+} simulation_step;
 
 bool is_default_replaced(const tm_balance *balances, int64_t count, int64_t time) {
     for (const tm_balance *one = balances; one < balances + count; one++)
-        if (one->kind != EVERY_DEFAULT && kind_replaces_default(one->kind) && is_usable(one, time, false))
+        if (one->kind != EVERY_DEFAULT && kind_replaces_default(one->kind) &&
+            is_balance_in_force(one, time, false))
             return true;
     return false;
 }
 
 /* Whether an amount covers the pace for the longest possible window of a recurring balance. */
-static bool covers_window(const tm_balance *one, int64_t amount, const tm_forecast *pace) {
+static bool covers_pace_for_window(const tm_balance *one, int64_t amount, const tm_forecast *pace) {
     return amount == UNLIMITED || (wide)amount * pace->days >= (wide)pace->cost * WINDOW_DAYS_MAX[one->every];
 }
 
 /* Advance a balance to its next window. The time zone is unknown here, so a day is taken as 24 hours. */
-static void reset(tm_balance *one) {
+static void start_next_window(tm_balance *one) {
     static const int64_t utc[] = {0, 0};
     int64_t length = ONE_DAY_NS;
     if (one->every != EVERY_DAY) { /* a local month starts up to 14 hours before the UTC month */
         tm_interval like =
-            local_months(utc, one->ends_ns + ONE_SECOND_NS * 14 * 3600, one->every == EVERY_YEAR);
+            local_month_or_year(utc, one->ends_ns + ONE_SECOND_NS * 14 * 3600, one->every == EVERY_YEAR);
         length = max_i64(like.end - like.start, length);
     }
     int64_t carried = one->rollover_max == UNLIMITED ? one->left : min_i64(one->left, one->rollover_max);
-    one->left =
-        one->next_amount == UNLIMITED ? UNLIMITED : clamped((wide)one->next_amount + max_i64(carried, 0));
+    one->left = one->next_amount == UNLIMITED ? UNLIMITED
+                                              : clamp_to_int64((wide)one->next_amount + max_i64(carried, 0));
     one->overage = 0;
     one->ends_ns += min_i64(length, one->expires_ns - one->ends_ns);
 }
 
-static step begin_step(tm_balance *balances, int64_t count, int64_t time, const tm_forecast *pace) {
-    step found = {.start = time, .end = TIME_END, .is_replaced = is_default_replaced(balances, count, time)};
+static simulation_step begin_step(
+    tm_balance *balances, int64_t count, int64_t time, const tm_forecast *pace) {
+    simulation_step found = {
+        .start = time, .end = TIME_END, .is_replaced = is_default_replaced(balances, count, time)};
     bool is_unlimited = false, has_unlimited_overage = false, default_covers = false,
          will_be_replaced = false;
     for (tm_balance *one = balances; one < balances + count; one++) {
@@ -61,9 +64,9 @@ static step begin_step(tm_balance *balances, int64_t count, int64_t time, const 
             found.end = min_i64(found.end, one->starts_ns);
             will_be_replaced |= kind_replaces_default(one->kind);
         }
-        if (!is_usable(one, time, found.is_replaced)) continue;
+        if (!is_balance_in_force(one, time, found.is_replaced)) continue;
         bool is_new = one->ends_ns <= time;
-        while (one->ends_ns <= time) reset(one);
+        while (one->ends_ns <= time) start_next_window(one);
         found.end = min_i64(found.end, one->ends_ns);
         found.left += one->left;
         found.overage_capacity += (wide)one->overage_max - one->overage;
@@ -73,7 +76,8 @@ static step begin_step(tm_balance *balances, int64_t count, int64_t time, const 
             found.windows_end = max_i64(found.windows_end, one->ends_ns);
         else
             found.has_credits |= one->left != 0;
-        bool covers = is_new && one->expires_ns == TIME_END && covers_window(one, one->next_amount, pace);
+        bool covers =
+            is_new && one->expires_ns == TIME_END && covers_pace_for_window(one, one->next_amount, pace);
         default_covers |= covers && one->kind == EVERY_DEFAULT;
         found.is_covered |= covers && one->kind != EVERY_DEFAULT;
     }
@@ -84,22 +88,25 @@ static step begin_step(tm_balance *balances, int64_t count, int64_t time, const 
 }
 
 /* Draw a step's usage from the balances that end first, and any rest as overage under the soft limits. */
-static void draw(tm_balance *balances, int64_t count, const step *during, wide usage) {
+static void draw_from_balances(
+    tm_balance *balances, int64_t count, const simulation_step *during, wide usage) {
     for (int64_t done_ns = during->start; usage > 0 && done_ns < TIME_END;) {
         int64_t ends_ns = TIME_END;
         for (const tm_balance *one = balances; one < balances + count; one++)
             if (one->ends_ns > done_ns && one->left > 0) ends_ns = min_i64(ends_ns, one->ends_ns);
         for (tm_balance *one = balances; one < balances + count; one++) {
-            if (one->ends_ns != ends_ns || !is_usable(one, during->start, during->is_replaced)) continue;
-            int64_t part = min_i64(one->left, clamped(usage));
+            if (one->ends_ns != ends_ns || !is_balance_in_force(one, during->start, during->is_replaced))
+                continue;
+            int64_t part = min_i64(one->left, clamp_to_int64(usage));
             one->left -= part;
             usage -= part;
         }
         done_ns = ends_ns;
     }
     for (tm_balance *one = balances; one < balances + count && usage > 0; one++) {
-        if (one->overage_max <= one->overage || !is_usable(one, during->start, during->is_replaced)) continue;
-        int64_t part = min_i64(one->overage_max - one->overage, clamped(usage));
+        if (one->overage_max <= one->overage || !is_balance_in_force(one, during->start, during->is_replaced))
+            continue;
+        int64_t part = min_i64(one->overage_max - one->overage, clamp_to_int64(usage));
         one->overage += part;
         usage -= part;
     }
@@ -107,29 +114,29 @@ static void draw(tm_balance *balances, int64_t count, const step *during, wide u
 
 /* Return the earliest run-out time to report. Usage is bursty, so a daily allowance that covers a whole day's
  * pace isn't expected to run out before the day ends. */
-static int64_t earliest_date(
+static int64_t earliest_run_out_time(
     const tm_balance *balances, int64_t count, int64_t now, const tm_forecast *pace) {
     bool is_replaced = is_default_replaced(balances, count, now);
     for (const tm_balance *one = balances; one < balances + count; one++)
-        if (one->every == EVERY_DAY && one->left > 0 && is_usable(one, now, is_replaced) &&
-            covers_window(one, one->amount, pace))
+        if (one->every == EVERY_DAY && one->left > 0 && is_balance_in_force(one, now, is_replaced) &&
+            covers_pace_for_window(one, one->amount, pace))
             return one->ends_ns;
     return now;
 }
 
-void draw_pace(tm_balance *balances, int64_t count, int64_t now, int64_t month_end_ns, bool wants_date,
-    tm_forecast *found) {
-    int64_t earliest_ns = earliest_date(balances, count, now, found);
+void simulate_usage_at_pace(tm_balance *balances, int64_t count, int64_t now, int64_t month_end_ns,
+    bool wants_date, tm_forecast *found) {
+    int64_t earliest_ns = earliest_run_out_time(balances, count, now, found);
     int64_t origin = now - now % ONE_SECOND_NS, span_ns = found->days * ONE_DAY_NS;
     int64_t horizon = origin + min_i64(DAYS_AHEAD_MAX * ONE_DAY_NS, TIME_END - ONE_DAY_NS - origin);
     int64_t time = now, windows_end = 0;
-    wide wanted = 0, refused = 0; /* usage from `origin` until `time`; refused usage in the month */
+    wide wanted = 0, refused = 0; /* usage from `origin` to `time`, and the month's refused usage */
     wide in_month =
         month_end_ns > now ? ((wide)found->cost * (month_end_ns - origin) + span_ns / 2) / span_ns : 0;
     for (bool had_credits = false; found->steps < STEPS_MAX && time < horizon; found->steps++) {
         wants_date &= time == now || had_credits || time < windows_end;
         if (!wants_date && time >= month_end_ns) break;
-        step next = begin_step(balances, count, time, found);
+        simulation_step next = begin_step(balances, count, time, found);
         if (time == now || had_credits) windows_end = max_i64(windows_end, next.windows_end);
         if (wants_date) found->searched_ns = next.is_covered ? TIME_END : next.end;
         if (next.is_covered) break;
@@ -146,11 +153,11 @@ void draw_pace(tm_balance *balances, int64_t count, int64_t now, int64_t month_e
             wide asked = end < month_end_ns ? usage : in_month - wanted;
             if (asked > available) refused += asked - available;
         }
-        if (next.left < WIDE_UNLIMITED) draw(balances, count, &next, usage);
+        if (next.left < WIDE_UNLIMITED) draw_from_balances(balances, count, &next, usage);
         had_credits = next.has_credits;
         wanted += usage;
         time = end;
     }
-    found->allowed = clamped(in_month - refused);
-    found->wanted = clamped(in_month);
+    found->allowed = clamp_to_int64(in_month - refused);
+    found->wanted = clamp_to_int64(in_month);
 }

@@ -3,7 +3,7 @@
 #include "scans/scan_rows.h"
 
 /* Return the index of the range that contains a day, or -1. The range `last` is tried first. */
-static int64_t range_of(const tm_day_ranges *ranges, int64_t day, int64_t last) {
+static int64_t range_containing_day(const tm_day_ranges *ranges, int64_t day, int64_t last) {
     if (ranges->starts[last] <= day && day < ranges->ends[last]) return last;
     int64_t low = 0, high = ranges->count;
     while (low < high) {
@@ -16,15 +16,14 @@ static int64_t range_of(const tm_day_ranges *ranges, int64_t day, int64_t last) 
     return low < ranges->count && ranges->starts[low] <= day ? low : -1;
 }
 
-static bool is_listed(const int64_t *days, int64_t count, int64_t day) {
+static bool contains_day(const int64_t *days, int64_t count, int64_t day) {
     for (int64_t i = 0; i < count; i++)
         if (days[i] == day) return true;
     return false;
 }
 
-/* Add a cell to a scan row, or subtract it. After a subtraction the row's minimum, maximum and last event are
- * unknown. */
-static void add_cell(const tm_scan *scan, tm_scan_row *row, const tm_cell *cell, int64_t sign) {
+/* Add a cell to a scan row, or subtract it, which makes the row's minimum, maximum and last event unknown. */
+static void add_cell_to_row(const tm_scan *scan, tm_scan_row *row, const tm_cell *cell, int64_t sign) {
     if (sign < 0) {
         add_to_sum(row, ~cell->lo + 1, ~cell->hi + (cell->lo == 0));
         row->count -= cell->count;
@@ -33,12 +32,12 @@ static void add_cell(const tm_scan *scan, tm_scan_row *row, const tm_cell *cell,
     }
     bool are_changes = scan->request->aggregation == SCAN_CHANGES;
     if (are_changes) {
-        add_moment(&row->moment, cell->moment);
+        add_to_moment_sum(&row->moment, cell->moment);
     } else {
         row->min = row->count == 0 ? cell->min : min_i64(row->min, cell->min);
         row->max = row->count == 0 ? cell->max : max_i64(row->max, cell->max);
     }
-    if (is_last_of_row(row, cell->last_time, cell->last_offset, scan_order(scan))) {
+    if (is_latest_in_row(row, cell->last_time, cell->last_offset, scan_event_order(scan))) {
         row->last_time = cell->last_time;
         row->last_offset = cell->last_offset;
         if (!are_changes) row->last_value = cell->last_value;
@@ -55,18 +54,18 @@ int64_t tm_add_days_to_rows(const tm_scan *scan, const tm_fold *fold, const tm_d
         const tm_cell *cell = &fold->cells[row];
         if (cell->combination == PERIOD || cell->start < first || cell->start >= end) continue;
         if ((int64_t)cell->metric >= metrics || !signs[cell->metric]) continue;
-        int64_t found = range_of(ranges, cell->start, range);
-        if (found < 0 || is_listed(ranges->skipped, ranges->skipped_count, cell->start)) continue;
+        int64_t found = range_containing_day(ranges, cell->start, range);
+        if (found < 0 || contains_day(ranges->skipped, ranges->skipped_count, cell->start)) continue;
         range = found;
         if ((cell->aux & CELL_HEAD) && (cell->aux & CELL_OVERFLOW) &&
-            !is_listed(lacking + 1, lacking[0], cell->start))
+            !contains_day(lacking + 1, lacking[0], cell->start))
             lacking[++lacking[0]] = cell->start;
         int64_t group = groups[cell->combination];
         if (group < 0 || cell->count == 0) continue;
         tm_scan_row *sum =
             find_scan_row(scan, ranges->buckets[range], has_accounts ? (int64_t)cell->account : 0, group);
         if (!sum) return row;
-        add_cell(scan, sum, cell, signs[cell->metric]);
+        add_cell_to_row(scan, sum, cell, signs[cell->metric]);
     }
     return fold->counters->cells;
 }
@@ -88,7 +87,7 @@ int64_t tm_add_periods_to_rows(const tm_scan *scan, const tm_fold *fold, const i
         if (low == count || starts[low] != cell->start || cell->count == 0) continue;
         tm_scan_row *sum = find_scan_row(scan, buckets[low], has_accounts ? (int64_t)cell->account : 0, 0);
         if (!sum) return row;
-        add_cell(scan, sum, cell, signs[cell->metric]);
+        add_cell_to_row(scan, sum, cell, signs[cell->metric]);
     }
     return fold->counters->cells;
 }

@@ -8,15 +8,15 @@
 #include "metrics/calendar.h"
 #include "scans/scan_rows.h"
 
-/* `match_metrics` flags the entries of a metric table that equal `code`, and returns how many do. An empty
- * code matches every metric. A table may contain a code twice. */
-typedef enum { MATCHES_NONE, MATCHES_SOME, MATCHES_ALL } matches;
+/* `match_metrics` flags the entries of a metric table that equal `code`, and says if none, some or all do. An
+ * empty code matches every metric. A table may contain a code twice. */
+typedef enum { MATCHES_NONE, MATCHES_SOME, MATCHES_ALL } metric_matches;
 
-static matches match_metrics(const uint8_t *data, const tm_columns *columns, const uint8_t *code,
+static metric_matches match_metrics(const uint8_t *data, const tm_columns *columns, const uint8_t *code,
     int64_t code_length, uint8_t *match) {
     int64_t entries = columns->encoding[COLUMN_METRIC] == ABSENT ? 1 : columns->metrics, found = 0;
     for (int64_t k = 0; k < entries; k++) {
-        span entry = metric_code_of(data, columns, k);
+        span entry = metric_code_span(data, columns, k);
         match[k] = code_length == 0 || (entry.end - entry.start == code_length &&
                                            equal_bytes(data + entry.start, code, code_length));
         found += match[k];
@@ -25,9 +25,11 @@ static matches match_metrics(const uint8_t *data, const tm_columns *columns, con
 }
 
 /* Return the account's first event at or after event `i`, or the number of events if there is none. */
-static int64_t next_of_account(const uint8_t *data, const tm_columns *columns, int64_t i, uint64_t account) {
+static int64_t next_account_event(
+    const uint8_t *data, const tm_columns *columns, int64_t i, uint64_t account) {
     const uint8_t *accounts = data + columns->at[COLUMN_ACCOUNT];
-    if (columns->encoding[COLUMN_ACCOUNT] == PLAIN) return next_equal(accounts, i, columns->events, account);
+    if (columns->encoding[COLUMN_ACCOUNT] == PLAIN)
+        return find_next_equal(accounts, i, columns->events, account);
     return i < columns->events && get_u64(accounts) == account ? i : columns->events;
 }
 
@@ -36,9 +38,9 @@ static inline uint8_t verdict_at(const uint8_t *data, int64_t verdicts, int64_t 
 }
 
 /* Whether a scan counts an event: it is accepted, and its metric is flagged in `match`. */
-static inline bool is_counted(const uint8_t *data, const tm_columns *columns, int64_t verdicts, matches found,
-    const uint8_t *match, int64_t i) {
-    if (found == MATCHES_SOME && !match[metric_of(data, columns, i)]) return false;
+static inline bool is_event_counted(const uint8_t *data, const tm_columns *columns, int64_t verdicts,
+    metric_matches found, const uint8_t *match, int64_t i) {
+    if (found == MATCHES_SOME && !match[event_metric_index(data, columns, i)]) return false;
     return verdict_at(data, verdicts, i) == ACCEPTED;
 }
 
@@ -46,36 +48,36 @@ static inline bool is_counted(const uint8_t *data, const tm_columns *columns, in
 
 /* Add a record's `i`-th event to the scan's rows, and return a SCAN_ status. `memo` caches the group of each
  * property set. */
-static int64_t add_event(const tm_scan *scan, const uint8_t *data, const tm_columns *columns,
+static int64_t add_event_to_scan(const tm_scan *scan, const uint8_t *data, const tm_columns *columns,
     const tm_record *record, int64_t i, int64_t *memo, int64_t *interval) {
-    int64_t time = time_of(data, columns, i, record->append_ns);
+    int64_t time = event_time(data, columns, i, record->append_ns);
     int64_t offset = record->base_offset + i;
-    uint64_t account = account_of(data, columns, i);
+    uint64_t account = event_account(data, columns, i);
     int64_t bucket = find_bucket(scan, account, time, offset, interval);
-    if (bucket < 0 || is_skipped(scan, offset)) return SCAN_DONE;
+    if (bucket < 0 || is_excluded_by_correction(scan, offset)) return SCAN_DONE;
     int64_t group = 0;
     if (scan->dimension_count > 0) {
-        int64_t properties = properties_of(data, columns, i);
+        int64_t properties = event_set_number(data, columns, i);
         group = memo[properties];
         if (group == GROUP_UNKNOWN) {
-            group =
-                resolve_group(scan, data, property_set_of(data, columns, properties), record->base_offset);
+            group = resolve_scan_group(
+                scan, data, property_set_span(data, columns, properties), record->base_offset);
             if (group == GROUPS_FULL) return SCAN_NEEDS_GROUPS;
             if (group == VALUES_FULL) return SCAN_NEEDS_VALUES;
             memo[properties] = group;
         }
-        if (group == GROUP_REFUSED) return SCAN_DONE;
+        if (group == GROUP_FILTERED_OUT) return SCAN_DONE;
     }
-    if (needs_uniques(scan)) return SCAN_NEEDS_UNIQUES;
+    if (is_unique_table_full(scan)) return SCAN_NEEDS_UNIQUES;
     int64_t owner = scan->request->keep_accounts ? (int64_t)account : 0;
     tm_scan_row *row = find_scan_row(scan, bucket, owner, group);
     if (!row) return SCAN_NEEDS_ROWS;
-    time = time_in_rows(scan, time, record->base_offset, record->append_ns);
+    time = time_for_scan_row(scan, time, record->base_offset, record->append_ns);
     if (scan->request->aggregation != SCAN_UNIQUES) {
-        add_to_row(scan, row, value_of(data, columns, i), time, offset);
+        add_to_scan_row(scan, row, event_value(data, columns, i), time, offset);
     } else {
         tm_key value = unique_value(data, columns, i, (uint64_t)scan->request->uid);
-        add_unique(scan, row, value, time, offset, operation_of(data, columns, i));
+        apply_unique_operation(scan, row, value, time, offset, event_operation(data, columns, i));
     }
     return SCAN_DONE;
 }
@@ -89,17 +91,18 @@ int64_t tm_scan_totals(const tm_scan *scan, const uint8_t *data, int64_t size, c
         state->record = r;
         state->event = 0;
         tm_columns columns;
-        int64_t verdicts = open_record(data, size, &records[r], &columns);
+        int64_t verdicts = parse_record(data, size, &records[r], &columns);
         if (verdicts == RECORD_MALFORMED) return SCAN_MALFORMED;
-        matches found = match_metrics(data, &columns, code, code_length, match);
+        metric_matches found = match_metrics(data, &columns, code, code_length, match);
         if (found == MATCHES_NONE) continue;
         for (int64_t k = 0; scan->dimension_count > 0 && k <= columns.property_sets; k++)
             memo[k] = GROUP_UNKNOWN;
         for (; i < columns.events; i++) {
-            if (!scan->request->all_accounts) i = next_of_account(data, &columns, i, scan->request->account);
+            if (!scan->request->all_accounts)
+                i = next_account_event(data, &columns, i, scan->request->account);
             if (i >= columns.events) break;
-            if (!is_counted(data, &columns, verdicts, found, match, i)) continue;
-            int64_t status = add_event(scan, data, &columns, &records[r], i, memo, &interval);
+            if (!is_event_counted(data, &columns, verdicts, found, match, i)) continue;
+            int64_t status = add_event_to_scan(scan, data, &columns, &records[r], i, memo, &interval);
             if (status == SCAN_DONE) continue;
             state->event = i;
             return status;
@@ -120,17 +123,18 @@ int64_t tm_select_events(const uint8_t *data, int64_t size, const tm_record *rec
         state->record = r;
         state->event = 0;
         tm_columns columns;
-        int64_t verdicts = open_record(data, size, &records[r], &columns);
+        int64_t verdicts = parse_record(data, size, &records[r], &columns);
         if (verdicts == RECORD_MALFORMED) return SCAN_MALFORMED;
-        matches found = match_metrics(data, &columns, code, code_length, match);
+        metric_matches found = match_metrics(data, &columns, code, code_length, match);
         if (found == MATCHES_NONE) continue;
         for (; i < columns.events; i++) {
-            if (!choice->all_accounts) i = next_of_account(data, &columns, i, choice->account);
+            if (!choice->all_accounts) i = next_account_event(data, &columns, i, choice->account);
             if (i >= columns.events) break;
-            if (!is_counted(data, &columns, choice->with_refused ? ALL_ACCEPTED : verdicts, found, match, i))
+            if (!is_event_counted(
+                    data, &columns, choice->with_refused ? ALL_ACCEPTED : verdicts, found, match, i))
                 continue;
             if (choice->only_refused && verdict_at(data, verdicts, i) == ACCEPTED) continue;
-            int64_t time = time_of(data, &columns, i, records[r].append_ns);
+            int64_t time = event_time(data, &columns, i, records[r].append_ns);
             if (time < choice->start || time >= choice->end) continue;
             if (state->hits == capacity) {
                 state->event = i;
@@ -152,18 +156,18 @@ void tm_describe_events(const uint8_t *data, int64_t size, const tm_record *reco
     for (int64_t h = 0; h < count; h++) {
         const tm_record *record = &records[hits[h].record];
         int64_t i = hits[h].event;
-        if (hits[h].record != opened) verdicts = open_record(data, size, record, &columns);
+        if (hits[h].record != opened) verdicts = parse_record(data, size, record, &columns);
         opened = hits[h].record;
-        span code = metric_code_of(data, &columns, metric_of(data, &columns, i));
-        span set = property_set_of(data, &columns, properties_of(data, &columns, i));
-        span id = id_of(data, &columns, i), text = text_of(data, &columns, i);
+        span code = metric_code_span(data, &columns, event_metric_index(data, &columns, i));
+        span set = property_set_span(data, &columns, event_set_number(data, &columns, i));
+        span id = event_id_span(data, &columns, i), text = event_text_span(data, &columns, i);
         events[h] = (tm_event_parts){
             .offset = record->base_offset + i,
             .append_ns = record->append_ns,
-            .account = account_of(data, &columns, i),
-            .value = value_of(data, &columns, i),
-            .time = time_of(data, &columns, i, record->append_ns),
-            .operation = operation_of(data, &columns, i),
+            .account = event_account(data, &columns, i),
+            .value = event_value(data, &columns, i),
+            .time = event_time(data, &columns, i, record->append_ns),
+            .operation = event_operation(data, &columns, i),
             .code = {code.start, code.end},
             .properties = {set.start, set.end},
             .id = {id.start, id.end},
@@ -174,7 +178,7 @@ void tm_describe_events(const uint8_t *data, int64_t size, const tm_record *reco
 }
 
 /* Return the index, plus one, of a string in a sorted list; 0 if it isn't in the list. */
-static int64_t position_of(
+static int64_t find_sorted_string(
     const uint8_t *text, int64_t length, const uint8_t *texts, const tm_interval *values, int64_t count) {
     for (int64_t low = 0, high = count; low < high;) {
         int64_t middle = (low + high) >> 1, other = values[middle].end - values[middle].start;
@@ -189,10 +193,10 @@ static int64_t position_of(
     return 0;
 }
 
-void tm_choose_values(const uint8_t *data, const tm_interval *sets, int64_t count, const uint8_t *key,
+void tm_match_property_values(const uint8_t *data, const tm_interval *sets, int64_t count, const uint8_t *key,
     int64_t key_length, const uint8_t *texts, const tm_interval *values, int64_t value_count,
     int64_t *found) {
-    /* Size of a cache: most events have the same property set as an earlier event. */
+    /* Results are cached, because most events have the same property set as an earlier event. */
     enum { REMEMBERED = 256 };
     int64_t earlier[REMEMBERED] = {0};
     for (int64_t i = 0; i < count; i++) {
@@ -207,26 +211,27 @@ void tm_choose_values(const uint8_t *data, const tm_interval *sets, int64_t coun
             property one = property_at(data, at);
             if (one.key.end - one.key.start == key_length &&
                 equal_bytes(data + one.key.start, key, key_length))
-                found[i] = position_of(
+                found[i] = find_sorted_string(
                     data + one.value.start, one.value.end - one.value.start, texts, values, value_count);
             at = one.value.end;
         }
     }
 }
 
-int64_t tm_count_refused(const uint8_t *data, int64_t size, const tm_record *records, int64_t record_count,
-    const tm_event_filter *choice, const uint8_t *code, int64_t code_length, uint8_t *match,
-    int64_t *counts) {
+int64_t tm_count_unaccepted_events(const uint8_t *data, int64_t size, const tm_record *records,
+    int64_t record_count, const tm_event_filter *choice, const uint8_t *code, int64_t code_length,
+    uint8_t *match, int64_t *counts) {
     for (int64_t r = 0; r < record_count; r++) {
         tm_columns columns;
-        int64_t verdicts = open_record(data, size, &records[r], &columns);
+        int64_t verdicts = parse_record(data, size, &records[r], &columns);
         if (verdicts == RECORD_MALFORMED) return r;
         if (verdicts == ALL_ACCEPTED) continue;
         if (match_metrics(data, &columns, code, code_length, match) == MATCHES_NONE) continue;
-        for (int64_t i = 0; (i = next_of_account(data, &columns, i, choice->account)) < columns.events; i++) {
+        for (int64_t i = 0; (i = next_account_event(data, &columns, i, choice->account)) < columns.events;
+            i++) {
             uint8_t verdict = data[verdicts + i];
-            int64_t time = time_of(data, &columns, i, records[r].append_ns);
-            if (verdict == ACCEPTED || !match[metric_of(data, &columns, i)]) continue;
+            int64_t time = event_time(data, &columns, i, records[r].append_ns);
+            if (verdict == ACCEPTED || !match[event_metric_index(data, &columns, i)]) continue;
             if (choice->start <= time && time < choice->end) counts[verdict]++;
         }
     }
@@ -240,7 +245,7 @@ static void plan_bucket(const tm_schemas *schemas, int64_t metric, tm_interval b
     int64_t first = max_i64(bucket.start, events.start), last = min_i64(bucket.end, events.end);
     if (first >= last) return;
     if (use_period) {
-        tm_interval period = period_of(schemas, metric, first);
+        tm_interval period = metric_period_at(schemas, metric, first);
         bool begins = bucket.start <= period.start || bucket.start <= events.start;
         bool ends = bucket.end >= period.end || bucket.end >= events.end;
         if (begins && ends && last <= period.end) {
@@ -250,7 +255,8 @@ static void plan_bucket(const tm_schemas *schemas, int64_t metric, tm_interval b
         }
     }
     if (use_days) {
-        tm_interval first_day = day_of(schemas, metric, first), last_day = day_of(schemas, metric, last - 1);
+        tm_interval first_day = metric_day_at(schemas, metric, first),
+                    last_day = metric_day_at(schemas, metric, last - 1);
         bool cuts_first = bucket.start > first_day.start && bucket.start > events.start;
         bool cuts_last = bucket.end < last_day.end && bucket.end < events.end;
         tm_interval days = {

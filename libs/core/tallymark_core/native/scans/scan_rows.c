@@ -8,18 +8,19 @@ enum { SEARCH_BLOCK = 256 };
 
 /* Whether an array of 64-bit numbers may contain `number`. Only the low halves are compared, because 64-bit
  * vector comparisons are slow without AVX2. */
-static bool may_have(const uint8_t *numbers, int64_t count, uint64_t number) {
+static bool may_contain_number(const uint8_t *numbers, int64_t count, uint64_t number) {
     uint32_t hits = 0, low = (uint32_t)number;
     for (int64_t i = 0; i < count; i++) hits += get_u32(numbers + 8 * i) == low;
     return hits != 0;
 }
 
-int64_t next_equal(const uint8_t *numbers, int64_t i, int64_t count, uint64_t number) {
+int64_t find_next_equal(const uint8_t *numbers, int64_t i, int64_t count, uint64_t number) {
     while (i < count) {
-        /* `may_have` has no early exit, so the compiler vectorizes it; the exact search runs only in blocks
-         * with a possible match. Blocks are aligned, so a resumed search reads only the rest of its block. */
+        /* `may_contain_number` has no early exit, so the compiler vectorizes it; the exact search runs only
+         * in blocks with a possible match. Blocks are aligned, so a resumed search reads only the rest of its
+         * block. */
         int64_t stop = min_i64(count, (i / SEARCH_BLOCK + 1) * SEARCH_BLOCK);
-        if (may_have(numbers + 8 * i, stop - i, number)) {
+        if (may_contain_number(numbers + 8 * i, stop - i, number)) {
             while (i < stop && get_u64(numbers + 8 * i) != number) i++;
             if (i < stop) return i;
         }
@@ -37,7 +38,7 @@ static uint64_t group_hash(const int64_t *codes, int64_t width) {
 }
 
 /* Return the number of the group with these dimension codes, adding it if it is new; or GROUPS_FULL. */
-static int64_t find_group(const tm_scan *scan, const int64_t *codes, int64_t width) {
+static int64_t find_or_add_scan_group(const tm_scan *scan, const int64_t *codes, int64_t width) {
     int64_t mask = scan->group_index_size - 1;
     int64_t slot = (int64_t)(group_hash(codes, width) & (uint64_t)mask);
     for (; scan->group_index[slot] >= 0; slot = (slot + 1) & mask) {
@@ -56,8 +57,7 @@ static uint64_t value_hash(const uint8_t *text, int64_t length, int64_t dimensio
     return hash_bytes(text, length, (uint64_t)dimension);
 }
 
-/* Return the slot of the value index that holds a dimension value, or the empty slot in which to insert
- * it. */
+/* Return the slot of the value index that holds a dimension value, or else an empty slot for the value. */
 static int64_t value_slot(const tm_scan *scan, int64_t dimension, const uint8_t *text, int64_t length) {
     int64_t mask = scan->value_index_size - 1;
     int64_t slot = (int64_t)(value_hash(text, length, dimension) & (uint64_t)mask);
@@ -70,16 +70,17 @@ static int64_t value_slot(const tm_scan *scan, int64_t dimension, const uint8_t 
     return slot;
 }
 
-/* Return the code of an event's dimension value, or GROUP_REFUSED or VALUES_FULL. */
-static int64_t code_of(const tm_scan *scan, int64_t d, const uint8_t *text, int64_t length, int64_t offset) {
+/* Return the code of an event's dimension value, or GROUP_FILTERED_OUT or VALUES_FULL. */
+static int64_t dimension_value_code(
+    const tm_scan *scan, int64_t d, const uint8_t *text, int64_t length, int64_t offset) {
     const tm_scan_dimension *dimension = &scan->dimensions[d];
     int64_t slot = value_slot(scan, d, text, length);
     int64_t number = scan->value_index[slot];
     if (number >= 0 && scan->values[number].since <= offset) {
-        if (dimension->is_filtered && !scan->values[number].is_allowed) return GROUP_REFUSED;
+        if (dimension->is_filtered && !scan->values[number].is_allowed) return GROUP_FILTERED_OUT;
         return CODE_VALUES + number;
     }
-    if (dimension->is_filtered) return GROUP_REFUSED;
+    if (dimension->is_filtered) return GROUP_FILTERED_OUT;
     /* The value is undeclared, or it doesn't matter because the scan doesn't group by this dimension. */
     if (!dimension->any || dimension->group < 0) return CODE_OTHER;
     tm_scan_state *state = scan->state;
@@ -91,7 +92,7 @@ static int64_t code_of(const tm_scan *scan, int64_t d, const uint8_t *text, int6
     return CODE_VALUES + state->values++;
 }
 
-int64_t resolve_group(const tm_scan *scan, const uint8_t *data, span set, int64_t offset) {
+int64_t resolve_scan_group(const tm_scan *scan, const uint8_t *data, span set, int64_t offset) {
     int64_t codes[DIMENSIONS_MAX];
     int64_t width = 0, unmet = 0; /* `unmet` counts the filtered dimensions not yet found in the set */
     for (int64_t d = 0; d < scan->dimension_count; d++) {
@@ -110,13 +111,13 @@ int64_t resolve_group(const tm_scan *scan, const uint8_t *data, span set, int64_
             if (dimension->key_end - dimension->key_start != key_length) continue;
             if (!equal_bytes(scan->keys + dimension->key_start, data + found.key.start, key_length)) continue;
             int64_t length = found.value.end - found.value.start;
-            int64_t code = code_of(scan, d, data + found.value.start, length, offset);
+            int64_t code = dimension_value_code(scan, d, data + found.value.start, length, offset);
             if (code < 0) return code;
             unmet -= dimension->is_filtered != 0;
             if (dimension->group >= 0) codes[dimension->group] = code;
         }
     }
-    return unmet != 0 ? GROUP_REFUSED : find_group(scan, codes, width);
+    return unmet != 0 ? GROUP_FILTERED_OUT : find_or_add_scan_group(scan, codes, width);
 }
 
 /* ---------------------------------------------------------------- rows */
@@ -139,17 +140,17 @@ tm_scan_row *find_scan_row(const tm_scan *scan, int64_t bucket, int64_t account,
     return row;
 }
 
-void add_to_row(const tm_scan *scan, tm_scan_row *row, int64_t value, int64_t time, int64_t offset) {
+void add_to_scan_row(const tm_scan *scan, tm_scan_row *row, int64_t value, int64_t time, int64_t offset) {
     bool has_values = scan->request->aggregation == SCAN_VALUES;
     if (has_values) {
         row->min = row->count == 0 ? value : min_i64(row->min, value);
         row->max = row->count == 0 ? value : max_i64(row->max, value);
         add_to_sum(row, (uint64_t)value, value >> 63);
     } else if (scan->request->aggregation == SCAN_CHANGES) {
-        add_moment(&row->moment, moment_of(value, time));
+        add_to_moment_sum(&row->moment, value_times_time(value, time));
         add_to_sum(row, (uint64_t)value, value >> 63);
     }
-    if (is_last_of_row(row, time, offset, scan_order(scan))) {
+    if (is_latest_in_row(row, time, offset, scan_event_order(scan))) {
         row->last_time = time;
         row->last_offset = offset;
         if (has_values) row->last_value = value;
@@ -161,7 +162,7 @@ static uint64_t unique_hash(int64_t row, uint64_t lo, uint64_t hi) {
     return mix64(mix64(lo ^ mix64(hi)) + (uint64_t)row * TM_GOLDEN);
 }
 
-void add_unique(
+void apply_unique_operation(
     const tm_scan *scan, tm_scan_row *row, tm_key value, int64_t time, int64_t offset, int64_t operation) {
     const tm_scan_request *request = scan->request;
     if (request->pass == 0) row->count++;
@@ -179,7 +180,7 @@ void add_unique(
     int64_t before = entry->state, after = operation == OPERATION_REMOVE ? UNIQUE_REMOVED : UNIQUE_MEMBER;
     if (before == UNIQUE_FREE)
         scan->state->uniques++;
-    else if (!is_later(time, offset, entry->time, entry->offset, scan_order(scan)))
+    else if (!is_later_event(time, offset, entry->time, entry->offset, scan_event_order(scan)))
         return;
     *entry = (tm_scan_unique){owner, value.lo, value.hi, time, offset, after};
     row->uniques += (after == UNIQUE_MEMBER) - (before == UNIQUE_MEMBER);
@@ -188,7 +189,7 @@ void add_unique(
 /* ---------------------------------------------------------------- growing tables */
 
 /* Insert a number into a hash index, by linear probing. */
-static void insert_number(int32_t *index, int64_t size, uint64_t hash, int64_t number) {
+static void insert_into_index(int32_t *index, int64_t size, uint64_t hash, int64_t number) {
     int64_t slot = (int64_t)(hash & (uint64_t)(size - 1));
     while (index[slot] >= 0) slot = (slot + 1) & (size - 1);
     index[slot] = (int32_t)number;
@@ -196,13 +197,13 @@ static void insert_number(int32_t *index, int64_t size, uint64_t hash, int64_t n
 
 void tm_index_scan_rows(const tm_scan_row *rows, int64_t count, int32_t *index, int64_t size) {
     for (int64_t i = 0; i < count; i++)
-        insert_number(index, size, row_hash(rows[i].bucket, rows[i].account, rows[i].group), i);
+        insert_into_index(index, size, row_hash(rows[i].bucket, rows[i].account, rows[i].group), i);
 }
 
 void tm_index_scan_groups(
     const int64_t *groups, int64_t count, int64_t row_width, int64_t width, int32_t *index, int64_t size) {
     for (int64_t i = 0; i < count; i++)
-        insert_number(index, size, group_hash(groups + i * row_width, width), i);
+        insert_into_index(index, size, group_hash(groups + i * row_width, width), i);
 }
 
 void tm_index_scan_values(
@@ -210,11 +211,11 @@ void tm_index_scan_values(
     for (int64_t i = 0; i < count; i++) {
         const tm_scan_value *value = &values[i];
         uint64_t hash = value_hash(pool + value->start, value->end - value->start, value->dimension);
-        insert_number(index, size, hash, i);
+        insert_into_index(index, size, hash, i);
     }
 }
 
-void tm_move_scan_uniques(
+void tm_rehash_scan_uniques(
     const tm_scan_unique *old, int64_t old_capacity, tm_scan_unique *uniques, int64_t capacity) {
     for (int64_t i = 0; i < old_capacity; i++) {
         if (old[i].state == UNIQUE_FREE) continue;
@@ -226,14 +227,14 @@ void tm_move_scan_uniques(
 
 /* ---------------------------------------------------------------- rankings */
 
-static wide total_of_row(const tm_scan_row *row, int64_t aggregation) {
-    return rank_of(aggregation,
+static wide row_ranking_key(const tm_scan_row *row, int64_t aggregation) {
+    return ranking_key(aggregation,
         (event_stats){row->count, {row->lo, row->hi}, row->min, row->max, row->last_value, row->uniques});
 }
 
 /* Whether row `a` ranks before row `b`: it has a larger total, or an equal total and a lower account id. */
-static bool is_ahead(const tm_scan_row *a, const tm_scan_row *b, int64_t rank_by) {
-    wide number_a = total_of_row(a, rank_by), number_b = total_of_row(b, rank_by);
+static bool row_ranks_before(const tm_scan_row *a, const tm_scan_row *b, int64_t rank_by) {
+    wide number_a = row_ranking_key(a, rank_by), number_b = row_ranking_key(b, rank_by);
     return number_a != number_b ? number_a > number_b : (uint64_t)a->account < (uint64_t)b->account;
 }
 
@@ -245,8 +246,9 @@ static void swap_rows(int64_t *heap, int64_t a, int64_t b) {
 
 static void sift_down(const tm_scan_row *rows, int64_t *heap, int64_t count, int64_t at, int64_t rank_by) {
     for (int64_t child; (child = 2 * at + 1) < count; at = child) {
-        if (child + 1 < count && is_ahead(&rows[heap[child]], &rows[heap[child + 1]], rank_by)) child++;
-        if (!is_ahead(&rows[heap[at]], &rows[heap[child]], rank_by)) return;
+        if (child + 1 < count && row_ranks_before(&rows[heap[child]], &rows[heap[child + 1]], rank_by))
+            child++;
+        if (!row_ranks_before(&rows[heap[at]], &rows[heap[child]], rank_by)) return;
         swap_rows(heap, at, child);
     }
 }
@@ -258,7 +260,7 @@ int64_t tm_rank_rows(
     for (int64_t row = 0; row < count; row++) heap[row] = row;
     for (int64_t at = count / 2 - 1; at >= 0; at--) sift_down(rows, heap, count, at, rank_by);
     for (int64_t row = count; row < used && count > 0; row++) {
-        if (!is_ahead(&rows[row], &rows[heap[0]], rank_by)) continue;
+        if (!row_ranks_before(&rows[row], &rows[heap[0]], rank_by)) continue;
         heap[0] = row;
         sift_down(rows, heap, count, 0, rank_by);
     }

@@ -3,7 +3,7 @@
 
 enum { WIRE_VARINT = 0, WIRE_FIXED64 = 1, WIRE_LENGTH = 2, WIRE_FIXED32 = 5, DEPTH_MAX = 100 };
 
-int64_t tm_json_values(const uint8_t *text, int64_t length) {
+int64_t tm_count_json_values(const uint8_t *text, int64_t length) {
     int64_t values = 1;
     for (int64_t at = 0; at < length; at++) {
         if (text[at] == '"') {
@@ -15,8 +15,7 @@ int64_t tm_json_values(const uint8_t *text, int64_t length) {
     return values;
 }
 
-/* Read a protobuf varint, and advance `at` past it. Return false if it is too long or doesn't end before
- * `end`. */
+/* Read a protobuf varint, and advance `at` past it. Return false if it is too long or runs past `end`. */
 static bool read_varint(const uint8_t *data, int64_t *at, int64_t end, uint64_t *value) {
     *value = 0;
     for (int shift = 0; shift < 64 && *at < end; shift += 7) {
@@ -27,7 +26,7 @@ static bool read_varint(const uint8_t *data, int64_t *at, int64_t end, uint64_t 
     return false;
 }
 
-int64_t tm_protobuf_messages(const uint8_t *data, int64_t length, const uint8_t *field_types) {
+int64_t tm_count_protobuf_messages(const uint8_t *data, int64_t length, const uint8_t *field_types) {
     int64_t ends[DEPTH_MAX] = {length};
     int64_t types[DEPTH_MAX] = {0};
     int64_t depth = 0, at = 0, messages = 1;

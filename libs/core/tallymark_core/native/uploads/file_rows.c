@@ -2,7 +2,7 @@
  * distinct event id. */
 #include "api/uploads.h"
 
-void tm_text_keys(const uint8_t *pool, const int32_t *ends, int64_t count, uint64_t *keys) {
+void tm_digest_texts(const uint8_t *pool, const int32_t *ends, int64_t count, uint64_t *keys) {
     for (int64_t i = 0; i < count; i++) {
         tm_key key = blake2b_128(0, 0, pool + ends[i], ends[i + 1] - ends[i]);
         keys[2 * i] = key.lo;
@@ -10,7 +10,7 @@ void tm_text_keys(const uint8_t *pool, const int32_t *ends, int64_t count, uint6
     }
 }
 
-void tm_row_keys(const uint64_t *words, int64_t count, int64_t width, uint64_t *keys) {
+void tm_digest_rows(const uint64_t *words, int64_t count, int64_t width, uint64_t *keys) {
     for (int64_t i = 0; i < count; i++) {
         const uint64_t *row = words + i * width;
         tm_key key = blake2b_128(row[0], row[1], (const uint8_t *)(row + 2), (width - 2) * 8);
@@ -32,7 +32,7 @@ static inline int64_t find_entry(const uint64_t *table, int64_t capacity, uint64
     return position;
 }
 
-int64_t tm_number_keys(const uint64_t *keys, int64_t count, uint64_t *table, int64_t capacity,
+int64_t tm_count_key_occurrences(const uint64_t *keys, int64_t count, uint64_t *table, int64_t capacity,
     int64_t free_entries, uint32_t *numbers) {
     for (int64_t i = 0; i < count; i++) {
         uint64_t lo = keys[2 * i], tag = keys[2 * i + 1] & ~COUNT_MASK;
@@ -48,7 +48,8 @@ int64_t tm_number_keys(const uint64_t *keys, int64_t count, uint64_t *table, int
     return count;
 }
 
-void tm_move_numbers(const uint64_t *table, int64_t capacity, uint64_t *larger, int64_t larger_capacity) {
+void tm_rehash_key_counts(
+    const uint64_t *table, int64_t capacity, uint64_t *larger, int64_t larger_capacity) {
     for (int64_t i = 0; i < capacity; i++) {
         const uint64_t *from = table + 2 * i;
         if (from[1] == 0) continue;

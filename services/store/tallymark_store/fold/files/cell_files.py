@@ -185,7 +185,7 @@ class SpilledFile:
 
     def records_of(self, kind: int) -> tuple[int, int]:
         """Return the range of the records of a kind (see `cell_groups`). Raises DamagedError."""
-        first, end = core.first_of_kind(self.row, kind), core.first_of_kind(self.row, kind + 1)
+        first, end = core.first_record_of_kind(self.row, kind), core.first_record_of_kind(self.row, kind + 1)
         if first < 0 or end < 0:
             raise damage(self._partition, self.name)
         return first, end
@@ -392,7 +392,7 @@ def encode(
         yield BLOCK_BYTES * (1 + first), _raw(blocks[:full])
     block_count, used = divmod(count, BLOCK_RECORDS)
     if used:
-        core.seal_last_block(last, block_count, figures)
+        core.finish_last_block(last, block_count, figures)
         block_count += 1
         yield BLOCK_BYTES * block_count, _raw(last)
     index_bytes, filter_bytes = _raw(index[:block_count]), _raw(lines)

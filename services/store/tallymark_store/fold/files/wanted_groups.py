@@ -11,7 +11,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.library import Found, core
+from tallymark_core.library import OutputBuffer, core
 from tallymark_runtime.disk.mappings import is_loaded, is_mapped
 from tallymark_store.fold.files.cell_files import SpilledFiles
 from tallymark_store.fold.files.cell_groups import BLOCK_BYTES, day_kind, period_kind
@@ -71,7 +71,7 @@ class GroupLister:
     """Lists the cell groups to prefetch. Usually there are none, which costs one call into the core."""
 
     def __init__(self) -> None:
-        self._few = Found(_FEW * _WORDS)
+        self._few = OutputBuffer(_FEW * _WORDS)
 
     def check(
         self, check: PageCheck, spilled: SpilledFiles, want: Callable[..., int], *arguments: Any

@@ -119,7 +119,7 @@ def day_bounds(arrays: SchemaArrays, slot: int, time: int) -> tuple[int, int]:
 
 def _interval(arrays: SchemaArrays, slot: int, time: int, *, is_day: bool) -> tuple[int, int]:
     found = np.empty(2, dtype=np.int64)
-    core.bounds(arrays.native, int(slot), int(time), is_day, found)
+    core.day_or_period_bounds(arrays.native, int(slot), int(time), is_day, found)
     start, end = found.tolist()
     return start, end
 

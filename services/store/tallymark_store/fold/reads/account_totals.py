@@ -116,7 +116,7 @@ def running_amount(fold: Fold, account: int, slot: int, time_ns: int, *, carries
     """Return an account's amount in the billing period that contains `time_ns`. Raises DamagedError."""
     found = _AmountWords()
     state, schemas = fold.state.arrays.native.address, fold.schemas.arrays.native.address
-    if not core.running_amount(state, schemas, slot, account, time_ns, carries_over, found):
+    if not core.read_time_weighted_period(state, schemas, slot, account, time_ns, carries_over, found):
         raise fold.state.spilled.damaged()
     start, end, opening_lo, opening_hi, earlier, count, lo, hi, first, second, third, last_ns, _, links = (
         found[:]

@@ -28,7 +28,7 @@ def top_period(fold: Fold, slot: int, period_start: int, n: int) -> list[tuple[i
     ranked = []
     for state in memory_and_spilled(fold, period_kind(slot), period_start, period_start + 1):
         agg_type = int(fold.schemas.agg_types[slot])
-        count = core.rank_period(state.native, slot, period_start, agg_type, heap, len(heap))
+        count = core.rank_period_cells(state.native, slot, period_start, agg_type, heap, len(heap))
         for cell in state.cells[heap[:count]]:
             stats = cell_stats(fold.schemas, slot, cell)
             value = stats.total(agg)

@@ -258,7 +258,7 @@ class Caps:
         ranges = [one for first, end, properties in settled for one in ((first, b""), (end, properties))]
         for end, others in (*ranges, (columns.item(C_EVENTS), b"")):
             while (
-                done := core.count_events(
+                done := core.count_events_for_caps(
                     data,
                     columns,
                     verdicts,

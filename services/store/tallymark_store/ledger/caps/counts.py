@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import CapState, Crossing
-from tallymark_core.library import Found, Structure, core
+from tallymark_core.library import OutputBuffer, Structure, core
 from tallymark_protocol import limits
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_store.fold.tables.growing_arrays import Arena
@@ -80,7 +80,7 @@ class Counts:
     """
 
     def __init__(self, salt: int) -> None:
-        self._state = Found(CapState.WORDS)
+        self._state = OutputBuffer(CapState.WORDS)
         self.state = self._state.words
         self.crossings: Ints = np.zeros(
             (_EFFECTIVE_CAPS_MAX * limits.FEATURE_THRESHOLDS_MAX, Crossing.WORDS), np.int64

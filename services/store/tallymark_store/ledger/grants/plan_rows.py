@@ -84,7 +84,7 @@ class PlanRows:
             if tables.grants[row]["offset"] == UNUSED_OFFSET
         )
         if (number := next(unused, None)) is None:
-            number = core.add_default(
+            number = core.add_default_allowance(
                 tables.with_capacity(), self._account, self._feature_index, self._offset
             )
         row = tables.save_grant(self._offset, number)

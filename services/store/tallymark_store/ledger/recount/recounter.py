@@ -110,7 +110,7 @@ def recount_account(
 def expected_work(ledger: LedgerState, account: int, feature_index: int) -> int:
     """Estimate the `RecountResult.work` of an account's recount."""
     grants = list(ledger.tables.chain(account, feature_index))
-    return _work_of(core.count_usages(ledger.tables.native, grants[0]), len(grants))
+    return _work_of(core.count_usage_rows(ledger.tables.native, grants[0]), len(grants))
 
 
 def _work_of(row_count: int, grant_count: int) -> int:

@@ -32,7 +32,7 @@ class SpanningReservations:
     def of(self, account: int, feature_index: int, now_ns: int) -> EndedCoverage:
         """Return how much of an account's active reservations is covered by windows that have ended."""
         ledger = self._ledger
-        changed_ns = core.last_change(ledger.tables.native, account, feature_index, now_ns)
+        changed_ns = core.last_grant_change_time(ledger.tables.native, account, feature_index, now_ns)
         earlier = [
             one
             for one in ledger.reservations.of(account, feature_index).values()

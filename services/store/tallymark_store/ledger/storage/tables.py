@@ -366,7 +366,7 @@ class Tables:
 
     def save_usage(self, offset: int, row: int) -> Row:
         """Save a usage row in the undo log, and return it for the record at `offset` to change."""
-        core.save_usage(self.with_capacity(), offset, row)
+        core.save_usage_row(self.with_capacity(), offset, row)
         return self._usages.array[row]
 
     def add_pending_event(self, fields: tuple[int, ...]) -> None:
@@ -380,7 +380,7 @@ class Tables:
         for row in sorted(months, reverse=True):
             core.drop_month(self.with_capacity(), offset, row)
         for row in sorted(usages, reverse=True):
-            core.drop_usage(self.with_capacity(), offset, row)
+            core.drop_usage_row(self.with_capacity(), offset, row)
 
     def made_stale(self, offset: int) -> Rows:
         """Return the first grant of each stale chain that uncommitted records from `offset` on changed."""
@@ -395,7 +395,7 @@ class Tables:
         """Flag some chains as needing a recount. `firsts` has the row of each chain's first grant."""
         done = 0
         while done < len(firsts):
-            done = core.make_stale(self.with_capacity(), firsts, done, len(firsts), offset)
+            done = core.flag_chains_stale(self.with_capacity(), firsts, done, len(firsts), offset)
 
     # ------------------------------------------------------------ commit and rollback
 
@@ -431,10 +431,10 @@ class Tables:
         """Undo the changes of the records from an offset on."""
         core.roll_back_grants(self.native, folded_offset)
         self.tranches.forget_all()
-        self.counters[LedgerCounters.MONTHS] = core.earlier_months(
+        self.counters[LedgerCounters.MONTHS] = core.roll_back_months(
             self.native, folded_offset, self._months.array
         )
-        self.counters[LedgerCounters.USAGES] = core.earlier_usages(
+        self.counters[LedgerCounters.USAGES] = core.roll_back_usage_rows(
             self.native, folded_offset, self._usages.array
         )
         self.counters[LedgerCounters.HAS_STALE] = 1
@@ -450,7 +450,7 @@ class Tables:
     def folded_grants(self, folded_offset: int) -> Rows:
         """Return a copy of the grants as of the folded offset."""
         copy = self.grants.copy()
-        return copy[: core.earlier_grants(self.native, folded_offset, copy)]
+        return copy[: core.roll_back_grant_copy(self.native, folded_offset, copy)]
 
     def folded_side_rows(self, folded_offset: int) -> Rows:
         """Return the nonzero side rows as of the folded offset, as SAVED_SIDE_ROW."""
@@ -475,12 +475,12 @@ class Tables:
     def folded_months(self, folded_offset: int) -> Rows:
         """Return a copy of the months as of the folded offset."""
         copy = self._copy_with_spare_rows(self.months, LedgerCounters.MONTH_CHANGES)
-        return copy[: core.earlier_months(self.native, folded_offset, copy)]
+        return copy[: core.roll_back_months(self.native, folded_offset, copy)]
 
     def folded_usages(self, folded_offset: int) -> Rows:
         """Return a copy of the usage rows as of the folded offset."""
         copy = self._copy_with_spare_rows(self.usages, LedgerCounters.USAGE_CHANGES)
-        return copy[: core.earlier_usages(self.native, folded_offset, copy)]
+        return copy[: core.roll_back_usage_rows(self.native, folded_offset, copy)]
 
     def _copy_with_spare_rows(self, rows: Rows, changes: int) -> Rows:
         """Return a copy of a table, with spare rows for those that a rollback would restore."""

@@ -89,7 +89,7 @@ def apply_recount(
             row = (
                 rows[grant.grant]
                 if grant.grant in rows
-                else core.add_default(tables.with_capacity(), account, feature_index, offset)
+                else core.add_default_allowance(tables.with_capacity(), account, feature_index, offset)
             )
             resume_alerts(ledger, row, offset, append_ns)
             writer.write(row, windows, _windows_of(grant))
@@ -145,7 +145,7 @@ def _apply_rows(tables: Tables, first: int, count: int, changed: list[RecountedR
     if not len(chain) <= count <= len(chain) + len(changed) or any(one.position >= count for one in changed):
         raise RemoteProtocolError(f"the recount at offset {offset} names a usage row that isn't in the log")
     chain[:0] = reversed(
-        [core.add_usage(tables.with_capacity(), offset, first) for _ in range(count - len(chain))]
+        [core.add_usage_row(tables.with_capacity(), offset, first) for _ in range(count - len(chain))]
     )
     for one in changed:
         stored = tables.save_usage(offset, chain[one.position])

@@ -106,7 +106,9 @@ def _last_and_next_change(
     found = np.zeros(2, np.int64)
     draws.complete(
         ledger,
-        lambda: core.find_changes(ledger.tables.native, account, feature_index, offset, append_ns, found),
+        lambda: core.find_grant_change_times(
+            ledger.tables.native, account, feature_index, offset, append_ns, found
+        ),
         offset,
         append_ns,
     )

@@ -242,7 +242,7 @@ class DedupIndex:
         arena = self._arena
         done = 0
         while True:
-            done = core.apply_ids(
+            done = core.insert_ids(
                 arena.native, keys_lo, keys_hi, fingerprints, offsets, done, n, self.table_low
             )
             if done == n:

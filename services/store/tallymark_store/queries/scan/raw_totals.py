@@ -407,7 +407,7 @@ class TotalsScan:
                 self._more_passes()
                 return False
             grown = np.zeros((2 * len(self._uniques), ScanUnique.WORDS), np.int64)
-            core.move_scan_uniques(self._uniques, len(self._uniques), grown, len(grown))
+            core.rehash_scan_uniques(self._uniques, len(self._uniques), grown, len(grown))
             self._uniques = grown
         return True
 

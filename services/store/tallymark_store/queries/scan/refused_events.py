@@ -63,7 +63,7 @@ class RefusedScan:
         return False
 
     def _count(self, data: ByteArray, records: IntArray) -> None:
-        bad = core.count_refused(
+        bad = core.count_unaccepted_events(
             data,
             len(data),
             records,

@@ -55,7 +55,7 @@ class _Choice:
     def of(self, data: ByteArray, sets: IntArray) -> IntArray:
         """Return the row of `Values.choices` for some property sets, given their byte ranges in `data`."""
         found = np.empty(len(sets), np.int64)
-        core.choose_values(
+        core.match_property_values(
             data, np.ascontiguousarray(sets), len(sets), self._key, len(self._key), self._texts, self._bounds,
             len(self._bounds), found,
         )  # fmt: skip
