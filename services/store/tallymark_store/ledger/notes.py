@@ -17,7 +17,7 @@ from tallymark_store.ledger.rules.rollover import Carried
 
 
 class _Note(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    offset: int  # of the log record that added the note
+    offset: int  # the offset of the log record that added the note
     account: int
     feature_index: int
 
@@ -55,7 +55,7 @@ class SealedMonth(_Note, frozen=True, tag="sealed"):
     """
 
     start_ns: int
-    included: bytes  # a 128-bit number, like `over`
+    included: bytes  # a 128-bit number, as is `over`
     over: bytes
     hard: int
 
@@ -68,7 +68,7 @@ class Rollover(_Note, frozen=True, tag="rollover"):
 
 
 class Settled(_Note, frozen=True, tag="settled"):
-    """A reservation was settled after the end of a window that it had reserved from (`reserved_usage`)."""
+    """Notes that a reservation was settled after the window that it was reserved from had ended."""
 
     made_ns: int  # when the reservation was made
     used_ns: int  # the event time of the usage that settled it

@@ -79,7 +79,7 @@ class RecountedGrant(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class RecountedRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A recounted usage row. The fields after `position` are those of `UsageRow`."""
 
-    position: Annotated[int, msgspec.Meta(ge=0)]  # in the chain's list of usage rows
+    position: Annotated[int, msgspec.Meta(ge=0)]  # the row's index in the chain's list of usage rows
     start_ns: Int64
     end_ns: Int64
     last_ns: Int64
@@ -108,7 +108,7 @@ class Shedding(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     summary: bytes  # an encoded `ShedSummary`
     records: list[tuple[int, bytes]]  # pairs of a UTC month and its encoded `EndedMonth`
-    notes: list[SealedMonth | Settled]  # of shed months that move back into the tables
+    notes: list[SealedMonth | Settled]  # the notes of shed months that move back into the tables
 
 
 class AccountRecount(msgspec.Struct, frozen=True, array_like=True):
@@ -116,14 +116,14 @@ class AccountRecount(msgspec.Struct, frozen=True, array_like=True):
 
     account: Annotated[int, msgspec.Meta(ge=0)]
     grants: list[RecountedGrant]
-    row_count: int  # the chain's usage rows after the recount; new rows are added at the front
+    row_count: int  # how many usage rows the chain has afterwards; new rows are added at the front
     rows: list[RecountedRow]
     months: list[RecountedMonth]
     overage: list[tuple[Int64, Int64]]  # changes of the overage, each an event time and a value
     measured_ns: Int64  # see `LedgerState.measured_ns`
     is_final: bool  # False: raw events have yet to be read, and another recount is due
     withheld: list[tuple[Int64, Int64]] = []  # changes of the withheld overage, in the same form as `overage`
-    # From rules version 13 on. If it is set, a lower `row_count` drops rows from the end of the chain.
+    # Only from rules version 13 on. If it is set, a lower `row_count` drops rows from the end of the chain.
     shedding: Shedding | None = None
     until_ns: Int64 = TIME_END_NS  # the recount changes no month from this instant on
 
@@ -168,7 +168,7 @@ class SubscriptionChanges(
 
     changes: list[TimelineChange]
     plan: PlanRecord | None = None  # a plan version that the changes refer to, if the log lacks it so far
-    billing: SetBilling | None = None  # is applied before `changes`
+    billing: SetBilling | None = None  # a change of the billing day, applied before `changes`
     frozen: list[FrozenPlans] = []
 
 
@@ -200,7 +200,7 @@ class PaceAlert(msgspec.Struct, frozen=True, array_like=True, gc=False):
     included: Int64
     left: Int64
     start_ns: Int64
-    end_ns: Int64  # 0: no grant recurs
+    end_ns: Int64  # 0: the account has no recurring grant
     granted: Int64
 
 

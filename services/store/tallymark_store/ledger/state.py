@@ -130,7 +130,7 @@ class LedgerState:
         self._refresh_caps()
 
     def follow_caps(self, account: int, uids: set[int]) -> None:
-        """Invalidate an account's cap rules after a change. `uids` are features that may have got caps."""
+        """Invalidate an account's cap rules after a change. `uids` are the features that may now have caps."""
         feature_indexes = {
             feature_index
             for feature_index in map(self.feature_index_of, uids)
@@ -185,7 +185,7 @@ class LedgerState:
         return int(self.feature_rows.array[feature_index, Feature.UNMEASURED_NS])
 
     def payload_effects(self, schemas: SchemaTable, slots: Ints) -> PayloadEffects:
-        """Return what the events of a payload's metrics do to the ledger."""
+        """Return which kinds of ledger changes a payload with the metrics in `slots` can cause."""
         self.sync_metrics(schemas)
         return self.metrics.of_payload(schemas, slots)
 
@@ -220,7 +220,7 @@ class LedgerState:
         return bool(self.features)
 
     def usage_slots(self, schemas: SchemaTable, feature_index: int | None = None) -> dict[int, UsageSlot]:
-        """Return by slot the metrics and loads that have ever drawn on a recounted feature. None: on any."""
+        """Return by slot the metrics and loads that ever drew on one recounted feature, or on any if None."""
         found = {}
         for uid, rates in self.versions.rates.items():
             if (
@@ -240,7 +240,7 @@ class LedgerState:
         return self.metrics.drawing.get(slot)
 
     def drawing_at(self, slot: int, time_ns: int) -> MetricDraw:
-        """Return `drawing` with the rate of `time_ns`, if the metric drew on the same feature then."""
+        """Return a metric's `MetricDraw`, with its rate at `time_ns` if it drew on the same feature then."""
         present = self.metrics.drawing[slot]
         _, feature_index, draw = next(
             rate for rate in reversed(self.metrics.draws[slot].rates) if rate[0] <= max(time_ns, 0)
@@ -353,7 +353,7 @@ class LedgerState:
         return list(zip(grants["account"].tolist(), grants["feature"].tolist(), strict=True))
 
     def measured_ns(self, account: int, feature_index: int) -> int:
-        """Return from which event time on a chain's usage rows include events older than the feature.
+        """Return the earliest event time for which a chain's usage rows include events older than the feature.
 
         Such events are added when a recount measures them. The result is 0 if the rows include none.
         """

@@ -32,9 +32,9 @@ _pack_request: Final = struct.Struct("<Q7q").pack
 _NO_ACCOUNT: Final = -1
 LOAD_OFFSET: Final = -1  # stands for the offset of an event that came in a load
 _REBUILD_RULES_MIN: Final = (
-    10_000  # with fewer rules, the encoded rules are never rebuilt to drop unused ones
+    10_000  # with fewer rules than this, unused rules aren't dropped
 )
-# With fewer bytes of replaced caps, the encoded rules aren't rebuilt to drop them.
+# Replaced caps must add up to this many bytes before the encoded rules are rebuilt without them.
 _REPLACED_BYTES_MIN: Final = 2 * 1024 * 1024
 
 
@@ -46,7 +46,7 @@ class CostChange(NamedTuple):
     cost: int  # the difference; negative if the event now costs less
     time_ns: int
     stored_ns: int
-    offset: int  # of the event, or LOAD_OFFSET
+    offset: int  # the event's offset, or LOAD_OFFSET
     properties: bytes = b""  # the event's encoded properties
 
 
@@ -79,7 +79,7 @@ class Caps:
         self.has_v13_rules = False
         self._rules = CapRules(has_v13_rules=False)
         self._replaced_bytes = 0  # the size of the accounts' own caps replaced since `_rules` was rebuilt
-        self._assigned_ns = 0  # the latest instant for which rules were assigned
+        self._assigned_ns = 0  # the latest instant for which an account was given cap rules
         self._rules_max = _REBUILD_RULES_MIN
 
     # ------------------------------------------------------------ which caps apply
@@ -118,7 +118,7 @@ class Caps:
     def release(
         self, change: SetCaps, former: list[OwnCap], feature_index: int, offset: int, now_ns: int
     ) -> None:
-        """Free the rules of an account's replaced caps, and the counts that only a customer's cap used."""
+        """Free the rules of an account's replaced caps, and end the counts that only `by_customer` caps used."""
         replaced = [one for one in former if one not in change.caps]
         self._replaced_bytes += len(msgspec.msgpack.encode(replaced)) + RULE_BYTES * len(former)
         if self._replaced_bytes > max(_REPLACED_BYTES_MIN, self._rules.size // 2):
@@ -155,7 +155,7 @@ class Caps:
             self.counts.ensure_capacity()
 
     def _serve_need(self, need: int, offset: int, now_ns: int) -> None:
-        """Supply what the core has stopped for: an account's rules, or more capacity."""
+        """Supply what the core returned early to ask for: an account's cap rules, or more capacity."""
         state = self.counts.state
         self._queue_alerts(offset, now_ns)
         if need == _NEED_CAPACITY:
@@ -225,10 +225,9 @@ class Caps:
         self.counts.roll_back(TENTATIVE)
 
     def read(self, account: int, feature_index: int, held: EffectiveCap, now_ns: int) -> tuple[int, int, int]:
-        """Return an account's count of a cap, the end of its window, and the start of the counts by value.
+        """Return an account's count of a cap, the end of the cap's window, and a start time for per-value counts.
 
-        The end is 0 if no window is open. A count by value that began before the returned start is out of
-        date.
+        The end is 0 if no window is open. A dimension value's count that began before the start time is stale.
         """
         rule, found = self.first_rule_of(feature_index, [held]), np.zeros(3, np.int64)
         core.read_cap(self.counts.native, self._tables.native, rule, account, feature_index, now_ns, found)

@@ -27,12 +27,12 @@ _LEGACY_COUNT: Final = np.dtype([("account", "<u8"), *_TALLY, ("shape", "<u4"), 
 COUNT: Final = np.dtype([*_LEGACY_COUNT.descr, ("lo", "<i8"), ("hi", "<i8")])
 _UNDO_ENTRY: Final = np.dtype([("offset", "<i8"), ("row", "<i8"), *_TALLY])
 _TALLY_FIELDS: Final = [name for name, _ in _TALLY]
-# Values of a count's "text" that point to no dimension value. The core's header explains them.
+# Special values of a count's "text" field, which normally points to a dimension value. See the core's header.
 TEXT_SHARED, TEXT_VALUES, TEXT_ASSIGNED = range(2**32 - 3, 2**32)
-TENTATIVE: Final = 2**63 - 1  # the offset in the undo log of what is counted only while a payload is judged
+TENTATIVE: Final = 2**63 - 1  # the pseudo-offset of undo entries for counting that lasts only while judging
 
 _SWEEP_INTERVAL_NS: Final = 60 * SECOND_NS
-_SWEEP_GROWTH_MIN: Final = 1_024  # growth by fewer counts triggers no early sweep
+_SWEEP_GROWTH_MIN: Final = 1_024  # the number of counts must grow by this much to trigger an early sweep
 # The most caps that can apply to an account: those of each plan and its overrides, and those of the feature,
 # the default plan, the account and the customer.
 _EFFECTIVE_CAPS_MAX: Final = limits.CAPS_MAX * (2 * limits.SUBSCRIPTIONS_MAX + 4)

@@ -1,4 +1,4 @@
-"""Finds the caps that apply to an account: the feature's, its plans', its own and its customer's (ADR 38)."""
+"""Finds the caps that apply to an account: from the feature, its plans, or set for it alone (ADR 38)."""
 
 from __future__ import annotations
 
@@ -42,24 +42,24 @@ class AlertLabel(msgspec.Struct, frozen=True, array_like=True, gc=False):
     A pending event has fixed fields, so it refers to the label by a number.
     """
 
-    offset: int  # of the first record with such an alert
+    offset: int  # the offset of the first record that raised such an alert
     account: int
     cap: str
     value: str | None
 
 
-# One account's labels for its customer's caps, the most recently used last. Never changed in place.
+# One account's alert labels for `by_customer` caps, the most recently used last. Never changed in place.
 CustomerLabels = Mapping[int, AlertLabel]
 _NO_LABELS: Final[CustomerLabels] = {}
-_CUSTOMER_BIT: Final = 1 << 62  # set in the number of a label that belongs to a customer's cap
+_CUSTOMER_BIT: Final = 1 << 62  # set in a label's number if the cap is `by_customer`
 _LEGACY_PARTS: Final = 2  # the fields of `_Stored` that releases before rules version 13 know
-_EVICTED_CAP_CODE: Final = "(customer)"  # replaces the code of a customer's cap whose label was evicted
+_EVICTED_CAP_CODE: Final = "(customer)"  # shown as the code of a `by_customer` cap whose label was dropped
 
 
 class ReplacedCaps(msgspec.Struct, frozen=True, tag="caps", array_like=True, gc=False):
     """The caps that an account or its customer had before a record replaced them, without their amounts."""
 
-    offset: int  # of the record
+    offset: int  # the offset of the replacing record
     append_ns: int
     feature: int  # the feature's uid
     by_customer: bool
@@ -72,19 +72,19 @@ class ReplacedPhases(msgspec.Struct, frozen=True, tag="phases", array_like=True,
     The events before the change's record were counted by the caps of these phases.
     """
 
-    offset: int  # of the record
+    offset: int  # the offset of the replacing record
     append_ns: int
     group: str
     from_ns: int
-    phases: list[Phase]  # those that began at `from_ns` or later
+    phases: list[Phase]  # the replaced phases that began at `from_ns` or later
 
 
 CapHistory = tuple[ReplacedCaps | ReplacedPhases, ...]  # one account's history, in log order
 WINDOW_NS_MAX: Final = 32 * DAY_NS  # an upper bound on the length of a cap's window
-# The most `ReplacedCaps` that are kept for a feature, by `by_customer`. An event that is older than all of
-# them is corrected by the oldest entry.
+# The most `ReplacedCaps` that are kept for a feature, keyed by `by_customer`. For an event that is older
+# than all of them, a correction uses the caps of the oldest entry.
 _REPLACED_CAPS_MAX: Final = {False: 32, True: 4}
-_REPLACED_PHASES_MAX: Final = 32  # in one account's history
+_REPLACED_PHASES_MAX: Final = 32  # the most `ReplacedPhases` in one account's history
 
 
 class _Stored(msgspec.Struct, array_like=True):
@@ -116,7 +116,7 @@ class AccountCaps:
         """Start empty, or from the output of `encode`. Raises msgspec.DecodeError for other bytes."""
         stored = msgspec.msgpack.decode(encoded, type=_Stored) if encoded else _Stored({}, {})
         self.by_account: dict[int, OwnCaps] = dict(stored.own)
-        self._labels = stored.labels  # by number
+        self._labels = stored.labels  # by label number
         self._customer_labels: dict[int, CustomerLabels] = dict(stored.customer_labels)  # by account
         self._histories = stored.histories  # by account
         self._undo_log: list[_UndoEntry] = []

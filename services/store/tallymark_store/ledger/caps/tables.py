@@ -40,7 +40,7 @@ def digest_shape(cap: Cap, feature_uid: int, month: PlanMonth | None = None) -> 
 
 
 def _shape_in_month(shape: Shape, month: PlanMonth | None) -> Shape:
-    """Return a cap's shape for a subscription's month that needs counts of its own, else the shape itself."""
+    """Return a cap's shape, made unique to `month` if that subscription month needs separate counts."""
     if month is None or not month.key:
         return shape
     digest = hashlib.blake2b(struct.pack("<4q", *shape, month.key), digest_size=16).digest()
@@ -51,7 +51,7 @@ class _EncodedCap(NamedTuple):
     cap: Cap
     shape: Shape
     window: int  # the kind of window: an index into `_WINDOW_KINDS`
-    fields: list[int]  # the fields of the cap's `tm_cap`, from `amount` on
+    fields: list[int]  # the fields of the core's `tm_cap` struct, starting at `amount`
 
 
 class _Rule(NamedTuple):
@@ -92,10 +92,10 @@ class CapRules:
         self.held: list[EffectiveCap | None] = []
         self.size = 0
         self._has_v13_rules = has_v13_rules
-        # By feature uid and serialised cap, the index in `_encoded`.
+        # Maps a feature's uid and a serialised cap to the cap's index in `_encoded`.
         self._numbers: dict[tuple[int, bytes], int] = {}
         self._encoded: list[_EncodedCap] = []
-        self._sets: dict[tuple[_Rule, ...], int] = {}  # the first rule of each set
+        self._sets: dict[tuple[_Rule, ...], int] = {}  # the index of each set's first rule
         self._zones_of: dict[int, int] = {}
         self._rules = _Table(np.int64, layouts.Cap.WORDS)
         self._amounts = _Table(np.int64, layouts.ValueRate.WORDS)

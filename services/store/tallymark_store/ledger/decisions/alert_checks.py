@@ -12,7 +12,7 @@ from tallymark_store.ledger.features.feature_rows import thresholds_hash
 from tallymark_store.ledger.records import AlertCheck
 from tallymark_store.ledger.state import LedgerState
 
-CHECKED_ACCOUNTS_MAX: Final = 4_096  # accounts in one record
+CHECKED_ACCOUNTS_MAX: Final = 4_096  # the most accounts in one `AlertCheck` record
 
 
 def due_alert_check(ledger: LedgerState, now_ns: int) -> AlertCheck | None:

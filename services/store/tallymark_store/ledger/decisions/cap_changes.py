@@ -61,9 +61,9 @@ def cap_change(ledger: LedgerState, call: CapSet, feature_index: int, now_ns: in
 
 
 def _check_removal(call: CapSet, others: list[EffectiveCap]) -> None:
-    """Refuse a removal that matched no cap of the caller, if it names a cap that stays in effect."""
+    """Raise if a removal deleted nothing, and names a cap that the caller can't remove."""
     named = next((one for one in others if one.cap.code == call.code), None)
-    # The second case asks to remove a temporary cap that has already expired.
+    # No error either if the call removes a temporary cap that has already expired.
     if named is None or (call.expires_ns and not named.expires_ns):
         return
     why = (
@@ -77,7 +77,7 @@ def _check_removal(call: CapSet, others: list[EffectiveCap]) -> None:
 def _check_customer(
     ledger: LedgerState, account: int, uid: int, old: list[OwnCap], new: list[OwnCap]
 ) -> None:
-    """Refuse a change that makes a customer's caps, over all features, grow beyond a limit."""
+    """Raise if a change makes an account's `by_customer` caps, over all features, grow beyond a limit."""
     by_feature = ledger.account_caps.by_account.get(account, {})
     others = [one for feature, caps in by_feature.items() if feature != uid for one in caps]
     before, after = ([one.cap for one in (*others, *own) if one.by_customer] for own in (old, new))

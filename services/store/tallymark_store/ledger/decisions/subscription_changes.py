@@ -65,13 +65,13 @@ from tallymark_store.ledger.rules.timelines import Context, Derivation
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.subscriptions import version_of
 
-# A pseudo-group with the dated facts about all plans. A group that the account joins later starts with them.
+# A pseudo plan group for dated facts about all plans. Each new timeline of the account starts with them.
 ALL_GROUPS: Final = "*"
 _CHANGE_KINDS: Final[tuple[Kind, ...]] = get_args(ChangeKind)
 _WITHDRAWN_BY_DEFAULT: Final = tuple(kind for kind in _CHANGE_KINDS if kind != "end")
 _FACTS_PER_CALL_MAX: Final = 5  # the most facts that one call states
 
-NewFacts = dict[str, list[Fact]]  # by group
+NewFacts = dict[str, list[Fact]]  # by plan group
 _CommonFields = tuple[int, int, Due, str]  # the fields that all facts have
 
 
@@ -143,7 +143,7 @@ class Schedule:
         start_ns = self.instant_of(group, due) if has_trial or call.ends_ns is not None else 0
         if has_trial:
             start = replace(start, trial_ends_ns=self._trial_end(call, group, start_ns))
-        # A trial that won't continue leaves the changes in place that are scheduled for other plans.
+        # A trial that won't become a paid subscription doesn't withdraw other plans' scheduled changes.
         named = call.plan if start.trial_ends_ns and not start.continues else ""
         kinds: tuple[Kind, ...] = _CHANGE_KINDS if call.version is None else (*_CHANGE_KINDS, "migration")
         facts = [Withdrawal(*head[:3], named, kinds), start, *_option_facts(head, call.quantity, overrides)]
@@ -240,7 +240,7 @@ class Schedule:
         return {group: [kind(*self._head(group, due, call.plan))] for group in groups}
 
     def migrate(self, step: MigrationStep, group: str) -> tuple[int, list[TimelineChange]] | None:
-        """Return the account's former plan version and the changes that migrate it; None if none do."""
+        """Return the account's former plan version and the changes that migrate it; None if nothing changes."""
         migration = Migration(0, 0, 0, step.plan, step.version, step.from_version)
         covered = (
             one for one in self._current_and_scheduled(group) if migration.covers(one.plan, one.version)
@@ -255,7 +255,7 @@ class Schedule:
         return (first.version, changes) if changes else None
 
     def anchorings(self, anchor_ns: int, time_ns: int, *, but: str) -> NewFacts:
-        """Return the facts that give each subscription without an anchor one, except in the group `but`."""
+        """Return facts that give an anchor to each subscription that lacks one, except in the group `but`."""
         return {
             group: [Anchoring(*self._head(group, time_ns, ""), anchor_ns)]
             for group, timeline in self._timelines.items()
@@ -264,15 +264,15 @@ class Schedule:
         }
 
     def timeline(self, group: str) -> Timeline:
-        """Return the account's timeline in a group."""
+        """Return the account's timeline in a group of plans."""
         return self._timelines.get(group, ())
 
     def is_anchored(self, group: str) -> bool:
-        """Return whether the account's subscription in a group has an anchor."""
+        """Return whether the account's subscription in a group of plans has an anchor."""
         return bool(self._current_subscription(group).anchor_ns)
 
     def has_other_product(self, group: str) -> bool:
-        """Return whether the account has or will have a base plan in another group."""
+        """Return whether the account has or will have a base plan in another group of plans."""
         return any(
             self._plans[one.plan, one.version].record.plan.kind == "base"
             for other in self._timelines
@@ -374,7 +374,7 @@ class Schedule:
         return self.changes(self.scheduled_groups(), months) if self.has_terms else []
 
     def scheduled_groups(self) -> NewFacts:
-        """Map each group with a scheduled change to no new facts, which makes `changes` derive it again."""
+        """Return an empty list of facts for each group with a scheduled change, so that `changes` redoes it."""
         timelines = self._timelines.items()
         return {group: [] for group, phases in timelines if phases and phases[-1].start_ns > self.now_ns}
 
@@ -493,7 +493,7 @@ def _is_repeat(known: Sequence[Fact], new: list[Fact]) -> bool:
 
 
 def _check_size(old: Timeline, new: Timeline, fact_count: int, *, ends: bool) -> None:
-    """Refuse a change that takes a timeline over the limit of changes, unless it ends the subscription."""
+    """Raise if a timeline would grow beyond the limit of changes, unless the change ends the subscription."""
     most = limits.SUBSCRIPTION_CHANGES_MAX
     if (len(new) > max(len(old), most) or fact_count >= _FACTS_PER_CALL_MAX * most) and not ends:
         raise InvalidRequestError(f"a subscription has at most {most:,} changes")

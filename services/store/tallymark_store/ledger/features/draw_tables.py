@@ -25,10 +25,10 @@ class MetricDraw(NamedTuple):
 class SlotDraws(NamedTuple):
     """How the events of one slot, which is a metric or one of its loads, have drawn on features over time."""
 
-    # In time order: since when, the feature's index, and the draw.
+    # The slot's rates in time order, each as its start time, the feature's index, and the draw.
     rates: Sequence[tuple[int, int, Draw | None]]
     counts: bool  # see `MetricDraw.counts`
-    source: int = 0  # the source of the slot's usage rows: 0 for a metric, the slot plus one for a load
+    source: int = 0  # `UsageRow.source` of the slot's rows: 0 for a metric, the slot plus one for a load
     is_staged: bool = False  # whether the slot is a load that doesn't count at present
 
 
@@ -47,12 +47,12 @@ class DrawTables(NamedTuple):
 
 
 def draw_tables(slots: Mapping[int, SlotDraws], metric_count: int) -> DrawTables:
-    """Encode the draws of some slots for the core. Other slots draw on nothing."""
+    """Encode for the core how the events of `slots` draw on features. Other slots draw on no feature."""
     nothing = (-1, 0, 0, 0, 0, 0, 0)
     draws: list[tuple[int, ...]] = [(*nothing, _ALWAYS_NS, 0, 0, 0)] * metric_count
     prices: list[tuple[int, int, int]] = []
     texts = bytearray()
-    # By the `id()` of a draw, its encoded rates. A metric's loads share them.
+    # Maps the `id()` of a `Draw` to its encoded rates. A metric and its loads use the same `Draw`.
     encoded: dict[int, tuple[int, ...]] = {}
 
     def span_of(text: bytes) -> tuple[int, int]:

@@ -16,7 +16,7 @@ from tallymark_store.ledger.features.draw_tables import event_cost
 class Cost(NamedTuple):
     """What an event cost when it was stored."""
 
-    uid: int  # of the feature
+    uid: int  # the feature's uid
     amount: int
     tracks_usage: bool  # whether the feature tracked usage when the event was stored
 

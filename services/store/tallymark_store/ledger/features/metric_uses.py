@@ -18,11 +18,11 @@ from tallymark_store.ledger.features.draw_tables import MetricDraw, SlotDraws
 from tallymark_store.ledger.features.versions import Versions
 from tallymark_store.ledger.storage.arrays import Ints
 
-_CACHED_PAYLOADS_MAX: Final = 1_024  # sets of metrics whose `PayloadEffects` are cached
+_CACHED_PAYLOADS_MAX: Final = 1_024  # the most distinct sets of metrics whose `PayloadEffects` are cached
 
 
 class PayloadEffects(NamedTuple):
-    """What the events of a payload's metrics do to the ledger."""
+    """Flags for the kinds of ledger changes that a payload can cause, judging by its metrics."""
 
     draws: bool  # some events draw on features
     has_voids: bool  # some events void events that drew on a feature
@@ -32,7 +32,7 @@ class PayloadEffects(NamedTuple):
 
 
 class Loads(NamedTuple):
-    """The loads of the metrics that draw on recounted features, each by its source: its slot plus one."""
+    """The state of the loads that draw on recounted features, each identified by its slot plus one."""
 
     applied: frozenset[int] = frozenset()
     deleted: frozenset[int] = frozenset()
@@ -121,7 +121,7 @@ class FeatureMetrics:
         self.loads = Loads(frozenset(applied), frozenset(deleted), in_part)
 
     def of_payload(self, schemas: SchemaTable, slots: Ints) -> PayloadEffects:
-        """Return what the events of a payload's metrics do to the ledger."""
+        """Return which kinds of ledger changes a payload with the metrics in `slots` can cause."""
         key = slots.tobytes()
         found = self._effects_cache.get(key)
         if found is None:

@@ -32,7 +32,7 @@ UNMEASURED: Final = 2**32 - 2
 
 
 class RecountStart(NamedTuple):
-    """The log record from which on a feature is recounted."""
+    """The log record at which the ledger began to recount a feature."""
 
     offset: int
     append_ns: int
@@ -54,7 +54,7 @@ class Charge(NamedTuple):
     source: int
     time_ns: int  # the earlier of the event time and the append time
     cost: int
-    precedes_feature: bool  # stored before the feature existed, so in no usage row until it is measured
+    precedes_feature: bool  # the event is older than the feature, so only measuring adds it to a usage row
 
 
 class Usage(NamedTuple):
@@ -137,7 +137,7 @@ class Versions:
             self._feature_indexes[uid]: one for uid, one in recount_starts.items() if not newest[uid].deleted
         }
         self.rates: dict[int, list[Rate]] = {}
-        # By feature index, the result of `allowances`.
+        # Maps a feature index to the result of `default_allowance_history`.
         self._records: dict[int, list[tuple[int, FeatureRecord]]] = {}
         for offset, record in log:
             feature_index = self._feature_indexes[record.uid]
@@ -188,7 +188,7 @@ class Versions:
         return found
 
     def bounds(self, metric_uid: int) -> tuple[list[int], list[int]]:
-        """Return the sorted event times and offsets at which `charge_of` may change for a metric."""
+        """Return the sorted event times, and the offsets, at which the cost of a metric's events may change."""
         return sorted(rate.since_ns for rate in self.rates.get(metric_uid, ())), [
             offset for offset, _ in self._log
         ]

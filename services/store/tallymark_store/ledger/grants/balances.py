@@ -24,12 +24,12 @@ class Balance(NamedTuple):
     starts_ns: int
     expires_ns: int
     window: Period
-    every: int  # the code of how often the grant resets, as in the core's `tm_grant`
-    offset: int  # of the event that created the grant; -1 for the default allowance
+    every: int  # encodes how often the grant resets, as in the core's `tm_grant`
+    offset: int  # the offset of the event that created the grant; -1 for the default allowance
     overage_max: int = 0  # the overage that takes may cause; 0: the limit is hard; may be UNLIMITED
     past: Window | None = None
     carried: int = 0  # the part of `amount` that is rollover
-    granted: int = 0  # the nominal amount, which is below `amount` if it was lowered below `used`
+    granted: int = 0  # the nominal amount; less than `amount` if the grant was lowered below `used`
 
 
 # The bits of `FeatureBalance.draws_on`. Two events compete for the same amounts if they have a bit in common.

@@ -34,7 +34,7 @@ class GrantEvents(NamedTuple):
     pattern_of: Ints  # for each event, its index in `patterns`; -1: the event creates no grant
 
     def run_from(self, first: int) -> int:
-        """Return the index of the first event from `first` on that creates no grant, or else the count."""
+        """Return the index of the first event from `first` on that creates no grant, or `len(events)`."""
         others = np.flatnonzero(self.pattern_of[first:] < 0)
         return first + int(others[0]) if len(others) else len(self.events)
 

@@ -33,7 +33,7 @@ NOTHING: Final = -2  # stands for the amount of a default allowance that doesn't
 
 # The mean over the 400 years after which the calendar repeats.
 _MEAN_MONTH_NS: Final = 146_097 * DAY_NS // 4_800
-# `skip_unused` stops this long before its target, so that the last two months are computed one by one.
+# `skip_unused_months` stops this long before its target, so the last two months are computed singly.
 _SKIP_MARGIN_NS: Final = 70 * DAY_NS
 _PERIODS: Final = {"day": PeriodType.DAY, "month": PeriodType.CALENDAR, "year": PeriodType.YEAR}
 
@@ -43,7 +43,7 @@ class PlanState(NamedTuple):
 
     carried: Carried  # the rollover from earlier months, which is a part of the window's amount
     overage_max: int
-    changed_ns: int  # when the current step began; 0 if the core can find all intervals from the row alone
+    changed_ns: int  # when the current step began; 0 if the core needs no boundary rules for the grant
     turns_ns: int  # when the next step begins; 0: never
 
 
@@ -59,7 +59,7 @@ class AccountPlans(NamedTuple):
     """Looks up an account's plan grants of a feature by key."""
 
     grant: Callable[[int], PlanGrant]
-    carried: Callable[[int], Carried]  # returns the rollover into the window that the grant's row has
+    carried: Callable[[int], Carried]  # returns the rollover into the window stored in the grant's row
     inherited: Callable[[PlanGrant], Inherited]
 
 
@@ -204,7 +204,7 @@ class GrantWindows:
         return self._periods[plan.key]
 
     def own_resets(self, plan: PlanGrant, until_ns: int) -> Iterator[int]:
-        """Yield a plan grant's resets up to `until_ns`, unless the grant follows the account's calendar."""
+        """Yield the times up to `until_ns` at which a plan grant resets; none if it follows the calendar."""
         time_ns = plan.starts_ns
         while not self._follows_calendar(plan) and time_ns < min(until_ns, plan.expires_ns):
             time_ns = self.plan_window(plan, time_ns).end_ns
@@ -249,7 +249,7 @@ class GrantWindows:
         return _period_of(grant) == self.default_window(now_ns)
 
     def has_same_rule(self, grant: Row) -> bool:
-        """Return False for a default allowance's row from a time when the allowance reset differently."""
+        """Return False if a row belongs to the default allowance, and predates a change of its `every`."""
         return bool(grant["every"] != EVERY_DEFAULT or grant["terms"] in {0, self.default.rule})
 
     def stored(self, grant: Row) -> Windows:
@@ -262,7 +262,7 @@ class GrantWindows:
         )
 
     def renewed(self, grant: Row, now_ns: int) -> Windows:
-        """Return the windows of a grant in force at `now_ns`, which is not before the row's window."""
+        """Return a grant's windows, advanced to `now_ns`, which must not precede the window in its row."""
         if grant["every"] & EVERY_PLAN:
             return self._renewed_plan_grant(grant, now_ns)
         known, past = self.stored(grant)
@@ -288,7 +288,7 @@ class GrantWindows:
         return Windows(present, unused(present.period.start_ns - 1))
 
     def _renewed_plan_grant(self, grant: Row, now_ns: int) -> Windows:
-        """Implement `renewed` for a plan grant, rolling over from each window into the next."""
+        """Implement `advanced_windows` for a plan grant, rolling over from each window into the next."""
         assert self._plans is not None, "the account has subscribed"
         (known, past), key = self.stored(grant), int(grant["offset"])
         carried, turns_ns = self._plans.carried(key), int(grant["turns_ns"])

@@ -19,9 +19,9 @@ from tallymark_store.ledger.state import LedgerState
 # Picks the billing months of an account that a query asks for.
 MonthSelector = Callable[[AccountMonths], list[Period]]
 
-_PAGE_ROWS: Final = 256  # rows in one page, which take the event loop a few milliseconds
+_PAGE_ROWS: Final = 256  # the rows in one page; building them takes the event loop a few milliseconds
 _PAGE_ACCOUNTS_MIN: Final = 4
-# The furthest that an account's current or last billing month can start from the calendar month.
+# An upper bound on how far a billing month starts from the start of the corresponding calendar month.
 _MONTH_SHIFT_NS_MAX: Final = 35 * DAY_NS + MARGIN_NS
 
 
@@ -50,7 +50,7 @@ def months_of_account(
 
 
 def page_accounts(starts: Period) -> int:
-    """Return how many accounts fit on a page of `months_with_usage`, given the result of `starts_of`."""
+    """Return how many accounts fit on a page of `months_with_usage`, if its months start in `starts`."""
     return max(
         _PAGE_ROWS // max((starts.end_ns - starts.start_ns) // _MONTH_SHIFT_NS_MAX - 2, 1), _PAGE_ACCOUNTS_MIN
     )

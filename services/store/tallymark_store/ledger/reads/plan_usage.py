@@ -27,7 +27,7 @@ from tallymark_store.ledger.recount.replay_state import ReplayGrant, is_payable
 from tallymark_store.ledger.rules.phases import NO_PLAN, phase_at
 from tallymark_store.ledger.storage.tables import DEFAULT_OFFSET
 
-_Figures = list[int]  # included, over, and the overage under a hard limit
+_Figures = list[int]  # three amounts: included usage, overage, and the overage under a hard limit
 
 
 class PlanUsage:
@@ -105,7 +105,7 @@ class PlanUsage:
                 ):
                     return False
             row = following.item(row) - 1
-        settled = ledger.settled_instants(self._account, feature_index)[::2]  # the starts of the intervals
+        settled = ledger.settled_instants(self._account, feature_index)[::2]  # the event times of the settlements
         return not settled or not any(month.start_ns <= one < month.end_ns for one in settled)
 
     def _is_in_opening_balance(self, feature_index: int, month: FeatureLine) -> bool:

@@ -1,1 +1,1 @@
-"""Replays of an account's usage in event time, and all that is computed from a replay. Read-only."""
+"""Replays an account's usage in event time, and computes results from such replays. Read-only."""

@@ -86,8 +86,7 @@ class AccountGrants:
         self.all = [*self._created_grants(), *self._plan_grants(), self._default_allowance()]
         self._by_offset = {grant.offset: grant for grant in self.all}
         resumed = (self._by_offset[one.plan.resumes] for one in self.all if one.plan and one.plan.resumes)
-        # The suspended grants whose first window has yet to be opened, as a stack: the earliest grant is
-        # last.
+        # A stack of the suspended grants whose first window has no counter yet. The earliest is on top.
         self._suspended_unopened = sorted(resumed, key=lambda one: -one.starts_ns)
         starts = [grant.starts_ns for grant in self.all[:-1]]
         self.applies_ns = (
@@ -108,7 +107,7 @@ class AccountGrants:
         self.instants = sorted(instants.union(ledger.settled_instants(account, feature_index)))
         grants, self.opening_months = ledger.opening_balances.of(account, feature_index)
         self._opened = self._open_counters(grants)
-        # By the offset of a grant, the counters with which it starts, before any replay.
+        # Maps a grant's offset to the counters that the grant has before any replay.
         self._initial_counters = {
             one.offset: list(map(_saved, one.counters)) for one in self.all if one.counters
         }
@@ -212,7 +211,7 @@ class AccountGrants:
             rule := self._windows_at(grant, time_ns).default.rule
         ):
             grant.counters, grant.rule, grant.latest_end_ns = [], rule, 0
-        is_later = 0 < grant.latest_end_ns <= time_ns  # after all known windows: the usual case in a replay
+        is_later = 0 < grant.latest_end_ns <= time_ns  # the instant follows all known windows, as usual
         for known in () if is_later else reversed(grant.counters):
             if known.start_ns <= time_ns < known.end_ns:
                 return known
@@ -309,7 +308,7 @@ class AccountGrants:
         )
 
     def has_rule_at(self, grant: ReplayGrant, time_ns: int) -> bool:
-        """Return False if the default allowance reset differently at `time_ns` than its counters do."""
+        """Return False for the default allowance if its `every` at `time_ns` isn't that of its counters."""
         return grant.offset != DEFAULT_OFFSET or grant.rule == self._windows_at(grant, time_ns).default.rule
 
     def load_spans(self, load: int) -> list[int]:
@@ -363,7 +362,7 @@ class AccountGrants:
         return found
 
     def _inherits_since(self, grant: ReplayGrant) -> int:
-        """Return from when on a plan grant inherits the usage of daily or monthly windows, or TIME_END_NS."""
+        """Return the earliest start of the daily or monthly windows that a grant inherits, or TIME_END_NS."""
         plan = grant.plan
         if plan is None or not plan.may_inherit or plan.steps[0].included.every not in {"day", "month"}:
             return TIME_END_NS

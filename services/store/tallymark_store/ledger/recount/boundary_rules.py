@@ -29,7 +29,7 @@ _INSTANT, _WINDOW, _GRANT, _DEFAULT = range(4)  # the kinds of boundary rules, a
 
 
 def serve_boundary_rules(ledger: LedgerState, first: int) -> None:
-    """Supply the rules for which the core has stopped: first those of the features, then those of a chain.
+    """Give the core the boundary rules that it asked for: those of the features first, then those of a chain.
 
     `first` is the row of the chain's first grant.
     """
@@ -128,7 +128,7 @@ def _put_chain(ledger: LedgerState, first: int) -> None:
         rules = list(map(_instant, [*instants, *(one.until_ns for one in former)]))
     if any(plan.has_own_windows for plan in plans):
         windows, rows = ledger.windows(account, feature_index), list(tables.chain(account, feature_index))
-        until_ns = int(tables.grants["window_start"][rows].max()) + 1  # the core has renewed the rows
+        until_ns = int(tables.grants["window_start"][rows].max()) + 1  # the rows hold the current windows
         rules += [_instant(one) for plan in plans for one in windows.own_resets(plan, until_ns)]
     ledger.boundary_tables.put_chain(tables, first, rules, is_whole=is_whole)
 

@@ -35,7 +35,7 @@ _RECORD_KIND: Final = RecordKind.LEDGER_MONTH
 
 # A `UsageRow`, with `end_ns` and `last_ns` relative to `start_ns`.
 SavedRow = tuple[int, int, int, int, PackedInt128, PackedInt128, bool]
-SavedMonth = tuple[int, int, PackedInt128, PackedInt128, int]  # a `Month`
+SavedMonth = tuple[int, int, PackedInt128, PackedInt128, int]  # the fields of a `Month`
 
 
 class Month(NamedTuple):
@@ -45,7 +45,7 @@ class Month(NamedTuple):
     end_ns: int
     included: int
     over: int
-    hard: int  # the part of `over` that came under a hard limit
+    hard: int  # the part of `over` that arose under a hard limit
 
     @property
     def figures(self) -> tuple[bytes, bytes, int]:
@@ -108,12 +108,12 @@ _decode: Final = msgspec.msgpack.Decoder(EndedMonth).decode
 
 
 def record_month(end_ns: int) -> int:
-    """Return the UTC month under which a billing month that ends at `end_ns` is shed."""
+    """Return the UTC month whose month record holds a billing month that ends at `end_ns`."""
     return month_number(end_ns - 1)
 
 
 def as_sealed(month: Month, notes: Iterable[object]) -> Month:
-    """Return a month's usage as it was when the month was sealed, which is `month` unless a note has it."""
+    """Return a month's usage at the time of sealing: from its `SealedMonth` note, or else `month` itself."""
     for note in notes:
         if isinstance(note, SealedMonth) and note.start_ns == month.start_ns:
             return Month(

@@ -43,7 +43,7 @@ class OverageChanges:
 
 
 def with_reported_overage(kept: Sequence[UsageRow], rows: Sequence[UsageRow]) -> list[UsageRow]:
-    """Return `kept`, the rows that remain of `rows`, plus a row for the reported overage of the others.
+    """Return `kept` plus a row that holds the already reported overage of the dropped `rows`.
 
     A stored row's overage is withheld either entirely or not at all, so a mixed row is split in two.
     """

@@ -42,8 +42,8 @@ from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.tables import DEFAULT_OFFSET
 from tallymark_store.ledger.storage.usage_rows import FREE_ROW, UsageRow
 
-_STARTING_POINT_WORK: Final = 5  # the `RecountResult.work` of making one starting point and its month record
-_MONTHS_IN_STARTING_POINT: Final = 2  # how many later starting points still contain a month's window
+_STARTING_POINT_WORK: Final = 5  # what one starting point and its month record add to `RecountResult.work`
+_MONTHS_IN_STARTING_POINT: Final = 2  # a month's window is saved in this many later starting points
 
 
 class RecountResult(NamedTuple):
@@ -184,7 +184,7 @@ class _Recounter(Replayer):
     def _schedule_starting_points(
         self, rows: Iterable[UsageRow], stored: Iterable[int], last_month: int
     ) -> None:
-        """Schedule the starting points to make, for UTC months up to `last_month`.
+        """Plan where the replay will save starting points, in the UTC months up to `last_month`.
 
         A UTC month gets one if it has a month record already, or if a billing month with usage ends in it.
         """

@@ -38,7 +38,7 @@ from tallymark_store.ledger.storage.usage_rows import UsageRow, usage_rows
 
 
 class StartingPointMismatchError(Exception):
-    """A replay has ended at another starting point than its `ReplayRange.expected_end`."""
+    """A replay has arrived at a starting point that differs from `ReplayRange.expected_end`."""
 
 
 class IntervalUsage(NamedTuple):
@@ -49,7 +49,7 @@ class IntervalUsage(NamedTuple):
     in_force: list[ReplayGrant]
     covered: list[tuple[ReplayGrant, int]]
     over: int
-    hard: int  # the part of `over` that came under a hard limit
+    hard: int  # the part of `over` that arose under a hard limit
 
 
 class EndedCoverage(NamedTuple):
@@ -58,7 +58,7 @@ class EndedCoverage(NamedTuple):
     covered: int  # excludes units that would have rolled over, or that count against a current window
     # For each reservation that has outlasted a window: the end of the last such window, and the reservation.
     ends: Sequence[tuple[int, Reservation]]
-    until_ns: int  # the result is valid until this next change of the account's grants
+    until_ns: int  # when the account's grants next change, which invalidates this result
 
     def reserved_at(self, time_ns: int) -> int:
         """Return the total of the reservations that outlasted a window which ended after `time_ns`."""
@@ -66,7 +66,7 @@ class EndedCoverage(NamedTuple):
 
 
 def renewable_windows(ledger: LedgerState, account: int, feature_index: int) -> GrantWindows:
-    """Return `LedgerState.windows`, able to find by a replay what a plan grant's first window inherits."""
+    """Return the chain's `GrantWindows`, set up to replay usage to find what a plan grant inherits."""
 
     def inherited(plan: PlanGrant) -> Inherited:
         if not ledger.may_inherit(account, feature_index, plan):
@@ -134,7 +134,7 @@ class Replayer:
         self.grants = AccountGrants(ledger, account, feature_index)
         plans = [grant.plan for grant in self.grants.all if grant.plan is not None]
         self._order = GrantOrder(ledger, account, feature_index, plans)
-        self._stored = usage_rows(ledger.tables, self._first) if self._first >= 0 else []  # not yet recounted
+        self._stored = usage_rows(ledger.tables, self._first) if self._first >= 0 else []  # before the recount
         self._skips_measuring = skips_measuring
         # By the source of usage rows, the ranges of event time in which the rows count.
         self._spans: dict[int, list[int]] = {OWN_EVENTS: [0, TIME_END_NS], BEFORE_TRACKING: [0, TIME_END_NS]}
@@ -145,11 +145,11 @@ class Replayer:
             *ledger.notes.of(account, feature_index, Settled),
         ]
         self._shed_rows: list[UsageRow] = []  # the usage rows of the replayed month records
-        self._months: dict[int, MonthSums] = {}  # by start
-        # The time and UTC month of each starting point to make, as a stack: the earliest is last.
+        self._months: dict[int, MonthSums] = {}  # by the month's start time
+        # A stack of the starting points to save, each as its time and UTC month. The earliest is on top.
         self._scheduled_points: list[tuple[int, int]] = []
         self._points: list[tuple[StartingPoint, StartingPoint]] = []  # see `Replayed.points`
-        # The latest starting point, and the latest starting point from which a replay can start.
+        # `_last_point` is the latest starting point, and `_point` the latest one usable for a replay.
         self._last_point = self._point = self._range.start
         self._overage_changes = OverageChanges()
         self._result: list[UsageRow] = []  # the usage rows after the replay
@@ -288,7 +288,7 @@ class Replayer:
         reserved: Sequence[tuple[ReplayGrant, int]],
     ) -> None:
         time_ns, over, withheld = rows[0].start_ns, 0, 0
-        cost = untracked_cost = 0  # the second is that of events from before usage tracking
+        cost = untracked_cost = 0  # untracked: of events before usage tracking
         for row in rows:
             # The spans alternate starts and ends, so an odd count of earlier bounds is inside a span.
             if bisect_right(self._spans[row.source], max(time_ns, 0)) % 2:
@@ -298,7 +298,7 @@ class Replayer:
                     cost += row.cost
         if (cost or untracked_cost) and time_ns >= self.grants.applies_ns:
             in_force = self.grants.in_force(time_ns)
-            if untracked_cost:  # it counts in no month, so no month's sums may limit its refund
+            if untracked_cost:  # this cost belongs to no month, so no month's sums limit its refund
                 self._draw_cost(in_force, time_ns, untracked_cost, MonthSums(0, *[int128.MAX] * 4))
             if cost:
                 month = self._months.setdefault(period.start_ns, MonthSums(period.end_ns))
@@ -318,7 +318,7 @@ class Replayer:
             if spans_change and (row.cost or self._unmeasured) and self._is_measurable(row):
                 from_ns = row.start_ns if row.source == UNMEASURED else interval.end_ns
                 self._unmeasured.append(Period(from_ns, row.last_ns + 1))
-                # The empty range makes new events go to other rows.
+                # Give the row an empty range, so that new events go to other rows.
                 kept.append(row._replace(end_ns=row.start_ns))
             elif (
                 row.source not in loads.deleted

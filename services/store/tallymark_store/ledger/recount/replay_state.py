@@ -30,7 +30,7 @@ class WindowCounter(msgspec.Struct):
     end_ns: int
     used: int = 0
     beyond: int = 0  # the overage
-    amount: int | None = None  # fixed for a window that ended before the opening balance; else None
+    amount: int | None = None  # set only for a window that ended before the opening balance was saved
     # False if the window is older than those in the opening balance. `used` is then an upper bound.
     is_remembered: bool = True
     carried: Carried = ()  # the rollover into a plan grant's window
@@ -40,10 +40,10 @@ class WindowCounter(msgspec.Struct):
 class ReplayGrant(msgspec.Struct):
     """A grant, or the default allowance, with its history and the windows that a replay has opened so far."""
 
-    offset: int  # of the event that created the grant; or a plan grant's key; or DEFAULT_OFFSET
-    every: int  # the code of how often the grant resets, as in the core's `tm_grant`
+    offset: int  # the offset of the event that created the grant, a plan grant's key, or DEFAULT_OFFSET
+    every: int  # encodes how often the grant resets, as in the core's `tm_grant`
     starts_ns: int
-    terms: list[tuple[int, Terms]]  # in time order, each with the instant until which it applied
+    terms: list[tuple[int, Terms]]  # in time order, each with the instant until which those terms applied
     counters: list[WindowCounter] = []
     rule: int = 0  # for the default allowance, the `DefaultAllowance.rule` that its counters follow
     plan: PlanGrant | None = None

@@ -76,10 +76,10 @@ class ReservedUsage:
                 self._costs[row.start_ns] += row.cost
         # By the event time of the usage, how much each grant has covered.
         self._covered: defaultdict[int, list[tuple[ReplayGrant, int]]] = defaultdict(list)
-        # A heap of things to do. Each entry has an instant, True if a reservation begins then or False if
-        # windows end, the event time of the usage, and the index of the note.
+        # A heap of upcoming instants at which a reservation begins (True) or its windows end (False). Each
+        # entry has the instant, that flag, the event time of the usage, and the index of the note.
         self._due = sorted((note.made_ns, True, note.used_ns, number) for number, note in enumerate(notes))
-        self._ended: dict[int, dict[int, list[DrawableWindow]]] = {}  # `ended_windows` by the index of a note
+        self._ended: dict[int, dict[int, list[DrawableWindow]]] = {}  # `ended_windows` by note index
 
     def draw_until(self, time_ns: int) -> None:
         """Draw the settlements from the windows that end by `time_ns`.

@@ -143,7 +143,7 @@ class Replayed(NamedTuple):
     # For each month record, the starting points before and after it.
     points: Sequence[tuple[StartingPoint, StartingPoint]]
     point: StartingPoint  # the new starting point in memory; month records after it get tombstones
-    rows: Sequence[UsageRow]  # in time order, like `months`
+    rows: Sequence[UsageRow]  # sorted by time, as are `months`
     months: Sequence[Month]
     notes: Sequence[SealedMonth | Settled]
 

@@ -14,12 +14,12 @@ from tallymark_store.ledger.recount.replay import EndedCoverage, ended_coverage_
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.reservations import Reservation
 
-_CACHED_MAX: Final = 16_384  # chains
+_CACHED_MAX: Final = 16_384  # the most chains in the cache
 _NO_COVERAGE: Final = EndedCoverage(0, (), 0)
 
 
 class SpanningReservations:
-    """Caches those replays for one ledger.
+    """Caches each chain's `EndedCoverage`, which takes a replay to compute.
 
     No checkpoint has the cache, and no record's meaning depends on it.
     """

@@ -18,7 +18,7 @@ from tallymark_store.ledger.rules.terms import (
 
 
 class PlanMonth(NamedTuple):
-    """A subscription's running month, if it covers other usage than the account's billing month."""
+    """A subscription's running month, where that differs from the account's billing month."""
 
     period: Period
     # Keeps this month's counts apart from those of other months that run at the same time. 0: the month
@@ -27,7 +27,7 @@ class PlanMonth(NamedTuple):
 
 
 def plan_month(timeline: Timeline, calendar: Calendar, now_ns: int) -> PlanMonth | None:
-    """Return the subscription's month that contains `now_ns`; None if the billing month will do."""
+    """Return the subscription's month at `now_ns`; None if caps can count in the billing month instead."""
     phases = phases_before(timeline, now_ns + 1)
     if not any(phase.anchor_ns or phase.trial_starts_ns or phase.is_contract_end for phase in timeline):
         return None

@@ -33,9 +33,9 @@ class Tranche(NamedTuple):
 class Rank(NamedTuple):
     """Breaks ties between grants whose tranches expire together. The lowest rank is drawn on first."""
 
-    end_ns: int  # of the window, or the grant's expiry if that is earlier
+    end_ns: int  # the end of the window, or the grant's expiry if that is earlier
     seniority: int  # the grant's start; 0 for the default allowance; for a plan grant, see `seniorities`
-    offset: int  # of the event that created the grant
+    offset: int  # the offset of the event that created the grant
 
 
 class Candidate(NamedTuple):

@@ -30,25 +30,25 @@ class _Fact(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Start(_Fact, frozen=True, tag=1):
-    """The account is on a plan, paid or as a trial."""
+    """The fact that an account starts a plan, paid or as a trial."""
 
     kind = "plan"
 
     version: int
     keeps_version: bool = False  # whether an account that is on the plan by then keeps its own version
-    source: str | None = None  # None: the source is kept, unless the plan changes
+    source: str | None = None  # where the subscription comes from; None: kept, unless the plan changes
     first_month: FirstMonth = "whole"
-    anchor_ns: Int64 = 0  # 0: the anchor is kept
+    anchor_ns: Int64 = 0  # 0: keep the current anchor
     is_utc: bool = False
-    # None: a "year" that an earlier call chose is kept; otherwise the plan's term applies
+    # None: keep yearly terms that an earlier call chose, or else use the plan's term
     term: Term | None = None
     trial_ends_ns: Int64 = 0  # 0: not a trial
     continues: bool = False  # whether the plan continues as a paid subscription after the trial
-    shares_allowance: bool = False  # for a trial of rules version 12, which has no grant of its own
+    shares_allowance: bool = False  # True for a trial of rules version 12, which has no grant of its own
 
 
 class Quantity(_Fact, frozen=True, tag=2):
-    """The account has a number of seats, or of add-ons."""
+    """The fact that sets a subscription's number of seats, or of add-ons."""
 
     kind = "quantity"
 
@@ -57,7 +57,7 @@ class Quantity(_Fact, frozen=True, tag=2):
 
 
 class Overrides(_Fact, frozen=True, tag=3):
-    """Some allowances replace those of the account's plan."""
+    """The fact that sets the allowances which replace those of the account's plan."""
 
     kind = "overrides"
 
@@ -72,7 +72,7 @@ class Anchoring(_Fact, frozen=True, tag=4):
 
 
 class Migration(_Fact, frozen=True, tag=5):
-    """A subscriber of a plan gets another version."""
+    """The fact that a subscriber moves to another version of the plan."""
 
     kind = "migration"
 
@@ -87,7 +87,7 @@ class Migration(_Fact, frozen=True, tag=5):
 
 
 class Cancellation(_Fact, frozen=True, tag=6):
-    """The subscription is cancelled."""
+    """The fact that a subscription is cancelled."""
 
     kind = "cancellation"
 
@@ -96,19 +96,19 @@ class Cancellation(_Fact, frozen=True, tag=6):
 
 
 class ContractEnd(_Fact, frozen=True, tag=7):
-    """The subscription ends on the date that was agreed when it started."""
+    """The fact that a subscription ends on the date that was agreed when it started."""
 
     kind = "end"
 
 
 class Pause(_Fact, frozen=True, tag=8):
-    """The subscription is paused."""
+    """The fact that a subscription is paused."""
 
     kind = "pause"
 
 
 class Resumption(_Fact, frozen=True, tag=9):
-    """A pause ends."""
+    """The fact that a paused subscription resumes."""
 
     kind = "pause"
 

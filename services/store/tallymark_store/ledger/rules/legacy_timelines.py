@@ -13,7 +13,7 @@ from msgspec.structs import astuple, replace
 from tallymark_store.ledger.rules.facts import Cancellation, Due, Fact, Migration, Overrides, Quantity, Start
 from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline, Timelines, phase_at, settings_of
 
-LEGACY_FIELDS: Final = 11  # the leading fields of `Phase` that rules version 12 knows
+LEGACY_FIELDS: Final = 11  # how many of the leading fields of `Phase` rules version 12 knows
 
 
 def facts_of(timeline: Timeline, now_ns: int, month_end_ns: int) -> list[Fact]:
@@ -48,9 +48,9 @@ def _facts_between(previous: Phase, phase: Phase, head: tuple[int, int, Due, str
         return
     is_same_plan = previous.plan == phase.plan
     prorates = bool(phase.prorated) and phase.prorated != previous.prorated
-    # It gets a call number of its own, so that withdrawing the plan's start doesn't withdraw the migration.
+    # A migration gets its own call number, so that withdrawing the plan's start doesn't withdraw it too.
     if phase.is_migration:
-        own_call = -1 - head[0]  # negative, and so the number of no other call
+        own_call = -1 - head[0]  # negative, so that it differs from every other call number
         yield Migration(own_call, *head[1:], phase.version, previous.version if is_same_plan else None)
         previous = replace(previous, version=phase.version)
     starts = settings_of(

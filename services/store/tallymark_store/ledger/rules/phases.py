@@ -32,7 +32,7 @@ class Phase(msgspec.Struct, frozen=True, array_like=True, gc=False):
     source: str = ""
     # By feature uid, the prorated amount of the window in which the phase starts.
     prorated: dict[int, Int64] = {}
-    is_migration: bool = False  # rules version 12 only: the phase is a migration, which other changes keep
+    is_migration: bool = False  # rules version 12 only: a migration, which later changes don't withdraw
     is_derived: bool = False  # whether the phase was derived from facts; only then are the fields below set
     anchor_ns: Int64 = 0  # the anchor of the paid months; 0: they are the account's billing months
     is_utc: bool = False  # whether the months count in UTC, and not in the account's time zone
@@ -78,14 +78,14 @@ class Phase(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 NO_PLAN: Final = Phase(0, 0)
 
-Timeline = Sequence[Phase]  # in the order of time
+Timeline = Sequence[Phase]  # sorted by start time
 Timelines = Mapping[str, Timeline]  # one account's timelines by group of plans; never changed in place
 
 
 class PlanVersion(NamedTuple):
     """A version of a plan that is stored in the log."""
 
-    offset: int  # of the first record that contains the version
+    offset: int  # the offset of the first record that contains the version
     record: PlanRecord
     allowances: dict[int, Allowance]  # by the uid of a feature
 

@@ -32,7 +32,7 @@ LENGTHS: Final[Mapping[Every | None, int]] = {"month": MONTH, "year": YEAR}
 _start_of: Final = itemgetter(0)
 # The core's code for how often a grant resets. The code of a plan grant has EVERY_PLAN added.
 EVERY_CODES: Final = {every: code for code, every in enumerate((None, *EVERY))}
-_FIRST_KEY: Final = -2  # keys count down from here, because -1 identifies the default allowance
+_FIRST_KEY: Final = -2  # plan grants' keys count down from here, because -1 is the default allowance
 
 
 class Included(NamedTuple):
@@ -84,7 +84,7 @@ class PlanGrant(NamedTuple):
 
     key: int  # identifies the grant in place of an event's offset; `_FIRST_KEY` or lower
     group: str
-    every: int  # the code of how often the grant resets, as in the core's `tm_grant`
+    every: int  # encodes how often the grant resets, as in the core's `tm_grant`
     starts_ns: int
     expires_ns: int
     # When the group's earlier grants with the same window length were in force. For daily and monthly
@@ -209,7 +209,7 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, term
             position = found.index(suspended)
             suspended = found[position] = _following_anchor(suspended, phase.paid)
         if suspended is not None and (phase.paid is None or phase.paid is phase):
-            # If another grant resumes it, `_with_resumed_ends` replaces `lost_ns` again.
+            # If another grant resumes the suspended grant, `_with_resumed_ends` overwrites this `lost_ns`.
             position = found.index(suspended)
             found[position], suspended = _expired_by(suspended, phase, terms_ns), None
         months = () if phase.paid is None else with_cycle(months, phase.paid, MONTH)
@@ -270,7 +270,7 @@ def _new_grant(
 
 
 def _grants_of_same_trial(before: list[PlanGrant], trial_starts_ns: int) -> Iterator[PlanGrant]:
-    """Yield the grants of the trial that began at `trial_starts_ns`, latest first. 0: the paid grants."""
+    """Yield, latest first, the grants of the trial that began at `trial_starts_ns`; if 0, the paid grants."""
     recent = takewhile(lambda one: one.starts_ns >= trial_starts_ns, reversed(before))
     return (one for one in recent if one.trial_starts_ns == trial_starts_ns)
 

@@ -72,7 +72,7 @@ def replaces_default(phase: Phase, plans: Plans, uid: int) -> bool:
 
 
 def prorated_after(timelines: Timelines, time_ns: int) -> dict[str, int]:
-    """Return, by group, the start of the first phase after `time_ns` whose proration may depend on others.
+    """Return each plan group's first phase start after `time_ns` whose proration may depend on other groups.
 
     Such a phase may be prorated from the default allowance, which a plan of another group can replace.
     """

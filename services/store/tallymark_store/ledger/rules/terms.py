@@ -17,7 +17,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS, Period, month_of
 from tallymark_protocol.periods.zones import UTC, ZoneTable
 from tallymark_store.ledger.rules.phases import Phase, Timeline, phase_at, phases_before
 
-REMAINDER_NS: Final = 3 * DAY_NS  # a shorter rest of a period gets no allowance of its own
+REMAINDER_NS: Final = 3 * DAY_NS  # a period's remainder that is shorter than this gets no allowance of its own
 MONTH: Final = 1  # the lengths of periods, in months
 YEAR: Final = 12
 
@@ -164,14 +164,14 @@ def with_remainder(periods: Periods, time_ns: int, term: Period) -> Period:
         return found
     last = periods.at(term.end_ns - 1)
     is_short = term.start_ns < last.start_ns > term.end_ns - REMAINDER_NS
-    if not is_short or periods.is_cut_short(last.start_ns):  # a window that a restart began was paid for
+    if not is_short or periods.is_cut_short(last.start_ns):  # a window begun by a restart was paid for
         return found
     before = periods.at(last.start_ns - 1)
     return Period(before.start_ns, term.end_ns) if before.start_ns <= time_ns < term.end_ns else found
 
 
 def with_cycle(cycles: Sequence[Cycle], phase: Phase, length: int) -> Sequence[Cycle]:
-    """Return `cycles` as they are once a phase begins: with a new cycle if the anchor changes or restarts.
+    """Return `cycles`, plus a new cycle if `phase` changes the anchor or restarts the term.
 
     Yearly windows keep their first anchor, unless the subscription has yearly terms.
     """
@@ -216,7 +216,7 @@ def periods_of(paid: Sequence[Phase], calendar: Calendar, length: int) -> Period
 
 
 def term_end(timeline: Timeline, calendar: Calendar, time_ns: int, *, of_month: bool = False) -> int:
-    """Return the end of the term that contains `time_ns`, or with `of_month` of the paid month.
+    """Return the end of the term that contains `time_ns`. With `of_month`, return the end of the paid month.
 
     Without a subscription, that is the end of the billing month.
     """

@@ -83,15 +83,15 @@ class Derivation:
         self._context, self._from_ns = context, from_ns
         self._unannounced = sorted(facts, key=lambda one: one.order)[::-1]  # a stack: the next fact is last
         self._scheduled: list[_Scheduled] = []
-        self._migrations: list[Migration] = []  # those that have taken effect
+        self._migrations: list[Migration] = []  # the migrations that have taken effect
         self._now_ns = -1
         self._paid: _Subscription | None = None
         self._trial: _Subscription | None = None
         self._pause: Pause | None = None
-        self._periods: dict[int, Periods] = {}  # of the paid subscription, by length
-        # The effects of the facts at the current instant:
+        self._periods: dict[int, Periods] = {}  # the paid subscription's periods, by MONTH or YEAR
+        # The next three fields say what the facts of the current instant have done.
         self._first_month: FirstMonth = "whole"
-        # True: a new term begins, which a prorating fact at the same instant prorates.
+        # True: a new term begins. A prorating fact at the same instant prorates that new term.
         self._restarts = False
         self._has_ended_contract = False
 
@@ -116,7 +116,7 @@ class Derivation:
     def _step(self, time_ns: int, due: list[_Scheduled]) -> None:
         self._now_ns, self._first_month, self._has_ended_contract = time_ns, "whole", False
         self._restarts = False
-        for one in due:  # Fix their due time, so that other facts of this instant can't move it.
+        for one in due:  # Pin each due time, so that other facts of this instant can't move it.
             self._scheduled[self._scheduled.index(one)] = one._replace(fact=replace(one.fact, due=time_ns))
         announced = []
         while self._unannounced and self._unannounced[-1].announced_ns == time_ns:
@@ -253,7 +253,7 @@ class Derivation:
         self._restarts = fact.first_month == "new" or (self._restarts and fact.first_month == "prorated")
 
     def _schedule_continuation(self, trial: _Subscription, latest_ns: int) -> None:
-        """Schedule the paid subscription that was to follow a trial which another plan's trial replaces."""
+        """When another plan's trial replaces `trial`, schedule the paid subscription that was to follow it."""
         is_cancelled = any(
             isinstance(one.fact, Cancellation) and _is_about(one.fact, trial) for one in self._scheduled
         )
@@ -304,7 +304,7 @@ class Derivation:
         return found
 
     def _change_options(self, fact: Quantity | Overrides) -> None:
-        """Apply a quantity or overrides to the subscription to the fact's plan.
+        """Change the quantity or the overrides of the subscription to the fact's plan.
 
         A quantity belongs to the group, so it also applies if the account is on another plan of the group.
         """

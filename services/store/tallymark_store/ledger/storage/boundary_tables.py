@@ -38,7 +38,7 @@ class BoundaryTables:
         self.kept_count = 0
         self._rules: Ints = np.zeros((0, BoundaryRule.WORDS), np.int64)
         self._rule_count = self._feature_rule_count = 0
-        self._chains: Ints = np.zeros((0, ChainBoundaries.WORDS), np.int64)  # by the row of the first grant
+        self._chains: Ints = np.zeros((0, ChainBoundaries.WORDS), np.int64)  # by first grant's row
         self._filled_chains: list[int] = []  # the rows of `_chains` that are set
 
     def activate(self, tables: Tables) -> None:

@@ -24,9 +24,9 @@ from tallymark_protocol.chunks.sections import assemble, property_set, seal
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.ledger.storage.tables import Row, Rows, Tables
 
-# The producer id of these chunks. A chunk's sequence is the number of its last pending event, plus one.
+# The producer id of chunks of pending events. A chunk's sequence is its last event's number, plus one.
 PRODUCER: Final = int.from_bytes(b"postings", "little")
-OVERAGE, PERCENT, BELOW, CAP, PACE = range(5)  # values of "kind", as in the core
+OVERAGE, PERCENT, BELOW, CAP, PACE = range(5)  # the values of a pending event's "kind" field, as in the core
 _WITHHELD: Final = 5  # the "kind" of the extra rows that `event_rows` makes for withheld overage
 # By kind of alert, the event property that gets the row's "value". The default is "percent".
 _THRESHOLD_PROPERTIES: Final = {BELOW: "below", PACE: "runs_out_ns"}
@@ -76,7 +76,7 @@ class PendingEvents:
             self._undo_log.popleft()
 
     def roll_back(self, folded_offset: int) -> None:
-        """Treat the pending events that the records from an offset on contain as unwritten again."""
+        """Mark pending events as unwritten again if the record that wrote them is at or after the offset."""
         while self._undo_log and self._undo_log[-1][0] >= folded_offset:
             _, self.written = self._undo_log.pop()
 

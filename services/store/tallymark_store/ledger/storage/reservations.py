@@ -25,7 +25,7 @@ class Reservation(NamedTuple):
     expires_ns: int
     properties: bytes = b""  # the encoded properties by which caps count the reserved usage
     made_ns: int = 0  # when it was made; 0 before rules version 13, or if the feature isn't recounted
-    outlasts_ns: int = 0  # the first change of the account's grants that was due before the expiry; 0: none
+    outlasts_ns: int = 0  # when the account's grants first change before the reservation expires; 0: never
 
     @property
     def retained_until_ns(self) -> int:
@@ -42,7 +42,7 @@ class ReservationRow(NamedTuple):
 
     account: int
     feature_index: int
-    key: bytes  # `key_of` the reservation's id
+    key: bytes  # the hash of the reservation's id, from `key_of`
     held: Reservation
 
 

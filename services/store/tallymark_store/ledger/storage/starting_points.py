@@ -48,7 +48,7 @@ ORIGIN: Final = StartingPoint(0, -1, b"")  # the start of a chain without shed m
 
 
 class ShedLoad(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A load of which some usage rows were shed."""
+    """A load that has usage rows in shed months."""
 
     source: int
     first_ns: int  # the start of its first shed row

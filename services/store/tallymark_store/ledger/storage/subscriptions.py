@@ -18,7 +18,7 @@ from tallymark_store.ledger.rules.legacy_timelines import stored_fields
 from tallymark_store.ledger.rules.phases import Phase, PlanVersion, Timeline, Timelines, phases_from
 
 _NO_TIMELINES: Final[Timelines] = {}
-_DECODED_ACCOUNTS_MAX: Final = 2_048  # accounts whose timelines are kept decoded
+_DECODED_ACCOUNTS_MAX: Final = 2_048  # the most accounts whose timelines are cached in decoded form
 _ENTRY_OVERHEAD: Final = 130  # bytes of the Python objects around an account's timelines, or its facts
 _ENDED_ENTRY_BYTES: Final = 80  # the memory use of one entry of `Subscriptions._ended_ns`
 
@@ -54,8 +54,8 @@ class Subscriptions:
         self._timelines: dict[int, bytes] = {}
         self._facts: dict[int, bytes] = {}
         self._decoded: dict[int, Timelines] = {}
-        # By account, when its last subscription ended. Most accounts of an old store have left, and closing
-        # their bills can skip them without decoding their timelines.
+        # By account, when its last subscription ended. Most accounts of an old store are former subscribers,
+        # and closing bills can skip them without decoding their timelines.
         self._ended_ns: dict[int, int] = {}
         # The undo log: offset, account, former timelines, former facts.
         self._undo_log: list[tuple[int, int, bytes | None, bytes | None]] = []
@@ -113,7 +113,7 @@ class Subscriptions:
         )
 
     def facts_of(self, account: int, group: str) -> Sequence[Fact]:
-        """Return the facts of an account's subscriptions in a group, in the order of their calls."""
+        """Return the facts of an account's subscriptions in a group of plans, in the order of their calls."""
         return self._all_facts(account).get(group, ())
 
     def _all_facts(self, account: int) -> dict[str, list[Fact]]:

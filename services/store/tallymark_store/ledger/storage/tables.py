@@ -59,7 +59,7 @@ SIDE_ROW: Final = np.dtype(
 WHOLE_GRANT: Final = np.dtype([*GRANT.descr, *SIDE_ROW.descr])
 # A side row in a checkpoint, which omits the side rows that are all zeros.
 SAVED_SIDE_ROW: Final = np.dtype([("row", "<i8"), *SIDE_ROW.descr])
-# The same without the fields for recounts, which is how releases before rules version 12 saved it.
+# `SAVED_SIDE_ROW` without the fields for recounts, as releases before rules version 12 saved it.
 LEGACY_SIDE_ROW: Final = np.dtype(SAVED_SIDE_ROW.descr[:-5])
 MONTH: Final = np.dtype(
     [
@@ -91,18 +91,18 @@ PENDING_EVENT: Final = np.dtype(
     ]
 )
 
-DEFAULT_OFFSET: Final = -1  # identifies the default allowance where a grant has its event's offset
+DEFAULT_OFFSET: Final = -1  # stands for the default allowance where grants are identified by offset
 # The "offset" of a row whose plan grant was withdrawn. The chain's next plan grant reuses the row.
 UNUSED_OFFSET: Final = -(2**62)
-# The field of a month with the overage under a hard limit. If the feature isn't recounted, the field has the
-# usage that one-time grants covered.
+# The field of a month row that holds the overage under a hard limit. If the feature isn't recounted, the
+# field holds the usage that one-time grants covered.
 HARD_OVERAGE: Final = "prepaid"
 
 _SIDE_ROW_FIELDS: Final = list(SIDE_ROW.names or ())
 _OF_SIDE_ROW: Final = frozenset(_SIDE_ROW_FIELDS)
 _ROWS_RESERVED: Final = 1 << 26
 _LIST_ROWS_RESERVED: Final = 1 << 20
-_LISTED_KEPT: Final = 1 << 16  # an undo log or queue with more capacity frees its memory once it is empty
+_LISTED_KEPT: Final = 1 << 16  # an empty undo log or queue frees its memory if its capacity exceeds this
 _FIRST_CAPACITY: Final = 1_024
 # The free rows that `with_capacity` guarantees in each undo log and in the queue of pending events. That is
 # enough for one step of the core, except on a long chain.
@@ -178,7 +178,7 @@ class Tables:
         self._months = Arena(MONTH, reserve_rows=_ROWS_RESERVED)
         self._usages = Arena(USAGE, reserve_rows=_ROWS_RESERVED)
         self._index = Index()
-        # The undo logs and the pending events, each by the counter that has its length.
+        # The undo logs and the queue of pending events, keyed by the counter that holds their length.
         self._list_arenas = {
             LedgerCounters.CHANGES: Arena(_undo_entry_dtype(WHOLE_GRANT), reserve_rows=_LIST_ROWS_RESERVED),
             LedgerCounters.MONTH_CHANGES: Arena(_undo_entry_dtype(MONTH), reserve_rows=_LIST_ROWS_RESERVED),
@@ -311,7 +311,7 @@ class Tables:
         return self.native
 
     def grow(self) -> None:
-        """Add capacity after the core has stopped for lack of it."""
+        """Add capacity after the core has returned early because a table was full."""
         if not self._ensure_capacity():
             self._double_list(
                 LedgerCounters.CHANGES
@@ -383,7 +383,7 @@ class Tables:
             core.drop_usage_row(self.with_capacity(), offset, row)
 
     def made_stale(self, offset: int) -> Rows:
-        """Return the first grant of each stale chain that uncommitted records from `offset` on changed."""
+        """Return the first grant of each stale chain that was changed by uncommitted records from `offset` on."""
         rows = self._entries(LedgerCounters.CHANGES)[self._count_below(LedgerCounters.CHANGES, offset) :][
             "row"
         ]
@@ -411,7 +411,7 @@ class Tables:
         return bisect_left(offsets, offset)  # numpy's search would copy the column first
 
     def drop_settled(self, counter: int, count: int) -> bool:
-        """Drop the first `count` entries of an undo log, or of the pending events. Return whether they went.
+        """Try to drop the first `count` entries of an undo log or of the pending events. True if dropped.
 
         Entries of committed records do no harm, so they stay until they are at least as many as the entries
         that have to be moved.
@@ -483,7 +483,7 @@ class Tables:
         return copy[: core.roll_back_usage_rows(self.native, folded_offset, copy)]
 
     def _copy_with_spare_rows(self, rows: Rows, changes: int) -> Rows:
-        """Return a copy of a table, with spare rows for those that a rollback would restore."""
+        """Return a copy of a table, with spare capacity for the dropped rows that a rollback would restore."""
         copy = np.zeros(len(rows) + self.counters.item(changes), rows.dtype)
         copy[: len(rows)] = rows
         return copy

@@ -30,7 +30,7 @@ class Tranches:
     def __init__(self) -> None:
         self.rows: dict[int, list[int]] = {}
         self._tranches: Ints = np.zeros((0, Fields.WORDS), np.int64)
-        self._count = 0  # rows of `_tranches` that are filled, including forgotten ones
+        self._count = 0  # how many rows of `_tranches` are filled, including invalidated ones
         # By the row of a grant, the index of its first tranche plus one.
         self._starts: Ints = np.zeros(0, np.int64)
 

@@ -28,8 +28,8 @@ from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline, phase_
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.tables import Rows
 
-# Stands for any cap on the whole billing month. Such a count starts from the month's usage, so it also
-# includes loads, and events from before the cap was set.
+# A stand-in for any cap whose window is the billing month. The count of such a cap starts from the month's
+# usage, so it also includes loads, and events from before the cap was set.
 _BILLING_MONTH_CAP: Final = EffectiveCap(Cap("month", None, "month"), "feature")
 # The fields of a phase that can affect its caps.
 _cap_inputs: Final = attrgetter("plan", "version", "overrides", "trial_starts_ns", "anchor_ns")

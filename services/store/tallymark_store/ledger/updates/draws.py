@@ -1,4 +1,4 @@
-"""Calls the core to draw usage and to check alert thresholds, and supplies what the core stops for.
+"""Calls the core to draw usage and to check alert thresholds, and supplies the data that the core asks for.
 
 The core does the work for each event. When it needs a new window, a month, tranches, boundary rules or more
 capacity, it returns early with a request in the tables' counters, and is called again.
@@ -72,7 +72,7 @@ def add_cost(ledger: LedgerState, account: int, charge: Charge, offset: int, app
 
 
 def complete(ledger: LedgerState, step: Callable[[], bool], offset: int, append_ns: int) -> None:
-    """Call `step`, a function of the core, until it succeeds, and serve the core's requests meanwhile."""
+    """Retry `step`, a call of the core, until it succeeds, supplying the data that the core asks for."""
     try:
         while not step():
             _serve_need(ledger, offset, append_ns)
@@ -107,7 +107,7 @@ def check_alerts(
 
 
 def _serve_need(ledger: LedgerState, offset: int, append_ns: int) -> None:
-    """Supply what the core has stopped for: capacity, tranches, boundary rules, a window or a month."""
+    """Supply what the core returned early to ask for: capacity, tranches, boundary rules, window or month."""
     tables = ledger.tables
     counters = tables.counters
     row, time_ns = counters.item(LedgerCounters.NEED), counters.item(LedgerCounters.NEED_NS)

@@ -151,7 +151,7 @@ def _revise_grant(ledger: LedgerState, row: int, difference: int, offset: int) -
     grant = ledger.tables.save_grant(offset, row)
     account, feature_index, made = int(grant["account"]), int(grant["feature"]), int(grant["offset"])
     former = [one for one in ledger.notes.former_terms(account, feature_index) if one.grant == made]
-    # A move by a join ends that time too, even if revisions had already made the amount 0, as the move does.
+    # A join that moves the grant's balance counts as a change too, even if the amount was already 0.
     moves = [one.offset for one in ledger.notes.of(account, feature_index, Moved) if one.grant == made]
     before_move = (one for one in former if not moves or one.offset <= moves[0])
     same = list(takewhile(lambda one: one.amount == former[0].amount, before_move))
@@ -173,5 +173,5 @@ def _note_former_terms(ledger: LedgerState, row: int, offset: int, append_ns: in
     ledger.notes.add(FormerTerms(offset, account, feature_index, int(grant["offset"]), append_ns, *terms))
     first = core.first_grant(ledger.tables.native, account, feature_index)
     ledger.tables.save_grant(offset, first)["changed_ns"] = append_ns
-    if core.has_usage_from(ledger.tables.native, first, append_ns):  # usage earlier in this same record
+    if core.has_usage_from(ledger.tables.native, first, append_ns):  # an earlier event of this record
         ledger.make_stale(first, offset)

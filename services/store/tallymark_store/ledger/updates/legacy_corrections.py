@@ -72,7 +72,7 @@ class LegacyCorrection(NamedTuple):
             draws.complete(ledger, lambda: core.draw_cost(ledger.tables.native, *use), offset, append_ns)
 
     def _grouped(self, uses: Ints) -> Iterator[tuple[VoidedEvent, Cost]]:
-        """Group the events that are treated alike. Yield one event of each group, with the total cost.
+        """Find the sets of events that are treated alike. Yield one event of each set, with the set's total cost.
 
         The rows of one account and feature must be adjacent.
         """
@@ -100,7 +100,7 @@ class LegacyCorrection(NamedTuple):
                 yield event, Cost(uid, min(cost, limits.VALUE_MAX), bool(tracks_usage))
 
     def _group_bounds(self, account: int, feature_index: int, times: Ints) -> tuple[Ints, Ints]:
-        """Return the sorted instants and offsets that separate an account's events into such groups."""
+        """Return the sorted instants and offsets that divide an account's events into the sets of `_sum_alike`."""
         ledger, instants, offsets = self.ledger, [], []
         windows = renewable_windows(ledger, account, feature_index)
         rows = list(ledger.tables.chain(account, feature_index))

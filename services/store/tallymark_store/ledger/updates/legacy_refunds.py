@@ -182,7 +182,7 @@ def _refund_tracked(
         already_drawn = min(cost, max(amended.cost, 0))
         cost -= already_drawn
     # The windows tell whether there was overage at the event's time. If the rows no longer have those
-    # windows, or no grant was in force, the month's overage has to do.
+    # windows, or no grant was in force, use the month's overage instead.
     is_known = refunded.are_remembered and not month["bare_start"] <= voided.offset < month["bare_end"]
     less_over = max(min(cost, over, refunded.beyond if is_known else cost), cost - included)
     refunded.refund_overage(less_over)

@@ -14,8 +14,8 @@ from tallymark_store.ledger.records import PaceAlert
 from tallymark_store.ledger.storage.pending_events import PACE
 from tallymark_store.ledger.storage.tables import Tables
 
-# One-time grants never reset, so every account that uses them runs out some day. Its alert is raised this
-# long before that day.
+# One-time grants never reset, so every account that uses them runs out some day. Such an account is
+# alerted this long before that day.
 _NOTICE_NS: Final = 14 * DAY_NS
 
 

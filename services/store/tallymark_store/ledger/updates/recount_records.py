@@ -42,8 +42,8 @@ def apply_recounts(
     ledger: LedgerState, change: Recount, feature_index: int, offset: int, append_ns: int
 ) -> None:
     """Apply the recounts of the record at `offset`, and check the alert thresholds of their accounts."""
-    # A recount of a chain that isn't stale was made to shed months. It changes grants only if it found a
-    # difference, and the alerts are then checked before the change too.
+    # A recount of a chain that isn't stale only serves to shed months. If it finds a difference and changes
+    # grants nevertheless, the alerts are checked before the change as well as after.
     not_stale = {
         one.account
         for one in change.accounts
@@ -102,7 +102,7 @@ def apply_recount(
             _apply_month(ledger, first, month, offset)
     pending_events = [(time_ns, value, 0) for time_ns, value in recount.overage]
     pending_events += [(time_ns, 0, value) for time_ns, value in recount.withheld]
-    # The core merges adjacent entries with the same time.
+    # The core merges adjacent pending events that have the same time.
     for pending_event in sorted(pending_events, key=itemgetter(0)):
         core.queue_overage(tables.with_capacity(), offset, account, feature_index, *pending_event)
     head = tables.save_grant(offset, first)

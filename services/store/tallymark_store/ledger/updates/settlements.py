@@ -26,7 +26,7 @@ from tallymark_store.ledger.updates import draws
 class Settlement(NamedTuple):
     """The events of a payload that settle a reservation."""
 
-    first: int  # the position of the marker event that precedes them
+    first: int  # the position of the event that announces the settlement, right before them
     end: int  # the position of the event after them, which ends the reservation
     account: int
     feature_index: int

@@ -63,7 +63,7 @@ def _save_alert_state(ledger: LedgerState, account: int, feature_index: int, key
 
 
 def resume_alerts(ledger: LedgerState, row: int, offset: int, append_ns: int) -> Inherited:
-    """Restore the alert state if a row is about to get its first window, which continues a suspended one.
+    """Restore the saved alert state if a row is about to get its first window, which resumes a suspended one.
 
     Return the usage and the rollover in the suspended grant's row, which serve until the recount. A scheduled
     suspension has no note: the thresholds that this usage has reached then count as already fired.

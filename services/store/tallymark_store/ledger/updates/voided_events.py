@@ -28,7 +28,7 @@ class VoidedEvent(NamedTuple):
     """An event that was voided."""
 
     account: int
-    slot: int  # of the event's metric
+    slot: int  # the slot of the event's metric
     value: int
     offset: int
     stored_ns: int
