@@ -285,7 +285,7 @@ async def test_takes_reservations_and_checks_know_that_late_events_have_used_the
     await site.go_to(8, 2)
     assert (await site.client.take("acme", "calls", 1)).left == 399
     await site.use(100, at(5, 9))
-    assert site.ledger.stale()
+    assert site.ledger.stale_chains()
     assert not await site.client.take("acme", "calls", 300)
     await site.use(100, at(6, 9))
     with pytest.raises(LimitReachedError):

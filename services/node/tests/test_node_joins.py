@@ -550,7 +550,7 @@ def test_corrections_follow_the_credits_through_many_joins(client, code, old, ne
 @pytest.fixture
 def earlier_joins(monkeypatch):
     """Have joins leave no note, as before rules 13, so that a moved grant can get a new amount."""
-    monkeypatch.setattr("tallymark_store.ledger.updates.grant_changes._note_move", lambda *_: None)
+    monkeypatch.setattr("tallymark_store.ledger.updates.grant_changes._add_moved_note", lambda *_: None)
 
 
 @pytest.mark.usefixtures("earlier_joins")

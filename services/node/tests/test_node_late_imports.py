@@ -126,7 +126,7 @@ async def test_an_import_needs_python_only_once_for_each_account_whose_plan_has_
     for account in range(3):
         await site.client.subscribe(account, "pro", quantity=2, when=at(1, 1) - 1_000 * DAY)
     await site.client.ingest([Event(account, "calls", 1) for account in range(10)])
-    needs = counted(monkeypatch, draws, "_serve_need")
+    needs = counted(monkeypatch, draws, "_serve_core_request")
     times = [at(1, 1) - 31 * number * DAY for number in range(90)]
     await site.client.ingest([Event(account, "calls", 101, one) for one in times for account in range(30)])
     assert len(needs) < 15  # the features' terms, three outlines, and room
@@ -143,6 +143,6 @@ async def test_long_recounts_after_an_import_are_left_to_the_background(site, mo
     site.node._store.store.ledger_keeper._recounted_s.clear()
     days = [at(1, 1) - number * DAY for number in range(60)]
     await site.client.ingest([Event(account, "calls", 7, day) for day in days for account in range(3)])
-    assert site.node._store.store.partitions[0].judged.ledger.stale() == [(1, 0), (2, 0)]
+    assert site.node._store.store.partitions[0].judged.ledger.stale_chains() == [(1, 0), (2, 0)]
     lines = [line async for bill in site.client.bills(ALL_TIME, account=2) for line in bill.features]
     assert sum(line.over for line in lines) == 120

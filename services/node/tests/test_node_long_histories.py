@@ -78,9 +78,9 @@ async def test_a_take_waits_for_a_recount_that_has_given_way(site, monkeypatch):
     monkeypatch.setattr(ledger_keeper.LedgerKeeper, "claim_for_background", lambda *_: [])
     await client.subscribe("acme", "small", when=at(1, 1))
     ledger = site.node._store.store.partitions[0].judged.ledger
-    assert len(ledger.stale()) == 1
+    assert len(ledger.stale_chains()) == 1
     assert [bool(await client.take("acme", "texts", value)) for value in (171, 170)] == [False, True]
-    assert ledger.stale() == []
+    assert ledger.stale_chains() == []
 
 
 async def test_days_of_late_events_read_no_row_twice(site, monkeypatch):

@@ -122,5 +122,5 @@ async def test_a_damaged_month_holds_up_no_recount_of_other_accounts(tmp_path):
             await client.ingest([Event(one, "calls", 1, f"{day}T00:00:00Z") for one, day in days.items()])
         ).ok
         async with asyncio.timeout(30):
-            while [account for account, _ in ledger.stale()] != [1]:  # noqa: ASYNC110
+            while [account for account, _ in ledger.stale_chains()] != [1]:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)

@@ -21,7 +21,7 @@ async def catch_up(parts: StoreParts) -> int:
     while store.ledger_keeper.write_due():
         pass
     for partition in store.partitions.values():
-        await parts.recounts.catch_up(partition, partition.judged.ledger.stale())
+        await parts.recounts.catch_up(partition, partition.judged.ledger.stale_chains())
         await parts.recounts.shed(partition)
     await _fold_all(parts)
     next_ns = min(await parts.threshold_watch.check(), await store.ledger_keeper.pace_watch.check())

@@ -68,13 +68,13 @@ def _keep_moved_credits() -> list[Patch]:
 
 
 def _cap_only_the_newest_remainder() -> list[Patch]:
-    original = PlanGrant.carried_from
+    original = PlanGrant.rollover_after
 
-    def carried_from(self: Any, window: Any, carried: Any, used: int, **options: Any) -> Any:
+    def rollover_after(self: Any, window: Any, carried: Any, used: int, **options: Any) -> Any:
         older = [(months - 1, amount) for months, amount in carried if months > 1 and not used]
         return tuple(sorted([*older, *original(self, window, () if older else carried, used, **options)]))
 
-    return [(PlanGrant, "carried_from", carried_from)]
+    return [(PlanGrant, "rollover_after", rollover_after)]
 
 
 def _drop_rollover_on_a_change() -> list[Patch]:
@@ -115,9 +115,9 @@ def _pay_for_a_trial() -> list[Patch]:
 
 
 def _refill_with_each_anchor() -> list[Patch]:
-    original = Periods._first_of
+    original = Periods._first_period_of_cycle
     return [
-        (Periods, "_first_of", lambda self, cycle, rule: original(self, cycle._replace(restarts=True), rule))
+        (Periods, "_first_period_of_cycle", lambda self, cycle, rule: original(self, cycle._replace(restarts=True), rule))
     ]
 
 
@@ -170,14 +170,14 @@ ALL = [
         "forget_early_arrivals",
         "BILL-",
         _PLANS,
-        lambda: [(subscription_changes, "_is_repeat", lambda *_: True)],
+        lambda: [(subscription_changes, "_repeats_last_call", lambda *_: True)],
     ),
     Mutation("withdraw_all_with_a_seat", "BILL-", _PLANS, _withdraw_all_with_a_seat),
     Mutation(
         "end_years_with_the_month", "BILL-", _PLANS, lambda: [(Derivation, "_is_yearly", lambda *_: False)]
     ),
     Mutation("pay_for_a_trial", "BILL-", _PLANS, _pay_for_a_trial),
-    Mutation("refill_after_a_pause", "BILL-", _PLANS, lambda: [(AccountGrants, "_resume", lambda *_: None)]),
+    Mutation("refill_after_a_pause", "BILL-", _PLANS, lambda: [(AccountGrants, "_carry_over_suspended", lambda *_: None)]),
     Mutation(
         "keep_shed_balances_under_new_terms",
         "BILL-",
@@ -190,6 +190,6 @@ ALL = [
         "put_overage_on_the_first_line",
         "BILL-7",
         _PLANS,
-        lambda: [(PlanUsage, "_line_of_overage", lambda *_: 0)],
+        lambda: [(PlanUsage, "_line_for_overage", lambda *_: 0)],
     ),
 ]

@@ -109,7 +109,7 @@ def _post_again_after_takeover() -> list[Patch]:
 
     def forgetful(method: Any) -> Any:
         def take(self: Any, *arguments: Any) -> None:
-            with mock.patch.object(PendingEvents, "note_written"):
+            with mock.patch.object(PendingEvents, "record_written"):
                 method(self, *arguments)
 
         return take

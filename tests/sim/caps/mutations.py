@@ -40,12 +40,12 @@ def _give_back_to_later_windows() -> list[Patch]:
 
 
 def _end_no_raise() -> list[Patch]:
-    original = Caps._first_rule
-    return [(Caps, "_first_rule", lambda *args: (original(*args)[0], TIME_END_NS))]
+    original = Caps._encode_account_caps
+    return [(Caps, "_encode_account_caps", lambda *args: (original(*args)[0], TIME_END_NS))]
 
 
 def _lose_counts_at_a_checkpoint() -> list[Patch]:
-    return [(checkpoint_parts, "_count_parts", lambda *_: {})]
+    return [(checkpoint_parts, "_cap_count_parts", lambda *_: {})]
 
 
 def _keep_counts_of_a_lost_leadership() -> list[Patch]:

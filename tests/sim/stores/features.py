@@ -119,7 +119,7 @@ def check_ledger(
     allowances: dict[int, _Grant] = {}
     for event in events:
         time_ns, uid = append_ns(event.offset), uid_at.get(event.offset, 0)
-        if event.offset < ledger.begins_at:
+        if event.offset < ledger.first_feature_offset:
             continue
         grants = granted.setdefault(event.account, [])
         name, _, number = event.id.rpartition(b"-")

@@ -87,8 +87,8 @@ def _keep_billing_months() -> list[Patch]:
 
 
 def _start_without_rollover() -> list[Patch]:
-    original = account_grants._saved
-    return [(account_grants, "_saved", lambda one: original(msgspec.structs.replace(one, carried=())))]
+    original = account_grants._encode_counter
+    return [(account_grants, "_encode_counter", lambda one: original(msgspec.structs.replace(one, carried=())))]
 
 
 # ------------------------------------------------------------ retention, and the memory limit

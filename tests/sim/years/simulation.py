@@ -169,7 +169,7 @@ class YearSimulation(RoundSimulation, Members):
             mock.patch.object(checkpointer, "RETRY_S", 1.0),
             mock.patch.object(ledger_recounts, "_SHED_POLL_S", 0.25),
             mock.patch.object(memory_budget, "unspillable_of", side_effect=lambda _: self._limit_bytes),
-            told("starting_points", recounts, "shedding_of"),
+            told("starting_points", recounts, "build_shedding"),
             told("deletions", MonthRecords, "drop_before"),
             told("found_by_verifier", file_verifier, "damage_in_use"),
         ):

@@ -22,7 +22,7 @@ from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS, V13_TERMS
 from tallymark_store.ledger.decisions.billing_changes import (
     billing_change,
-    check_features,
+    check_features_track_usage,
     next_microsecond,
     running_month,
 )
@@ -98,7 +98,7 @@ def billing_for_subscription(
             return None
         else:
             from_ns = max(from_ns, min(running.start_ns, at_once_ns))
-    check_features(ledger)
+    check_features_track_usage(ledger)
     if clock_ns and partition.judged.rules.version < V13_TERMS:
         raise UnavailableError("a store in the cluster doesn't support anchors yet: finish the upgrade")
     if from_ns < at_once_ns:

@@ -59,14 +59,14 @@ from tallymark_store.calls.leader_parts import LeaderParts
 from tallymark_store.calls.subscriptions import SubscriptionCalls
 from tallymark_store.fold.rules import V9_MONTHLY_USAGE, V12_PLANS_AND_BILLS
 from tallymark_store.ledger.decisions.cap_changes import cap_change
-from tallymark_store.ledger.decisions.subscription_billings import with_waiting_changes
+from tallymark_store.ledger.decisions.subscription_billings import with_rescheduled_changes
 from tallymark_store.ledger.reads.cap_states import cap_states
 from tallymark_store.ledger.reads.monthly_usage import (
     billed_months,
     months_of_account,
     months_with_usage,
-    page_accounts,
-    starts_of,
+    accounts_per_page,
+    month_start_range,
 )
 from tallymark_store.ledger.reads.share_coverage import uncovered_shares
 from tallymark_store.ledger.recount.ended_months import EndedMonths
@@ -195,7 +195,7 @@ class EntitlementCalls:
             sealing_ns=sealing_ns,
         )
         if change is not None:
-            record = with_waiting_changes(partition.judged.ledger, change, zone, now_ns)
+            record = with_rescheduled_changes(partition.judged.ledger, change, zone, now_ns)
             self._changes.append(partition, record, entry, now_ns)
             if partition.judged.ledger.features:
                 store.ledger_keeper.write_pending(partition)
@@ -304,14 +304,14 @@ class EntitlementCalls:
         if isinstance(call, FeatureMonths):
             await self._parts.recounts.catch_up(partition, [(call.account_id, feature_index)])
         elif not call.cursor:
-            await self._parts.recounts.catch_up(partition, ledger.stale())
+            await self._parts.recounts.catch_up(partition, ledger.stale_chains())
         ended = EndedMonths(ledger, partition.fold.month_records)
-        starts = starts_of(ledger, feature_index, call.period, now_ns)
+        starts = month_start_range(ledger, feature_index, call.period, now_ns)
         if isinstance(call, FeatureMonths):
             await ended.load(self._store.offload, ended.shed_months(starts), call.account_id, call.account_id)
             return months_of_account(ended, call.account_id, feature_index, call.period, now_ns)
         await ended.load(
-            self._store.offload, ended.shed_months(starts), call.cursor, count=page_accounts(starts) + 1
+            self._store.offload, ended.shed_months(starts), call.cursor, count=accounts_per_page(starts) + 1
         )
         return months_with_usage(ended, feature_index, call.period, now_ns, call.cursor)
 

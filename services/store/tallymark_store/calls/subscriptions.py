@@ -47,7 +47,7 @@ from tallymark_store.calls.leader_parts import LeaderParts
 from tallymark_store.calls.what_if.calls import WhatIfCalls
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
 from tallymark_store.ledger.decisions.billing_changes import next_microsecond
-from tallymark_store.ledger.decisions.subscription_billings import subscribed
+from tallymark_store.ledger.decisions.subscription_billings import subscribe_outcome
 from tallymark_store.ledger.decisions.subscription_changes import Schedule, plans_with
 from tallymark_store.ledger.records import SetBilling, SubscriptionChanges, TimelineChange
 from tallymark_store.ledger.rules.phases import phases_from
@@ -247,7 +247,7 @@ class SubscriptionCalls:
                 now_ns=now_ns,
                 sealing_ns=sealing_ns,
             )
-            changes, billing = subscribed(schedule, call, record, overrides, new_billing)
+            changes, billing = subscribe_outcome(schedule, call, record, overrides, new_billing)
         for change in changes:
             if change.from_ns <= now_ns:
                 check_backdated(partition, change, plans, now_ns)

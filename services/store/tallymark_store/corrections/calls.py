@@ -225,7 +225,7 @@ def _is_review_due(partition: Partition, account: int | None) -> bool:
     if (awaited := partition.fold.bills.awaited) and (account is None or account in awaited):
         return True
     if account is None:
-        return flags.is_any_due() or bool(ledger.stale())
+        return flags.is_any_due() or bool(ledger.stale_chains())
     return flags.due(account) is not None or any(
         ledger.is_stale(account, feature_index) for feature_index in range(len(ledger.features))
     )

@@ -69,14 +69,14 @@ def _within_range_of(ascending: Ints, numbers: Ints) -> Ints:
 def event_costs_of(versions: Versions, feature_index: int, slot: UsageSlot, events: Values) -> Costs:
     """Return the costs of a slot's events, omitting the events that don't draw on the feature.
 
-    `events.choices` must have been scanned with the dimension values of `Versions.rated_values`.
+    `events.choices` must have been scanned with the dimension values of `Versions.values_with_own_rates`.
     """
     times_ns, rated_values = (
         np.minimum(events.times_ns, events.stored_ns).clip(0),
-        versions.rated_values(slot.metric_uid),
+        versions.values_with_own_rates(slot.metric_uid),
     )
     traits = [*events.choices]
-    for bounds, numbers in zip(versions.bounds(slot.metric_uid), (times_ns, events.offsets), strict=True):
+    for bounds, numbers in zip(versions.cost_change_points(slot.metric_uid), (times_ns, events.offsets), strict=True):
         if len(within := _within_range_of(np.array(bounds, np.int64), numbers)):
             traits.append(within.searchsorted(numbers, side="right"))
     kinds, samples = _group_equal_events(traits, len(times_ns))

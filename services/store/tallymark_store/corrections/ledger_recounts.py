@@ -72,7 +72,7 @@ class LedgerRecounts:
                     if partition.epoch and partition.error is None:
                         await self._recount_skipping_damage(
                             partition,
-                            store.ledger_keeper.claim_for_background(partition.judged.ledger.stale()),
+                            store.ledger_keeper.claim_for_background(partition.judged.ledger.stale_chains()),
                         )
                 except TallymarkError as error:  # a full log, a lost leadership, or damaged data
                     _log.info("partition %d: recounts are delayed: %s", number, error)

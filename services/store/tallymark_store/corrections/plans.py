@@ -36,7 +36,7 @@ from tallymark_store.fold.tables.cells import signed
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.caps.sources import WINDOW_NS_MAX
 from tallymark_store.ledger.features.versions import Charge
-from tallymark_store.ledger.updates.cap_corrections import capped_properties
+from tallymark_store.ledger.updates.cap_corrections import properties_used_by_caps
 
 # A replacement that isn't stored yet has this number plus its event's offset, so it sorts after all events.
 UNSTORED_OFFSET: Final = 2**62
@@ -359,7 +359,7 @@ class LedgerEffects:
     Attributes:
         versions: the snapshot of the features' versions.
         legacy: computes the effect on features from before recounts.
-        capped_properties: the property keys that caps use; None if corrections change no cap's count.
+        properties_used_by_caps: the property keys that caps use; None if corrections change no cap's count.
         reserved: by event offset, the properties that settled usage inherited from its reservation.
     """
 
@@ -378,7 +378,7 @@ class LedgerEffects:
         self.legacy = LegacyUses(ledger)
         self._plan = plan
         self._legacy_corrections = [one for one in corrections if one.created_ns < ledger.terms_ns]
-        self.capped_properties = capped_properties(ledger, plan.changes)
+        self.properties_used_by_caps = properties_used_by_caps(ledger, plan.changes)
         self.reserved: dict[int, dict[str, str]] = {}
 
     @functools.cached_property
@@ -423,7 +423,7 @@ class LedgerEffects:
             (signed(event.account_id), self._feature_uids[feature_index], source, time_ns, precedes, cost)
             for event, (feature_index, source, time_ns, cost, precedes) in charges
         ]
-        capped, sets, keys = [], dict[tuple[tuple[str, str], ...], int](), self.capped_properties
+        capped, sets, keys = [], dict[tuple[tuple[str, str], ...], int](), self.properties_used_by_caps
         if keys is not None and self._legacy_corrections:
             charges = list(self._charge_changes(events, self._signed_cap_values))
         for event, (feature_index, source, time_ns, cost, _) in charges:

@@ -110,7 +110,7 @@ class DayCosts:
         self, fold: Fold, versions: Versions, feature_index: int, slot: int, usage: UsageSlot
     ) -> None:
         self._versions, self._feature_index, self._usage = versions, feature_index, usage
-        self._rated_values = versions.rated_values(usage.metric_uid)
+        self._rated_values = versions.values_with_own_rates(usage.metric_uid)
         self.dimensions = [fold.dimensions.dimension(fold.schemas, slot, key) for key in self._rated_values]
         declared, (first, _) = fold.schemas.declared(slot), fold.schemas.offsets_of(slot)
         # By dimension, whether the cell of undeclared values may contain events that have their own rate.
@@ -118,7 +118,7 @@ class DayCosts:
             any(declared[dimension].get(value, first + 1) > first for value in values)
             for dimension, values in zip(self.dimensions, self._rated_values.values(), strict=True)
         ]
-        self._instants: Sequence[int] = versions.bounds(usage.metric_uid)[0]
+        self._instants: Sequence[int] = versions.cost_change_points(usage.metric_uid)[0]
         # When recounts began. The cost of an event that was stored earlier depends on its offset, which cells
         # don't have.
         self._begun_ns = max(

@@ -212,7 +212,7 @@ class LedgerKeeper:
             del recent[next(iter(recent))]
         if len(recent) >= _EARLY_MAX:
             return []
-        grants = partition.judged.ledger.tables.made_stale(offset)[: _EARLY_MAX - len(recent)]
+        grants = partition.judged.ledger.tables.stale_chains_since(offset)[: _EARLY_MAX - len(recent)]
         chains = zip(grants["account"].tolist(), grants["feature"].tolist(), strict=True)
         if self._early_since_s <= now_s - RECOUNT_INTERVAL_S:
             self._early_work, self._early_since_s = 0, now_s

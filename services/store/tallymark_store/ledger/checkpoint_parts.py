@@ -45,16 +45,16 @@ def ledger_parts(ledger: Ledger, folded_offset: int, last_ns: int) -> dict[str, 
         "ledger.features": msgspec.msgpack.encode(log),
         "ledger.grants": ledger.tables.folded_grants(folded_offset),
         "ledger.reservations": ledger.reservations.encode(folded_offset, last_ns),
-        **_tracking_parts(ledger, folded_offset),
+        **_usage_tracking_parts(ledger, folded_offset),
         **_account_parts(ledger, folded_offset),
-        **_count_parts(ledger, folded_offset, last_ns),
+        **_cap_count_parts(ledger, folded_offset, last_ns),
     }
 
 
-def _count_parts(ledger: Ledger, folded_offset: int, last_ns: int) -> dict[str, Rows]:
+def _cap_count_parts(ledger: Ledger, folded_offset: int, last_ns: int) -> dict[str, Rows]:
     if ledger.caps is None:
         return {}
-    counts, texts = ledger.caps.counts.folded(folded_offset, last_ns)
+    counts, texts = ledger.caps.counts.as_of_folded_offset(folded_offset, last_ns)
     return {"ledger.counts": to_checkpoint(counts), "ledger.count_texts": texts} if len(counts) else {}
 
 
@@ -67,11 +67,11 @@ def _account_parts(ledger: Ledger, folded_offset: int) -> dict[str, Rows | bytes
     return {**ledger.billings.parts(folded_offset), **{name: part for name, part in encoded.items() if part}}
 
 
-def _tracking_parts(ledger: Ledger, folded_offset: int) -> dict[str, Rows | bytes]:
+def _usage_tracking_parts(ledger: Ledger, folded_offset: int) -> dict[str, Rows | bytes]:
     """Return the parts for usage tracking: side rows, months and pending events."""
     if not any(record.tracking_uids for offset, record in ledger.feature_log if offset < folded_offset):
         return {}
-    written, waiting = ledger.pending_events.folded(folded_offset)
+    written, waiting = ledger.pending_events.as_of_folded_offset(folded_offset)
     recounted = _recount_parts(ledger, folded_offset)
     side_rows = ledger.tables.folded_side_rows(folded_offset)
     return {
@@ -92,7 +92,7 @@ def _recount_parts(ledger: Ledger, folded_offset: int) -> dict[str, Rows | bytes
     if not recount_starts:
         return {}
     times = {offset: time_ns for offset, time_ns in ledger.feature_times.items() if offset < folded_offset}
-    openings = ledger.opening_balances.only([ledger.feature_index_of(uid) for uid in recount_starts])
+    openings = ledger.opening_balances.only_features([ledger.feature_index_of(uid) for uid in recount_starts])
     return {
         "ledger.versions": msgspec.msgpack.encode((times, recount_starts)),
         "ledger.usages": ledger.tables.folded_usages(folded_offset),
@@ -151,11 +151,11 @@ def ledger_digest(ledger: Ledger, folded_offset: int, last_ns: int) -> int:
     if pieces:
         grants = ledger.tables.folded_grants(folded_offset)
         of_grants = core.digest_grants(grants, len(grants))
-        if counted := _count_parts(ledger, folded_offset, last_ns):
+        if counted := _cap_count_parts(ledger, folded_offset, last_ns):
             counts, texts = counted["ledger.counts"], counted["ledger.count_texts"]
             of_grants += core.digest_counts(from_checkpoint(counts, texts), texts, len(counts))
         pieces.append(ledger.reservations.encode(folded_offset, last_ns))
-    others = _tracking_parts(ledger, folded_offset) | _account_parts(ledger, folded_offset)
+    others = _usage_tracking_parts(ledger, folded_offset) | _account_parts(ledger, folded_offset)
     pieces += [part if isinstance(part, bytes) else part.tobytes() for part in others.values()]
     if not pieces:
         return 0

@@ -20,7 +20,7 @@ from tallymark_store.ledger.grants.balances import (
     FeatureBalance,
     feature_balance_of,
     grant_balances_of,
-    renewal_of,
+    next_usable_grant_ns,
 )
 from tallymark_store.ledger.records import (
     AlertCheck,
@@ -32,7 +32,7 @@ from tallymark_store.ledger.records import (
     SetCaps,
     SubscriptionChanges,
 )
-from tallymark_store.ledger.recount.replay import renewable_windows
+from tallymark_store.ledger.recount.replay import windows_with_replay
 from tallymark_store.ledger.recount.spanning_reservations import SpanningReservations
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
@@ -41,7 +41,7 @@ from tallymark_store.ledger.storage.pending_events import PendingEvents
 from tallymark_store.ledger.storage.tables import Tables
 from tallymark_store.ledger.updates import batches, billing_records, draws, subscription_records, voids
 from tallymark_store.ledger.updates.cap_corrections import subtract_reverted_loads
-from tallymark_store.ledger.updates.pace_alerts import apply_alerts
+from tallymark_store.ledger.updates.pace_alerts import apply_pace_alerts
 from tallymark_store.ledger.updates.recount_records import apply_recounts
 
 
@@ -107,7 +107,7 @@ class Ledger(LedgerState):
         ]
         if version < V12_PLANS_AND_BILLS or not feature_indexes:
             return
-        self.opening_balances = self.opening_balances.plus(self.tables, feature_indexes)
+        self.opening_balances = self.opening_balances.with_features_added(self.tables, feature_indexes)
         clear_prepaid(self.tables, feature_indexes, offset)
         self.recount_starts |= {
             self.features[feature_index].uid: RecountStart(offset, append_ns, has_opening_balance=True)
@@ -164,20 +164,20 @@ class Ledger(LedgerState):
                 for recount in change.accounts:
                     self.spanning_reservations.forget(recount.account, feature_index)
             case PaceAlerts() if self.is_recounted(feature_index := self.feature_index_of(change.feature)):
-                apply_alerts(self.tables, self.notes, feature_index, change.alerts, offset, append_ns)
+                apply_pace_alerts(self.tables, self.notes, feature_index, change.alerts, offset, append_ns)
             case AlertCheck() if (feature_index := self.feature_index_of(change.feature)) >= 0:
                 draws.check_alerts(self, change.accounts, feature_index, offset, append_ns)
             case DropPendingEvents() if self.features:
-                self.pending_events.note_written(offset, change.end)
+                self.pending_events.record_written(offset, change.end)
 
     def _set_caps(self, change: SetCaps, offset: int, append_ns: int) -> None:
         former = self.account_caps.of(change.account, change.feature)
         if self._has_v13_rules:
-            self.account_caps.note_change(change, offset, append_ns)
+            self.account_caps.record_replaced_caps(change, offset, append_ns)
         self.account_caps.put(change.account, change.feature, change.caps, offset)
-        self.follow_caps(change.account, {change.feature})
+        self.invalidate_account_caps(change.account, {change.feature})
         if self.caps is not None and (feature_index := self.feature_index_of(change.feature)) >= 0:
-            self.caps.release(change, former, feature_index, offset, append_ns)
+            self.caps.free_replaced_caps(change, former, feature_index, offset, append_ns)
 
     def apply_schema(self, schemas: SchemaTable, before: Loads, offset: int, last_ns: int) -> None:
         """Make recounts due for the loads that the SCHEMA record at `offset` has applied or reverted.
@@ -194,7 +194,7 @@ class Ledger(LedgerState):
                 self, usages[np.isin(usages["source"], list(before.applied))], offset, last_ns
             )
             chains = zip(usages["account"].tolist(), usages["feature"].tolist(), strict=True)
-            self.urgent_recounts = dict.fromkeys([*chains, *self.shed.with_loads(switched)])
+            self.urgent_recounts = dict.fromkeys([*chains, *self.shed.chains_with_loads(switched)])
             firsts = [
                 core.first_grant(self.tables.native, account, feature_index)
                 for account, feature_index in self.urgent_recounts
@@ -220,7 +220,7 @@ class Ledger(LedgerState):
         changes = [
             change
             for account in accounts
-            for change in self.subscriptions.endings(account, append_ns + 1, has_facts=self.terms_ns != NEVER)
+            for change in self.subscriptions.ending_changes(account, append_ns + 1, has_facts=self.terms_ns != NEVER)
         ]
         if changes:
             self.apply_change(SubscriptionChanges(changes), offset, append_ns)
@@ -270,7 +270,7 @@ class Ledger(LedgerState):
         self.shed.roll_back(folded_offset)
         self.urgent_recounts = {}
         self._refresh_features()
-        self.opening_balances = self.opening_balances.only(
+        self.opening_balances = self.opening_balances.only_features(
             [self.feature_index_of(uid) for uid in self.recount_starts]
         )
 
@@ -342,11 +342,11 @@ class Ledger(LedgerState):
         """Return the balance of each of an account's grants. `now_ns` is not before the last record."""
         return grant_balances_of(
             map(self.tables.grant, self.tables.chain(account, feature_index)),
-            renewable_windows(self, account, feature_index),
+            windows_with_replay(self, account, feature_index),
             now_ns,
         )
 
-    def renewal(self, account: int, feature_index: int, now_ns: int) -> int:
+    def next_grant_ns(self, account: int, feature_index: int, now_ns: int) -> int:
         """Return when an account next gets another usable grant, as when a trial ends or a plan starts."""
         grants = map(self.tables.grant, self.tables.chain(account, feature_index))
         if any(
@@ -354,5 +354,5 @@ class Ledger(LedgerState):
             for grant in grants
             for edge in ("starts_ns", "expires_ns")
         ):
-            return renewal_of(self.grant_balances(account, feature_index, now_ns), now_ns)
+            return next_usable_grant_ns(self.grant_balances(account, feature_index, now_ns), now_ns)
         return TIME_END_NS

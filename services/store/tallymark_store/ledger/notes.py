@@ -32,7 +32,7 @@ class FormerTerms(_Note, frozen=True, tag="terms"):
     expires_ns: int
 
 
-class Revised(_Note, frozen=True, tag="revised"):
+class GrantAmountRevised(_Note, frozen=True, tag="revised"):
     """A retroactive change of the amount in a grant's `FormerTerms`."""
 
     grant: int
@@ -67,7 +67,7 @@ class Rollover(_Note, frozen=True, tag="rollover"):
     carried: Carried
 
 
-class Settled(_Note, frozen=True, tag="settled"):
+class LateSettlement(_Note, frozen=True, tag="settled"):
     """Notes that a reservation was settled after the window that it was reserved from had ended."""
 
     made_ns: int  # when the reservation was made
@@ -75,7 +75,7 @@ class Settled(_Note, frozen=True, tag="settled"):
     amount: int  # the smaller of the reserved amount and the cost of the usage
 
 
-class Moved(_Note, frozen=True, tag="moved"):
+class GrantMoved(_Note, frozen=True, tag="moved"):
     """A join has moved what was left of a grant to another account.
 
     A later change of this grant's amount or expiry wouldn't reach the other account.
@@ -84,7 +84,7 @@ class Moved(_Note, frozen=True, tag="moved"):
     grant: int  # the offset of the event that created the grant
 
 
-class Suspended(_Note, frozen=True, tag="suspended"):
+class SuspendedAlertState(_Note, frozen=True, tag="suspended"):
     """An account's alert state at the time when a pause or a trial suspended a plan grant."""
 
     grant: int  # `PlanGrant.key`
@@ -99,11 +99,11 @@ class PaceAlerted(_Note, frozen=True, tag="pace"):
     granted: int  # the total of the account's one-time grants at that time; a top-up raises it
 
 
-Note = PaceAlerted | Suspended | Moved | Settled | FormerTerms | Revised | KeptWindow | SealedMonth | Rollover
-N = TypeVar("N", FormerTerms, Revised, KeptWindow, SealedMonth, Settled, Moved, Suspended, PaceAlerted)
+Note = PaceAlerted | SuspendedAlertState | GrantMoved | LateSettlement | FormerTerms | GrantAmountRevised | KeptWindow | SealedMonth | Rollover
+N = TypeVar("N", FormerTerms, GrantAmountRevised, KeptWindow, SealedMonth, LateSettlement, GrantMoved, SuspendedAlertState, PaceAlerted)
 
 
-def time_of(note: SealedMonth | Settled) -> int:
+def time_of(note: SealedMonth | LateSettlement) -> int:
     """Return an instant within the billing month to which a note belongs."""
     return note.start_ns if isinstance(note, SealedMonth) else note.used_ns
 
@@ -159,13 +159,13 @@ class Notes:
             note
             for note in notes
             if (isinstance(note, Rollover) and note is not latest[note.grant])
-            or (isinstance(note, SealedMonth | Settled) and time_of(note) < time_ns)
+            or (isinstance(note, SealedMonth | LateSettlement) and time_of(note) < time_ns)
         ]
-        self._drop(offset, account, feature_index, dropped)
+        self._drop_notes(offset, account, feature_index, dropped)
 
-    def replace_alerted(self, note: PaceAlerted) -> None:
+    def replace_pace_alert(self, note: PaceAlerted) -> None:
         """Add a chain's `PaceAlerted` note, and drop the previous note of that kind."""
-        self._drop(
+        self._drop_notes(
             note.offset,
             note.account,
             note.feature_index,
@@ -173,7 +173,7 @@ class Notes:
         )
         self.add(note)
 
-    def _drop(self, offset: int, account: int, feature_index: int, dropped: list[Note]) -> None:
+    def _drop_notes(self, offset: int, account: int, feature_index: int, dropped: list[Note]) -> None:
         if dropped:
             notes = self._by_chain[account, feature_index]
             self._drops.append((offset, (account, feature_index), notes, dropped))
@@ -188,7 +188,7 @@ class Notes:
     def former_terms(self, account: int, feature_index: int) -> list[FormerTerms]:
         """Return the `FormerTerms` of an account's grants with all revisions applied, the oldest first."""
         found = self.of(account, feature_index, FormerTerms)
-        for note in self.of(account, feature_index, Revised):
+        for note in self.of(account, feature_index, GrantAmountRevised):
             found = [
                 msgspec.structs.replace(one, amount=revised_amount(one.amount, note.difference))
                 if one.grant == note.grant and one.until_ns <= note.until_ns and one.offset <= note.offset

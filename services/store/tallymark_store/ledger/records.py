@@ -12,7 +12,7 @@ from tallymark_protocol.messages import PlanLine
 from tallymark_protocol.model import Cap
 from tallymark_protocol.periods.names import CYCLE_DAY_MAX
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
-from tallymark_store.ledger.notes import SealedMonth, Settled
+from tallymark_store.ledger.notes import SealedMonth, LateSettlement
 from tallymark_store.ledger.rules.facts import Fact
 from tallymark_store.ledger.rules.phases import Int64, Phase, Timeline, phases_before
 from tallymark_store.ledger.rules.rollover import Carried
@@ -108,7 +108,7 @@ class Shedding(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     summary: bytes  # an encoded `ShedSummary`
     records: list[tuple[int, bytes]]  # pairs of a UTC month and its encoded `EndedMonth`
-    notes: list[SealedMonth | Settled]  # the notes of shed months that move back into the tables
+    notes: list[SealedMonth | LateSettlement]  # the notes of shed months that move back into the tables
 
 
 class AccountRecount(msgspec.Struct, frozen=True, array_like=True):
@@ -229,14 +229,14 @@ def decode_ledger_change(payload: bytes) -> LedgerChange:
         change: LedgerChange = _decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise RemoteProtocolError(f"this software can't read a record of the ledger: {error}") from error
-    if (billing := billing_in(change)) is not None:
+    if (billing := billing_day_change(change)) is not None:
         problem = billing.zone.problem() if isinstance(billing.zone, ZoneTable) else None
         if problem or not 1 <= billing.day <= CYCLE_DAY_MAX:
             raise RemoteProtocolError(f"not a billing day and a time zone: {problem or billing.day}")
     return change
 
 
-def billing_in(change: LedgerChange) -> SetBilling | None:
+def billing_day_change(change: LedgerChange) -> SetBilling | None:
     """Return the billing day that a change sets, if any."""
     if isinstance(change, SubscriptionChanges):
         return change.billing

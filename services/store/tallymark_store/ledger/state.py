@@ -24,8 +24,8 @@ from tallymark_store.ledger.features.feature_rows import FeatureRows
 from tallymark_store.ledger.features.metric_uses import FeatureMetrics, Loads, PayloadEffects, loads_of
 from tallymark_store.ledger.features.versions import OWN_EVENTS, RecountStart, UsageSlot, Versions
 from tallymark_store.ledger.grants.grant_events import GrantEvents, read_grants
-from tallymark_store.ledger.grants.windows import AccountPlans, GrantWindows, Inherited
-from tallymark_store.ledger.notes import Notes, Settled
+from tallymark_store.ledger.grants.windows import AccountPlans, GrantWindows, InheritedUsage
+from tallymark_store.ledger.notes import Notes, LateSettlement
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, grants_of
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.boundary_tables import BoundaryTables
@@ -96,7 +96,7 @@ class LedgerState:
         self.boundary_tables = BoundaryTables()
 
     @property
-    def begins_at(self) -> int:
+    def first_feature_offset(self) -> int:
         """The offset of the first FEATURE record. Only later events draw on features."""
         return self.feature_log[0][0]
 
@@ -129,7 +129,7 @@ class LedgerState:
         self.caps.counts.fill(counts, texts)
         self._refresh_caps()
 
-    def follow_caps(self, account: int, uids: set[int]) -> None:
+    def invalidate_account_caps(self, account: int, uids: set[int]) -> None:
         """Invalidate an account's cap rules after a change. `uids` are the features that may now have caps."""
         feature_indexes = {
             feature_index
@@ -141,14 +141,14 @@ class LedgerState:
         if not feature_indexes <= (frozenset() if self.caps is None else self.caps.feature_indexes):
             self._refresh_caps()
         if self.caps is not None:
-            self.caps.forget(account, self.caps.feature_indexes)
+            self.caps.invalidate_rules(account, self.caps.feature_indexes)
 
     def move_to(self, now_ns: int) -> None:
         """Set the features' default windows and calendar months to those that contain `now_ns`."""
         self.feature_rows.move_to(now_ns)
 
     def count_reservations(self, account: int, feature_index: int, now_ns: int) -> bool:
-        """Count an account's active reservations towards its caps, until `Caps.end_judging`.
+        """Count an account's active reservations towards its caps, until `Caps.undo_tentative_counts`.
 
         Return whether the account has any.
         """
@@ -187,7 +187,7 @@ class LedgerState:
     def payload_effects(self, schemas: SchemaTable, slots: Ints) -> PayloadEffects:
         """Return which kinds of ledger changes a payload with the metrics in `slots` can cause."""
         self.sync_metrics(schemas)
-        return self.metrics.of_payload(schemas, slots)
+        return self.metrics.payload_effects(schemas, slots)
 
     def has_grants(self, schemas: SchemaTable, slots: Ints) -> bool:
         """Return whether any of a payload's metrics holds the grants of a feature."""
@@ -235,11 +235,11 @@ class LedgerState:
         """Return whether a payload has a metric that neither draws on a known feature nor holds grants."""
         return not self.features or not self.payload_effects(schemas, slots).is_complete
 
-    def drawing(self, slot: int) -> MetricDraw | None:
+    def current_draw(self, slot: int) -> MetricDraw | None:
         """Return how a metric's events draw on a feature; None if they don't."""
         return self.metrics.drawing.get(slot)
 
-    def drawing_at(self, slot: int, time_ns: int) -> MetricDraw:
+    def draw_at(self, slot: int, time_ns: int) -> MetricDraw:
         """Return a metric's `MetricDraw`, with its rate at `time_ns` if it drew on the same feature then."""
         present = self.metrics.drawing[slot]
         _, feature_index, draw = next(
@@ -251,19 +251,19 @@ class LedgerState:
             else present
         )
 
-    def feature_of_grants(self, slot: int) -> int:
+    def feature_of_grants_metric(self, slot: int) -> int:
         """Return the index of the feature whose grants a metric holds; -1 for any other metric."""
         return self.metrics.grant_metrics.get(slot, -1)
 
     # ------------------------------------------------------------ the chain of one account and feature
 
     def windows(
-        self, account: int, feature_index: int, inherited: Callable[[PlanGrant], Inherited] | None = None
+        self, account: int, feature_index: int, inherited: Callable[[PlanGrant], InheritedUsage] | None = None
     ) -> GrantWindows:
         """Return the calculator for the windows of an account's grants of a feature.
 
         It can renew the row of a plan grant only if it has `inherited`, which returns what the grant's first
-        window takes over from earlier grants. `replay.renewable_windows` supplies that by a replay.
+        window takes over from earlier grants. `replay.windows_with_replay` supplies that by a replay.
         """
         plans = None
         if inherited is not None and self.subscriptions.of(account):
@@ -293,8 +293,8 @@ class LedgerState:
         )
 
     def settled_instants(self, account: int, feature_index: int) -> list[int]:
-        """Return the start and the end of the one-nanosecond interval of each `Settled` note's usage."""
-        instants = [one.used_ns for one in self.notes.of(account, feature_index, Settled)]
+        """Return the start and the end of the one-nanosecond interval of each `LateSettlement` note's usage."""
+        instants = [one.used_ns for one in self.notes.of(account, feature_index, LateSettlement)]
         return [
             one + after
             for one in (*self.shed.of(account, feature_index).settled, *instants)
@@ -343,7 +343,7 @@ class LedgerState:
             and bool(self.tables.side_row(first)["is_stale"])
         )
 
-    def stale(self) -> list[tuple[int, int]]:
+    def stale_chains(self) -> list[tuple[int, int]]:
         """Return the account and the feature index of each chain that needs a recount."""
         if not self.features or not self.tables.counters[LedgerCounters.HAS_STALE]:
             return []
@@ -383,7 +383,7 @@ class LedgerState:
             data, columns, slots, verdicts, self.metrics.grant_metrics, self.features, append_ns, adds=adds
         )
 
-    def judge_new(self, data: Bytes, columns: Ints, found: GrantEvents, verdicts: Bytes) -> None:
+    def judge_new_grants(self, data: Bytes, columns: Ints, found: GrantEvents, verdicts: Bytes) -> None:
         """Set the verdicts of events that create a grant without an id or an amount, or with a known id."""
         new = found.pattern_of >= 0
         events, pattern_of = found.events[new], found.pattern_of[new]
@@ -406,7 +406,7 @@ class LedgerState:
             row.start_ns < starts_ns <= row.last_ns for row in usage_rows(self.tables, first)
         )
 
-    def find(self, account: int, feature_index: int, key: npt.NDArray[np.uint64]) -> int:
+    def find_grant(self, account: int, feature_index: int, key: npt.NDArray[np.uint64]) -> int:
         """Return the row of an account's grant with a key from `key_of`; -1 if there is none."""
         grants = self.tables.grants
         return next(

@@ -38,7 +38,7 @@ from tallymark_store.ledger.caps.counter import Caps
 from tallymark_store.ledger.features.draw_tables import MetricDraw, event_cost
 from tallymark_store.ledger.grants.balances import PAST, PRESENT, FeatureBalance
 from tallymark_store.ledger.grants.windows import NOTHING
-from tallymark_store.ledger.updates.grant_changes import has_moved
+from tallymark_store.ledger.updates.grant_changes import was_moved_by_join
 from tallymark_store.partition.prepared import Bytes, Ints
 from tallymark_store.partition.refusals import Refusal
 
@@ -84,7 +84,7 @@ def judge_grants(
 ) -> None:
     """Refuse a payload's grants that are invalid, that exist already, or that start before `earliest_ns`."""
     found = ledger.grant_events(data, columns, slots, verdicts, append_ns)
-    ledger.judge_new(data, columns, found, verdicts)
+    ledger.judge_new_grants(data, columns, found, verdicts)
     for number, (feature_index, starts_ns) in enumerate(found.patterns[["feature", "starts_ns"]].tolist()):
         if earliest_ns and starts_ns < earliest_ns:
             events = found.events[found.pattern_of == number]
@@ -121,13 +121,13 @@ def _judge_grant_change(ledger: Ledger, event: SingleEvent, feature_index: int) 
         or (terms.overage_max is not None and ledger.features[feature_index].tracking_uids is None)
     ):
         return int(Reason.INVALID_GRANT)
-    row = ledger.find(
+    row = ledger.find_grant(
         event.account, feature_index, key_of(event.account, ledger.features[feature_index].uid, terms.changes)
     )
     if row < 0:
         return int(Reason.UNKNOWN_GRANT)
     changes_credits = terms.amount is not None or terms.expires_ns is not None
-    if changes_credits and not is_of_join(event.id) and has_moved(ledger, row):
+    if changes_credits and not is_of_join(event.id) and was_moved_by_join(ledger, row):
         return int(Reason.INVALID_GRANT)
     return _ACCEPTED
 
@@ -163,7 +163,7 @@ def chains_of(
 def _features_of(ledger: Ledger, slots: Ints) -> list[int]:
     """Return for each metric the index of the feature that its events take or reserve; -1 for none."""
     return [
-        ledger.feature_of_grants(slot) if (drawing := ledger.drawing(slot)) is None else drawing.feature_index
+        ledger.feature_of_grants_metric(slot) if (drawing := ledger.current_draw(slot)) is None else drawing.feature_index
         for slot in slots.tolist()
     ]
 
@@ -177,7 +177,7 @@ def judge_single_take(
     """
     if ledger.lacks_feature(schemas, slots) or columns[C_TIME_ENCODING] != ABSENT:
         return None
-    drawing = ledger.drawing(int(slots[0]))
+    drawing = ledger.current_draw(int(slots[0]))
     if drawing is None:
         return None  # the event is no take, but may be a reservation
     event = read_event(data, columns, 0)
@@ -205,7 +205,7 @@ def judge_single_take(
 class _CapJudge:
     """Checks the events of one payload against their caps.
 
-    Accepted events and open reservations count towards the caps provisionally, until `Caps.end_judging`.
+    Accepted events and open reservations count towards the caps provisionally, until `Caps.undo_tentative_counts`.
     """
 
     def __init__(self, ledger: Ledger, caps: Caps, data: Bytes, columns: Ints, append_ns: int) -> None:
@@ -287,7 +287,7 @@ def judge_takes(
         return _judge_takes(ledger, data, columns, schemas, slots, append_ns, verdicts, keys, refused)
     finally:
         if ledger.caps is not None:
-            ledger.caps.end_judging()
+            ledger.caps.undo_tentative_counts()
 
 
 def logged_refusals(
@@ -312,7 +312,7 @@ def logged_refusals(
         _judge_takes(ledger, data, columns, schemas, slots, append_ns, again, keys, refused, only)
     finally:
         if ledger.caps is not None:
-            ledger.caps.end_judging()
+            ledger.caps.undo_tentative_counts()
     return refused
 
 
@@ -336,7 +336,7 @@ def _judge_takes(
     if not ledger.sync_metrics(schemas):
         verdicts[verdicts == _ACCEPTED] = int(Reason.NO_FEATURE)
         return [_NOTHING_REMAINS] * len(verdicts)
-    drawings = [ledger.drawing(slot) for slot in slots.tolist()]
+    drawings = [ledger.current_draw(slot) for slot in slots.tolist()]
     feature_indexes = _features_of(ledger, slots)
     accounts, metrics, values, times = taking_columns(data, columns)
     balances = ledger.current_balances(
@@ -361,7 +361,7 @@ def _judge_takes(
             )
         else:
             if TIME_ABSENT != sent_ns < append_ns:
-                drawing = ledger.drawing_at(int(slots[metric]), sent_ns)
+                drawing = ledger.draw_at(int(slots[metric]), sent_ns)
             cost, until_ns = _cost(drawing, data, columns, event, value), -1
         is_reservation = until_ns >= 0
         time_ns = append_ns if sent_ns == TIME_ABSENT else sent_ns
@@ -376,7 +376,7 @@ def _judge_takes(
         cap = None
         if not fits and (is_new or verdict == _REPEAT):
             if (account, feature_index) not in renewals:
-                renewals[account, feature_index] = ledger.renewal(account, feature_index, append_ns)
+                renewals[account, feature_index] = ledger.next_grant_ns(account, feature_index, append_ns)
             balance = balance._replace(resets_ns=min(balance.resets_ns, renewals[account, feature_index]))
         # The response to a retried chunk names the cap too, in case its first attempt was refused.
         if by_caps is not None and feature_index in capped and cost > 0 and (is_new or verdict == _REPEAT):

@@ -81,7 +81,7 @@ class DailyCosts:
                 usage,
                 sign,
                 versions.rates[usage.metric_uid],
-                [*versions.rated_values(usage.metric_uid)],
+                [*versions.values_with_own_rates(usage.metric_uid)],
             )
             for slot, usage, sign in signed
             if slot < fold.schemas.count
@@ -109,7 +109,7 @@ class DailyCosts:
         for slot in self._slots:
             spans = None
             if slot.usage.source != OWN_EVENTS:
-                spans = self._ledger.loads.spans_for(
+                spans = self._ledger.loads.counted_time_ranges(
                     slot.usage.source, self._ledger.billings.months_of(account)
                 )
                 if not spans:

@@ -24,7 +24,7 @@ from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.files.wanted_groups import WantedGroups, groups_between
 from tallymark_store.ledger.grants.balances import Balance
-from tallymark_store.ledger.rules.plan_grants import PlanGrant, included_by
+from tallymark_store.ledger.rules.plan_grants import PlanGrant, phase_allowance
 from tallymark_store.ledger.storage.arrays import Ints
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.account_slices import Accounts
@@ -150,7 +150,7 @@ class Estimator:
         uid, subscriptions = ledger.features[self.feature_index].uid, ledger.subscriptions
         for timeline in subscriptions.of(account).values():
             for phase in timeline:
-                included = included_by(phase, subscriptions.plans, uid)
+                included = phase_allowance(phase, subscriptions.plans, uid)
                 if phase.start_ns > now_ns or (included and included.rollover):
                     return False
             if timeline and uid in timeline[-1].prorated:

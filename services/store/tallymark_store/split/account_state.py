@@ -14,7 +14,7 @@ from tallymark_store.checkpoints.container import Section
 from tallymark_store.fold import Fold
 from tallymark_store.fold.billing.correction_steps import SealedValue
 from tallymark_store.fold.billing.corrections import Correction, Corrections
-from tallymark_store.ledger.caps.counts import compacted, from_checkpoint, to_checkpoint
+from tallymark_store.ledger.caps.counts import compact_counts, from_checkpoint, to_checkpoint
 from tallymark_store.ledger.caps.sources import AccountCaps
 from tallymark_store.ledger.notes import Notes
 from tallymark_store.ledger.storage.starting_points import ShedSummaries
@@ -118,7 +118,7 @@ class AccountState:
             )
         if "ledger.counts" in own:
             counts, texts = np.asarray(parts["ledger.counts"]), np.asarray(parts["ledger.count_texts"])
-            counts, texts = compacted(
+            counts, texts = compact_counts(
                 from_checkpoint(counts, texts), texts, np.flatnonzero(is_own["ledger.counts"])
             )
             own["ledger.counts"], own["ledger.count_texts"] = to_checkpoint(counts), texts

@@ -12,17 +12,17 @@ def with_plan(subscriptions):
 
 def test_an_account_has_a_plan_until_its_last_group_ends_and_again_when_it_returns():
     subscriptions = Subscriptions()
-    subscriptions.change(TimelineChange(7, "base", 10, [Phase(0, 10, "pro"), Phase(1, 20)]), 1)
-    subscriptions.change(TimelineChange(7, "voice", 10, [Phase(2, 10, "calls"), Phase(3, 31)]), 2)
+    subscriptions.apply_change(TimelineChange(7, "base", 10, [Phase(0, 10, "pro"), Phase(1, 20)]), 1)
+    subscriptions.apply_change(TimelineChange(7, "voice", 10, [Phase(2, 10, "calls"), Phase(3, 31)]), 2)
     assert with_plan(subscriptions) == with_plan(Subscriptions(subscriptions.encode(3))) == [10, 20, 30]
-    subscriptions.change(TimelineChange(7, "base", 50, [Phase(4, 50, "pro")]), 3)
+    subscriptions.apply_change(TimelineChange(7, "base", 50, [Phase(4, 50, "pro")]), 3)
     assert with_plan(subscriptions) == [10, 20, 30, 50]
 
 
 def test_a_cancellation_that_is_rolled_back_ends_nothing():
     subscriptions = Subscriptions()
-    subscriptions.change(TimelineChange(7, "base", 30, [Phase(0, 30, "pro")]), 1)
-    subscriptions.change(TimelineChange(7, "base", 40, [Phase(1, 40)]), 2)
+    subscriptions.apply_change(TimelineChange(7, "base", 30, [Phase(0, 30, "pro")]), 1)
+    subscriptions.apply_change(TimelineChange(7, "base", 40, [Phase(1, 40)]), 2)
     assert with_plan(subscriptions) == [30]
     subscriptions.roll_back(2)
     assert with_plan(subscriptions) == [30, 40, 50]

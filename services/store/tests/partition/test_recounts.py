@@ -49,7 +49,7 @@ class RecountedRun(Run):
             self.recount()
 
     def recount(self):
-        for account, feature_index in self.ledger.stale() if self.recounts else ():
+        for account, feature_index in self.ledger.stale_chains() if self.recounts else ():
             found = recount_account(self.ledger, account, feature_index, self.now, self.sealed_ns)
             self.write(Recount(3, [found.recount]))
             if found.unmeasured is not None:

@@ -73,7 +73,7 @@ class History(RecountedRun):
         self.copies, self.grants, self.count = [], [], 0
 
     def recount(self):
-        for account, _ in self.ledger.stale() if self.recounts else ():
+        for account, _ in self.ledger.stale_chains() if self.recounts else ():
             if self.replayed(account).unmeasured is not None:
                 assert self.replayed(account, self.measured(account)).unmeasured is None
 

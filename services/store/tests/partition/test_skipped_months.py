@@ -30,10 +30,10 @@ def walk(windows, plan, time_ns, *, skips):
     first = windows.plan_window(plan, plan.starts_ns)
     window, carried, count = Period(plan.starts_ns, first.end_ns), (), 1
     while window.end_ns <= time_ns:
-        carried = windows.carried_from(plan, window, carried, 0)
+        carried = windows.rollover_after(plan, window, carried, 0)
         window, count = windows.plan_window(plan, window.end_ns), count + 1
         if skips:
-            window, carried = windows.skip_unused(plan, window, carried, time_ns)
+            window, carried = windows.skip_unused_months(plan, window, carried, time_ns)
     return window, carried, count
 
 

@@ -75,7 +75,7 @@ class Account:
             case _:
                 changes = schedule.changes(schedule.pause(call, record))
         for change in changes:
-            self.ledger.subscriptions.change(change, self.offset)
+            self.ledger.subscriptions.apply_change(change, self.offset)
         self.offset += 1
         return bool(changes)
 

@@ -342,7 +342,7 @@ def test_a_record_saves_each_row_once_for_a_rollback(version):
 
 
 def test_a_long_list_of_saved_rows_gives_its_memory_back(monkeypatch):
-    monkeypatch.setattr("tallymark_store.ledger.storage.tables._LISTED_KEPT", 2_048)
+    monkeypatch.setattr("tallymark_store.ledger.storage.tables._IDLE_CAPACITY_MAX", 2_048)
     run = Run(1, Allowance(10**9))
     for _ in range(2):
         run.store(*(Event(account, "tokens", 1) for account in range(5_000)))

@@ -120,7 +120,7 @@ class BillCalls:
         """
         ledger = partition.judged.ledger
         if accounts is None:
-            chains = ledger.stale()
+            chains = ledger.stale_chains()
         else:
             chains = [
                 (account, feature_index)

@@ -22,7 +22,7 @@ from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import Fold
 from tallymark_store.fold.month_records import RecordKind
-from tallymark_store.ledger.reads.monthly_usage import users_of
+from tallymark_store.ledger.reads.monthly_usage import accounts_with_usage
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.partition.partition import Partition
 
@@ -118,7 +118,7 @@ class PageAccounts:
             return np.zeros(0, np.uint64)
         ended, after = EndedMonths(self._partition.judged.ledger, self._fold.month_records), self._read.after
         await ended.load(self._offload, ended.shed_months(starts), after + 1, count=self._fetch_count)
-        return np.array(users_of(ended, feature_index, starts, after, self._fetch_count), np.uint64)
+        return np.array(accounts_with_usage(ended, feature_index, starts, after, self._fetch_count), np.uint64)
 
     # ------------------------------------------------------------ closed bills
 

@@ -49,7 +49,7 @@ from tallymark_store.corrections.selection import backfilled_offset, derived_cop
 from tallymark_store.corrections.settled_events import settled_usage_among
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
-from tallymark_store.ledger.updates.cap_corrections import capped_properties
+from tallymark_store.ledger.updates.cap_corrections import properties_used_by_caps
 from tallymark_store.partition.withdrawn_takes import undeclared_in
 
 _ATTEMPTS_MAX: Final = 8  # retries while older SDKs or corrections change the event concurrently
@@ -332,7 +332,7 @@ class Void:
 
         They are added to the event's voiding copy.
         """
-        keys, found = capped_properties(self._partition.judged.ledger, [event.account_id]), dict[str, str]()
+        keys, found = properties_used_by_caps(self._partition.judged.ledger, [event.account_id]), dict[str, str]()
         for code, settled in settled_usage_among([event], keys or set()).items():
             if self._partition.fold.schemas.slot_of(grants_metric(code)) >= 0:
                 ids = [encode_event_id(name) for _, name in settled.events]

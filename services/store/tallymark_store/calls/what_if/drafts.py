@@ -20,7 +20,7 @@ from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.decisions.subscription_changes import Schedule
 from tallymark_store.ledger.rules.facts import Fact, Migration, Start
 from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timelines, phase_at
-from tallymark_store.ledger.rules.plan_grants import Included, included_by
+from tallymark_store.ledger.rules.plan_grants import Included, phase_allowance
 from tallymark_store.ledger.rules.terms import YEAR
 from tallymark_store.ledger.storage.subscriptions import version_of
 
@@ -72,9 +72,9 @@ class Draft:
     def _replaces_phase(self, phase: Phase) -> bool:
         return phase.plan == self._code and (self._versions is None or phase.version in self._versions)
 
-    def included_by(self, phase: Phase, uid: int) -> Included | None:
+    def phase_allowance(self, phase: Phase, uid: int) -> Included | None:
         """Return what a subscription's current phase would include of a feature under the draft."""
-        return included_by(
+        return phase_allowance(
             replace(phase, version=_VERSION) if self._replaces_phase(phase) else phase, self._plans, uid
         )
 
@@ -114,7 +114,7 @@ class Draft:
         """
         ledger = copy.copy(self._ledger)
         if (record := self.defaults.get(feature_index)) is not None:
-            ledger.versions = ledger.versions.with_default(feature_index, from_ns, record)
+            ledger.versions = ledger.versions.with_backdated_default(feature_index, from_ns, record)
             ledger.features = [
                 *ledger.features[:feature_index],
                 record,
@@ -149,14 +149,14 @@ class _DraftSchedule(Schedule):
 
     def migration(self, group: str, code: str, from_ns: int) -> list[Fact]:
         """Return the facts that give the account the draft from an instant on."""
-        self._draft = Migration(*self._head(group, from_ns, code), _VERSION)
+        self._draft = Migration(*self._fact_header(group, from_ns, code), _VERSION)
         return [self._draft]
 
-    def _facts(self, group: str) -> Sequence[Fact]:
+    def _known_facts(self, group: str) -> Sequence[Fact]:
         draft = self._draft
         return [
             replace(fact, version=_VERSION)
             if isinstance(fact, Start) and fact.plan == draft.plan and fact.announced_ns >= draft.announced_ns
             else fact
-            for fact in super()._facts(group)
+            for fact in super()._known_facts(group)
         ]

@@ -79,12 +79,12 @@ class _OutcomeReplayer(Replayer):
     def run(self, ended: EndedMonths, measured: Sequence[UsageRow] | None) -> Outcome:
         terms, from_ns, end_ns = self.grants, self._times.start_ns, self._times.end_ns
         is_shed = terms.shed.point != ORIGIN
-        rows = self._begin(
+        rows = self._restore_start(
             next(replay_ranges(ended, terms, Period(from_ns, TIME_END_NS))) if is_shed else None
         )
         if measured is not None:
             rows = [*(row for row in rows if row.start_ns < from_ns), *sorted(measured)]
-        self._replay(rows).draw_until(end_ns - 1)
+        self._replay_rows(rows).draw_until(end_ns - 1)
         in_force = terms.in_force(end_ns - 1)
         has_default = self._has_default or _default_applies(in_force)
         return Outcome(
@@ -104,7 +104,7 @@ class _OutcomeReplayer(Replayer):
             left += max(amount - counter.used, 0)
         return min(left, limits.VALUE_MAX)
 
-    def _keep_rows(self, rows: Sequence[UsageRow], interval: Period, _over: int, _withheld: int) -> None:
+    def _add_result_rows(self, rows: Sequence[UsageRow], interval: Period, _over: int, _withheld: int) -> None:
         """Record the interval that was just replayed. Unlike a recount, this keeps no rows."""
         last_ns = max(row.last_ns for row in rows)
         if last_ns < self._times.start_ns:
@@ -135,7 +135,7 @@ class _OutcomeReplayer(Replayer):
 
     def _overage_beyond_limit(self, sources: list[ReplayGrant], time_ns: int, over: int) -> int:
         """Return how much of an interval's overage exceeds the `max_overage` of the grants in force."""
-        maxima = [source.at(time_ns).overage_max for source in sources]
+        maxima = [source.terms_at(time_ns).overage_max for source in sources]
         if UNLIMITED in maxima:
             return 0
         beyond = sum(self.grants.counter(source, time_ns).beyond for source in sources)

@@ -15,11 +15,11 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.calls.what_if.drafts import Draft
 from tallymark_store.calls.what_if.outcomes import IntervalUsage, Outcome
 from tallymark_store.ledger.grants.windows import DefaultAllowance
-from tallymark_store.ledger.notes import Settled
-from tallymark_store.ledger.recount.ended_months import MONTH_NS_MAX, EndedMonths, record_month
+from tallymark_store.ledger.notes import LateSettlement
+from tallymark_store.ledger.recount.ended_months import MONTH_NS_MAX, EndedMonths, shed_record_month
 from tallymark_store.ledger.rules.phases import Timeline
-from tallymark_store.ledger.rules.plan_grants import Included, included_by
-from tallymark_store.ledger.rules.rollover import Carried, after_month, total
+from tallymark_store.ledger.rules.plan_grants import Included, phase_allowance
+from tallymark_store.ledger.rules.rollover import Carried, rollover_after_month, total
 from tallymark_store.ledger.rules.terms import matches_billing
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.starting_points import ShedSummary
@@ -45,12 +45,12 @@ def outcomes_of_single_allowance(
     if timelines:
         if not timelines[0] or not _windows_match_months(ledger, account, timelines[0], months):
             return None
-        *earlier, had = (included_by(phase, ledger.subscriptions.plans, record.uid) for phase in timelines[0])
+        *earlier, had = (phase_allowance(phase, ledger.subscriptions.plans, record.uid) for phase in timelines[0])
         phase = timelines[0][-1]
         is_base = ledger.subscriptions.plans[phase.plan, phase.version].record.plan.kind == "base"
         if not is_base or any(one is not None and one.rollover for one in (*earlier, had)):
             return None
-        start_ns, wanted = phase.start_ns, draft.included_by(phase, record.uid)
+        start_ns, wanted = phase.start_ns, draft.phase_allowance(phase, record.uid)
     else:
         start_ns, had, wanted = (
             0,
@@ -59,13 +59,13 @@ def outcomes_of_single_allowance(
         )
         if (
             ledger.billings.months_of(account).billings
-            or ledger.versions.allowances(feature_index)[-1][0] > from_ns
+            or ledger.versions.default_allowance_history(feature_index)[-1][0] > from_ns
         ):
             return None
     if had is None or wanted is None or not had.every == wanted.every == "month":
         return None
     shed = ledger.shed.of(account, feature_index)
-    settled = [*shed.settled, *(note.used_ns for note in ledger.notes.of(account, feature_index, Settled))]
+    settled = [*shed.settled, *(note.used_ns for note in ledger.notes.of(account, feature_index, LateSettlement))]
     if max(settled, default=-1) >= from_ns or has_grants(ledger, account, feature_index):
         return None
     costs = _monthly_costs(ended, account, feature_index, shed, months)
@@ -107,7 +107,7 @@ def _monthly_costs(
     stored = [] if first < 0 else list(ended.ledger.months_of(first))
     for month in months:
         if month.end_ns <= shed.point.time_ns:
-            record = ended.record(account, feature_index, record_month(month.end_ns))
+            record = ended.record(account, feature_index, shed_record_month(month.end_ns))
             stored += record.months if record is not None else []
     costs = {start_ns: included + over for start_ns, _, included, over, _ in stored}
     return [costs.get(month.start_ns, 0) for month in months]
@@ -128,7 +128,7 @@ def _allowance_outcome(
                 IntervalUsage(month.start_ns, min(month.end_ns - 1, now_ns), cost, over, beyond_limit)
             )
         if rollover is not None:
-            carried = after_month(
+            carried = rollover_after_month(
                 carried, rollover, own=own, used=cost - over, is_whole_month=True, is_by_expiry=True
             )
     return Outcome(intervals, None if own == UNLIMITED else left, 0, has_default, had_overage=False)

@@ -96,26 +96,26 @@ class Caps:
         for feature_index in sorted(self.feature_indexes):
             for account, caps in self._own.by_account.items():
                 if features[feature_index].uid in caps:
-                    self.forget(account, [feature_index])
+                    self.invalidate_rules(account, [feature_index])
 
     def _rebuild_rules(self) -> None:
         self._rules = CapRules(has_v13_rules=self.has_v13_rules)
         self._assigned_ns = self._replaced_bytes = 0
         self.counts.state[CapState.GENERATION] += 1
         common = [
-            self._first_rule(_NO_ACCOUNT, feature_index, 0)[0]
+            self._encode_account_caps(_NO_ACCOUNT, feature_index, 0)[0]
             if feature_index in self.feature_indexes
             else -1
             for feature_index in range(len(self._features))
         ]
         self.counts.set_fields(common=np.array(common, np.int64), **self._rules.arrays)
 
-    def forget(self, account: int, feature_indexes: Iterable[int]) -> None:
+    def invalidate_rules(self, account: int, feature_indexes: Iterable[int]) -> None:
         """Invalidate an account's rules for some features, so that the core asks for them again."""
         for feature_index in feature_indexes:
             self._assign_rules(account, feature_index, 0, 0)
 
-    def release(
+    def free_replaced_caps(
         self, change: SetCaps, former: list[OwnCap], feature_index: int, offset: int, now_ns: int
     ) -> None:
         """Free the rules of an account's replaced caps, and end the counts that only `by_customer` caps used."""
@@ -133,28 +133,28 @@ class Caps:
         if shapes := shapes - {digest_shape(one.cap, change.feature) for one in others}:
             rows = np.flatnonzero(self.counts.rows["account"] == np.uint64(change.account))
             own = self.counts.rows[rows]
-            self.counts.end(rows[np.any([has_shape(own, shape) for shape in shapes], axis=0)], offset)
+            self.counts.reset_counts(rows[np.any([has_shape(own, shape) for shape in shapes], axis=0)], offset)
 
     def effective_caps(self, account: int, feature_index: int, now_ns: int) -> list[EffectiveCap]:
         """Return the caps of a feature that apply to an account."""
-        return self._caps_of(account, feature_index, now_ns)[0]
+        return self._caps_and_expiry(account, feature_index, now_ns)[0]
 
-    def _caps_of(self, account: int, feature_index: int, now_ns: int) -> tuple[list[EffectiveCap], int]:
+    def _caps_and_expiry(self, account: int, feature_index: int, now_ns: int) -> tuple[list[EffectiveCap], int]:
         record = self._features[feature_index]
         return caps_of(
             record, self._subscriptions, self._billings, self._own.of(account, record.uid), account, now_ns
         )
 
-    def _first_rule(self, account: int, feature_index: int, now_ns: int) -> tuple[int, int]:
+    def _encode_account_caps(self, account: int, feature_index: int, now_ns: int) -> tuple[int, int]:
         """Return the index of the first of an account's rules, and until when those rules are valid."""
-        held, until_ns = self._caps_of(account, feature_index, now_ns)
-        return self.first_rule_of(feature_index, held), until_ns
+        held, until_ns = self._caps_and_expiry(account, feature_index, now_ns)
+        return self.encode_caps(feature_index, held), until_ns
 
     def _assign_rules(self, account: int, feature_index: int, rule: int, until_ns: int) -> None:
         while not core.assign_caps(self.counts.native, account, feature_index, rule, until_ns):
             self.counts.ensure_capacity()
 
-    def _serve_need(self, need: int, offset: int, now_ns: int) -> None:
+    def _serve_core_request(self, need: int, offset: int, now_ns: int) -> None:
         """Supply what the core returned early to ask for: an account's cap rules, or more capacity."""
         state = self.counts.state
         self._queue_alerts(offset, now_ns)
@@ -167,7 +167,7 @@ class Caps:
             )
             self._rebuild_rules()
         account, feature_index = state[CapState.ACCOUNT] & limits.ACCOUNT_ID_MAX, state[CapState.FEATURE]
-        self._assign_rules(account, feature_index, *self._first_rule(account, feature_index, now_ns))
+        self._assign_rules(account, feature_index, *self._encode_account_caps(account, feature_index, now_ns))
         self._assigned_ns = now_ns
 
     # ------------------------------------------------------------ takes
@@ -187,7 +187,7 @@ class Caps:
     ) -> CapRefusal | None:
         """Check an event against the caps if `checks` is set, and return the refusal, if any.
 
-        With `counts`, an event that isn't refused is counted tentatively, until `end_judging`. `over` is the
+        With `counts`, an event that isn't refused is counted tentatively, until `undo_tentative_counts`. `over` is the
         overage that the event adds, plus the overage of earlier events that aren't in the log yet.
         """
         if now_ns < self._assigned_ns:  # the clock was set back
@@ -217,19 +217,19 @@ class Caps:
                     [*filter(None, [cap.per]), *cap.where],
                     None if state[CapState.LEFT] < 0 else state[CapState.LEFT],
                 )
-            self._serve_need(found, TENTATIVE, now_ns)
+            self._serve_core_request(found, TENTATIVE, now_ns)
         return None
 
-    def end_judging(self) -> None:
+    def undo_tentative_counts(self) -> None:
         """Undo the tentative counting of `judge`."""
         self.counts.roll_back(TENTATIVE)
 
-    def read(self, account: int, feature_index: int, held: EffectiveCap, now_ns: int) -> tuple[int, int, int]:
+    def read_count(self, account: int, feature_index: int, held: EffectiveCap, now_ns: int) -> tuple[int, int, int]:
         """Return an account's count of a cap, the end of the cap's window, and a start time for per-value counts.
 
         The end is 0 if no window is open. A dimension value's count that began before the start time is stale.
         """
-        rule, found = self.first_rule_of(feature_index, [held]), np.zeros(3, np.int64)
+        rule, found = self.encode_caps(feature_index, [held]), np.zeros(3, np.int64)
         core.read_cap(self.counts.native, self._tables.native, rule, account, feature_index, now_ns, found)
         used, end_ns, since_ns = found.tolist()
         return used, end_ns, since_ns
@@ -272,11 +272,11 @@ class Caps:
                     self.counts.native,
                 )
             ) < end:
-                self._serve_need(state[CapState.NEED], offset, append_ns)
+                self._serve_core_request(state[CapState.NEED], offset, append_ns)
         if state[CapState.CROSSINGS]:
             self._queue_alerts(offset, append_ns)
 
-    def first_rule_of(self, feature_index: int, held: Sequence[EffectiveCap]) -> int:
+    def encode_caps(self, feature_index: int, held: Sequence[EffectiveCap]) -> int:
         """Encode some caps of a feature as rules, and return the index of the first rule.
 
         The index is valid until the next event is counted or judged.
@@ -309,7 +309,7 @@ class Caps:
     def erase(self, accounts: Sequence[int], offset: int) -> None:
         """End the counts of erased accounts, because their dimension values may be personal data."""
         rows = self.counts.rows
-        self.counts.end(
+        self.counts.reset_counts(
             np.flatnonzero(
                 np.isin(rows["account"], np.array(accounts, np.uint64)) & (rows["text"] != TEXT_ASSIGNED)
             ),
@@ -317,7 +317,7 @@ class Caps:
         )
         self.counts.sweep_soon()
         for account in accounts:
-            self.forget(account, self.feature_indexes)
+            self.invalidate_rules(account, self.feature_indexes)
 
     def _queue_alerts(self, offset: int, append_ns: int) -> None:
         """Queue an alert for each threshold that a count has reached."""

@@ -40,7 +40,7 @@ _EFFECTIVE_CAPS_MAX: Final = limits.CAPS_MAX * (2 * limits.SUBSCRIPTIONS_MAX + 4
 _EVENT_COUNTS_MAX: Final = 2 * _EFFECTIVE_CAPS_MAX + limits.CAPS_MAX * limits.FEATURE_THRESHOLDS_MAX
 
 
-def compacted(counts: Rows, texts: Bytes, rows: Ints) -> tuple[Rows, Bytes]:
+def compact_counts(counts: Rows, texts: Bytes, rows: Ints) -> tuple[Rows, Bytes]:
     """Return a compact copy of the counts in `rows`, and of their dimension values."""
     own, own_texts = np.empty(len(rows), COUNT), np.empty(len(texts), np.uint8)
     return own, own_texts[: core.copy_counts(counts, texts, rows, len(rows), own, own_texts)].copy()
@@ -130,7 +130,7 @@ class Counts:
             texts[start + 2 : start + 2 + int(texts[start]) + 256 * int(texts[start + 1])].tobytes().decode()
         )
 
-    def with_value(self, rows: Ints, value: str) -> Ints:
+    def positions_with_value(self, rows: Ints, value: str) -> Ints:
         """Return the positions in `rows` of the counts that belong to a dimension value."""
         wanted = value.encode(errors="replace")
         found, starts = np.arange(len(rows)), self.rows["text"][rows].astype(np.int64)
@@ -173,7 +173,7 @@ class Counts:
         if state[CapState.CHANGES] + _EVENT_COUNTS_MAX > len(self._undo_log):
             self._undo_log = np.concatenate([self._undo_log, np.zeros_like(self._undo_log)])
 
-    def end(self, rows: Ints, offset: int) -> None:
+    def reset_counts(self, rows: Ints, offset: int) -> None:
         """Reset some counts by ending their windows, for the record at `offset`."""
         first = self.state[CapState.CHANGES]
         if first + len(rows) > len(self._undo_log):
@@ -213,9 +213,9 @@ class Counts:
             append_ns >= self._sweep_ns
             or state[CapState.COUNTS] > 2 * self._count_at_sweep + _SWEEP_GROWTH_MIN
         ):
-            self._sweep(end_offset, append_ns)
+            self._remove_ended_counts(end_offset, append_ns)
 
-    def _sweep(self, end_offset: int, append_ns: int) -> None:
+    def _remove_ended_counts(self, end_offset: int, append_ns: int) -> None:
         changes = self._undo_log[: self.state[CapState.CHANGES]]
         changes = changes[changes["offset"] >= end_offset]
         is_kept = self.rows["end_ns"] > append_ns
@@ -226,9 +226,9 @@ class Counts:
             changes["row"] = is_kept.cumsum()[changes["row"]] - 1
             self._undo_log = np.concatenate([changes, np.zeros(2 * _EVENT_COUNTS_MAX, _UNDO_ENTRY)])
             self.state[CapState.CHANGES] = len(changes)
-            self.fill(*compacted(self.rows, self.texts, np.flatnonzero(is_kept)))
+            self.fill(*compact_counts(self.rows, self.texts, np.flatnonzero(is_kept)))
 
-    def folded(self, folded_offset: int, last_ns: int) -> tuple[Rows, Bytes]:
+    def as_of_folded_offset(self, folded_offset: int, last_ns: int) -> tuple[Rows, Bytes]:
         """Return the running counts and their dimension values as of the folded offset.
 
         `last_ns` is the append time of the last folded record.
@@ -238,7 +238,7 @@ class Counts:
         rows, firsts = np.unique(changes["row"], return_index=True)
         for name in _TALLY_FIELDS:
             counts[name][rows] = changes[name][firsts]
-        return compacted(
+        return compact_counts(
             counts,
             self.texts,
             np.flatnonzero((counts["end_ns"] > last_ns) & (counts["text"] != TEXT_ASSIGNED)),

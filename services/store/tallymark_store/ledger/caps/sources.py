@@ -52,7 +52,7 @@ class AlertLabel(msgspec.Struct, frozen=True, array_like=True, gc=False):
 CustomerLabels = Mapping[int, AlertLabel]
 _NO_LABELS: Final[CustomerLabels] = {}
 _CUSTOMER_BIT: Final = 1 << 62  # set in a label's number if the cap is `by_customer`
-_LEGACY_PARTS: Final = 2  # the fields of `_Stored` that releases before rules version 13 know
+_LEGACY_PARTS: Final = 2  # the fields of `_StoredCaps` that releases before rules version 13 know
 _EVICTED_CAP_CODE: Final = "(customer)"  # shown as the code of a `by_customer` cap whose label was dropped
 
 
@@ -87,7 +87,7 @@ _REPLACED_CAPS_MAX: Final = {False: 32, True: 4}
 _REPLACED_PHASES_MAX: Final = 32  # the most `ReplacedPhases` in one account's history
 
 
-class _Stored(msgspec.Struct, array_like=True):
+class _StoredCaps(msgspec.Struct, array_like=True):
     own: dict[int, dict[int, list[OwnCap]]]
     labels: dict[int, AlertLabel]
     customer_labels: dict[int, dict[int, AlertLabel]] = {}
@@ -114,7 +114,7 @@ class AccountCaps:
 
     def __init__(self, encoded: bytes = b"") -> None:
         """Start empty, or from the output of `encode`. Raises msgspec.DecodeError for other bytes."""
-        stored = msgspec.msgpack.decode(encoded, type=_Stored) if encoded else _Stored({}, {})
+        stored = msgspec.msgpack.decode(encoded, type=_StoredCaps) if encoded else _StoredCaps({}, {})
         self.by_account: dict[int, OwnCaps] = dict(stored.own)
         self._labels = stored.labels  # by label number
         self._customer_labels: dict[int, CustomerLabels] = dict(stored.customer_labels)  # by account
@@ -137,7 +137,7 @@ class AccountCaps:
         """Return an account's own caps of a feature, including expired ones."""
         return self.by_account.get(account, _NO_CAPS).get(uid, [])
 
-    def at(self, account: int, uid: int, offset: int) -> list[OwnCap]:
+    def caps_at_offset(self, account: int, uid: int, offset: int) -> list[OwnCap]:
         """Return an account's own caps of a feature as of an earlier offset. Don't rely on their amounts.
 
         The history reaches back `WINDOW_NS_MAX`.
@@ -162,7 +162,7 @@ class AccountCaps:
                 timelines = {**timelines, one.group: [*earlier, *one.phases]}
         return timelines
 
-    def all_of(self, account: int) -> list[Cap]:
+    def current_and_former_caps(self, account: int) -> list[Cap]:
         """Return an account's own caps of all features, including recently replaced ones."""
         former = (one.caps for one in self._replaced_caps(account))
         return [
@@ -172,7 +172,7 @@ class AccountCaps:
     def _replaced_caps(self, account: int) -> list[ReplacedCaps]:
         return [one for one in self._histories.get(account, ()) if isinstance(one, ReplacedCaps)]
 
-    def note_change(self, change: SetCaps, offset: int, append_ns: int) -> None:
+    def record_replaced_caps(self, change: SetCaps, offset: int, append_ns: int) -> None:
         """Add the caps that a record is about to replace to the history, unless only their amounts change.
 
         Names and alert thresholds are ignored as well.
@@ -193,7 +193,7 @@ class AccountCaps:
                     account, ReplacedCaps(offset, append_ns, uid, by_customer, old), alike[: -most + 1]
                 )
 
-    def note_phases(self, account: int, replaced: ReplacedPhases) -> None:
+    def record_replaced_phases(self, account: int, replaced: ReplacedPhases) -> None:
         """Add the phases that a backdated change has replaced to the history."""
         alike = [one for one in self._histories.get(account, ()) if isinstance(one, ReplacedPhases)]
         self._add_to_history(account, replaced, alike[: -_REPLACED_PHASES_MAX + 1])
@@ -261,9 +261,9 @@ class AccountCaps:
             self._save_for_undo(account, offset, labels)
             self._histories.pop(account, None)
             self.by_account.pop(account, None)
-            self._labels |= _without_values(labels)
+            self._labels |= _without_dimension_values(labels)
             if account in self._customer_labels:
-                self._customer_labels[account] = _without_values(self._customer_labels[account])
+                self._customer_labels[account] = _without_dimension_values(self._customer_labels[account])
 
     def commit(self, end_offset: int) -> None:
         """Trim the undo log below `end_offset`."""
@@ -313,7 +313,7 @@ def _without_amounts(own: OwnCap) -> OwnCap:
     return msgspec.structs.replace(own, cap=cap)
 
 
-def _without_values(labels: Mapping[int, AlertLabel]) -> dict[int, AlertLabel]:
+def _without_dimension_values(labels: Mapping[int, AlertLabel]) -> dict[int, AlertLabel]:
     return {number: msgspec.structs.replace(one, value=None) for number, one in labels.items()}
 
 
@@ -344,14 +344,14 @@ def caps_of(
 
     for cap, timeline in _plan_caps(record, subscriptions.plans, timelines, now_ns):
         month = None
-        if timeline and _follows_plan(cap):
+        if timeline and _counts_in_plan_month(cap):
             month = plan_month(timeline, Calendar(billings.months_of(account), record.zone), now_ns)
         put((False, cap.code), EffectiveCap(cap, "plan", month=month))
     months = {key: one.month for key, one in found.items() if one.month}
     running = [one for one in own if not 0 < one.expires_ns <= now_ns]
     for one in sorted(running, key=lambda one: one.expires_ns > 0):
         key = one.by_customer, one.cap.code
-        month = months.get(key) if _follows_plan(one.cap) else None
+        month = months.get(key) if _counts_in_plan_month(one.cap) else None
         put(key, EffectiveCap(one.cap, "customer" if one.by_customer else "account", one.expires_ns, month))
     coming = [phases_from(one, now_ns) for one in timelines.values()]
     changes = [
@@ -359,7 +359,7 @@ def caps_of(
         *(one.expires_ns for one in running),
         *(month.period.end_ns for month in months.values()),
     ]
-    if any(one.source != "feature" and _follows_plan(one.cap) for one in found.values()) and timelines:
+    if any(one.source != "feature" and _counts_in_plan_month(one.cap) for one in found.values()) and timelines:
         # A subscription's next month may differ from the next billing month.
         changes.append(Calendar(billings.months_of(account), record.zone).month_at(now_ns).end_ns)
     return [found[key] for key in sorted(found)], min(
@@ -372,7 +372,7 @@ def with_inherited_name(cap: Cap, replaced: Sequence[Cap]) -> Cap:
     return cap if cap.name or not replaced else caps_named_as([cap], replaced)[0]
 
 
-def _follows_plan(cap: Cap) -> bool:
+def _counts_in_plan_month(cap: Cap) -> bool:
     """Return whether a plan's cap counts in its subscription's months.
 
     A cap on overage limits a bill, so it counts in billing months.

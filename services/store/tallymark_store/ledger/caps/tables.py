@@ -60,7 +60,7 @@ class _Rule(NamedTuple):
     month: PlanMonth | None
 
 
-class _Table:
+class _AppendOnlyArray:
     """An append-only array."""
 
     def __init__(self, dtype: type[np.generic], columns: int = 1) -> None:
@@ -96,11 +96,11 @@ class CapRules:
         self._numbers: dict[tuple[int, bytes], int] = {}
         self._encoded: list[_EncodedCap] = []
         self._sets: dict[tuple[_Rule, ...], int] = {}  # the index of each set's first rule
-        self._zones_of: dict[int, int] = {}
-        self._rules = _Table(np.int64, layouts.Cap.WORDS)
-        self._amounts = _Table(np.int64, layouts.ValueRate.WORDS)
-        self._texts = _Table(np.uint8)
-        self._zones = _Table(np.int64)
+        self._zone_starts: dict[int, int] = {}
+        self._rules = _AppendOnlyArray(np.int64, layouts.Cap.WORDS)
+        self._amounts = _AppendOnlyArray(np.int64, layouts.ValueRate.WORDS)
+        self._texts = _AppendOnlyArray(np.uint8)
+        self._zones = _AppendOnlyArray(np.int64)
 
     @property
     def arrays(self) -> dict[str, Any]:
@@ -119,9 +119,9 @@ class CapRules:
             _Rule(self._encoded_index(record, one.cap), one.source == "customer", one.month) for one in held
         )
         if key not in self._sets:
-            ordered = sorted(key, key=self._shape_of)
-            shared = {self._shape_of(one) for one in ordered if not one.is_customers}
-            rows = [self._row_of(one, is_shared=self._shape_of(one) in shared) for one in ordered]
+            ordered = sorted(key, key=self._rule_shape)
+            shared = {self._rule_shape(one) for one in ordered if not one.is_customers}
+            rows = [self._encode_rule(one, is_shared=self._rule_shape(one) in shared) for one in ordered]
             self._sets[key] = self._rules.add([*rows, [0] * layouts.Cap.WORDS])[0]
             self.held += [
                 EffectiveCap(self._encoded[one.number].cap, "customer" if one.is_customers else "account")
@@ -131,20 +131,20 @@ class CapRules:
             self.size += RULE_BYTES * (len(rows) + 1)
         return self._sets[key]
 
-    def _shape_of(self, rule: _Rule) -> Shape:
+    def _rule_shape(self, rule: _Rule) -> Shape:
         return _shape_in_month(self._encoded[rule.number].shape, rule.month)
 
-    def _row_of(self, rule: _Rule, *, is_shared: bool) -> list[int]:
+    def _encode_rule(self, rule: _Rule, *, is_shared: bool) -> list[int]:
         encoded = self._encoded[rule.number]
         window = (
             (encoded.window, 0, 0)
             if rule.month is None
             else (_WINDOW_KINDS.index("plan_month"), rule.month.period.start_ns, rule.month.period.end_ns)
         )
-        bounds = self._limits(is_customers=rule.is_customers, is_shared=is_shared)
-        return [*self._shape_of(rule), *bounds, *window, *encoded.fields]
+        bounds = self._rule_limits(is_customers=rule.is_customers, is_shared=is_shared)
+        return [*self._rule_shape(rule), *bounds, *window, *encoded.fields]
 
-    def _limits(self, *, is_customers: bool, is_shared: bool) -> tuple[int, int, int]:
+    def _rule_limits(self, *, is_customers: bool, is_shared: bool) -> tuple[int, int, int]:
         """Return a rule's `values_max`, `value_bytes` and `alerts_max`.
 
         The stricter limits for customers don't apply to a count that a cap from another source uses too.
@@ -164,7 +164,7 @@ class CapRules:
                     cap,
                     shape if self._has_v13_rules else Shape(shape.checksum),
                     _WINDOW_KINDS.index(window_of_cap(cap).kind),
-                    self._fields_of(record, cap),
+                    self._encode_cap_fields(record, cap),
                 )
             )
             self.size += len(key[1])
@@ -173,10 +173,10 @@ class CapRules:
     def _add_text(self, text: str | None) -> tuple[int, int]:
         return self._texts.add(np.frombuffer(text.encode(), np.uint8)) if text else (0, 0)
 
-    def _fields_of(self, record: FeatureRecord, cap: Cap) -> list[int]:
-        if record.uid not in self._zones_of:
+    def _encode_cap_fields(self, record: FeatureRecord, cap: Cap) -> list[int]:
+        if record.uid not in self._zone_starts:
             zone = record.zone
-            self._zones_of[record.uid] = self._zones.add([len(zone.instants), *zone.instants, *zone.offsets])[
+            self._zone_starts[record.uid] = self._zones.add([len(zone.instants), *zone.instants, *zone.offsets])[
                 0
             ]
         window, (key, value) = window_of_cap(cap), next(iter(cap.where.items()), ("", ""))
@@ -184,7 +184,7 @@ class CapRules:
         return [
             _encoded_amount(cap.amount),
             window.length_ns,
-            self._zones_of[record.uid],
+            self._zone_starts[record.uid],
             cap.counts == "overage",
             cap.if_missing == "share",
             *self._add_text(cap.per),

@@ -27,7 +27,7 @@ def running_month(months: AccountMonths, now_ns: int) -> Period:
     return months.month_at(max(now_ns, months.billings[0].from_ns), lambda _: ALL_TIME)
 
 
-def check_features(ledger: LedgerState) -> None:
+def check_features_track_usage(ledger: LedgerState) -> None:
     """Raise InvalidRequestError if a feature lacks usage tracking, and would ignore a billing day."""
     for record in ledger.features:
         if record.tracking_uids is None and record.feature.draws and not record.deleted:
@@ -58,7 +58,7 @@ def billing_change(
     Raises:
         InvalidRequestError: the billing day can't begin at `since_ns`, or a feature would ignore it.
     """
-    check_features(ledger)
+    check_features_track_usage(ledger)
     months = ledger.billings.months_of(account)
     last = months.billings[-1] if months.billings else None
     at_once_ns = next_microsecond(now_ns)
@@ -67,11 +67,11 @@ def billing_change(
     if last is None:
         from_ns = (
             at_once_ns
-            if since_ns is None or (is_today and _used_feature(ledger, account, since_ns))
+            if since_ns is None or (is_today and _feature_used_since(ledger, account, since_ns))
             else since_ns
         )
         if from_ns != at_once_ns:
-            _check_since(ledger, account, from_ns, now_ns)
+            _check_first_billing_start(ledger, account, from_ns, now_ns)
     elif since_ns is None or (since_ns == months.billings[0].from_ns and (is_same or not is_today)):
         if is_same:
             return None
@@ -95,7 +95,7 @@ def billing_change(
     return SetBilling(account, from_ns, day, ledger.billings.zone_for_record(zone), set_ns, clock_ns)
 
 
-def _used_feature(ledger: LedgerState, account: int, since_ns: int) -> str:
+def _feature_used_since(ledger: LedgerState, account: int, since_ns: int) -> str:
     """Return the code of a feature that an account used in a month that ends after `since_ns`, or ""."""
     for feature_index, record in enumerate(ledger.features):
         first = -1 if record.deleted else next(ledger.tables.chain(account, feature_index), -1)
@@ -107,12 +107,12 @@ def _used_feature(ledger: LedgerState, account: int, since_ns: int) -> str:
     return ""
 
 
-def _check_since(ledger: LedgerState, account: int, since_ns: int, now_ns: int) -> None:
+def _check_first_billing_start(ledger: LedgerState, account: int, since_ns: int, now_ns: int) -> None:
     if since_ns > now_ns:
         raise InvalidRequestError(
             "`since` is in the future: a first billing day takes effect in the past or immediately"
         )
-    if code := _used_feature(ledger, account, since_ns):
+    if code := _feature_used_since(ledger, account, since_ns):
         raise InvalidRequestError(
             f"the account has used the feature {code!r} in a month that `since` would move: omit `since`",
             details={"features": [code]},

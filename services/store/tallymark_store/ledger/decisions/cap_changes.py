@@ -45,22 +45,22 @@ def cap_change(ledger: LedgerState, call: CapSet, feature_index: int, now_ns: in
         cap = with_inherited_name(call.cap, replaced[::-1])
         new.append(OwnCap(cap, call.expires_ns, call.by_customer))
         for other in others if call.by_customer else ():
-            if shape_of(other.cap, 0) == shape_of(call.cap, 0) and _is_higher(call.cap, other.cap):
+            if shape_of(other.cap, 0) == shape_of(call.cap, 0) and _cap_allows_more(call.cap, other.cap):
                 raise InvalidRequestError(
                     f"a customer's cap can't be higher than the cap {other.cap.code!r}, which counts the "
                     "same usage"
                 )
     elif new == old:
-        _check_removal(call, others)
+        _check_cap_removable(call, others)
     if len({one.cap.code for one in new if one.by_customer == call.by_customer}) > limits.CAPS_MAX:
         raise InvalidRequestError(f"an account has at most {limits.CAPS_MAX} caps of its own for a feature")
     if call.by_customer and call.cap is not None:
-        _check_customer(ledger, call.account_id, record.uid, old, new)
+        _check_customer_cap_limits(ledger, call.account_id, record.uid, old, new)
     new.sort(key=lambda one: (one.by_customer, one.cap.code, one.expires_ns))
     return None if new == old else SetCaps(call.account_id, record.uid, new)
 
 
-def _check_removal(call: CapSet, others: list[EffectiveCap]) -> None:
+def _check_cap_removable(call: CapSet, others: list[EffectiveCap]) -> None:
     """Raise if a removal deleted nothing, and names a cap that the caller can't remove."""
     named = next((one for one in others if one.cap.code == call.code), None)
     # No error either if the call removes a temporary cap that has already expired.
@@ -74,7 +74,7 @@ def _check_removal(call: CapSet, others: list[EffectiveCap]) -> None:
     raise InvalidRequestError(f"the cap {call.code!r} is the {named.source}'s{why}")
 
 
-def _check_customer(
+def _check_customer_cap_limits(
     ledger: LedgerState, account: int, uid: int, old: list[OwnCap], new: list[OwnCap]
 ) -> None:
     """Raise if a change makes an account's `by_customer` caps, over all features, grow beyond a limit."""
@@ -93,7 +93,7 @@ def _check_customer(
         raise InvalidRequestError(f"a customer has at most {limits.CUSTOMER_CAPS_PER_MAX} caps with per")
 
 
-def _is_higher(cap: Cap, other: Cap) -> bool:
+def _cap_allows_more(cap: Cap, other: Cap) -> bool:
     """Return whether a cap allows more than `other`, by its amount or for one of its named values."""
     pairs = [
         (cap.amount, other.amount),

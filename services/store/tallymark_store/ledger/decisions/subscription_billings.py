@@ -38,20 +38,20 @@ class NewBilling(Protocol):
     ) -> SetBilling | None: ...
 
 
-class Subscribed(NamedTuple):
+class SubscribeOutcome(NamedTuple):
     """The changes that a call of `subscribe` makes to timelines and to the billing day."""
 
     changes: list[TimelineChange]
     billing: SetBilling | None = None
 
 
-def subscribed(
+def subscribe_outcome(
     schedule: Schedule,
     call: Subscribe,
     record: PlanRecord,
     overrides: dict[int, Allowance] | None,
     new_billing: NewBilling,
-) -> Subscribed:
+) -> SubscribeOutcome:
     """Return the changes that a call of `subscribe` makes. Raises InvalidRequestError."""
     group, billings = group_of(record.plan), schedule.calendar.months.billings
     zone = billings[-1].zone if billings else schedule.calendar.zone
@@ -61,7 +61,7 @@ def subscribed(
         )
     facts = schedule.subscribe(call, record, overrides)
     start = next(one for one in facts if isinstance(one, Start))
-    changes, start_ns = schedule.changes({group: facts}), schedule.instant_of(group, start.due)
+    changes, start_ns = schedule.changes({group: facts}), schedule.effective_time(group, start.due)
     has_changed = bool(changes) and changes[0].from_ns < TIME_END_NS
     is_new_term = has_changed and call.first_month == "new" and changes[0].from_ns <= start_ns
     is_new_term |= has_changed and _is_first_payment(schedule, group, start, start_ns)
@@ -80,7 +80,7 @@ def subscribed(
             )
     elif restarts:
         sets_billing_day = not anchor_ns or (
-            record.plan.kind == "base" and not schedule.has_other_product(group)
+            record.plan.kind == "base" and not schedule.has_other_base_plan(group)
         )
     else:
         is_at_midnight = (billings[-1].day, billings[-1].clock_ns) == (wanted.day, 0)
@@ -104,13 +104,13 @@ def subscribed(
             day=wanted.day, clock_ns=wanted.clock_ns, zone=zone, from_ns=from_ns, restarts=restarts
         )
     if billing is not None and not billings and not anchor_ns and billing.from_ns > start_ns:
-        schedule.check_has_terms()
+        schedule.require_v13_rules()
         anchor_ns = _anchor_instant(wanted)
     if billing is None and anchor_ns == start.anchor_ns:
-        return Subscribed(changes)
+        return SubscribeOutcome(changes)
     new = {group: [replace(one, anchor_ns=anchor_ns) if one is start else one for one in facts]}
     if billing is None:
-        return Subscribed(schedule.changes(new))
+        return SubscribeOutcome(schedule.changes(new))
     if billings and schedule.has_terms:
         # The other subscriptions get their anchors a microsecond before the new billing day applies.
         anchored_ns = min(billing.from_ns, schedule.now_ns) - 1_000
@@ -119,9 +119,9 @@ def subscribed(
         new = (
             schedule.scheduled_groups()
             | new
-            | schedule.anchorings(_anchor_instant(kept), anchored_ns, but=group)
+            | schedule.anchoring_facts(_anchor_instant(kept), anchored_ns, but=group)
         )
-    return Subscribed(schedule.changes(new, _months_with(schedule.calendar.months, billing, zone)), billing)
+    return SubscribeOutcome(schedule.changes(new, _months_after_change(schedule.calendar.months, billing, zone)), billing)
 
 
 def _is_first_payment(schedule: Schedule, group: str, start: Start, start_ns: int) -> bool:
@@ -136,16 +136,16 @@ def _is_first_payment(schedule: Schedule, group: str, start: Start, start_ns: in
     return is_set_by_trial and is_trial_start_day and moves and not any(one.paid for one in earlier)
 
 
-def with_waiting_changes(
+def with_rescheduled_changes(
     ledger: LedgerState, billing: SetBilling, zone: ZoneTable, now_ns: int
 ) -> LedgerChange:
     """Return the record for a new billing day, and reschedule the changes that wait for a term's end."""
     schedule = Schedule(ledger, billing.account, ledger.subscriptions.plans, next_microsecond(now_ns))
-    changes = schedule.moved_by(_months_with(schedule.calendar.months, billing, zone))
+    changes = schedule.rescheduled_changes(_months_after_change(schedule.calendar.months, billing, zone))
     return SubscriptionChanges(changes, None, billing) if changes else billing
 
 
-def _months_with(months: AccountMonths, change: SetBilling, zone: ZoneTable) -> AccountMonths:
+def _months_after_change(months: AccountMonths, change: SetBilling, zone: ZoneTable) -> AccountMonths:
     """Return an account's billing months as they will be once `change` is applied."""
     earlier = [one for one in months.billings if one.from_ns < change.from_ns]
     return AccountMonths([*earlier, Billing(change.from_ns, change.day, zone, clock_ns=change.clock_ns)])

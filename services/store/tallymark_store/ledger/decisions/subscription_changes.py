@@ -47,7 +47,7 @@ from tallymark_store.ledger.rules.facts import (
     Start,
     Withdrawal,
 )
-from tallymark_store.ledger.rules.legacy_timelines import as_legacy, facts_of, suspended_by
+from tallymark_store.ledger.rules.legacy_timelines import to_legacy_timeline, facts_of, subscriptions_after_trial
 from tallymark_store.ledger.rules.phases import (
     NO_PLAN,
     Phase,
@@ -59,7 +59,7 @@ from tallymark_store.ledger.rules.phases import (
     started_ns,
 )
 from tallymark_store.ledger.rules.plan_grants import Included, Plans
-from tallymark_store.ledger.rules.proration import prorated_after, replaces_default
+from tallymark_store.ledger.rules.proration import dependent_proration_starts, replaces_default
 from tallymark_store.ledger.rules.terms import Calendar, term_end
 from tallymark_store.ledger.rules.timelines import Context, Derivation
 from tallymark_store.ledger.state import LedgerState
@@ -121,11 +121,11 @@ class Schedule:
             quantity=call.quantity or (same if same.start_ns else current).quantity,
             overrides=same.overrides if overrides is None else overrides,
         )
-        wanted = replace(wanted, years_ns=current.years_ns if self._keeps_years(call, current, wanted) else 0)
+        wanted = replace(wanted, years_ns=current.years_ns if self._keeps_yearly_terms(call, current, wanted) else 0)
         has_trial = call.trial_days is not None or call.trial_ends_ns is not None
         may_wait = call.first_month == "whole" and not has_trial and not current.trial_ends_ns
-        due = self._due_of(call.when, waits=may_wait and self._is_downgrade(current, wanted))
-        head = self._head(group, due, call.plan)
+        due = self._resolve_due(call.when, waits=may_wait and self._is_downgrade(current, wanted))
+        head = self._fact_header(group, due, call.plan)
         start = Start(
             *head,
             wanted.version,
@@ -139,21 +139,21 @@ class Schedule:
             shares_allowance=not self.has_terms,
         )
         if start.anchor_ns or call.term or self._plans[call.plan, wanted.version].record.plan.term != "month":
-            self.check_has_terms()
-        start_ns = self.instant_of(group, due) if has_trial or call.ends_ns is not None else 0
+            self.require_v13_rules()
+        start_ns = self.effective_time(group, due) if has_trial or call.ends_ns is not None else 0
         if has_trial:
             start = replace(start, trial_ends_ns=self._trial_end(call, group, start_ns))
         # A trial that won't become a paid subscription doesn't withdraw other plans' scheduled changes.
         named = call.plan if start.trial_ends_ns and not start.continues else ""
         kinds: tuple[Kind, ...] = _CHANGE_KINDS if call.version is None else (*_CHANGE_KINDS, "migration")
-        facts = [Withdrawal(*head[:3], named, kinds), start, *_option_facts(head, call.quantity, overrides)]
+        facts = [Withdrawal(*head[:3], named, kinds), start, *_quantity_override_facts(head, call.quantity, overrides)]
         if call.ends_ns is not None:
             if call.ends_ns <= start_ns:
                 raise InvalidRequestError(f"the subscription must end after its start, {rfc3339(start_ns)}")
             facts.append(ContractEnd(*head[:2], call.ends_ns, call.plan))
         return facts
 
-    def _keeps_years(self, call: Subscribe, current: Phase, wanted: Phase) -> bool:
+    def _keeps_yearly_terms(self, call: Subscribe, current: Phase, wanted: Phase) -> bool:
         """Return whether a subscription with yearly terms still has them after a call."""
         if call.term is not None or not current.years_ns:
             return call.term == "year"
@@ -201,8 +201,8 @@ class Schedule:
                 overrides=current.overrides if overrides is None else overrides,
             )
             waits = self._is_downgrade(current, wanted)
-        head = self._head(group, self._due_of(when, waits=waits), call.plan)
-        facts = _option_facts(head, call.quantity, overrides, prorates=call.first_month == "prorated")
+        head = self._fact_header(group, self._resolve_due(when, waits=waits), call.plan)
+        facts = _quantity_override_facts(head, call.quantity, overrides, prorates=call.first_month == "prorated")
         kinds = tuple(fact.kind for fact in facts if fact.kind is not None)
         return [Withdrawal(*head[:3], "", kinds, only_waiting=True), *facts]
 
@@ -212,32 +212,32 @@ class Schedule:
         for group in self._affected_groups(call.plan, record, is_dated=isinstance(call.when, int)):
             if isinstance(call.when, int) or self._subscription_to(call.plan, group):
                 found[group] = [
-                    Cancellation(*self._head(group, self._due_of(call.when, waits=True), call.plan))
+                    Cancellation(*self._fact_header(group, self._resolve_due(call.when, waits=True), call.plan))
                 ]
             else:  # the plan is only scheduled
-                found[group] = [Withdrawal(*self._head(group, self.now_ns, call.plan), _CHANGE_KINDS)]
+                found[group] = [Withdrawal(*self._fact_header(group, self.now_ns, call.plan), _CHANGE_KINDS)]
         return found
 
     def withdraw(self, call: SubscriptionWithdraw) -> NewFacts:
         """Return the facts that withdraw the scheduled changes in a plan's group, or in all groups."""
         kinds = _WITHDRAWN_BY_DEFAULT if call.kind is None else (call.kind,)
         return {
-            group: [Withdrawal(*self._head(group, self.now_ns, ""), kinds)]
+            group: [Withdrawal(*self._fact_header(group, self.now_ns, ""), kinds)]
             for group in self._affected_groups(call.plan, None, is_dated=False)
         }
 
     def pause(self, call: SubscriptionPause | SubscriptionResume, record: PlanRecord | None) -> NewFacts:
         """Return the facts that pause or resume the subscription to a plan, or all subscriptions."""
-        self.check_has_terms()
+        self.require_v13_rules()
         kind = Pause if isinstance(call, SubscriptionPause) else Resumption
-        due = self._due_of(call.when, waits=False)
+        due = self._resolve_due(call.when, waits=False)
         groups = self._affected_groups(call.plan, record, is_dated=isinstance(call.when, int))
         if not groups:
             raise InvalidRequestError(
                 f"the account has no subscription{f' to {call.plan!r}' if call.plan else ''}: subscribe it "
                 "first"
             )
-        return {group: [kind(*self._head(group, due, call.plan))] for group in groups}
+        return {group: [kind(*self._fact_header(group, due, call.plan))] for group in groups}
 
     def migrate(self, step: MigrationStep, group: str) -> tuple[int, list[TimelineChange]] | None:
         """Return the account's former plan version and the changes that migrate it; None if nothing changes."""
@@ -248,16 +248,16 @@ class Schedule:
         if (first := next(covered, None)) is None:
             return None
         if self._plans[step.plan, step.version].record.plan.term != "month":
-            self.check_has_terms()
+            self.require_v13_rules()
         waits = step.when is None and self._is_downgrade(first, replace(first, version=step.version))
-        head = self._head(group, self._due_of(step.when, waits=waits), step.plan)
+        head = self._fact_header(group, self._resolve_due(step.when, waits=waits), step.plan)
         changes = self.changes({group: [Migration(*head, step.version, step.from_version)]})
         return (first.version, changes) if changes else None
 
-    def anchorings(self, anchor_ns: int, time_ns: int, *, but: str) -> NewFacts:
+    def anchoring_facts(self, anchor_ns: int, time_ns: int, *, but: str) -> NewFacts:
         """Return facts that give an anchor to each subscription that lacks one, except in the group `but`."""
         return {
-            group: [Anchoring(*self._head(group, time_ns, ""), anchor_ns)]
+            group: [Anchoring(*self._fact_header(group, time_ns, ""), anchor_ns)]
             for group, timeline in self._timelines.items()
             if group != but
             and any(not one.anchor_ns for one in (phase_at(timeline, time_ns) or NO_PLAN).subscriptions())
@@ -271,7 +271,7 @@ class Schedule:
         """Return whether the account's subscription in a group of plans has an anchor."""
         return bool(self._current_subscription(group).anchor_ns)
 
-    def has_other_product(self, group: str) -> bool:
+    def has_other_base_plan(self, group: str) -> bool:
         """Return whether the account has or will have a base plan in another group of plans."""
         return any(
             self._plans[one.plan, one.version].record.plan.kind == "base"
@@ -280,19 +280,19 @@ class Schedule:
             for one in self._current_and_scheduled(other)
         )
 
-    def instant_of(self, group: str, due: Due) -> int:
+    def effective_time(self, group: str, due: Due) -> int:
         """Return when a fact with some `due` would take effect if it were announced now."""
         if isinstance(due, int):
             return due
         timeline = self.timeline(group)
         return term_end(timeline, self.calendar, self.now_ns, of_month=due == "month_end")
 
-    def _due_of(self, when: When, *, waits: bool) -> Due:
+    def _resolve_due(self, when: When, *, waits: bool) -> Due:
         if when is None:
             return "term_end" if waits else self.now_ns
         return self.now_ns if when == "now" else when
 
-    def _head(self, group: str, due: Due, plan: str) -> _CommonFields:
+    def _fact_header(self, group: str, due: Due, plan: str) -> _CommonFields:
         """Return the common fields of a new call's facts: call number, announcement, due time and plan."""
         facts = self._ledger.subscriptions.facts_of(self._account, group)
         call = facts[-1].call + 1 if facts else len(self.timeline(group)) + 1
@@ -326,7 +326,7 @@ class Schedule:
         timeline = self.timeline(group)
         current = phase_at(timeline, self.now_ns) or NO_PLAN
         if current.trial_ends_ns and not current.trial_starts_ns:  # a trial of rules version 12
-            return [current, *suspended_by(current, timeline)]
+            return [current, *subscriptions_after_trial(current, timeline)]
         return current.subscriptions()
 
     def _current_subscription(self, group: str) -> Phase:
@@ -338,7 +338,7 @@ class Schedule:
     def _is_downgrade(self, current: Phase, wanted: Phase) -> bool:
         return is_downgrade(current, wanted, self._plans)
 
-    def check_has_terms(self) -> None:
+    def require_v13_rules(self) -> None:
         """Raise UnavailableError unless the log has reached rules version 13."""
         if not self.has_terms:
             raise UnavailableError(
@@ -354,13 +354,13 @@ class Schedule:
         `months` are the account's new billing months, if the call changes its billing day.
         """
         calendar = self.calendar if months is None else self.calendar._replace(months=months)
-        found = self._group_changes(new, calendar, self._timelines, {})
+        found = self._timeline_changes(new, calendar, self._timelines, {})
         timelines = {
             **self._timelines,
             **{one.group: one.applied_to(self.timeline(one.group)) for one in found},
         }
-        if found and (prorated := prorated_after(timelines, min(one.from_ns for one in found))):
-            found = self._group_changes(
+        if found and (prorated := dependent_proration_starts(timelines, min(one.from_ns for one in found))):
+            found = self._timeline_changes(
                 new | {one: new.get(one, []) for one in prorated}, calendar, timelines, prorated
             )
         if len({*self._timelines, *(one.group for one in found)} - {ALL_GROUPS}) > limits.SUBSCRIPTIONS_MAX:
@@ -369,7 +369,7 @@ class Schedule:
             )
         return found
 
-    def moved_by(self, months: AccountMonths) -> list[TimelineChange]:
+    def rescheduled_changes(self, months: AccountMonths) -> list[TimelineChange]:
         """Return the changes that reschedule facts waiting for a term's end, given new billing months."""
         return self.changes(self.scheduled_groups(), months) if self.has_terms else []
 
@@ -378,28 +378,28 @@ class Schedule:
         timelines = self._timelines.items()
         return {group: [] for group, phases in timelines if phases and phases[-1].start_ns > self.now_ns}
 
-    def _group_changes(
+    def _timeline_changes(
         self, new: NewFacts, calendar: Calendar, timelines: Timelines, derived_ns: Mapping[str, int]
     ) -> list[TimelineChange]:
         """Return the changes of the groups in `new`.
 
         A group in `derived_ns` is derived again from that instant on, even without new facts.
         """
-        number, found = self._ledger.subscriptions.next_number(self._account), []
+        number, found = self._ledger.subscriptions.next_phase_number(self._account), []
         for group, facts in new.items():
             others = [one for name, one in timelines.items() if name != group]
-            context = Context(self._plans, calendar, partial(self._default_at, others))
-            change = self._group_change(group, facts, context, number, derived_ns.get(group, self.now_ns))
+            context = Context(self._plans, calendar, partial(self._default_allowance_at, others))
+            change = self._timeline_change(group, facts, context, number, derived_ns.get(group, self.now_ns))
             if change is not None:
                 number += len(change.phases)
                 found.append(change)
         return found
 
-    def _group_change(
+    def _timeline_change(
         self, group: str, new: list[Fact], context: Context, number: int, derived_ns: int
     ) -> TimelineChange | None:
         """Return how new facts change a group's timeline; None if they only repeat an earlier call."""
-        old, known = self.timeline(group), self._facts(group)
+        old, known = self.timeline(group), self._known_facts(group)
         from_ns = min([self.now_ns, *(fact.announced_ns for fact in new)])
         derivation = Derivation([*known, *new], context, old, min(from_ns, derived_ns))
         derivation.run_until(self.now_ns)
@@ -412,16 +412,16 @@ class Schedule:
                 "some"
             )
         derivation.run_until(TIME_END_NS)
-        timeline = derivation.phases if self.has_terms else as_legacy(derivation.phases, [*known, *new])
-        same = _common_length(old, timeline)
+        timeline = derivation.phases if self.has_terms else to_legacy_timeline(derivation.phases, [*known, *new])
+        same = _common_prefix_length(old, timeline)
         if same == len(old) == len(timeline):
             is_scheduled = any(one not in before for one in after) or any(one not in after for one in before)
             # A backdated fact is stored even if it changes nothing, because it may matter once an earlier
             # fact arrives.
-            is_new = not _is_repeat(known, new) if from_ns < self.now_ns else is_scheduled
+            is_new = not _repeats_last_call(known, new) if from_ns < self.now_ns else is_scheduled
             if not is_new or not self.has_terms:
                 return None
-        _check_size(
+        _check_timeline_size(
             old, timeline, len(known), ends=same < len(timeline) and not timeline[same].subscriptions()
         )
         stored = self._ledger.subscriptions.facts_of(self._account, group)
@@ -436,7 +436,7 @@ class Schedule:
             [*known[len(stored) :], *new] if self.has_terms else [],
         )
 
-    def _facts(self, group: str) -> Sequence[Fact]:
+    def _known_facts(self, group: str) -> Sequence[Fact]:
         """Return a group's stored facts.
 
         A group without any gets them from its timeline of rules version 12, or from earlier calls about all
@@ -449,7 +449,7 @@ class Schedule:
             return facts_of(timeline, self.now_ns - 1, self.calendar.month_at(self.now_ns).end_ns)
         return [replace(one, call=0) for one in subscriptions.facts_of(self._account, ALL_GROUPS)]
 
-    def _default_at(self, others: list[Timeline], uid: int, time_ns: int) -> Included | None:
+    def _default_allowance_at(self, others: list[Timeline], uid: int, time_ns: int) -> Included | None:
         """Return the default allowance at `time_ns`, if any, unless another group's plan replaces it."""
         feature_index = self._ledger.feature_index_of(uid)
         is_replaced = any(
@@ -460,7 +460,7 @@ class Schedule:
         return DefaultAllowance.of(self._ledger.versions.allowance_at(feature_index, time_ns)).included
 
 
-def _option_facts(
+def _quantity_override_facts(
     head: _CommonFields,
     quantity: int | None,
     overrides: dict[int, Allowance] | None,
@@ -472,7 +472,7 @@ def _option_facts(
     return found if overrides is None else [*found, Overrides(*head, overrides, prorates)]
 
 
-def _common_length(old: Timeline, new: Timeline) -> int:
+def _common_prefix_length(old: Timeline, new: Timeline) -> int:
     """Return the length of the common prefix of two timelines."""
     for count, (one, other) in enumerate(zip(old, new, strict=False)):
         if one is not other and _comparison_key(one) != _comparison_key(other):
@@ -484,7 +484,7 @@ def _comparison_key(phase: Phase) -> tuple[object, ...]:
     return phase.start_ns, settings_of(phase), phase.prorated, phase.ends_contract
 
 
-def _is_repeat(known: Sequence[Fact], new: list[Fact]) -> bool:
+def _repeats_last_call(known: Sequence[Fact], new: list[Fact]) -> bool:
     """Return whether the last call that was announced at the same instant stated the same facts."""
     earlier = [one for one in known if one.announced_ns == new[0].announced_ns][-len(new) :]
     return [(type(one), *astuple(one)[1:]) for one in earlier] == [
@@ -492,7 +492,7 @@ def _is_repeat(known: Sequence[Fact], new: list[Fact]) -> bool:
     ]
 
 
-def _check_size(old: Timeline, new: Timeline, fact_count: int, *, ends: bool) -> None:
+def _check_timeline_size(old: Timeline, new: Timeline, fact_count: int, *, ends: bool) -> None:
     """Raise if a timeline would grow beyond the limit of changes, unless the change ends the subscription."""
     most = limits.SUBSCRIPTION_CHANGES_MAX
     if (len(new) > max(len(old), most) or fact_count >= _FACTS_PER_CALL_MAX * most) and not ends:

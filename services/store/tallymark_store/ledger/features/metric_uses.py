@@ -39,7 +39,7 @@ class Loads(NamedTuple):
     # The loads that were applied or reverted after a period was sealed, each with its metric.
     partial: Mapping[int, tuple[Part, MetricRecord]] = {}
 
-    def spans_for(self, source: int, months: AccountMonths) -> list[int]:
+    def counted_time_ranges(self, source: int, months: AccountMonths) -> list[int]:
         """Return the ranges of event time in which a load counts for an account, as in `Part.spans`."""
         if source not in self.partial:
             return [0, TIME_END_NS] if source in self.applied else []
@@ -120,7 +120,7 @@ class FeatureMetrics:
                     deleted.add(load + 1)
         self.loads = Loads(frozenset(applied), frozenset(deleted), in_part)
 
-    def of_payload(self, schemas: SchemaTable, slots: Ints) -> PayloadEffects:
+    def payload_effects(self, schemas: SchemaTable, slots: Ints) -> PayloadEffects:
         """Return which kinds of ledger changes a payload with the metrics in `slots` can cause."""
         key = slots.tobytes()
         found = self._effects_cache.get(key)

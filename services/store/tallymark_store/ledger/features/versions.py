@@ -178,7 +178,7 @@ class Versions:
         rates = self.rates.get(metric_uid, ())
         return next((rate for rate in reversed(rates) if rate.since_ns <= time_ns), Rate(ALWAYS_NS, -1))
 
-    def rated_values(self, metric_uid: int) -> dict[str, list[str]]:
+    def values_with_own_rates(self, metric_uid: int) -> dict[str, list[str]]:
         """Return, by dimension, the values for which a metric has ever had a special rate."""
         found: dict[str, list[str]] = {}
         for _, record in self._log:
@@ -187,17 +187,17 @@ class Versions:
                     found[draw.by] = sorted({*found.get(draw.by, ()), *draw.rates})
         return found
 
-    def bounds(self, metric_uid: int) -> tuple[list[int], list[int]]:
+    def cost_change_points(self, metric_uid: int) -> tuple[list[int], list[int]]:
         """Return the sorted event times, and the offsets, at which the cost of a metric's events may change."""
         return sorted(rate.since_ns for rate in self.rates.get(metric_uid, ())), [
             offset for offset, _ in self._log
         ]
 
-    def allowances(self, feature_index: int) -> list[tuple[int, FeatureRecord]]:
+    def default_allowance_history(self, feature_index: int) -> list[tuple[int, FeatureRecord]]:
         """Return the versions of a feature that changed its default allowance, each with its start."""
         return self._records[feature_index]
 
-    def with_default(self, feature_index: int, since_ns: int, record: FeatureRecord) -> Versions:
+    def with_backdated_default(self, feature_index: int, since_ns: int, record: FeatureRecord) -> Versions:
         """Return a copy in which a feature has existed with `record`'s default allowance since `since_ns`."""
         found, earlier = copy.copy(self), [one for one in self._records[feature_index] if one[0] < since_ns]
         found._records = {**self._records, feature_index: [*earlier, (since_ns, record)]}

@@ -60,7 +60,7 @@ def grant_balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int)
         is_default = grant["every"] == EVERY_DEFAULT
         if (is_default and windows.default.amount == NOTHING) or grant["offset"] == UNUSED_OFFSET:
             continue
-        (period, amount, used, beyond, plan), past = windows.latest(grant, now_ns)
+        (period, amount, used, beyond, plan), past = windows.latest_windows(grant, now_ns)
         overage_max = int(grant["overage_max"]) if plan is None else plan.overage_max
         granted = amount
         if amount != UNLIMITED:
@@ -139,7 +139,7 @@ def feature_balance_of(
     )
 
 
-def renewal_of(found: list[Balance], now_ns: int) -> int:
+def next_usable_grant_ns(found: list[Balance], now_ns: int) -> int:
     """Return when another grant or the default allowance next becomes usable; TIME_END_NS if none does."""
     running = balances_in_force(found, now_ns)
     for change_ns in sorted(

@@ -33,7 +33,7 @@ class GrantEvents(NamedTuple):
     patterns: Rows
     pattern_of: Ints  # for each event, its index in `patterns`; -1: the event creates no grant
 
-    def run_from(self, first: int) -> int:
+    def end_of_new_grants(self, first: int) -> int:
         """Return the index of the first event from `first` on that creates no grant, or `len(events)`."""
         others = np.flatnonzero(self.pattern_of[first:] < 0)
         return first + int(others[0]) if len(others) else len(self.events)
@@ -70,14 +70,14 @@ def read_grants(
     makes = np.zeros(len(kinds), np.bool_)
     for number, kind in enumerate(kinds.tolist()):
         properties = property_set_at(data, columns, kind & 0xFFFFFFFF)
-        makes[number] = _fill_pattern(patterns[number], features[kind >> 32], properties, append_ns)
+        makes[number] = _fill_grant_template(patterns[number], features[kind >> 32], properties, append_ns)
         if adds and patterns[number]["every"] == 0:
             patterns[number]["every"] = EVERY_ADDED
         patterns[number]["feature"] = kind >> 32
     return GrantEvents(events, feature_indexes, patterns, np.where(makes[kind_of], kind_of, -1))
 
 
-def _fill_pattern(pattern: Any, record: FeatureRecord, properties: bytes, append_ns: int) -> bool:
+def _fill_grant_template(pattern: Any, record: FeatureRecord, properties: bytes, append_ns: int) -> bool:
     """Fill a grant's template from an event's properties. Return False if such an event creates no grant."""
     terms = terms_of(0, parse_properties(properties))
     if terms is None or terms.changes or (terms.overage_max and record.tracking_uids is None):

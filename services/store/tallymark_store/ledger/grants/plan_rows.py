@@ -17,7 +17,7 @@ from tallymark_store.ledger.rules.plan_grants import PlanGrant
 from tallymark_store.ledger.storage.tables import UNUSED_OFFSET, Tables
 
 
-def same_rows(before: Sequence[PlanGrant], after: Sequence[PlanGrant]) -> bool:
+def differ_only_in_steps(before: Sequence[PlanGrant], after: Sequence[PlanGrant]) -> bool:
     """Return whether two lists of plan grants differ in nothing but their steps."""
     return [one._replace(steps=[]) for one in before] == [one._replace(steps=[]) for one in after]
 
@@ -56,7 +56,7 @@ class PlanRows:
         if state.changed_ns > self._tables.side_row(first)["changed_ns"]:
             self._tables.save_grant(self._offset, first)["changed_ns"] = state.changed_ns
 
-    def follow(
+    def replace_plan_grants(
         self, before: Sequence[PlanGrant], after: Sequence[PlanGrant], from_ns: int, windows: GrantWindows
     ) -> None:
         """Replace the plan grants of one group of plans. `before` and `after` agree up to `from_ns`."""

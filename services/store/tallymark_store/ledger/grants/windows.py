@@ -26,7 +26,7 @@ from tallymark_protocol.periods.boundaries import ALL_TIME, DAY_NS, Period, day_
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.rules.plan_grants import LENGTHS, Included, PlanGrant
 from tallymark_store.ledger.rules.rollover import Carried
-from tallymark_store.ledger.rules.terms import YEAR, Calendar, Periods, matches_billing, with_remainder
+from tallymark_store.ledger.rules.terms import YEAR, Calendar, Periods, matches_billing, window_with_remainder
 from tallymark_store.ledger.storage.tables import Row, read_int128
 
 NOTHING: Final = -2  # stands for the amount of a default allowance that doesn't exist
@@ -47,7 +47,7 @@ class PlanState(NamedTuple):
     turns_ns: int  # when the next step begins; 0: never
 
 
-class Inherited(NamedTuple):
+class InheritedUsage(NamedTuple):
     """The usage, overage and rollover that a plan grant's first window takes over from earlier grants."""
 
     used: int = 0
@@ -60,7 +60,7 @@ class AccountPlans(NamedTuple):
 
     grant: Callable[[int], PlanGrant]
     carried: Callable[[int], Carried]  # returns the rollover into the window stored in the grant's row
-    inherited: Callable[[PlanGrant], Inherited]
+    inherited: Callable[[PlanGrant], InheritedUsage]
 
 
 class Window(NamedTuple):
@@ -180,11 +180,11 @@ class GrantWindows:
         subscription.
         """
         if plan.has_own_windows:
-            periods = self._periods_of(plan)
+            periods = self._plan_periods(plan)
             return (
                 periods.at(time_ns)
                 if plan.fixed_term is None
-                else with_remainder(periods, time_ns, plan.fixed_term)
+                else window_with_remainder(periods, time_ns, plan.fixed_term)
             )
         every, months = self.every_of({"every": plan.every}), self._own_months
         if every in {"day", "month"}:
@@ -192,18 +192,18 @@ class GrantWindows:
             return months.month_at(time_ns, base) if every == "month" else months.day_at(time_ns, base)
         if every is None:
             return Period(plan.earlier[0].start_ns if plan.earlier else plan.starts_ns, TIME_END_NS)
-        return self._year_at(self.years_from(plan), time_ns)
+        return self._year_at(self.yearly_anchor_ns(plan), time_ns)
 
-    def _periods_of(self, plan: PlanGrant) -> Periods:
+    def _plan_periods(self, plan: PlanGrant) -> Periods:
         if plan.key not in self._periods:
             length = LENGTHS[self.every_of({"every": plan.every})]
-            years = partial(self._year_at, self.years_from(plan)) if length == YEAR else None
+            years = partial(self._year_at, self.yearly_anchor_ns(plan)) if length == YEAR else None
             self._periods[plan.key] = Periods(
                 Calendar(self._own_months, self._zone), length, plan.cycles, years
             )
         return self._periods[plan.key]
 
-    def own_resets(self, plan: PlanGrant, until_ns: int) -> Iterator[int]:
+    def anchored_reset_times(self, plan: PlanGrant, until_ns: int) -> Iterator[int]:
         """Yield the times up to `until_ns` at which a plan grant resets; none if it follows the calendar."""
         time_ns = plan.starts_ns
         while not self._follows_calendar(plan) and time_ns < min(until_ns, plan.expires_ns):
@@ -221,7 +221,7 @@ class GrantWindows:
         is_same = matches_billing(cycle.anchor_ns, billing, is_utc=cycle.is_utc)
         return is_same and billing.from_ns <= plan.starts_ns
 
-    def years_from(self, plan: PlanGrant) -> int:
+    def yearly_anchor_ns(self, plan: PlanGrant) -> int:
         """Return the instant from which the yearly windows of a plan grant count."""
         terms = [*plan.earlier, Period(plan.starts_ns, plan.expires_ns)]
         first_ns = terms[0].start_ns
@@ -246,30 +246,30 @@ class GrantWindows:
             return bool(now_ns < grant["window_end"])
         if grant["terms"]:
             return bool(grant["terms"] == self.default.rule and now_ns < grant["window_end"])
-        return _period_of(grant) == self.default_window(now_ns)
+        return _stored_window_period(grant) == self.default_window(now_ns)
 
-    def has_same_rule(self, grant: Row) -> bool:
+    def has_same_reset_rule(self, grant: Row) -> bool:
         """Return False if a row belongs to the default allowance, and predates a change of its `every`."""
         return bool(grant["every"] != EVERY_DEFAULT or grant["terms"] in {0, self.default.rule})
 
-    def stored(self, grant: Row) -> Windows:
+    def stored_windows(self, grant: Row) -> Windows:
         """Return the windows that are stored in a grant's row."""
         stores_amount = grant["every"] != EVERY_DEFAULT or grant["terms"]
         amount = int(grant["amount"]) if stores_amount else self.default.amount
         return Windows(
-            Window(_period_of(grant), amount, read_int128(grant["used"]), read_int128(grant["beyond"])),
-            _previous_window_of(grant),
+            Window(_stored_window_period(grant), amount, read_int128(grant["used"]), read_int128(grant["beyond"])),
+            _stored_previous_window(grant),
         )
 
-    def renewed(self, grant: Row, now_ns: int) -> Windows:
+    def advanced_windows(self, grant: Row, now_ns: int) -> Windows:
         """Return a grant's windows, advanced to `now_ns`, which must not precede the window in its row."""
         if grant["every"] & EVERY_PLAN:
-            return self._renewed_plan_grant(grant, now_ns)
-        known, past = self.stored(grant)
+            return self._advanced_plan_windows(grant, now_ns)
+        known, past = self.stored_windows(grant)
         amount = self.default.amount if grant["every"] == EVERY_DEFAULT else known.amount
         if self.is_running(grant, now_ns):
             return Windows(known._replace(amount=amount), past)
-        is_same_rule = self.has_same_rule(grant)
+        is_same_rule = self.has_same_reset_rule(grant)
         has_known = is_same_rule and known.period.start_ns < known.period.end_ns <= now_ns
         starts_ns = int(grant["starts_ns"])
         # A window that was in use when the account got its billing day kept its end, so the next window
@@ -287,10 +287,10 @@ class GrantWindows:
             return Windows(present, known)
         return Windows(present, unused(present.period.start_ns - 1))
 
-    def _renewed_plan_grant(self, grant: Row, now_ns: int) -> Windows:
+    def _advanced_plan_windows(self, grant: Row, now_ns: int) -> Windows:
         """Implement `advanced_windows` for a plan grant, rolling over from each window into the next."""
         assert self._plans is not None, "the account has subscribed"
-        (known, past), key = self.stored(grant), int(grant["offset"])
+        (known, past), key = self.stored_windows(grant), int(grant["offset"])
         carried, turns_ns = self._plans.carried(key), int(grant["turns_ns"])
         if now_ns < min(known.period.end_ns, turns_ns or TIME_END_NS):
             return Windows(
@@ -310,17 +310,17 @@ class GrantWindows:
                 if has_begun
                 else None
             )
-            carried = self.carried_from(plan, known.period, carried, known.used) if has_begun else ()
+            carried = self.rollover_after(plan, known.period, carried, known.used) if has_begun else ()
             period = self.plan_window(plan, end_ns)
             if not rolls_over and period.end_ns <= now_ns:  # only the last two windows matter
                 period = self.plan_window(plan, self.plan_window(plan, now_ns).start_ns - 1)
-            inherited = Inherited()
+            inherited = InheritedUsage()
             if not has_begun and plan.may_inherit and (period.start_ns < plan.starts_ns or plan.resumes):
                 inherited = self._plans.inherited(plan) if period.start_ns <= plan.starts_ns else inherited
                 carried = inherited.carried
             period = Period(max(period.start_ns, end_ns), period.end_ns)
             if rolls_over and not inherited.used:
-                period, carried = self.skip_unused(plan, period, carried, now_ns)
+                period, carried = self.skip_unused_months(plan, period, carried, now_ns)
             known = Window(period, 0, inherited.used, inherited.beyond)
         amount = plan.amount_at(now_ns, known.period.start_ns, carried)
         return Windows(
@@ -328,19 +328,19 @@ class GrantWindows:
             past if self._tracks_usage else None,
         )
 
-    def carried_from(self, plan: PlanGrant, window: Period, carried: Carried, used: int) -> Carried:
+    def rollover_after(self, plan: PlanGrant, window: Period, carried: Carried, used: int) -> Carried:
         """Return the rollover from a plan grant's window into the next window."""
         if not plan.rolls_over:
             return ()
         if plan.has_own_windows:
-            is_cut = self._periods_of(plan).is_cut_short(window.end_ns)
+            is_cut = self._plan_periods(plan).is_cut_short(window.end_ns)
         else:
             is_cut = Calendar(self._months, self._zone).is_restart(window.end_ns)
-        return plan.carried_from(
+        return plan.rollover_after(
             window, carried, used, is_whole_month=not is_cut, is_by_expiry=window.start_ns >= self._terms_ns
         )
 
-    def skip_unused(
+    def skip_unused_months(
         self, plan: PlanGrant, window: Period, carried: Carried, time_ns: int
     ) -> tuple[Period, Carried]:
         """Skip unused months from `window` towards `time_ns`. Return a later window and the rollover into it.
@@ -358,7 +358,7 @@ class GrantWindows:
         if until_ns < window.end_ns or window != self.plan_window(plan, start_ns):
             return window, carried
         later = self.plan_window(plan, until_ns)
-        return later, plan.carried_through(
+        return later, plan.rollover_after_unused(
             window, round((later.start_ns - start_ns) / _MEAN_MONTH_NS), carried
         )
 
@@ -372,12 +372,12 @@ class GrantWindows:
         changed_ns = start_ns if has_changed else 0
         return PlanState(carried, included.overage_max, changed_ns, plan.next_step_ns(time_ns))
 
-    def latest(self, grant: Row, now_ns: int) -> Windows:
+    def latest_windows(self, grant: Row, now_ns: int) -> Windows:
         """Return a grant's windows at any instant.
 
         An expired grant stays in its last window, and a future grant is in its first window.
         """
-        return self.renewed(grant, max(min(now_ns, int(grant["expires_ns"]) - 1), int(grant["starts_ns"])))
+        return self.advanced_windows(grant, max(min(now_ns, int(grant["expires_ns"]) - 1), int(grant["starts_ns"])))
 
     def write(self, grant: Row, windows: Windows) -> None:
         """Write windows into a grant's row."""
@@ -393,11 +393,11 @@ class GrantWindows:
             grant["amount"], grant["terms"] = present.amount, self.default.rule
 
 
-def _period_of(grant: Row) -> Period:
+def _stored_window_period(grant: Row) -> Period:
     return Period(int(grant["window_start"]), int(grant["window_end"]))
 
 
-def _previous_window_of(grant: Row) -> Window | None:
+def _stored_previous_window(grant: Row) -> Window | None:
     end_ns, length = int(grant["window_start"]), int(grant["past_ns"])
     if not length:
         return None

@@ -28,7 +28,7 @@ def cap_states(ledger: LedgerState, call: CapList, feature_index: int, now_ns: i
     after = before
     if ledger.count_reservations(call.account_id, feature_index, now_ns):
         after = [_CapSnapshot(ledger, caps, call.account_id, feature_index, one, now_ns) for one in held]
-        caps.end_judging()
+        caps.undo_tentative_counts()
     code = ledger.features[feature_index].feature.code
     return [
         CapInfo(
@@ -56,10 +56,10 @@ def full_caps(ledger: LedgerState, account: int, feature_index: int, now_ns: int
     found = {
         one.cap.counts
         for one in held
-        if one.cap.amount is not None and caps.read(account, feature_index, one, now_ns)[0] >= one.cap.amount
+        if one.cap.amount is not None and caps.read_count(account, feature_index, one, now_ns)[0] >= one.cap.amount
     }
     if has_reservations:
-        caps.end_judging()
+        caps.undo_tentative_counts()
     return sorted(found)
 
 
@@ -75,7 +75,7 @@ class _CapSnapshot:
         held: EffectiveCap,
         now_ns: int,
     ) -> None:
-        self.used, self.end_ns, since_ns = caps.read(account, feature_index, held, now_ns)
+        self.used, self.end_ns, since_ns = caps.read_count(account, feature_index, held, now_ns)
         counts = caps.counts.rows if held.cap.per else caps.counts.rows[:0]
         rows: Ints = np.flatnonzero(counts["account"] == np.uint64(account))
         own = counts[rows]
@@ -96,7 +96,7 @@ def _cap_counts(
     used[after.rows.searchsorted(before.rows)] = before.counts["used"]
     chosen = np.argsort(-after.counts["used"], kind="stable")
     if call.value is not None:
-        chosen = counts.with_value(after.rows, call.value)
+        chosen = counts.positions_with_value(after.rows, call.value)
     values = []
     for at in chosen[: call.limit].tolist():
         value, (_, _, end_ns, total, *_) = counts.value_of(int(after.rows[at])) or "", after.counts[at].item()

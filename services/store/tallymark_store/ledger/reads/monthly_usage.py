@@ -25,7 +25,7 @@ _PAGE_ACCOUNTS_MIN: Final = 4
 _MONTH_SHIFT_NS_MAX: Final = 35 * DAY_NS + MARGIN_NS
 
 
-def starts_of(ledger: LedgerState, feature_index: int, spec: PeriodSpec, now_ns: int) -> Period:
+def month_start_range(ledger: LedgerState, feature_index: int, spec: PeriodSpec, now_ns: int) -> Period:
     """Return a range that contains the start of every account's billing months that `spec` selects."""
     common = NO_BILLINGS.named(spec, now_ns, ledger.features[feature_index].zone)
     if not common:
@@ -44,19 +44,19 @@ def months_of_account(
     for month in ledger.billings.months_of(account).named(spec, now_ns, ledger.features[feature_index].zone):
         found = ended.month_at(account, feature_index, month.start_ns)
         rows.append(
-            _row_of(account, Month(month.start_ns, month.end_ns, 0, 0, 0) if found is None else found[1])
+            _to_month_row(account, Month(month.start_ns, month.end_ns, 0, 0, 0) if found is None else found[1])
         )
     return MonthsPage(rows)
 
 
-def page_accounts(starts: Period) -> int:
+def accounts_per_page(starts: Period) -> int:
     """Return how many accounts fit on a page of `months_with_usage`, if its months start in `starts`."""
     return max(
         _PAGE_ROWS // max((starts.end_ns - starts.start_ns) // _MONTH_SHIFT_NS_MAX - 2, 1), _PAGE_ACCOUNTS_MIN
     )
 
 
-def users_of(ended: EndedMonths, feature_index: int, starts: Period, after: int, count: int) -> list[int]:
+def accounts_with_usage(ended: EndedMonths, feature_index: int, starts: Period, after: int, count: int) -> list[int]:
     """Return the first `count` accounts above `after` that may have usage in a month starting in `starts`."""
     months = ended.ledger.tables.months
     is_near = (starts.start_ns <= months["start_ns"]) & (months["start_ns"] < starts.end_ns)
@@ -75,10 +75,10 @@ def months_with_usage(
     Months without usage are left out. The cursor is the number of the page's first account.
     """
     ledger, rows = ended.ledger, []
-    zone, starts = ledger.features[feature_index].zone, starts_of(ledger, feature_index, spec, now_ns)
+    zone, starts = ledger.features[feature_index].zone, month_start_range(ledger, feature_index, spec, now_ns)
     common = {month.start_ns for month in NO_BILLINGS.named(spec, now_ns, zone)}
-    count, shed_months = page_accounts(starts), ended.shed_months(starts)
-    accounts = users_of(ended, feature_index, starts, cursor - 1, count + 1)
+    count, shed_months = accounts_per_page(starts), ended.shed_months(starts)
+    accounts = accounts_with_usage(ended, feature_index, starts, cursor - 1, count + 1)
     for account in accounts[:count]:
         own = ledger.billings.months_of(account)
         for month in ended.sealed_months(account, feature_index, shed_months):
@@ -89,7 +89,7 @@ def months_with_usage(
                 is_near = starts.start_ns <= period.start_ns < starts.end_ns
                 is_selected = is_near and period in own.named(spec, now_ns, zone, near=period)
             if is_selected:
-                rows.append(_row_of(account, month))
+                rows.append(_to_month_row(account, month))
     return MonthsPage(rows, accounts[count] if len(accounts) > count else -1)
 
 
@@ -115,5 +115,5 @@ def billed_months(
     return MonthsPage(rows, cursor + _PAGE_ROWS if cursor + _PAGE_ROWS < billings.count else -1)
 
 
-def _row_of(account: int, month: Month) -> MonthRow:
+def _to_month_row(account: int, month: Month) -> MonthRow:
     return MonthRow(account, month.start_ns, month.end_ns, *month.figures[:2])

@@ -27,7 +27,7 @@ from tallymark_store.ledger.recount.replay_state import ReplayGrant, is_payable
 from tallymark_store.ledger.rules.phases import NO_PLAN, phase_at
 from tallymark_store.ledger.storage.tables import DEFAULT_OFFSET
 
-_Figures = list[int]  # three amounts: included usage, overage, and the overage under a hard limit
+_UsageSums = list[int]  # three amounts: included usage, overage, and the overage under a hard limit
 
 
 class PlanUsage:
@@ -49,34 +49,34 @@ class PlanUsage:
         found = [replace(line, features=[]) for line in plans]
         for feature_index, month in months:
             if self._ledger.is_recounted(feature_index):
-                for line, part in self._split_month(found, feature_index, month):
+                for line, part in self._split_month_by_line(found, feature_index, month):
                     assert line.features is not None, "each line has got a list"
                     line.features.append(part)
         return found
 
-    def _split_month(
+    def _split_month_by_line(
         self, plans: list[PlanLine], feature_index: int, month: FeatureLine
     ) -> list[tuple[PlanLine, FeatureLine]]:
         """Return the plan lines that have a part of a month's usage, each with its part.
 
         Of three methods, the cheapest that gives the exact result is used.
         """
-        candidates = [line for line in plans if self._may_include(line, feature_index)]
+        candidates = [line for line in plans if self._may_include_feature(line, feature_index)]
         if not candidates:
             return []
-        if self._has_only_plans(feature_index, month):
+        if self._has_only_plan_grants(feature_index, month):
             if len(candidates) == 1 and self._covers_whole_month(candidates[0], feature_index, month):
                 return [(candidates[0], month)]
-            if (figures := self._figures_from_rows(candidates, feature_index, month)) is not None:
-                return _as_parts(candidates, month, figures)
-        return _as_parts(
-            plans, month, self._figures_from_replay(plans, feature_index, month, plans.index(candidates[-1]))
+            if (figures := self._usage_from_rows(candidates, feature_index, month)) is not None:
+                return _pair_lines_with_usage(candidates, month, figures)
+        return _pair_lines_with_usage(
+            plans, month, self._usage_from_replay(plans, feature_index, month, plans.index(candidates[-1]))
         )
 
-    def _may_include(self, line: PlanLine, feature_index: int) -> bool:
+    def _may_include_feature(self, line: PlanLine, feature_index: int) -> bool:
         ledger = self._ledger
         if line.is_default:
-            return any(record.plan is not None for _, record in ledger.versions.allowances(feature_index))
+            return any(record.plan is not None for _, record in ledger.versions.default_allowance_history(feature_index))
         uid = ledger.features[feature_index].uid
         return uid in ledger.subscriptions.plans[line.plan, line.version].allowances or any(
             uid in phase.overrides
@@ -86,7 +86,7 @@ class PlanUsage:
 
     # ------------------------------------------------------------ one plan at a time
 
-    def _has_only_plans(self, feature_index: int, month: FeatureLine) -> bool:
+    def _has_only_plan_grants(self, feature_index: int, month: FeatureLine) -> bool:
         """Return whether a month involves no opening balance, no reservation, and only plan grants."""
         ledger = self._ledger
         if self._is_in_opening_balance(feature_index, month):
@@ -115,7 +115,7 @@ class PlanUsage:
     def _covers_whole_month(self, line: PlanLine, feature_index: int, month: FeatureLine) -> bool:
         """Return whether one line's allowance was the account's base allowance for the whole month."""
         if line.start_ns <= month.start_ns and month.end_ns <= line.end_ns:
-            return self._is_base(line, feature_index)
+            return self._is_base_for_feature(line, feature_index)
         if not line.is_default or self._ledger.subscriptions.of(self._account):
             return False
         first, last = (
@@ -124,31 +124,31 @@ class PlanUsage:
         )
         return first is last and first.plan is not None
 
-    def _figures_from_rows(
+    def _usage_from_rows(
         self, plans: list[PlanLine], feature_index: int, month: FeatureLine
-    ) -> list[_Figures] | None:
+    ) -> list[_UsageSums] | None:
         """Return the usage of consecutive base plans from the usage rows; None if a replay is needed."""
         ledger, found = self._ledger, [[0, 0, 0] for _ in plans]
         if any(one.end_ns > later.start_ns for one, later in pairwise(plans)) or not all(
-            self._is_base(line, feature_index) for line in plans
+            self._is_base_for_feature(line, feature_index) for line in plans
         ):
             return None
         if ledger.is_stale(self._account, feature_index):
             return None
         starts = [line.start_ns for line in plans]
-        for row in self._ended.rows_in(self._account, feature_index, Period(month.start_ns, month.end_ns)):
+        for row in self._ended.usage_rows_in_month(self._account, feature_index, Period(month.start_ns, month.end_ns)):
             at = bisect_right(starts, row.start_ns) - 1
             if at < 0 or row.start_ns >= plans[at].end_ns or plans[at].is_default:
-                at = self._default_line(plans, feature_index, row.start_ns)
+                at = self._default_line_index(plans, feature_index, row.start_ns)
             elif row.last_ns >= plans[at].end_ns:
                 return None
             if at < 0 or row.source != OWN_EVENTS:
                 return None
             for column, amount in enumerate((row.cost - row.over, row.over, row.withheld)):
                 found[at][column] += amount
-        return found if tuple(map(sum, zip(*found, strict=True))) == _totals(month) else None
+        return found if tuple(map(sum, zip(*found, strict=True))) == _month_totals(month) else None
 
-    def _is_base(self, line: PlanLine, feature_index: int) -> bool:
+    def _is_base_for_feature(self, line: PlanLine, feature_index: int) -> bool:
         """Return whether a line's plan includes a feature, and is a base plan or the default plan."""
         ledger = self._ledger
         if line.is_default:
@@ -158,9 +158,9 @@ class PlanUsage:
 
     # ------------------------------------------------------------ any bill
 
-    def _figures_from_replay(
+    def _usage_from_replay(
         self, plans: list[PlanLine], feature_index: int, month: FeatureLine, last: int
-    ) -> list[_Figures]:
+    ) -> list[_UsageSums]:
         """Replay a month, and return the usage of each line, followed by that of the remainder.
 
         `last` is the index of the last line that may include the feature.
@@ -171,20 +171,20 @@ class PlanUsage:
             self._ended, self._account, feature_index, Period(month.start_ns, month.end_ns)
         ):
             for grant, amount in use.covered:
-                found[self._line_of(plans, feature_index, grant, use.time_ns)][0] += amount
+                found[self._line_for_grant(plans, feature_index, grant, use.time_ns)][0] += amount
             if use.over:
-                figures = found[self._line_of_overage(plans, feature_index, use)]
+                figures = found[self._line_for_overage(plans, feature_index, use)]
                 figures[1] += use.over
                 figures[2] += use.hard
         _fit_to_totals(
-            found, _totals(month), -1 if self._is_in_opening_balance(feature_index, month) else last
+            found, _month_totals(month), -1 if self._is_in_opening_balance(feature_index, month) else last
         )
         return found
 
-    def _line_of(self, plans: list[PlanLine], feature_index: int, grant: ReplayGrant, time_ns: int) -> int:
+    def _line_for_grant(self, plans: list[PlanLine], feature_index: int, grant: ReplayGrant, time_ns: int) -> int:
         """Return the index of the line to which a grant belongs at `time_ns`; -1 for the remainder."""
         if grant.plan is None:
-            return self._default_line(plans, feature_index, time_ns) if grant.offset == DEFAULT_OFFSET else -1
+            return self._default_line_index(plans, feature_index, time_ns) if grant.offset == DEFAULT_OFFSET else -1
         # A settled reservation can draw on a grant that has ended.
         time_ns = min(time_ns, grant.plan.expires_ns - 1)
         timeline = self._ledger.subscriptions.of(self._account)[grant.plan.group]
@@ -196,21 +196,21 @@ class PlanUsage:
                 return number
         return -1
 
-    def _default_line(self, plans: list[PlanLine], feature_index: int, time_ns: int) -> int:
+    def _default_line_index(self, plans: list[PlanLine], feature_index: int, time_ns: int) -> int:
         """Return the index of the line that gets the default allowance's usage at `time_ns`; -1 for none.
 
         That is the first default line in the unbroken stretch of time in which this allowance applies. The
         stretch continues under a plan that lacks the feature, and into a version of the default plan with the
         same allowance, because no usage row ends at such a change.
         """
-        versions = self._ledger.versions.allowances(feature_index)
+        versions = self._ledger.versions.default_allowance_history(feature_index)
         following = bisect_right(versions, time_ns, key=itemgetter(0))
         since_ns, record = versions[following - 1]
         if record.plan is None:
             return -1
         until_ns = versions[following][0] if following < len(versions) else TIME_END_NS
         for line in plans:
-            if not line.is_default and self._is_base(line, feature_index):
+            if not line.is_default and self._is_base_for_feature(line, feature_index):
                 if line.end_ns <= time_ns:
                     since_ns = max(since_ns, line.end_ns)
                 elif line.start_ns > time_ns:
@@ -220,7 +220,7 @@ class PlanUsage:
                 return number
         return -1
 
-    def _line_of_overage(self, plans: list[PlanLine], feature_index: int, use: IntervalUsage) -> int:
+    def _line_for_overage(self, plans: list[PlanLine], feature_index: int, use: IntervalUsage) -> int:
         """Return the index of the line that gets an interval's overage.
 
         The order of preference is: a soft limit, a grant with a plan line, a base plan, the first group by
@@ -228,15 +228,15 @@ class PlanUsage:
         """
         ranked = []
         for grant in use.in_force:
-            number = self._line_of(plans, feature_index, grant, use.time_ns)
+            number = self._line_for_grant(plans, feature_index, grant, use.time_ns)
             is_hard = not is_payable([grant], use.time_ns)
             group = "" if grant.plan is None else grant.plan.group
             ranked.append((is_hard, number < 0, not replaces_default(grant.every), group, number))
         return min(ranked)[-1] if ranked else -1
 
 
-def _as_parts(
-    plans: list[PlanLine], month: FeatureLine, figures: list[_Figures]
+def _pair_lines_with_usage(
+    plans: list[PlanLine], month: FeatureLine, figures: list[_UsageSums]
 ) -> list[tuple[PlanLine, FeatureLine]]:
     return [
         (line, replace(month, included=int128.to_bytes(included), over=int128.to_bytes(over), hard=hard))
@@ -245,11 +245,11 @@ def _as_parts(
     ]
 
 
-def _totals(month: FeatureLine) -> tuple[int, int, int]:
+def _month_totals(month: FeatureLine) -> tuple[int, int, int]:
     return int128.from_bytes(month.included), int128.from_bytes(month.over), month.hard
 
 
-def _fit_to_totals(parts: list[_Figures], totals: tuple[int, int, int], last: int) -> None:
+def _fit_to_totals(parts: list[_UsageSums], totals: tuple[int, int, int], last: int) -> None:
     """Adjust the parts so that they add up to a month's totals.
 
     The totals differ from a replay's if the month is sealed or a recount is due. An excess is taken from the

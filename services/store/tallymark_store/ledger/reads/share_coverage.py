@@ -47,11 +47,11 @@ def _covers_reservations(ledger: Ledger, account: int, feature_index: int, now_n
         balance.held > 0
         and has_enough
         and allows_shares(one.cap for one in held)
-        and not _may_outlast_amount(ledger, account, feature_index, now_ns)
+        and not _share_may_outlast_window(ledger, account, feature_index, now_ns)
     )
 
 
-def _may_outlast_amount(ledger: Ledger, account: int, feature_index: int, now_ns: int) -> bool:
+def _share_may_outlast_window(ledger: Ledger, account: int, feature_index: int, now_ns: int) -> bool:
     """Return whether a share that is still usable may have been reserved from a window that has ended.
 
     Takes from such a share would draw on the new window, in which the share holds nothing.

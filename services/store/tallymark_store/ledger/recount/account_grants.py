@@ -33,7 +33,7 @@ from tallymark_store.ledger.storage.tables import DEFAULT_OFFSET, Row, Rows, gra
 _start_of: Final = attrgetter("start_ns")
 
 
-def _saved(counter: WindowCounter) -> SavedCounter:
+def _encode_counter(counter: WindowCounter) -> SavedCounter:
     used = pack_int128(counter.used)
     beyond = pack_int128(counter.beyond)
     inherited = pack_int128(counter.inherited)
@@ -49,7 +49,7 @@ def _saved(counter: WindowCounter) -> SavedCounter:
     )
 
 
-def _restored_counter(saved: SavedCounter) -> WindowCounter:
+def _decode_counter(saved: SavedCounter) -> WindowCounter:
     start_ns, end_ns, used, beyond, amount, is_remembered, carried, inherited = saved
     return WindowCounter(
         start_ns,
@@ -83,7 +83,7 @@ class AccountGrants:
         self._calendar = Calendar(self._months, ledger.features[feature_index].zone)
         self._windows = GrantWindows(ledger.features[feature_index], self._months, terms_ns=ledger.terms_ns)
         self._recount_start = ledger.versions.recount_starts[feature_index]
-        self.all = [*self._created_grants(), *self._plan_grants(), self._default_allowance()]
+        self.all = [*self._grants_from_events(), *self._plan_grants(), self._default_allowance()]
         self._by_offset = {grant.offset: grant for grant in self.all}
         resumed = (self._by_offset[one.plan.resumes] for one in self.all if one.plan and one.plan.resumes)
         # A stack of the suspended grants whose first window has no counter yet. The earliest is on top.
@@ -106,14 +106,14 @@ class AccountGrants:
                 instants.update(self.load_spans(load))
         self.instants = sorted(instants.union(ledger.settled_instants(account, feature_index)))
         grants, self.opening_months = ledger.opening_balances.of(account, feature_index)
-        self._opened = self._open_counters(grants)
+        self._opened = self._create_initial_counters(grants)
         # Maps a grant's offset to the counters that the grant has before any replay.
         self._initial_counters = {
-            one.offset: list(map(_saved, one.counters)) for one in self.all if one.counters
+            one.offset: list(map(_encode_counter, one.counters)) for one in self.all if one.counters
         }
         self._first_rule = self.all[-1].rule
 
-    def _created_grants(self) -> Iterator[ReplayGrant]:
+    def _grants_from_events(self) -> Iterator[ReplayGrant]:
         tables = self._ledger.tables
         former = self._ledger.notes.former_terms(self.account, self.feature_index)
         for row in tables.chain(self.account, self.feature_index):
@@ -136,7 +136,7 @@ class AccountGrants:
             )
 
     def _default_allowance(self) -> ReplayGrant:
-        versions = self._ledger.versions.allowances(self.feature_index)
+        versions = self._ledger.versions.default_allowance_history(self.feature_index)
         ends = [*(since_ns for since_ns, _ in versions[1:]), TIME_END_NS]
         defaults = [GrantWindows(record).default for _, record in versions]
         terms = [Terms(default.amount, default.overage_max, TIME_END_NS) for default in defaults]
@@ -144,7 +144,7 @@ class AccountGrants:
             DEFAULT_OFFSET, EVERY_DEFAULT, 0, list(zip(ends, terms, strict=True)), rule=defaults[0].rule
         )
 
-    def _open_counters(self, opening_grants: Rows) -> set[int]:
+    def _create_initial_counters(self, opening_grants: Rows) -> set[int]:
         """Create the counters that exist before any replay: those of the opening balance, and kept windows.
 
         Return the offsets of the grants that are in the opening balance.
@@ -155,7 +155,7 @@ class AccountGrants:
         for row in opening_grants[opening_grants["every"] & EVERY_PLAN == 0]:
             grant = by_offset[grant_offset(row)]
             opened.add(grant.offset)
-            grant.counters += opening_counters(row, grant.starts_ns, first, partial(self._period_at, grant))
+            grant.counters += opening_counters(row, grant.starts_ns, first, partial(self._window_period_at, grant))
         for note in self._ledger.notes.of(self.account, self.feature_index, KeptWindow):
             # The ledger of a what-if query may lack a plan grant.
             counters = by_offset[note.grant].counters if note.grant in by_offset else []
@@ -181,15 +181,15 @@ class AccountGrants:
             return self._windows
         return GrantWindows(self._ledger.versions.allowance_at(self.feature_index, time_ns), self._months)
 
-    def _period_at(self, grant: ReplayGrant, time_ns: int) -> Period:
+    def _window_period_at(self, grant: ReplayGrant, time_ns: int) -> Period:
         row: Row = {"every": grant.every, "starts_ns": grant.starts_ns}
         return self._windows_at(grant, time_ns).window_at(row, time_ns)
 
     def in_force(self, time_ns: int) -> list[ReplayGrant]:
         """Return the grants on which an event at `time_ns` can draw."""
         *grants, default = self.all
-        found = [one for one in grants if one.starts_ns <= time_ns < one.at(time_ns).expires_ns]
-        if not any(replaces_default(one.every) for one in found) and default.at(time_ns).amount != NOTHING:
+        found = [one for one in grants if one.starts_ns <= time_ns < one.terms_at(time_ns).expires_ns]
+        if not any(replaces_default(one.every) for one in found) and default.terms_at(time_ns).amount != NOTHING:
             found.append(default)
         return found
 
@@ -216,8 +216,8 @@ class AccountGrants:
             if known.start_ns <= time_ns < known.end_ns:
                 return known
         if grant.plan is not None:
-            return self._plan_counter(grant, grant.plan, time_ns)
-        period = self._period_at(grant, time_ns)
+            return self._create_plan_counter(grant, grant.plan, time_ns)
+        period = self._window_period_at(grant, time_ns)
         floors = []
         if self._months.billings:
             floors = (
@@ -231,7 +231,7 @@ class AccountGrants:
         grant.add(made)
         return made
 
-    def _plan_counter(self, grant: ReplayGrant, plan: PlanGrant, time_ns: int) -> WindowCounter:
+    def _create_plan_counter(self, grant: ReplayGrant, plan: PlanGrant, time_ns: int) -> WindowCounter:
         """Create the counter of a plan grant's window that contains `time_ns`.
 
         With a rollover, the earlier windows are created first, except for unused months that can be skipped.
@@ -244,23 +244,23 @@ class AccountGrants:
             )
             made = WindowCounter(max(period.start_ns, plan.starts_ns), period.end_ns)
             if last is not None:
-                made.carried = self._windows.carried_from(
+                made.carried = self._windows.rollover_after(
                     plan, Period(last.start_ns, last.end_ns), last.carried, last.used
                 )
             if plan.resumes and period.start_ns <= plan.starts_ns:
-                self._resume(made, plan, period)
+                self._carry_over_suspended(made, plan, period)
             elif period.start_ns < plan.starts_ns:
                 made.used = made.inherited = (
                     self._inherited_usage(plan, period.start_ns) if plan.may_inherit else 0
                 )
             elif rolls_over:
-                period, carried = self._windows.skip_unused(plan, period, made.carried, time_ns)
+                period, carried = self._windows.skip_unused_months(plan, period, made.carried, time_ns)
                 made = WindowCounter(period.start_ns, period.end_ns, carried=carried)
             grant.add(made)
             if time_ns < made.end_ns:
                 return made
 
-    def _resume(self, first: WindowCounter, plan: PlanGrant, period: Period) -> None:
+    def _carry_over_suspended(self, first: WindowCounter, plan: PlanGrant, period: Period) -> None:
         """Carry the usage or the rollover of a suspended grant into the first window of its resuming grant.
 
         Windows that lie within the suspension neither add to the rollover nor age it.
@@ -276,7 +276,7 @@ class AccountGrants:
             first.beyond, first.carried = window.beyond, window.carried
         else:
             ended = Period(window.start_ns, window.end_ns)
-            first.carried = self._windows.carried_from(suspended, ended, window.carried, window.used)
+            first.carried = self._windows.rollover_after(suspended, ended, window.carried, window.used)
 
     def plan_state(self, plan: PlanGrant, counter: WindowCounter, time_ns: int) -> PlanState:
         """Return the `PlanState` of a plan grant at `time_ns`, which lies in the counter's window."""
@@ -307,13 +307,13 @@ class AccountGrants:
             if one.start_ns >= since_ns
         )
 
-    def has_rule_at(self, grant: ReplayGrant, time_ns: int) -> bool:
+    def has_reset_rule_at(self, grant: ReplayGrant, time_ns: int) -> bool:
         """Return False for the default allowance if its `every` at `time_ns` isn't that of its counters."""
         return grant.offset != DEFAULT_OFFSET or grant.rule == self._windows_at(grant, time_ns).default.rule
 
     def load_spans(self, load: int) -> list[int]:
         """Return the ranges of event time in which the usage rows of a load count."""
-        return self._ledger.loads.spans_for(load, self._months)
+        return self._ledger.loads.counted_time_ranges(load, self._months)
 
     def is_deleted(self, load: int) -> bool:
         """Return whether a load was deleted, so that its usage rows can never count again."""
@@ -339,7 +339,7 @@ class AccountGrants:
 
     # ------------------------------------------------------------ starting points
 
-    def saved(self, time_ns: int) -> list[tuple[int, list[SavedCounter]]]:
+    def counters_to_save(self, time_ns: int) -> list[tuple[int, list[SavedCounter]]]:
         """Return the counters that a starting point at `time_ns` must save, by the offset of their grant.
 
         The replay must have drawn all earlier usage, and no later usage. The result has each grant's last two
@@ -358,7 +358,7 @@ class AccountGrants:
                     for one in counters[:-2]
                     if any(since_ns <= one.start_ns < until_ns for since_ns, until_ns in inherited)
                 ]
-                found.append((grant.offset, list(map(_saved, (*older, *counters[-2:])))))
+                found.append((grant.offset, list(map(_encode_counter, (*older, *counters[-2:])))))
         return found
 
     def _inherits_since(self, grant: ReplayGrant) -> int:
@@ -378,11 +378,11 @@ class AccountGrants:
             if grant is default and point.rule != self._first_rule:
                 given = ()
             later = [one for one in given if one[0] >= point.time_ns]
-            grant.counters = list(map(_restored_counter, (*later, *saved.get(grant.offset, ()))))
+            grant.counters = list(map(_decode_counter, (*later, *saved.get(grant.offset, ()))))
             grant.latest_end_ns = max((one.end_ns for one in grant.counters), default=0)
         self._suspended_unopened = [one for one in self._suspended_unopened if one.offset not in saved]
 
-    def fits(self, point: StartingPoint) -> bool:
+    def is_point_valid(self, point: StartingPoint) -> bool:
         """Return whether a starting point is still valid: nothing before it was changed retroactively."""
         return point.terms == self.digest_before(point.time_ns)
 
@@ -420,7 +420,7 @@ class AccountGrants:
 
     def _grant_digest_input(self, grant: ReplayGrant, time_ns: int) -> object:
         terms = grant.terms[: bisect_right(grant.terms, time_ns - 1, key=itemgetter(0)) + 1]
-        window = self._period_at(grant, time_ns - 1)
+        window = self._window_period_at(grant, time_ns - 1)
         return window, [(min(until_ns, time_ns), *one) for until_ns, one in terms]
 
     def _plan_digest_input(self, plan: PlanGrant, time_ns: int) -> object:

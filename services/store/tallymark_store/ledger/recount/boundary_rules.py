@@ -28,31 +28,31 @@ from tallymark_store.ledger.storage.tables import DEFAULT_OFFSET, Tables
 _INSTANT, _WINDOW, _GRANT, _DEFAULT = range(4)  # the kinds of boundary rules, as in the core's header
 
 
-def serve_boundary_rules(ledger: LedgerState, first: int) -> None:
+def supply_boundary_rules(ledger: LedgerState, first: int) -> None:
     """Give the core the boundary rules that it asked for: those of the features first, then those of a chain.
 
     `first` is the row of the chain's first grant.
     """
     boundaries = ledger.boundary_tables
     if boundaries.is_active:
-        _put_chain(ledger, first)
+        _store_chain_rules(ledger, first)
         return
     sources = ledger.tables, ledger.versions, ledger.opening_balances, ledger.notes, ledger.loads
     if any(one is not other for one, other in zip_longest(sources, boundaries.sources)):
         boundaries.sources, boundaries.kept_count = sources, 0
-        _put_features(ledger)
+        _store_feature_rules(ledger)
         boundaries.irregular_accounts = set(ledger.opening_balances.grants["account"].tolist())
-        _put_irregular_accounts(ledger)
+        _store_irregular_accounts(ledger)
     elif boundaries.kept_count < len(ledger.notes.kept_accounts):
-        _put_irregular_accounts(ledger)
+        _store_irregular_accounts(ledger)
     boundaries.activate(ledger.tables)
 
 
-def _instant(time_ns: int) -> RuleRow:
+def _instant_rule(time_ns: int) -> RuleRow:
     return _INSTANT, time_ns, time_ns, 0, 0, 0
 
 
-def _put_irregular_accounts(ledger: LedgerState) -> None:
+def _store_irregular_accounts(ledger: LedgerState) -> None:
     boundaries, kept = ledger.boundary_tables, ledger.notes.kept_accounts
     boundaries.irregular_accounts.update(kept[boundaries.kept_count :])
     boundaries.kept_count = len(kept)
@@ -60,7 +60,7 @@ def _put_irregular_accounts(ledger: LedgerState) -> None:
     ledger.tables.set_fields(irregular_accounts=accounts, irregular_account_count=len(accounts))
 
 
-def _put_features(ledger: LedgerState) -> None:
+def _store_feature_rules(ledger: LedgerState) -> None:
     boundaries = ledger.boundary_tables
     features = np.zeros((len(ledger.features), FeatureBoundaries.WORDS), np.int64)
     rules: list[RuleRow] = []
@@ -68,17 +68,17 @@ def _put_features(ledger: LedgerState) -> None:
     for feature_index, start in ledger.versions.recount_starts.items():
         boundaries.feature_zones[feature_index] = zone = _add_zone(zones, ledger.features[feature_index].zone)
         boundaries.default_rules[feature_index] = defaults = list(
-            _default_rules(ledger, feature_index, zones)
+            _default_allowance_rules(ledger, feature_index, zones)
         )
-        instants = [since_ns for since_ns, _ in ledger.versions.allowances(feature_index)[1:]]
+        instants = [since_ns for since_ns, _ in ledger.versions.default_allowance_history(feature_index)[1:]]
         if start.has_opening_balance:
             instants.append(start.append_ns)
         if 0 < ledger.terms_ns < TIME_END_NS:
             instants.append(ledger.terms_ns)
         first = len(rules)
-        rules += [*map(_instant, instants), *(rule for _, rule in defaults)]
+        rules += [*map(_instant_rule, instants), *(rule for _, rule in defaults)]
         features[feature_index] = first, len(rules), zone, 0 if start.has_opening_balance else start.append_ns
-    boundaries.put_features(ledger.tables, rules)
+    boundaries.put_feature_rules(ledger.tables, rules)
     words = [word for zone in zones for word in (len(zone.instants), *zone.instants, *zone.offsets)]
     loads = np.array(sorted(ledger.loads.partial), np.uint64)
     ledger.tables.set_fields(
@@ -96,11 +96,11 @@ def _add_zone(zones: list[ZoneTable], zone: ZoneTable) -> int:
     return sum(1 + len(one.instants) + len(one.offsets) for one in zones[: zones.index(zone)])
 
 
-def _default_rules(
+def _default_allowance_rules(
     ledger: LedgerState, feature_index: int, zones: list[ZoneTable]
 ) -> Iterator[tuple[int, RuleRow]]:
     """Yield `DefaultAllowance.rule` and a boundary rule for each version of a feature's default allowance."""
-    versions = ledger.versions.allowances(feature_index)
+    versions = ledger.versions.default_allowance_history(feature_index)
     ends = [*(since_ns for since_ns, _ in versions[1:]), TIME_END_NS]
     for (since_ns, record), end_ns in zip(versions, ends, strict=True):
         default = DefaultAllowance.of(record)
@@ -109,7 +109,7 @@ def _default_rules(
             yield default.rule, (_DEFAULT, since_ns, end_ns, EVERY_CODES[default.every], 0, zone)
 
 
-def _put_chain(ledger: LedgerState, first: int) -> None:
+def _store_chain_rules(ledger: LedgerState, first: int) -> None:
     tables = ledger.tables
     account, feature_index = tables.grants["account"].item(first), tables.grants["feature"].item(first)
     plans = ledger.plan_grants(account, feature_index).values()
@@ -117,33 +117,33 @@ def _put_chain(ledger: LedgerState, first: int) -> None:
     is_whole = bool(
         account in ledger.boundary_tables.irregular_accounts
         or ledger.loads.partial
-        or (former and _has_new_expiry(tables, account, feature_index, former))
+        or (former and _any_expiry_changed(tables, account, feature_index, former))
         or any(plan.earlier for plan in plans)
     )
     if is_whole:
-        rules = _all_rules(ledger, account, feature_index)
+        rules = _complete_chain_rules(ledger, account, feature_index)
     else:  # the rows lack only the instants at which amounts changed or reservations were settled
         instants = [0, *(step.start_ns for plan in plans for step in plan.steps[1:])]
         instants += ledger.settled_instants(account, feature_index)
-        rules = list(map(_instant, [*instants, *(one.until_ns for one in former)]))
+        rules = list(map(_instant_rule, [*instants, *(one.until_ns for one in former)]))
     if any(plan.has_own_windows for plan in plans):
         windows, rows = ledger.windows(account, feature_index), list(tables.chain(account, feature_index))
         until_ns = int(tables.grants["window_start"][rows].max()) + 1  # the rows hold the current windows
-        rules += [_instant(one) for plan in plans for one in windows.own_resets(plan, until_ns)]
-    ledger.boundary_tables.put_chain(tables, first, rules, is_whole=is_whole)
+        rules += [_instant_rule(one) for plan in plans for one in windows.anchored_reset_times(plan, until_ns)]
+    ledger.boundary_tables.put_chain_rules(tables, first, rules, is_whole=is_whole)
 
 
-def _has_new_expiry(tables: Tables, account: int, feature_index: int, former: list[FormerTerms]) -> bool:
+def _any_expiry_changed(tables: Tables, account: int, feature_index: int, former: list[FormerTerms]) -> bool:
     """Return whether the expiry of any of an account's grants has been changed."""
     offsets, ends = tables.grants["offset"], tables.grants["expires_ns"]
     expiries = {offsets.item(row): ends.item(row) for row in tables.chain(account, feature_index)}
     return any(expiries.get(one.grant) != one.expires_ns for one in former)
 
 
-def _all_rules(ledger: LedgerState, account: int, feature_index: int) -> list[RuleRow]:
+def _complete_chain_rules(ledger: LedgerState, account: int, feature_index: int) -> list[RuleRow]:
     """Return rules that describe a chain completely, without its rows or the rules of its feature."""
     grants = AccountGrants(ledger, account, feature_index)
-    found = list(map(_instant, grants.instants))
+    found = list(map(_instant_rule, grants.instants))
     for grant in grants.all:
         windows = [(_WINDOW, one.start_ns, one.end_ns, 0, 0, 0) for one in grant.counters]
         if grant.offset == DEFAULT_OFFSET:
@@ -163,7 +163,7 @@ def _grant_rules(
     zone = ledger.boundary_tables.feature_zones[feature_index]
     if grant.plan is not None and grant.every % EVERY_PLAN == EVERY_CODES["year"]:
         months = ledger.billings.months_of(account)
-        anchor_ns = GrantWindows(ledger.features[feature_index], months).years_from(grant.plan)
+        anchor_ns = GrantWindows(ledger.features[feature_index], months).yearly_anchor_ns(grant.plan)
     for until_ns, terms in grant.terms:
         if since_ns < (end_ns := min(until_ns, terms.expires_ns)):
             yield _GRANT, since_ns, end_ns, grant.every, anchor_ns, zone

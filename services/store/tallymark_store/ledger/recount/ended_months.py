@@ -19,7 +19,7 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.periods.bill_periods import month_number
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_store.fold.month_records import MonthRecords, RecordKind
-from tallymark_store.ledger.notes import SealedMonth, Settled
+from tallymark_store.ledger.notes import SealedMonth, LateSettlement
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.starting_points import (
     PackedInt128,
@@ -61,7 +61,7 @@ class EndedMonth(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
     start: StartingPoint | None = None
     saved_rows: list[SavedRow] = []
     saved_months: list[SavedMonth] = []
-    notes: list[SealedMonth | Settled] = []
+    notes: list[SealedMonth | LateSettlement] = []
 
     @classmethod
     def of(
@@ -70,7 +70,7 @@ class EndedMonth(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
         start: StartingPoint,
         rows: Iterable[UsageRow],
         months: Iterable[Month],
-        notes: Iterable[SealedMonth | Settled],
+        notes: Iterable[SealedMonth | LateSettlement],
     ) -> EndedMonth:
         """Build a month record from decoded rows, months and notes."""
         saved_rows = [
@@ -107,7 +107,7 @@ encode_ended_month: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(EndedMonth).decode
 
 
-def record_month(end_ns: int) -> int:
+def shed_record_month(end_ns: int) -> int:
     """Return the UTC month whose month record holds a billing month that ends at `end_ns`."""
     return month_number(end_ns - 1)
 
@@ -173,7 +173,7 @@ class EndedMonths(NamedTuple):
         sources.append(sorted(account for month, account in unfolded if account > after and month in months))
         return (account for account, _ in groupby(heapq.merge(*sources)))
 
-    def _record_at(self, account: int, feature_index: int, time_ns: int) -> EndedMonth | None:
+    def _shed_record_at(self, account: int, feature_index: int, time_ns: int) -> EndedMonth | None:
         """Return the month record with the billing month that contains `time_ns`; None if it isn't shed.
 
         A shed month without usage gives an empty record.
@@ -184,12 +184,12 @@ class EndedMonths(NamedTuple):
             or ledger.shed.of(account, feature_index).point.time_ns <= time_ns
         ):
             return None
-        month = record_month(ledger.month_of(account, feature_index, max(time_ns, 0)).end_ns)
+        month = shed_record_month(ledger.month_of(account, feature_index, max(time_ns, 0)).end_ns)
         return self.record(account, feature_index, month) or EndedMonth(feature_index)
 
     def month_at(self, account: int, feature_index: int, time_ns: int) -> tuple[Month, Month] | None:
         """Return the current and the sealed usage of the billing month at `time_ns`; None without usage."""
-        if (record := self._record_at(account, feature_index, time_ns)) is not None:
+        if (record := self._shed_record_at(account, feature_index, time_ns)) is not None:
             month = next((one for one in record.months if one.start_ns <= time_ns < one.end_ns), None)
             return None if month is None else (month, as_sealed(month, record.notes))
         tables = self.ledger.tables
@@ -213,9 +213,9 @@ class EndedMonths(NamedTuple):
         found += [as_sealed(Month(*one), notes) for one in ledger.months_of(first) if one[1] > shed_ns]
         return sorted(found)
 
-    def rows_in(self, account: int, feature_index: int, month: Period) -> list[UsageRow]:
+    def usage_rows_in_month(self, account: int, feature_index: int, month: Period) -> list[UsageRow]:
         """Return the usage rows of a billing month. The account must have a chain for the feature."""
-        if (record := self._record_at(account, feature_index, month.start_ns)) is not None:
+        if (record := self._shed_record_at(account, feature_index, month.start_ns)) is not None:
             return [row for row in record.rows if month.start_ns <= row.start_ns < month.end_ns]
         tables = self.ledger.tables
         usages = tables.usages

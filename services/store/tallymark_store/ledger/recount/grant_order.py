@@ -11,7 +11,7 @@ from tallymark_store.ledger.rules.draw_order import (
     Candidate,
     Rank,
     Tranche,
-    seniorities,
+    plan_seniorities,
     split_cost,
     tranches_of,
 )
@@ -33,13 +33,13 @@ class GrantOrder:
     ) -> None:
         self._terms_ns = ledger.terms_ns
         self._months, self._zone = ledger.billings.months_of(account), ledger.features[feature_index].zone
-        self.seniorities = seniorities(plans)
+        self.seniorities = plan_seniorities(plans)
 
     def rank(self, grant: ReplayGrant, counter: WindowCounter, time_ns: int) -> Rank:
         """Return the rank of a grant in its window."""
         is_ordered = grant.plan is not None and counter.start_ns >= self._terms_ns
         seniority = self.seniorities[grant.offset] if is_ordered else grant.starts_ns
-        return Rank(min(counter.end_ns, grant.at(time_ns).expires_ns), seniority, grant.offset)
+        return Rank(min(counter.end_ns, grant.terms_at(time_ns).expires_ns), seniority, grant.offset)
 
     def tranches(self, plan: PlanGrant, window: Period, carried: Carried, time_ns: int) -> list[Tranche]:
         """Return the tranches of a plan grant's window."""
@@ -76,7 +76,7 @@ class GrantOrder:
         return covered
 
 
-def serve_tranches(ledger: LedgerState, first: int, time_ns: int) -> None:
+def supply_tranches(ledger: LedgerState, first: int, time_ns: int) -> None:
     """Compute for the core the tranches of a chain's plan grants that are in force at `time_ns`.
 
     `first` is the row of the chain's first grant, and `time_ns` lies in the current windows of the rows.

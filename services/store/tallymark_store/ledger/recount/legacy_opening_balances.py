@@ -18,8 +18,8 @@ def opening_counters(
     row: Row, starts_ns: int, windows: GrantWindows, period_at: PeriodAt
 ) -> Iterator[WindowCounter]:
     """Yield counters for the previous and the current window of a grant's row in an opening balance."""
-    present, past = windows.stored(row)
-    for window in (past, present) if windows.has_same_rule(row) else ():
+    present, past = windows.stored_windows(row)
+    for window in (past, present) if windows.has_same_reset_rule(row) else ():
         if window is not None and window.period.start_ns < window.period.end_ns:
             start_ns, end_ns = window.period.start_ns, window.period.end_ns
             if not window.used + window.beyond:  # a later billing day may have cut an unused window short

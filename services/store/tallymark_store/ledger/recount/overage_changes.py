@@ -34,12 +34,12 @@ class OverageChanges:
     @property
     def over(self) -> list[tuple[int, int]]:
         """The changes of the overage, each as the time and the value of an event."""
-        return _as_events(self._over)
+        return _to_overage_events(self._over)
 
     @property
     def withheld(self) -> list[tuple[int, int]]:
         """The changes of the withheld overage, each as the time and the value of an event."""
-        return _as_events(self._withheld)
+        return _to_overage_events(self._withheld)
 
 
 def with_reported_overage(kept: Sequence[UsageRow], rows: Sequence[UsageRow]) -> list[UsageRow]:
@@ -61,7 +61,7 @@ def with_reported_overage(kept: Sequence[UsageRow], rows: Sequence[UsageRow]) ->
     return found
 
 
-def _as_events(changes: Sums[int]) -> list[tuple[int, int]]:
+def _to_overage_events(changes: Sums[int]) -> list[tuple[int, int]]:
     found = []
     for time_ns, change in sorted(changes.items()):
         whole, rest = divmod(abs(change), limits.VALUE_MAX)

@@ -26,17 +26,17 @@ from tallymark_store.ledger.records import (
     RecountedRow,
     RecountedWindow,
 )
-from tallymark_store.ledger.recount.ended_months import EndedMonths, Month, record_month
+from tallymark_store.ledger.recount.ended_months import EndedMonths, Month, shed_record_month
 from tallymark_store.ledger.recount.replay import Replayer, StartingPointMismatchError
 from tallymark_store.ledger.recount.replay_state import MonthSums, ReplayGrant, WindowCounter
 from tallymark_store.ledger.recount.shedding import (
     NO_MONTH,
-    Replayed,
+    ReplayResult,
     ReplayRange,
-    changed_times,
+    outdated_shed_range,
     months_to_load,
     replay_ranges,
-    shedding_of,
+    build_shedding,
 )
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.tables import DEFAULT_OFFSET
@@ -96,7 +96,7 @@ def recount_account(
             last_month = min(last_month, month_number(held.made_ns) - 1)
     replayer = _Recounter(ledger, account, feature_index, skips_measuring=skips_measuring)
     grants = replayer.grants
-    if (changed := replayer.changed_times(measured)) is None:
+    if (changed := replayer.outdated_shed_range(measured)) is None:
         return replayer.run(None, measured, now_ns, sealed_ns, last_month)
     if ended is None:
         raise UnreadMonthsError(months_to_load(grants, changed))
@@ -110,19 +110,19 @@ def recount_account(
 def expected_work(ledger: LedgerState, account: int, feature_index: int) -> int:
     """Estimate the `RecountResult.work` of an account's recount."""
     grants = list(ledger.tables.chain(account, feature_index))
-    return _work_of(core.count_usage_rows(ledger.tables.native, grants[0]), len(grants))
+    return _estimate_work(core.count_usage_rows(ledger.tables.native, grants[0]), len(grants))
 
 
-def _work_of(row_count: int, grant_count: int) -> int:
+def _estimate_work(row_count: int, grant_count: int) -> int:
     return (1 + row_count) * (1 + grant_count // 8)
 
 
 class _Recounter(Replayer):
     """A replay that produces an `AccountRecount`."""
 
-    def changed_times(self, measured: Sequence[UsageRow]) -> Period | None:
+    def outdated_shed_range(self, measured: Sequence[UsageRow]) -> Period | None:
         """Return the range of event time in which the shed months need a replay; None if they need none."""
-        return changed_times(self.grants, [*self._stored, *measured, *self._rows_before_feature()])
+        return outdated_shed_range(self.grants, [*self._stored, *measured, *self._pre_feature_rows()])
 
     def run(
         self,
@@ -133,11 +133,11 @@ class _Recounter(Replayer):
         last_month: int,
     ) -> RecountResult:
         """Replay the rows, and return the differences from the ledger. Raises StartingPointMismatchError."""
-        rows = self._begin(replay_range, measured)
+        rows = self._restore_start(replay_range, measured)
         stored = self._stored_months()
         if replay_range is not None or last_month != NO_MONTH:
             self._schedule_starting_points(rows, stored, max(last_month, self.grants.shed.point.month))
-        self._replay(rows)
+        self._replay_rows(rows)
         unmeasured = None
         if spans := self._unmeasured:
             unmeasured = Period(min(one.start_ns for one in spans), max(one.end_ns for one in spans))
@@ -147,8 +147,8 @@ class _Recounter(Replayer):
         )
         shedding, kept, row_count = None, self._result, max(len(self._result), len(self._stored))
         if replay_range is not None or self._point != self._range.start:
-            replayed = Replayed(self._points, self._point, sorted(self._result), months, self._notes)
-            shedding = shedding_of(self.grants, self._range, replayed)
+            replayed = ReplayResult(self._points, self._point, sorted(self._result), months, self._notes)
+            shedding = build_shedding(self.grants, self._range, replayed)
             kept = [row for row in kept if self._is_at_or_after(self._point, row.start_ns)]
             row_count = len(kept)
         all_grants, expected_end = self.grants.all, self._range.expected_end
@@ -178,7 +178,7 @@ class _Recounter(Replayer):
         )
         windows = sum(1 + len(one.carried) // 30 for grant in all_grants for one in grant.counters)
         term_count = sum(len(grant.terms) for grant in all_grants)
-        work = _work_of(len(self._stored) + len(self._shed_rows), len(all_grants)) + windows + term_count
+        work = _estimate_work(len(self._stored) + len(self._shed_rows), len(all_grants)) + windows + term_count
         return RecountResult(recount, unmeasured, work + _STARTING_POINT_WORK * len(self._points))
 
     def _schedule_starting_points(
@@ -192,7 +192,7 @@ class _Recounter(Replayer):
         for time_ns in sorted({*(row.start_ns for row in rows), *stored, *self._months}):
             if end_ns <= max(time_ns, 0) < until_ns:
                 end_ns = self.grants.month_at(max(time_ns, 0)).end_ns
-                months.add(record_month(end_ns))
+                months.add(shed_record_month(end_ns))
         self._scheduled_points = [
             (self.grants.month_at(month_bounds(month).end_ns).start_ns, month)
             for month in sorted(months, reverse=True)
@@ -204,8 +204,8 @@ class _Recounter(Replayer):
     def _recounted_grant(self, grant: ReplayGrant, now_ns: int) -> RecountedGrant | None:
         """Return a grant's current and previous window; None if its row needn't be written."""
         grants = self.grants
-        time_ns = max(min(now_ns, grant.at(now_ns).expires_ns - 1), grant.starts_ns)
-        if grant.offset == DEFAULT_OFFSET and grant.at(now_ns).amount == NOTHING:
+        time_ns = max(min(now_ns, grant.terms_at(now_ns).expires_ns - 1), grant.starts_ns)
+        if grant.offset == DEFAULT_OFFSET and grant.terms_at(now_ns).amount == NOTHING:
             return None
         # The usage that a future plan grant will inherit isn't known yet.
         if grant.plan is not None and now_ns < grant.starts_ns:
@@ -215,7 +215,7 @@ class _Recounter(Replayer):
         if (
             past is None
             and present.start_ns > grant.starts_ns
-            and grants.has_rule_at(grant, present.start_ns - 1)
+            and grants.has_reset_rule_at(grant, present.start_ns - 1)
         ):
             past = grants.counter(grant, present.start_ns - 1)
         is_unused = not any(one.used or one.beyond for one in (present, past) if one is not None)
@@ -299,7 +299,7 @@ class _Recounter(Replayer):
                 months.append(new)
             if new == stored.get(start_ns):
                 continue
-            keeps = new.end_ns < sealed_ns and start_ns not in noted and not self._is_inside_row(new.end_ns)
+            keeps = new.end_ns < sealed_ns and start_ns not in noted and not self._usage_row_straddles(new.end_ns)
             if keeps and is_shed:
                 old = stored.get(start_ns) or Month(*new[:2], 0, 0, 0)
                 self._notes.append(SealedMonth(0, self._account, self._feature_index, start_ns, *old.figures))
@@ -318,7 +318,7 @@ class _Recounter(Replayer):
         found |= {one.start_ns: one for one in changed}
         return [found[start_ns] for start_ns in sorted(found)]
 
-    def _is_inside_row(self, time_ns: int) -> bool:
+    def _usage_row_straddles(self, time_ns: int) -> bool:
         """Return whether a stored usage row has events both before and after `time_ns`.
 
         The usage of a month that ends there isn't known until the row is measured.

@@ -19,8 +19,8 @@ from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.features.versions import BEFORE_TRACKING, OWN_EVENTS, UNMEASURED
-from tallymark_store.ledger.grants.windows import GrantWindows, Inherited
-from tallymark_store.ledger.notes import SealedMonth, Settled
+from tallymark_store.ledger.grants.windows import GrantWindows, InheritedUsage
+from tallymark_store.ledger.notes import SealedMonth, LateSettlement
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.recount.grant_order import GrantOrder
@@ -65,13 +65,13 @@ class EndedCoverage(NamedTuple):
         return sum(held.amount for end_ns, held in self.ends if time_ns < end_ns)
 
 
-def renewable_windows(ledger: LedgerState, account: int, feature_index: int) -> GrantWindows:
+def windows_with_replay(ledger: LedgerState, account: int, feature_index: int) -> GrantWindows:
     """Return the chain's `GrantWindows`, set up to replay usage to find what a plan grant inherits."""
 
-    def inherited(plan: PlanGrant) -> Inherited:
+    def inherited(plan: PlanGrant) -> InheritedUsage:
         if not ledger.may_inherit(account, feature_index, plan):
-            return Inherited()
-        return Replayer(ledger, account, feature_index, skips_measuring=True).inherited_by(plan.key)
+            return InheritedUsage()
+        return Replayer(ledger, account, feature_index, skips_measuring=True).usage_inherited_by(plan.key)
 
     return ledger.windows(account, feature_index, inherited)
 
@@ -86,7 +86,7 @@ def interval_usages_of(
     replayer, replay_range = Replayer(ended.ledger, account, feature_index, skips_measuring=True), None
     if month.start_ns < replayer.grants.shed.point.time_ns:
         replay_range = next(replay_ranges(ended, replayer.grants, month))._replace(expected_end=None)
-    return replayer.uses(replay_range, month)
+    return replayer.interval_usages(replay_range, month)
 
 
 def ended_coverage_of(
@@ -110,9 +110,9 @@ def ended_coverage_of(
     until_ns = grants.interval_at(now_ns, grants.month_at(now_ns)).end_ns
     if not ends:
         return EndedCoverage(0, (), until_ns)
-    notes = [Settled(0, account, feature_index, one.made_ns, now_ns + 1, one.amount) for _, one in ends]
+    notes = [LateSettlement(0, account, feature_index, one.made_ns, now_ns + 1, one.amount) for _, one in ends]
     settled, unsettled = (
-        Replayer(ledger, account, feature_index, skips_measuring=True).available_after(
+        Replayer(ledger, account, feature_index, skips_measuring=True).balance_after_settling(
             pending, changed_ns, now_ns
         )
         for pending in (notes, [])
@@ -140,15 +140,15 @@ class Replayer:
         self._spans: dict[int, list[int]] = {OWN_EVENTS: [0, TIME_END_NS], BEFORE_TRACKING: [0, TIME_END_NS]}
         self._measured_ns = ledger.measured_ns(account, feature_index)
         self._range = ReplayRange(self.grants.shed.point, {})
-        self._notes: list[SealedMonth | Settled] = [
+        self._notes: list[SealedMonth | LateSettlement] = [
             *ledger.notes.of(account, feature_index, SealedMonth),
-            *ledger.notes.of(account, feature_index, Settled),
+            *ledger.notes.of(account, feature_index, LateSettlement),
         ]
         self._shed_rows: list[UsageRow] = []  # the usage rows of the replayed month records
         self._months: dict[int, MonthSums] = {}  # by the month's start time
         # A stack of the starting points to save, each as its time and UTC month. The earliest is on top.
         self._scheduled_points: list[tuple[int, int]] = []
-        self._points: list[tuple[StartingPoint, StartingPoint]] = []  # see `Replayed.points`
+        self._points: list[tuple[StartingPoint, StartingPoint]] = []  # see `ReplayResult.points`
         # `_last_point` is the latest starting point, and `_point` the latest one usable for a replay.
         self._last_point = self._point = self._range.start
         self._overage_changes = OverageChanges()
@@ -156,32 +156,32 @@ class Replayer:
         self._unmeasured: list[Period] = []  # the ranges of event time whose raw events are needed
         self._uses: list[IntervalUsage] = []
 
-    def inherited_by(self, key: int) -> Inherited:
+    def usage_inherited_by(self, key: int) -> InheritedUsage:
         """Replay the rows before a plan grant's start, and return what its first window inherits."""
         grant = next(one for one in self.grants.all if one.offset == key)
         self._stored = [row for row in self._stored if row.start_ns < grant.starts_ns]
-        self._replay(self._begin(None))
+        self._replay_rows(self._restore_start(None))
         first = self.grants.counter(grant, grant.starts_ns)
-        return Inherited(first.inherited, first.beyond, first.carried)
+        return InheritedUsage(first.inherited, first.beyond, first.carried)
 
-    def uses(self, replay_range: ReplayRange | None, month: Period) -> list[IntervalUsage]:
+    def interval_usages(self, replay_range: ReplayRange | None, month: Period) -> list[IntervalUsage]:
         """Replay the rows, and return the usage of each interval of `month`."""
         if (
             replay_range is not None
             and max(replay_range.records, default=NO_MONTH) < self.grants.shed.point.month
         ):
             self._stored = [row for row in self._stored if row.start_ns < month.end_ns]
-        self._replay(self._begin(replay_range))
+        self._replay_rows(self._restore_start(replay_range))
         return [use for use in self._uses if use.month_end_ns == month.end_ns]
 
-    def available_after(self, pending: Sequence[Settled], changed_ns: int, now_ns: int) -> int:
+    def balance_after_settling(self, pending: Sequence[LateSettlement], changed_ns: int, now_ns: int) -> int:
         """Replay the rows before `changed_ns` as if the `pending` settlements had happened.
 
         Return what ended windows cover of those settlements, plus what is left at `now_ns`, minus the
         overage.
         """
         self._stored = [row for row in self._stored if row.start_ns < changed_ns]
-        settled = self._replay(self._begin(None), pending)
+        settled = self._replay_rows(self._restore_start(None), pending)
         settled.draw_until(now_ns)
         available = sum(portion for _, portion in settled.covered_at(now_ns + 1)) - sum(
             use.over for use in self._uses
@@ -192,11 +192,11 @@ class Replayer:
                 available += max(amount - counter.used, 0)
         return available
 
-    def _replay(self, rows: Sequence[UsageRow], pending: Sequence[Settled] = ()) -> ReservedUsage:
+    def _replay_rows(self, rows: Sequence[UsageRow], pending: Sequence[LateSettlement] = ()) -> ReservedUsage:
         """Replay the rows, one interval at a time. `pending` are hypothetical settlements, without rows."""
         for load in {row.source for row in rows} - self._spans.keys():
             self._spans[load] = self.grants.load_spans(load)
-        notes = [note for note in self._notes if isinstance(note, Settled)]
+        notes = [note for note in self._notes if isinstance(note, LateSettlement)]
         settled = ReservedUsage(notes, pending, rows, self.grants, self._order)
         month, first = Period(0, 0), 0
         while first < len(rows):
@@ -212,7 +212,7 @@ class Replayer:
         self._make_starting_points(TIME_END_NS, settled)
         return settled
 
-    def _rows_before_feature(self) -> list[UsageRow]:
+    def _pre_feature_rows(self) -> list[UsageRow]:
         """Return a placeholder row for events older than the feature, if a backdated grant covers them."""
         applies_ns = self.grants.applies_ns
         until_ns = min(self._ledger.unmeasured_ns(self._feature_index), self._measured_ns or TIME_END_NS)
@@ -222,7 +222,7 @@ class Replayer:
 
     # ------------------------------------------------------------ starting points
 
-    def _begin(self, replay_range: ReplayRange | None, measured: Sequence[UsageRow] = ()) -> list[UsageRow]:
+    def _restore_start(self, replay_range: ReplayRange | None, measured: Sequence[UsageRow] = ()) -> list[UsageRow]:
         """Restore the starting point of `replay_range`, or else the one in memory.
 
         Return the rows from there on.
@@ -249,7 +249,7 @@ class Replayer:
                 self._months[start_ns] = MonthSums(
                     end_ns, read_int128(included), read_int128(over), prepaid=prepaid
                 )
-        if earlier := self._rows_before_feature():
+        if earlier := self._pre_feature_rows():
             self._measured_ns = max(self.grants.applies_ns, 1)
         rows = _merged_rows([*self._shed_rows, *self._stored, *measured, *earlier])
         return [row for row in rows if self._is_at_or_after(start, row.start_ns)]
@@ -267,7 +267,7 @@ class Replayer:
             # A row that has yet to be measured can't be shed, and neither can any later row.
             is_usable = not self._unmeasured and not settled.has_drawn_across(cut_ns)
             digest = grants.digest_before(cut_ns) if is_usable else None
-            point = StartingPoint(cut_ns, month, digest, grants.all[-1].rule, grants.saved(cut_ns))
+            point = StartingPoint(cut_ns, month, digest, grants.all[-1].rule, grants.counters_to_save(cut_ns))
             self._points.append((self._last_point, point))
             if expected_end is not None and month == expected_end.month:
                 if point != expected_end:
@@ -305,9 +305,9 @@ class Replayer:
                 over = self._draw_cost(in_force, time_ns, cost, month, reserved)
                 if over and time_ns >= self._ledger.terms_ns and not is_payable(in_force, time_ns):
                     withheld = over
-        self._keep_rows(rows, interval, over, withheld)
+        self._add_result_rows(rows, interval, over, withheld)
 
-    def _keep_rows(self, rows: Sequence[UsageRow], interval: Period, over: int, withheld: int) -> None:
+    def _add_result_rows(self, rows: Sequence[UsageRow], interval: Period, over: int, withheld: int) -> None:
         """Add an interval's rows to the result, and record the change of its overage."""
         loads, kept = self._ledger.loads, list[UsageRow]()
         unmeasured_count = len(self._unmeasured)
@@ -369,7 +369,7 @@ class Replayer:
         if over and windows:
             # Record the overage on one window. Prefer a recurring grant, and then a grant with a soft limit.
             _, with_overage = min(
-                windows, key=lambda one: (one[1].end_ns == TIME_END_NS, not one[0].at(time_ns).overage_max)
+                windows, key=lambda one: (one[1].end_ns == TIME_END_NS, not one[0].terms_at(time_ns).overage_max)
             )
             with_overage.beyond += over
         month.included += cost - over

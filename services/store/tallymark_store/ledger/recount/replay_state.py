@@ -49,7 +49,7 @@ class ReplayGrant(msgspec.Struct):
     plan: PlanGrant | None = None
     latest_end_ns: int = 0  # the latest end among `counters`
 
-    def at(self, time_ns: int) -> Terms:
+    def terms_at(self, time_ns: int) -> Terms:
         """Return the terms at an instant."""
         return self.terms[bisect_right(self.terms, time_ns, key=_until_of)][1]
 
@@ -62,12 +62,12 @@ class ReplayGrant(msgspec.Struct):
         """Return the amount of a window at `time_ns`, which lies in the window."""
         if self.plan is not None:
             return self.plan.amount_at(time_ns, counter.start_ns, counter.carried)
-        return self.at(time_ns).amount if counter.amount is None else counter.amount
+        return self.terms_at(time_ns).amount if counter.amount is None else counter.amount
 
 
 def is_payable(grants: Iterable[ReplayGrant], time_ns: int) -> bool:
     """Return whether overage at `time_ns` is payable: a grant in force has a soft limit, and is no trial."""
-    return any(one.at(time_ns).overage_max and not (one.plan and one.plan.is_trial) for one in grants)
+    return any(one.terms_at(time_ns).overage_max and not (one.plan and one.plan.is_trial) for one in grants)
 
 
 class MonthSums(msgspec.Struct):

@@ -19,7 +19,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.ledger.features.versions import BEFORE_TRACKING, OWN_EVENTS
-from tallymark_store.ledger.notes import SealedMonth, Settled, time_of
+from tallymark_store.ledger.notes import SealedMonth, LateSettlement, time_of
 from tallymark_store.ledger.records import Shedding
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.ended_months import (
@@ -28,7 +28,7 @@ from tallymark_store.ledger.recount.ended_months import (
     EndedMonths,
     Month,
     encode_ended_month,
-    record_month,
+    shed_record_month,
 )
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.starting_points import (
@@ -74,7 +74,7 @@ def chains_to_shed(ledger: LedgerState, last_month: int) -> list[tuple[int, int]
     return found
 
 
-def changed_times(grants: AccountGrants, rows: Iterable[UsageRow]) -> Period | None:
+def outdated_shed_range(grants: AccountGrants, rows: Iterable[UsageRow]) -> Period | None:
     """Return the range of event time in which a chain's shed months are out of date; None if they aren't.
 
     `rows` are the chain's usage rows that aren't shed, among which are those of late events.
@@ -86,7 +86,7 @@ def changed_times(grants: AccountGrants, rows: Iterable[UsageRow]) -> Period | N
     for load in grants.shed.loads:
         if load.spans != grants.load_spans(load.source):
             times += load.first_ns, load.last_ns
-    if not grants.fits(point):
+    if not grants.is_point_valid(point):
         return Period(min([point.time_ns, *times]), TIME_END_NS)
     return Period(min(times), max(times) + 1) if times else None
 
@@ -115,9 +115,9 @@ def replay_ranges(
 
     start = shed.point
     if times.start_ns < start.time_ns:
-        first = record_month(grants.month_at(max(times.start_ns, 0)).end_ns)
+        first = shed_record_month(grants.month_at(max(times.start_ns, 0)).end_ns)
         start = next((record.start for _, record in records_from(first) if record.start), start)
-    while start != ORIGIN and (times.start_ns < start.time_ns or not grants.fits(start)):
+    while start != ORIGIN and (times.start_ns < start.time_ns or not grants.is_point_valid(start)):
         earlier = ended.record(grants.account, grants.feature_index, start.month)
         if earlier is None or earlier.start is None:
             # Retention has deleted the earlier months, so this starting point has to be accepted as it is.
@@ -137,7 +137,7 @@ def replay_ranges(
     yield ReplayRange(start, records)
 
 
-class Replayed(NamedTuple):
+class ReplayResult(NamedTuple):
     """A replay's results for the months that were shed before it, or are shed by it."""
 
     # For each month record, the starting points before and after it.
@@ -145,10 +145,10 @@ class Replayed(NamedTuple):
     point: StartingPoint  # the new starting point in memory; month records after it get tombstones
     rows: Sequence[UsageRow]  # sorted by time, as are `months`
     months: Sequence[Month]
-    notes: Sequence[SealedMonth | Settled]
+    notes: Sequence[SealedMonth | LateSettlement]
 
 
-def shedding_of(grants: AccountGrants, replay_range: ReplayRange, replayed: Replayed) -> Shedding:
+def build_shedding(grants: AccountGrants, replay_range: ReplayRange, replayed: ReplayResult) -> Shedding:
     """Return a chain's new summary, and those of its month records that change."""
     point, records = replayed.point, {}
     for start, end in replayed.points:
@@ -165,7 +165,7 @@ def shedding_of(grants: AccountGrants, replay_range: ReplayRange, replayed: Repl
                 replayed.months[slice(*months)],
                 (note for note in replayed.notes if low <= time_of(note) < high),
             )
-    summary = _summary_of(grants, replayed, min(records, default=point.month + 1))
+    summary = _build_shed_summary(grants, replayed, min(records, default=point.month + 1))
     records |= {
         month: EndedMonth(grants.feature_index) for month in replay_range.records if month > point.month
     }
@@ -180,7 +180,7 @@ def shedding_of(grants: AccountGrants, replay_range: ReplayRange, replayed: Repl
     )
 
 
-def _summary_of(grants: AccountGrants, replayed: Replayed, first_month: int) -> ShedSummary:
+def _build_shed_summary(grants: AccountGrants, replayed: ReplayResult, first_month: int) -> ShedSummary:
     former, end_ns = grants.shed, replayed.point.time_ns
     rows = [row for row in replayed.rows if row.start_ns < end_ns]
     starts, lasts = [row.start_ns for row in rows[:1]], [row.last_ns for row in rows]
@@ -193,7 +193,7 @@ def _summary_of(grants: AccountGrants, replayed: Replayed, first_month: int) -> 
     for row in rows:
         if row.source not in {OWN_EVENTS, BEFORE_TRACKING}:
             ranges.setdefault(row.source, []).append(row.start_ns)
-    settled = {*former.settled, *(note.used_ns for note in replayed.notes if isinstance(note, Settled))}
+    settled = {*former.settled, *(note.used_ns for note in replayed.notes if isinstance(note, LateSettlement))}
     return ShedSummary(
         replayed.point,
         first_month,

@@ -13,7 +13,7 @@ from tallymark_store.ledger.rules.terms import (
     paid_phases,
     periods_of,
     with_cycle,
-    with_remainder,
+    window_with_remainder,
 )
 
 
@@ -33,7 +33,7 @@ def plan_month(timeline: Timeline, calendar: Calendar, now_ns: int) -> PlanMonth
         return None
     if (phase := phases[-1]).trial_starts_ns:
         trial = Period(phase.trial_starts_ns, phase.trial_ends_ns)
-        month = with_remainder(Periods(calendar, MONTH, with_cycle((), phase, MONTH)), now_ns, trial)
+        month = window_with_remainder(Periods(calendar, MONTH, with_cycle((), phase, MONTH)), now_ns, trial)
         return PlanMonth(month, -month.start_ns)
     month = _paid_month(timeline, calendar, now_ns)
     has_trial = any(one.trial_starts_ns for one in phases_from(phases, month.start_ns))
@@ -49,4 +49,4 @@ def _paid_month(timeline: Timeline, calendar: Calendar, now_ns: int) -> Period:
     end = next((phase for phase in phases_from(timeline, now_ns) if not phase.plan), None)
     if end is None or not end.is_contract_end:
         return months.at(now_ns)
-    return with_remainder(months, now_ns, Period(paid[0].start_ns, end.start_ns))
+    return window_with_remainder(months, now_ns, Period(paid[0].start_ns, end.start_ns))

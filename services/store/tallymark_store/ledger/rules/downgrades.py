@@ -6,7 +6,7 @@ from typing import Final
 
 from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_store.ledger.rules.phases import Phase
-from tallymark_store.ledger.rules.plan_grants import Included, Plans, features_of, included_by
+from tallymark_store.ledger.rules.plan_grants import Included, Plans, features_of, phase_allowance
 
 _INFINITE: Final = float("inf")
 _RESETS_PER_CENTURY: Final = {"day": 36_525, "month": 1_200, "year": 100, None: 1}
@@ -21,8 +21,8 @@ def is_downgrade(current: Phase, wanted: Phase, plans: Plans) -> bool:
         return wanted.quantity < current.quantity
     loses = current.term == "year" and wanted.term == "month"
     for uid in features_of(current, plans):
-        had, gets = (included_by(phase, plans, uid) for phase in (current, wanted))
-        sizes = [(_size_of(had), _size_of(gets)), *_cap_sizes(current, wanted, plans, uid)]
+        had, gets = (phase_allowance(phase, plans, uid) for phase in (current, wanted))
+        sizes = [(_allowance_size(had), _allowance_size(gets)), *_cap_sizes(current, wanted, plans, uid)]
         if any(after > before for before, after in sizes):
             return False
         loses |= any(after < before for before, after in sizes)
@@ -32,7 +32,7 @@ def is_downgrade(current: Phase, wanted: Phase, plans: Plans) -> bool:
 def _cap_sizes(
     current: Phase, wanted: Phase, plans: Plans, uid: int
 ) -> list[tuple[tuple[float, float], tuple[float, float]]]:
-    """Return the old and new size of each cap that both phases have, in the form of `_size_of`."""
+    """Return the old and new size of each cap that both phases have, in the form of `_allowance_size`."""
     allowances = (
         one.overrides.get(uid) or plans[one.plan, one.version].allowances.get(uid)
         for one in (current, wanted)
@@ -49,7 +49,7 @@ def _cap_sizes(
     ]
 
 
-def _size_of(included: Included | None) -> tuple[float, float]:
+def _allowance_size(included: Included | None) -> tuple[float, float]:
     """Return a sort key for an allowance: its amount per century, then its overage limit."""
     if included is None:
         return -1, -1

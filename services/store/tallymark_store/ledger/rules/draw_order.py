@@ -2,7 +2,7 @@
 
 1. The amount of a grant's window is split into **tranches** that expire at different times. Most grants have
    one tranche, which expires with the window. Units that a plan would roll over expire later (`tranches_of`).
-2. A grant's usage so far has used up its earliest tranches (`_remaining`).
+2. A grant's usage so far has used up its earliest tranches (`_unused_tranches`).
 3. Usage draws on the remaining tranches of all grants by their expiry, and then by the grants' `Rank`
    (`split_cost`).
 
@@ -20,7 +20,7 @@ from tallymark_protocol.periods.anchors import Anchor
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
-from tallymark_store.ledger.rules.rollover import FOREVER, Carried, surviving, total
+from tallymark_store.ledger.rules.rollover import FOREVER, Carried, unexpired_rollover, total
 
 
 class Tranche(NamedTuple):
@@ -34,7 +34,7 @@ class Rank(NamedTuple):
     """Breaks ties between grants whose tranches expire together. The lowest rank is drawn on first."""
 
     end_ns: int  # the end of the window, or the grant's expiry if that is earlier
-    seniority: int  # the grant's start; 0 for the default allowance; for a plan grant, see `seniorities`
+    seniority: int  # the grant's start; 0 for the default allowance; for a plan grant, see `plan_seniorities`
     offset: int  # the offset of the event that created the grant
 
 
@@ -58,7 +58,7 @@ def tranches_of(
     if amount == UNLIMITED or plan.lost_ns <= window.end_ns or not plan.rolls_over:
         return [Tranche(min(window.end_ns, plan.lost_ns), amount)]
     own = plan.amount_at(time_ns, window.start_ns, ())
-    later = surviving(carried, plan.step_at(time_ns).included.rollover, own=own)
+    later = unexpired_rollover(carried, plan.step_at(time_ns).included.rollover, own=own)
     end = Anchor.at(window.end_ns, zone)
     return [
         Tranche(window.end_ns, amount - total(later)),
@@ -72,7 +72,7 @@ def tranches_of(
     ]
 
 
-def seniorities(plans: Iterable[PlanGrant]) -> dict[int, int]:
+def plan_seniorities(plans: Iterable[PlanGrant]) -> dict[int, int]:
     """Return the `Rank.seniority` of each plan grant, by key.
 
     The default allowance comes first, then base plans, then add-ons, then other grants. Plans of one kind are
@@ -88,7 +88,7 @@ def split_cost(cost: int, candidates: Sequence[Candidate]) -> list[int]:
     tranches = [
         (tranche.expires_ns, candidate.rank, position, tranche.amount)
         for position, candidate in enumerate(candidates)
-        for tranche in _remaining(candidate)
+        for tranche in _unused_tranches(candidate)
     ]
     portions = [0] * len(candidates)
     for _, _, position, amount in sorted(tranches):
@@ -98,7 +98,7 @@ def split_cost(cost: int, candidates: Sequence[Candidate]) -> list[int]:
     return portions
 
 
-def _remaining(candidate: Candidate) -> Iterator[Tranche]:
+def _unused_tranches(candidate: Candidate) -> Iterator[Tranche]:
     """Yield a grant's tranches, less the usage so far."""
     used = candidate.used
     for tranche in candidate.tranches:

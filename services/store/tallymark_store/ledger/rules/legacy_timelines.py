@@ -72,7 +72,7 @@ def _facts_between(previous: Phase, phase: Phase, head: tuple[int, int, Due, str
         yield Overrides(*head, phase.overrides, prorates)
 
 
-def as_legacy(timeline: Timeline, facts: list[Fact]) -> Timeline:
+def to_legacy_timeline(timeline: Timeline, facts: list[Fact]) -> Timeline:
     """Return a timeline with only the fields that rules version 12 knows."""
     migrations = {(one.plan, one.version) for one in facts if isinstance(one, Migration)}
     found: list[Phase] = []
@@ -90,7 +90,7 @@ def stored_fields(timelines: Timelines) -> dict[str, list[tuple[object, ...]]]:
     return {group: [astuple(one)[:LEGACY_FIELDS] for one in phases] for group, phases in timelines.items()}
 
 
-def suspended_by(trial: Phase, timeline: Timeline) -> list[Phase]:
+def subscriptions_after_trial(trial: Phase, timeline: Timeline) -> list[Phase]:
     """Return the subscriptions that follow a trial of rules version 12, which has no `suspended` field."""
     following = phase_at(timeline, trial.trial_ends_ns) or NO_PLAN
     return following.subscriptions() if following.start_ns == trial.trial_ends_ns else []

@@ -21,7 +21,7 @@ from tallymark_protocol.model import Every, Rollover
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.rules.phases import Phase, PlanVersion, Timeline, Timelines
-from tallymark_store.ledger.rules.rollover import Carried, after_month, after_unused_months, total
+from tallymark_store.ledger.rules.rollover import Carried, rollover_after_month, rollover_after_unused_months, total
 from tallymark_store.ledger.rules.terms import MONTH, YEAR, Cycle, with_cycle
 
 Plans = Mapping[tuple[str, int], PlanVersion]
@@ -45,7 +45,7 @@ class Included(NamedTuple):
     prorated: int | None  # the prorated amount of the window in which the phase starts
 
 
-def included_by(phase: Phase, plans: Plans, uid: int) -> Included | None:
+def phase_allowance(phase: Phase, plans: Plans, uid: int) -> Included | None:
     """Return a phase's allowance of the feature with a uid; None if the phase lacks the feature."""
     if not phase.plan:
         return None
@@ -92,7 +92,7 @@ class PlanGrant(NamedTuple):
     earlier: list[Period]
     steps: list[PlanStep]  # in time order
     cycles: Sequence[Cycle] = ()  # the anchors of its windows, including those of the grant that it resumes
-    fixed_term: Period | None = None  # the span of a trial or a contract, for `with_remainder`
+    fixed_term: Period | None = None  # the span of a trial or a contract, for `window_with_remainder`
     trial_starts_ns: int = 0  # see `Phase.trial_starts_ns`
     resumes: int = 0  # the key of the suspended grant that this grant resumes; 0: none
     resumes_rollover: bool = False  # whether the resumed grant has a rollover
@@ -159,20 +159,20 @@ class PlanGrant(NamedTuple):
         amount: int = (included.amount if own is None else own) + total(carried)
         return min(amount, limits.VALUE_MAX)
 
-    def carried_from(
+    def rollover_after(
         self, window: Period, carried: Carried, used: int, *, is_whole_month: bool, is_by_expiry: bool
     ) -> Carried:
         """Return the rollover from a window into the next, under the step in effect at the window's end."""
         own = self.amount_at(window.end_ns - 1, window.start_ns, ())
         rollover = self.step_at(window.end_ns - 1).included.rollover
-        return after_month(
+        return rollover_after_month(
             carried, rollover, own=own, used=used, is_whole_month=is_whole_month, is_by_expiry=is_by_expiry
         )
 
-    def carried_through(self, first: Period, count: int, carried: Carried) -> Carried:
+    def rollover_after_unused(self, first: Period, count: int, carried: Carried) -> Carried:
         """Return the rollover after `count` whole unused months of one step, starting with `first`."""
         own = self.amount_at(first.end_ns - 1, first.start_ns, ())
-        return after_unused_months(
+        return rollover_after_unused_months(
             carried, self.step_at(first.start_ns).included.rollover, own=own, count=count
         )
 
@@ -189,29 +189,29 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, term
     # The monthly cycles of the paid subscription, tracked even while its plan lacks the feature.
     months: Sequence[Cycle] = ()
     for phase in timeline:
-        included = included_by(phase, plans, uid)
+        included = phase_allowance(phase, plans, uid)
         if included is not None and phase.trial_starts_ns:
             included = included._replace(rollover=None)
-        if last is not None and included is not None and _continues_in(found[-1], phase, included):
-            found[-1] = _with_phase(found[-1], phase, included)
+        if last is not None and included is not None and _continues_in_phase(found[-1], phase, included):
+            found[-1] = _extend_over_phase(found[-1], phase, included)
         else:
             if last is not None:
-                found[-1] = _ended_by(found[-1], phase, terms_ns)
+                found[-1] = _end_or_suspend_grant(found[-1], phase, terms_ns)
                 suspended = suspended if found[-1].is_trial else found[-1]
             if included is not None:
                 grant = _new_grant(group, phase, included, plans, found, follows_trial=follows_trial)
                 if suspended is not None and not grant.is_trial and suspended.every == grant.every:
-                    grant = _resuming(grant, suspended)
+                    grant = _as_resumption_of(grant, suspended)
                 elif included.every == "month" and not grant.is_trial:
                     grant = grant._replace(cycles=months)
-                found.append(_with_phase(grant, phase, included))
+                found.append(_extend_over_phase(grant, phase, included))
         if suspended is not None and suspended.is_suspended and phase.paid is not None:
             position = found.index(suspended)
-            suspended = found[position] = _following_anchor(suspended, phase.paid)
+            suspended = found[position] = _with_paid_anchor(suspended, phase.paid)
         if suspended is not None and (phase.paid is None or phase.paid is phase):
             # If another grant resumes the suspended grant, `_with_resumed_ends` overwrites this `lost_ns`.
             position = found.index(suspended)
-            found[position], suspended = _expired_by(suspended, phase, terms_ns), None
+            found[position], suspended = _expire_grant(suspended, phase, terms_ns), None
         months = () if phase.paid is None else with_cycle(months, phase.paid, MONTH)
         last, follows_trial = included, included is not None and bool(phase.trial_starts_ns)
     return _with_resumed_ends(found)
@@ -232,7 +232,7 @@ def _with_resumed_ends(grants: list[PlanGrant]) -> list[PlanGrant]:
     return found[::-1]
 
 
-def _continues_in(grant: PlanGrant, phase: Phase, included: Included) -> bool:
+def _continues_in_phase(grant: PlanGrant, phase: Phase, included: Included) -> bool:
     return included.every == grant.steps[-1].included.every and phase.trial_starts_ns == grant.trial_starts_ns
 
 
@@ -275,13 +275,13 @@ def _grants_of_same_trial(before: list[PlanGrant], trial_starts_ns: int) -> Iter
     return (one for one in recent if one.trial_starts_ns == trial_starts_ns)
 
 
-def _resuming(grant: PlanGrant, suspended: PlanGrant) -> PlanGrant:
+def _as_resumption_of(grant: PlanGrant, suspended: PlanGrant) -> PlanGrant:
     return grant._replace(
         cycles=suspended.cycles, resumes=suspended.key, resumes_rollover=suspended.rolls_over
     )
 
 
-def _following_anchor(suspended: PlanGrant, paid: Phase) -> PlanGrant:
+def _with_paid_anchor(suspended: PlanGrant, paid: Phase) -> PlanGrant:
     """Return a suspended grant with the paid subscription's current anchor added to its cycles.
 
     The grant's last window then ends with the subscription's, even if the anchor changes during the
@@ -293,7 +293,7 @@ def _following_anchor(suspended: PlanGrant, paid: Phase) -> PlanGrant:
     return suspended._replace(cycles=with_cycle(suspended.cycles, paid, LENGTHS[every]))
 
 
-def _with_phase(grant: PlanGrant, phase: Phase, included: Included) -> PlanGrant:
+def _extend_over_phase(grant: PlanGrant, phase: Phase, included: Included) -> PlanGrant:
     """Return a grant extended through a phase.
 
     A new step begins if the allowance changes, or if the phase starts a new plan line of the bill.
@@ -313,14 +313,14 @@ def _with_phase(grant: PlanGrant, phase: Phase, included: Included) -> PlanGrant
     return grant if is_same else grant._replace(cycles=cycles, fixed_term=trial)
 
 
-def _ended_by(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
+def _end_or_suspend_grant(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
     """Return a copy of a grant that ends, or is suspended, when a phase starts."""
     is_suspended = not grant.is_trial and phase.paid is not None and phase.paid is not phase
     grant = grant._replace(expires_ns=phase.start_ns, is_suspended=is_suspended)
-    return grant if is_suspended else _expired_by(grant, phase, terms_ns)
+    return grant if is_suspended else _expire_grant(grant, phase, terms_ns)
 
 
-def _expired_by(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
+def _expire_grant(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
     """Return a copy of a grant whose amounts expire for good when a phase starts.
 
     A contract's short remainder that began before `terms_ns` keeps an allowance of its own.

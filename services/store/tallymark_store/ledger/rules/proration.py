@@ -12,7 +12,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline, Timelines, phases_from
-from tallymark_store.ledger.rules.plan_grants import Included, Plans, features_of, included_by
+from tallymark_store.ledger.rules.plan_grants import Included, Plans, features_of, phase_allowance
 from tallymark_store.ledger.rules.terms import MONTH, YEAR, Periods
 
 # Returns the default allowance for a feature's uid and an instant.
@@ -32,9 +32,9 @@ def prorated_amounts(
 
     Without `prorates`, only an allowance that the phase leaves unchanged is listed: it keeps its proration.
     """
-    previous, found = _last_paid(earlier), {}
+    previous, found = _last_paid_phase(earlier), {}
     for uid in sorted(features_of(phase, plans)) if prorates or previous.prorated else ():
-        had, gets = (included_by(one, plans, uid) for one in (previous, phase))
+        had, gets = (phase_allowance(one, plans, uid) for one in (previous, phase))
         assert gets is not None, "the phase has the feature"
         length = MONTH if gets.every == "month" else YEAR if gets.every == "year" and phase.years_ns else 0
         if not length or gets.amount == UNLIMITED:
@@ -42,7 +42,7 @@ def prorated_amounts(
         window = periods[length].at(phase.start_ns)
         # A later restart must not reduce an amount that was paid for, so prorate over the uncut window.
         if periods[length].is_cut_short(window.end_ns):
-            window = Period(window.start_ns, periods[length].whole_at(phase.start_ns).end_ns)
+            window = Period(window.start_ns, periods[length].uncut_period_at(phase.start_ns).end_ns)
         if window.start_ns == phase.start_ns or phase.restarts:
             had = None
         elif had is None and not phase.anchor_ns and replaces_default(phase, plans, uid):
@@ -52,7 +52,7 @@ def prorated_amounts(
         base = had.prorated if had is not None and previous.start_ns >= window.start_ns else None
         if prorates:
             month = (
-                periods[length].whole_at(phase.start_ns)
+                periods[length].uncut_period_at(phase.start_ns)
                 if _is_fraction_of_month(earlier, phase, window)
                 else window
             )
@@ -71,7 +71,7 @@ def replaces_default(phase: Phase, plans: Plans, uid: int) -> bool:
     return uid in features_of(phase, plans) and plans[phase.plan, phase.version].record.plan.kind == "base"
 
 
-def prorated_after(timelines: Timelines, time_ns: int) -> dict[str, int]:
+def dependent_proration_starts(timelines: Timelines, time_ns: int) -> dict[str, int]:
     """Return each plan group's first phase start after `time_ns` whose proration may depend on other groups.
 
     Such a phase may be prorated from the default allowance, which a plan of another group can replace.
@@ -84,7 +84,7 @@ def prorated_after(timelines: Timelines, time_ns: int) -> dict[str, int]:
     return found
 
 
-def _last_paid(earlier: Timeline) -> Phase:
+def _last_paid_phase(earlier: Timeline) -> Phase:
     """Return the last phase of the paid subscription, even if a trial or a pause has suspended it since."""
     for phase in reversed(earlier):
         if phase.paid is None or phase.paid is phase:

@@ -24,7 +24,7 @@ Carried = tuple[tuple[int, Int64], ...]  # pairs of months left and amount, sort
 FOREVER: Final = limits.ROLLOVER_MONTHS_MAX + 1  # the months left of an amount that doesn't expire
 
 
-def after_month(
+def rollover_after_month(
     carried: Carried,
     rollover: Rollover | None,
     *,
@@ -42,35 +42,35 @@ def after_month(
     if own == UNLIMITED:
         own = used = 0
     if not is_by_expiry:
-        own, carried, used = max(own - max(used - total(carried), 0), 0), _without_first(carried, used), 0
-    left = surviving(carried, rollover, own=own, is_whole_month=is_whole_month)
+        own, carried, used = max(own - max(used - total(carried), 0), 0), _subtract_earliest(carried, used), 0
+    left = unexpired_rollover(carried, rollover, own=own, is_whole_month=is_whole_month)
     expired = total(carried) + own - total(left)
-    return _without_first(left, max(used - expired, 0))
+    return _subtract_earliest(left, max(used - expired, 0))
 
 
-def surviving(
+def unexpired_rollover(
     carried: Carried, rollover: Rollover | None, *, own: int, is_whole_month: bool = True
 ) -> Carried:
     """Return the rollover from a month without usage. A month that was cut short doesn't age the amounts."""
-    left = _aged(carried, 1) if is_whole_month else carried
+    left = _age_by_months(carried, 1) if is_whole_month else carried
     if rollover is not None:
-        left = _with_added(left, [(lifetime(rollover), own)])
-    return _limited(left, rollover)
+        left = _add_carried(left, [(rollover_months(rollover), own)])
+    return _limit_to_max(left, rollover)
 
 
-def after_unused_months(carried: Carried, rollover: Rollover | None, *, own: int, count: int) -> Carried:
-    """Return the rollover after `count` whole months without usage, as repeated `after_month` would.
+def rollover_after_unused_months(carried: Carried, rollover: Rollover | None, *, own: int, count: int) -> Carried:
+    """Return the rollover after `count` whole months without usage, as repeated `rollover_after_month` would.
 
     Applying `Rollover.max` once at the end is enough, because it always keeps the units that expire last.
     """
-    left = _aged(carried, count)
+    left = _age_by_months(carried, count)
     if rollover is not None and own != UNLIMITED:
         if rollover.months:
             ages = range(min(count, rollover.months))
-            left = _with_added(left, [(rollover.months - age, own) for age in ages])
+            left = _add_carried(left, [(rollover.months - age, own) for age in ages])
         else:
-            left = _with_added(left, [(FOREVER, own * count)])
-    return _limited(left, rollover)
+            left = _add_carried(left, [(FOREVER, own * count)])
+    return _limit_to_max(left, rollover)
 
 
 def total(carried: Carried) -> int:
@@ -78,12 +78,12 @@ def total(carried: Carried) -> int:
     return sum(amount for _, amount in carried)
 
 
-def lifetime(rollover: Rollover) -> int:
+def rollover_months(rollover: Rollover) -> int:
     """Return for how many months the unused part of a month's own amount is carried."""
     return rollover.months or FOREVER
 
 
-def _without_first(carried: Carried, removed: int) -> Carried:
+def _subtract_earliest(carried: Carried, removed: int) -> Carried:
     """Return the carried amounts less `removed` units, which come from the amounts that expire first."""
     left = []
     for months, amount in carried:
@@ -93,7 +93,7 @@ def _without_first(carried: Carried, removed: int) -> Carried:
     return tuple(left)
 
 
-def _aged(carried: Carried, count: int) -> Carried:
+def _age_by_months(carried: Carried, count: int) -> Carried:
     """Return the carried amounts as they are `count` months later."""
     return tuple(
         (FOREVER if months == FOREVER else months - count, amount)
@@ -102,7 +102,7 @@ def _aged(carried: Carried, count: int) -> Carried:
     )
 
 
-def _with_added(carried: Carried, added: Iterable[tuple[int, int]]) -> Carried:
+def _add_carried(carried: Carried, added: Iterable[tuple[int, int]]) -> Carried:
     """Return the carried amounts plus `added`. Amounts that expire together are merged."""
     amounts = dict(carried)
     for months, amount in added:
@@ -111,9 +111,9 @@ def _with_added(carried: Carried, added: Iterable[tuple[int, int]]) -> Carried:
     return tuple(sorted(amounts.items()))
 
 
-def _limited(carried: Carried, rollover: Rollover | None) -> Carried:
+def _limit_to_max(carried: Carried, rollover: Rollover | None) -> Carried:
     """Return the carried amounts, reduced to `Rollover.max`."""
     most = limits.VALUE_MAX
     if rollover is not None and rollover.max is not None:
         most = min(rollover.max, most)
-    return _without_first(carried, max(total(carried) - most, 0))
+    return _subtract_earliest(carried, max(total(carried) - most, 0))

@@ -93,19 +93,19 @@ class Periods:
         if cycle.anchor_ns:
             zone = UTC if cycle.is_utc else self._calendar.zone_at(cycle.from_ns)
             rule = partial(Anchor.at(cycle.anchor_ns, zone).period_at, months=self._length)
-        self._firsts.append(self._first_of(cycle, rule) if self.cycles else Period(0, 0))
+        self._firsts.append(self._first_period_of_cycle(cycle, rule) if self.cycles else Period(0, 0))
         self.cycles.append(cycle)
         self._starts.append(cycle.from_ns)
         self._rules.append(rule)
 
-    def _first_of(self, cycle: Cycle, rule: PeriodAt) -> Period:
+    def _first_period_of_cycle(self, cycle: Cycle, rule: PeriodAt) -> Period:
         """Return the period in which a cycle begins: a new period, or the running period with a new end."""
         change_ns = cycle.from_ns
         running, anchored = self.at(change_ns - 1), rule(change_ns)
         began_ns = running.start_ns
         # A short first billing month counts as the rest of a whole month that began earlier.
         if not self.cycles[-1].anchor_ns:
-            began_ns = min(began_ns, self.whole_at(change_ns - 1).start_ns)
+            began_ns = min(began_ns, self.uncut_period_at(change_ns - 1).start_ns)
         has_just_renewed = began_ns + REMAINDER_NS <= anchored.start_ns > change_ns - REMAINDER_NS
         follows_an_end = running.end_ns == change_ns <= anchored.end_ns - REMAINDER_NS
         if cycle.restarts or has_just_renewed or follows_an_end:
@@ -129,7 +129,7 @@ class Periods:
             found = self._firsts[later]
         return found
 
-    def whole_at(self, time_ns: int) -> Period:
+    def uncut_period_at(self, time_ns: int) -> Period:
         """Return the period that contains `time_ns`, ignoring earlier and later cycles."""
         number = self._cycle_index_at(time_ns)
         if self.cycles[number].anchor_ns or self._unanchored:
@@ -140,7 +140,7 @@ class Periods:
         """Return whether the period that ends at `end_ns` was ended early by a restart."""
         number = self._cycle_index_at(end_ns)
         if number and self._starts[number] == end_ns:
-            return self.whole_at(end_ns - 1).end_ns > end_ns
+            return self.uncut_period_at(end_ns - 1).end_ns > end_ns
         return not self.cycles[number].anchor_ns and self._calendar.is_restart(end_ns)
 
     def paid_until(self, time_ns: int) -> int:
@@ -154,7 +154,7 @@ class Periods:
         return bisect_right(self._starts, time_ns, 1) - 1
 
 
-def with_remainder(periods: Periods, time_ns: int, term: Period) -> Period:
+def window_with_remainder(periods: Periods, time_ns: int, term: Period) -> Period:
     """Return the window that contains `time_ns`, within the `term` of a trial or a contract.
 
     A remainder at the end of the term that is shorter than `REMAINDER_NS` joins the window before it.

@@ -63,7 +63,7 @@ class _Subscription(msgspec.Struct):
     start: Start | None = None  # the latest `Start` that took effect
 
 
-class _Scheduled(NamedTuple):
+class _ScheduledFact(NamedTuple):
     """A fact that is announced, and not yet in effect."""
 
     fact: Fact
@@ -82,7 +82,7 @@ class Derivation:
         self.phases = list(phases_before(known, from_ns))
         self._context, self._from_ns = context, from_ns
         self._unannounced = sorted(facts, key=lambda one: one.order)[::-1]  # a stack: the next fact is last
-        self._scheduled: list[_Scheduled] = []
+        self._scheduled: list[_ScheduledFact] = []
         self._migrations: list[Migration] = []  # the migrations that have taken effect
         self._now_ns = -1
         self._paid: _Subscription | None = None
@@ -105,7 +105,7 @@ class Derivation:
                 following.append(self._from_ns)
             if (time_ns := min(following)) >= end_ns:
                 return
-            self._step(
+            self._process_instant(
                 time_ns, [one for one, due_ns in zip(self._scheduled, dues, strict=True) if due_ns == time_ns]
             )
 
@@ -113,7 +113,7 @@ class Derivation:
         """Return the scheduled facts without their call numbers and announcement times, for comparison."""
         return [(type(one.fact), *astuple(one.fact)[2:]) for one in self._scheduled]
 
-    def _step(self, time_ns: int, due: list[_Scheduled]) -> None:
+    def _process_instant(self, time_ns: int, due: list[_ScheduledFact]) -> None:
         self._now_ns, self._first_month, self._has_ended_contract = time_ns, "whole", False
         self._restarts = False
         for one in due:  # Pin each due time, so that other facts of this instant can't move it.
@@ -124,15 +124,15 @@ class Derivation:
         # Withdrawals come first, so that a fact that is due at this very instant can still be withdrawn.
         for fact in announced if due else ():
             if isinstance(fact, Withdrawal):
-                self._announce(fact)
+                self._announce_fact(fact)
         for fact in announced:
-            self._announce(fact)
-            self._take_effect()
-        self._take_effect()
+            self._announce_fact(fact)
+            self._apply_due_facts()
+        self._apply_due_facts()
         if self._trial_ends_ns() == time_ns:
             self._end_trial()
         if self._paid is not None:
-            self._follow_anchor(self._paid)
+            self._update_paid_cycles(self._paid)
         elif self._trial is None:
             self._pause = None
         if time_ns >= self._from_ns:
@@ -140,7 +140,7 @@ class Derivation:
 
     # ------------------------------------------------------------ when a fact is due
 
-    def _due_ns(self, scheduled: _Scheduled) -> int:
+    def _due_ns(self, scheduled: _ScheduledFact) -> int:
         due = scheduled.fact.due
         if isinstance(due, int):
             return due
@@ -159,22 +159,22 @@ class Derivation:
 
     # ------------------------------------------------------------ announcing
 
-    def _announce(self, fact: Fact) -> None:
-        names_trial, names_paid = (_is_about(fact, one) for one in (self._trial, self._paid))
+    def _announce_fact(self, fact: Fact) -> None:
+        names_trial, names_paid = (_fact_names_plan(fact, one) for one in (self._trial, self._paid))
         has_trial_term = self._trial is not None and fact.due == "term_end"
         if isinstance(fact, Withdrawal):
-            self._withdraw(fact, self._due_ns(_Scheduled(fact, has_trial_term)))
+            self._withdraw_facts(fact, self._due_ns(_ScheduledFact(fact, has_trial_term)))
         elif isinstance(fact, Cancellation) and has_trial_term:
             # The trial and the paid subscription each run to the end of their own term.
             if names_trial:
-                self._scheduled.append(_Scheduled(fact, is_of_trial=True))
+                self._scheduled.append(_ScheduledFact(fact, is_of_trial=True))
             if names_paid:
-                self._scheduled.append(_Scheduled(fact, has_named_paid=True))
+                self._scheduled.append(_ScheduledFact(fact, has_named_paid=True))
         else:
             is_of_trial = has_trial_term and (names_trial or not names_paid)
-            self._scheduled.append(_Scheduled(fact, is_of_trial, names_paid))
+            self._scheduled.append(_ScheduledFact(fact, is_of_trial, names_paid))
 
-    def _withdraw(self, withdrawal: Withdrawal, from_ns: int) -> None:
+    def _withdraw_facts(self, withdrawal: Withdrawal, from_ns: int) -> None:
         """Remove the facts that a withdrawal selects. Withdrawing a `Start` removes all facts of its call."""
         named = [
             one
@@ -189,23 +189,23 @@ class Derivation:
 
     # ------------------------------------------------------------ taking effect
 
-    def _take_effect(self) -> None:
+    def _apply_due_facts(self) -> None:
         while due := [
-            one for one in self._scheduled if one.fact.due == self._now_ns or self._has_lost_trial(one)
+            one for one in self._scheduled if one.fact.due == self._now_ns or self._awaited_trial_ended(one)
         ]:
             first = min(due, key=lambda one: one.fact.order)
             self._scheduled.remove(first)
-            self._apply(first)
+            self._apply_fact(first)
 
-    def _has_lost_trial(self, scheduled: _Scheduled) -> bool:
+    def _awaited_trial_ended(self, scheduled: _ScheduledFact) -> bool:
         return scheduled.is_of_trial and self._trial is None
 
-    def _apply(self, scheduled: _Scheduled) -> None:
+    def _apply_fact(self, scheduled: _ScheduledFact) -> None:
         match fact := scheduled.fact:
             case Start():
-                self._start(fact)
+                self._start_plan(fact)
             case Quantity() | Overrides():
-                self._change_options(fact)
+                self._set_quantity_or_overrides(fact)
             case Anchoring():
                 for one in filter(None, (self._trial, self._paid)):
                     one.anchor_ns = one.anchor_ns or fact.anchor_ns
@@ -214,19 +214,19 @@ class Derivation:
                 for one in filter(None, (self._trial, self._paid)):
                     one.version = fact.version if fact.covers(one.plan, one.version) else one.version
             case Cancellation():
-                self._cancel(scheduled)
+                self._apply_cancellation(scheduled)
                 self._has_ended_contract = fact.ends_contract
             case ContractEnd():
                 self._trial, self._has_ended_contract = None, True
-                self._end_paid()
+                self._end_paid_subscription()
             case Pause() if (
-                scheduled.has_named_paid or _is_about(fact, self._trial) or _is_about(fact, self._paid)
+                scheduled.has_named_paid or _fact_names_plan(fact, self._trial) or _fact_names_plan(fact, self._paid)
             ):
                 self._pause = fact
             case Resumption():
                 self._pause = None
 
-    def _start(self, fact: Start) -> None:
+    def _start_plan(self, fact: Start) -> None:
         """Start a plan, which ends any trial or pause that an earlier call began."""
         if self._pause is not None and self._pause.order < fact.order:
             self._pause = None
@@ -246,7 +246,7 @@ class Derivation:
             # Facts that waited for the end of the trial now wait for the end of the paid term.
             if trial is not None:
                 self._scheduled = [
-                    _Scheduled(one.fact, False, _is_about(one.fact, started)) if one.is_of_trial else one
+                    _ScheduledFact(one.fact, False, _fact_names_plan(one.fact, started)) if one.is_of_trial else one
                     for one in self._scheduled
                 ]
         self._first_month = fact.first_month
@@ -255,7 +255,7 @@ class Derivation:
     def _schedule_continuation(self, trial: _Subscription, latest_ns: int) -> None:
         """When another plan's trial replaces `trial`, schedule the paid subscription that was to follow it."""
         is_cancelled = any(
-            isinstance(one.fact, Cancellation) and _is_about(one.fact, trial) for one in self._scheduled
+            isinstance(one.fact, Cancellation) and _fact_names_plan(one.fact, trial) for one in self._scheduled
         )
         if (start := trial.start) is not None and start.continues and not is_cancelled:
             start = replace(
@@ -263,7 +263,7 @@ class Derivation:
             )
             head = start.call, start.announced_ns, start.due, start.plan
             facts: list[Fact] = [start, Quantity(*head, trial.quantity), Overrides(*head, trial.overrides)]
-            self._scheduled += [_Scheduled(one) for one in facts]
+            self._scheduled += [_ScheduledFact(one) for one in facts]
 
     def _started_subscription(self, fact: Start, former: list[_Subscription]) -> _Subscription:
         """Return the subscription that a `Start` creates.
@@ -303,12 +303,12 @@ class Derivation:
         found.term, found.start = fact.term or found.term, fact
         return found
 
-    def _change_options(self, fact: Quantity | Overrides) -> None:
+    def _set_quantity_or_overrides(self, fact: Quantity | Overrides) -> None:
         """Change the quantity or the overrides of the subscription to the fact's plan.
 
         A quantity belongs to the group, so it also applies if the account is on another plan of the group.
         """
-        changed = self._trial if _is_about(fact, self._trial) else self._paid or self._trial
+        changed = self._trial if _fact_names_plan(fact, self._trial) else self._paid or self._trial
         if changed is None:
             return
         if isinstance(fact, Quantity):
@@ -318,15 +318,15 @@ class Derivation:
         if fact.prorates:
             self._first_month = "prorated"
 
-    def _cancel(self, scheduled: _Scheduled) -> None:
+    def _apply_cancellation(self, scheduled: _ScheduledFact) -> None:
         """End the trial, the paid subscription or both, and drop the facts that earlier calls scheduled."""
         fact, waits_for_paid = scheduled.fact, scheduled.has_named_paid and not scheduled.is_of_trial
         has_own_end = any(one.is_of_trial and one.fact.call == fact.call for one in self._scheduled)
-        if _is_about(fact, self._trial) and not has_own_end and not self._has_later_trial(fact):
+        if _fact_names_plan(fact, self._trial) and not has_own_end and not self._has_later_trial(fact):
             self._trial = None
-        ends_paid = waits_for_paid or (_is_about(fact, self._paid) and not scheduled.is_of_trial)
+        ends_paid = waits_for_paid or (_fact_names_plan(fact, self._paid) and not scheduled.is_of_trial)
         if ends_paid:
-            self._end_paid()
+            self._end_paid_subscription()
         self._scheduled = [
             one
             for one in self._scheduled
@@ -348,19 +348,19 @@ class Derivation:
         if trial.start.continues:
             self._paid = replace(trial, trial_starts_ns=0)
             self._scheduled = [
-                one._replace(has_named_paid=_is_about(one.fact, trial))
+                one._replace(has_named_paid=_fact_names_plan(one.fact, trial))
                 if isinstance(one.fact, Cancellation)
                 else one
                 for one in self._scheduled
             ]
             self._first_month = "prorated" if trial.start.first_month == "prorated" else self._first_month
 
-    def _end_paid(self) -> None:
+    def _end_paid_subscription(self) -> None:
         self._paid, self._periods = None, {}
 
     # ------------------------------------------------------------ phases
 
-    def _follow_anchor(self, paid: _Subscription) -> None:
+    def _update_paid_cycles(self, paid: _Subscription) -> None:
         """Add a cycle to the paid months and years if their anchor has changed.
 
         Years count from the start of the first paid term.
@@ -378,7 +378,7 @@ class Derivation:
                 self._periods[length].add(cycle)
 
     def _add_phase(self) -> None:
-        paid = None if self._paid is None else self._phase_of(self._paid)
+        paid = None if self._paid is None else self._build_phase(self._paid)
         phase = paid if self._trial is None else self._trial_phase(self._trial, paid)
         if phase is None:
             phase = Phase(0, self._now_ns, is_derived=True, is_contract_end=self._has_ended_contract)
@@ -396,7 +396,7 @@ class Derivation:
             phase = replace(phase, prorated=amounts)
         self.phases.append(phase)
 
-    def _phase_of(self, subscription: _Subscription) -> Phase:
+    def _build_phase(self, subscription: _Subscription) -> Phase:
         return Phase(
             0,
             self._now_ns,
@@ -415,12 +415,12 @@ class Derivation:
     def _trial_phase(self, trial: _Subscription, paid: Phase | None) -> Phase:
         assert trial.start is not None, "a fact has begun the trial"
         phase = replace(
-            self._phase_of(trial), trial_ends_ns=trial.start.trial_ends_ns, continues=trial.start.continues
+            self._build_phase(trial), trial_ends_ns=trial.start.trial_ends_ns, continues=trial.start.continues
         )
         if trial.start.shares_allowance:
             return phase
         return replace(phase, trial_starts_ns=trial.trial_starts_ns, suspended=paid)
 
 
-def _is_about(fact: Fact, subscription: _Subscription | None) -> bool:
+def _fact_names_plan(fact: Fact, subscription: _Subscription | None) -> bool:
     return subscription is not None and fact.plan in {"", subscription.plan}

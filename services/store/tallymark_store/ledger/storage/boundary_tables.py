@@ -52,34 +52,34 @@ class BoundaryTables:
             self._chains[self._filled_chains] = 0
             self._filled_chains, self._rule_count = [], self._feature_rule_count
 
-    def put_features(self, tables: Tables, rules: list[RuleRow]) -> None:
+    def put_feature_rules(self, tables: Tables, rules: list[RuleRow]) -> None:
         """Replace all rules with those of the features."""
         self._rule_count = 0
-        _, self._feature_rule_count = self._append(tables, rules)
+        _, self._feature_rule_count = self._append_rules(tables, rules)
         tables.set_fields(
             boundary_rules=self._rules, chain_boundaries=self._chains, chain_boundary_count=len(self._chains)
         )
 
-    def put_chain(self, tables: Tables, first: int, rules: list[RuleRow], *, is_whole: bool) -> None:
+    def put_chain_rules(self, tables: Tables, first: int, rules: list[RuleRow], *, is_whole: bool) -> None:
         """Store the rules of a chain. With `is_whole`, the core ignores the chain's rows and its feature."""
         if first >= len(self._chains):
-            self._chains = _enlarged(self._chains, first + 1)
+            self._chains = _copy_with_capacity(self._chains, first + 1)
             tables.set_fields(chain_boundaries=self._chains, chain_boundary_count=len(self._chains))
-        self._chains[first] = *self._append(tables, rules), is_whole
+        self._chains[first] = *self._append_rules(tables, rules), is_whole
         self._filled_chains.append(first)
 
-    def _append(self, tables: Tables, rules: list[RuleRow]) -> tuple[int, int]:
+    def _append_rules(self, tables: Tables, rules: list[RuleRow]) -> tuple[int, int]:
         """Append rules, and return their range."""
         start, self._rule_count = self._rule_count, self._rule_count + len(rules)
         if self._rule_count > len(self._rules):
-            self._rules = _enlarged(self._rules, self._rule_count)
+            self._rules = _copy_with_capacity(self._rules, self._rule_count)
             tables.set_fields(boundary_rules=self._rules)
         if rules:
             self._rules[start : self._rule_count] = rules
         return start, self._rule_count
 
 
-def _enlarged(rows: Ints, count: int) -> Ints:
+def _copy_with_capacity(rows: Ints, count: int) -> Ints:
     longer = np.zeros((2 * count, rows.shape[1]), np.int64)
     longer[: len(rows)] = rows
     return longer

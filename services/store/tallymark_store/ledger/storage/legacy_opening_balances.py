@@ -39,7 +39,7 @@ class OpeningBalances:
         )
         return grants[grants["feature"] == feature_index], months[months["feature"] == feature_index]
 
-    def plus(self, tables: Tables, feature_indexes: Collection[int]) -> OpeningBalances:
+    def with_features_added(self, tables: Tables, feature_indexes: Collection[int]) -> OpeningBalances:
         """Return a copy that also has the current rows of some more features as their opening balances."""
         chosen = np.isin(tables.grants["feature"], list(feature_indexes))
         grants = np.zeros(int(chosen.sum()), WHOLE_GRANT)
@@ -50,7 +50,7 @@ class OpeningBalances:
             _merged_by_account(self.grants, grants), _merged_by_account(self.months, months)
         )
 
-    def only(self, feature_indexes: Collection[int]) -> OpeningBalances:
+    def only_features(self, feature_indexes: Collection[int]) -> OpeningBalances:
         """Return a copy with only the opening balances of some features."""
         return OpeningBalances(
             *(rows[np.isin(rows["feature"], list(feature_indexes))] for rows in (self.grants, self.months))

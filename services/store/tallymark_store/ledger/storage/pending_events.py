@@ -57,20 +57,20 @@ class PendingEvents:
         """The pending events that have yet to be written."""
         return self._tables.pending_events[self.written - self._first :]
 
-    def note_written(self, offset: int, end: int) -> None:
+    def record_written(self, offset: int, end: int) -> None:
         """Note that the record at `offset` contains the pending events with numbers below `end`."""
         self._undo_log.append((offset, self.written))
         self.written = min(max(end, self.written), self.written + len(self.waiting))
 
-    def _written_below(self, offset: int) -> int:
+    def _written_before_offset(self, offset: int) -> int:
         return next((written for at, written in self._undo_log if at >= offset), self.written)
 
     def commit(self, end_offset: int) -> None:
         """Drop the pending events that were written by committed records, which lie below `end_offset`."""
         if not self._undo_log or self._undo_log[0][0] >= end_offset:
             return
-        first = self._written_below(end_offset)
-        if self._tables.drop_settled(LedgerCounters.PENDING_EVENTS, first - self._first):
+        first = self._written_before_offset(end_offset)
+        if self._tables.drop_oldest_entries(LedgerCounters.PENDING_EVENTS, first - self._first):
             self._first = first
         while self._undo_log and self._undo_log[0][0] < end_offset:
             self._undo_log.popleft()
@@ -80,9 +80,9 @@ class PendingEvents:
         while self._undo_log and self._undo_log[-1][0] >= folded_offset:
             _, self.written = self._undo_log.pop()
 
-    def folded(self, folded_offset: int) -> tuple[int, Rows]:
+    def as_of_folded_offset(self, folded_offset: int) -> tuple[int, Rows]:
         """Return `written`, and a copy of `waiting`, as of the folded offset."""
-        written = self._written_below(folded_offset)
+        written = self._written_before_offset(folded_offset)
         rows = self._tables.pending_events[written - self._first :]
         return written, rows[rows["offset"] < folded_offset]
 
@@ -122,7 +122,7 @@ def payload_of(
     sets: dict[bytes, int] = {}
     numbers = np.zeros(len(rows), "<u4")
     for at in alerts.tolist():
-        numbers[at] = sets.setdefault(property_set(_properties_of(rows[at], month_of)), len(sets) + 1)
+        numbers[at] = sets.setdefault(property_set(_alert_properties(rows[at], month_of)), len(sets) + 1)
     columns = (
         _plain_column(rows["account"]),
         _plain_column(np.searchsorted(keys, metric_keys(rows)).astype("<u2")),
@@ -139,7 +139,7 @@ def _plain_column(column: Rows) -> tuple[int, bytes]:
     return lay.PLAIN, column.tobytes()
 
 
-def _properties_of(alert: Row, month_of: Callable[[int, int, int], Period]) -> Sequence[tuple[str, str]]:
+def _alert_properties(alert: Row, month_of: Callable[[int, int, int], Period]) -> Sequence[tuple[str, str]]:
     """Return the properties of an alert's event, from which the core makes the alert record."""
     period = Period(int(alert["start_ns"]), int(alert["end_ns"]))
     if not period.end_ns:

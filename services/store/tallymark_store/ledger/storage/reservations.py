@@ -46,7 +46,7 @@ class ReservationRow(NamedTuple):
     held: Reservation
 
 
-class _Stored(msgspec.Struct, array_like=True):
+class _StoredReservation(msgspec.Struct, array_like=True):
     account: int
     feature_index: int
     key: bytes
@@ -105,9 +105,9 @@ class Reservations:
         self._undo_log.append(
             (offset, account, feature_index, key, self._held.get((account, feature_index), {}).get(key))
         )
-        self._set(account, feature_index, key, held)
+        self._set_or_remove(account, feature_index, key, held)
 
-    def _set(self, account: int, feature_index: int, key: bytes, held: Reservation | None) -> None:
+    def _set_or_remove(self, account: int, feature_index: int, key: bytes, held: Reservation | None) -> None:
         of_account = self._held.setdefault((account, feature_index), {})
         self._count -= len(of_account)
         if held is not None:
@@ -123,17 +123,17 @@ class Reservations:
         while self._undo_log and self._undo_log[0][0] < end_offset:
             self._undo_log.popleft()
         if self._count >= self._sweep_at:
-            for entry in self._entries():
+            for entry in self._all_rows():
                 if entry.held.retained_until_ns <= append_ns:
-                    self._set(entry.account, entry.feature_index, entry.key, None)
+                    self._set_or_remove(entry.account, entry.feature_index, entry.key, None)
             self._sweep_at = max(2 * self._count, _SWEEP_RESERVATIONS_MIN)
 
     def roll_back(self, folded_offset: int) -> None:
         """Undo the changes of the records from an offset on."""
         while self._undo_log and self._undo_log[-1][0] >= folded_offset:
-            self._set(*self._undo_log.pop()[1:])
+            self._set_or_remove(*self._undo_log.pop()[1:])
 
-    def _entries(self) -> list[ReservationRow]:
+    def _all_rows(self) -> list[ReservationRow]:
         return [
             ReservationRow(account, feature_index, key, held)
             for (account, feature_index), of_account in self._held.items()
@@ -146,7 +146,7 @@ class Reservations:
         `last_ns` is the append time of the last folded record.
         """
         known: dict[tuple[int, int, bytes], Reservation | None] = {
-            entry[:3]: entry.held for entry in self._entries()
+            entry[:3]: entry.held for entry in self._all_rows()
         }
         for offset, account, feature_index, key, before in reversed(self._undo_log):
             if offset >= folded_offset:
@@ -160,6 +160,6 @@ class Reservations:
 
     def load(self, data: bytes) -> None:
         """Load the output of `encode`. Raises msgspec.DecodeError for other bytes."""
-        for one in msgspec.msgpack.decode(data, type=list[_Stored]) if data else ():
+        for one in msgspec.msgpack.decode(data, type=list[_StoredReservation]) if data else ():
             account, feature_index, key, *held = msgspec.structs.astuple(one)
-            self._set(account, feature_index, key, Reservation(*held))
+            self._set_or_remove(account, feature_index, key, Reservation(*held))

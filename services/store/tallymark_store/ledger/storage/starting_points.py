@@ -64,7 +64,7 @@ class ShedSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     first_ns: int = 0  # a lower bound on the starts of the shed usage rows
     last_ns: int = -1  # an upper bound on the event times of the shed usage
     loads: list[ShedLoad] = []
-    # The `used_ns` of the shed `Settled` notes. The usage rows of late events must end at these instants.
+    # The `used_ns` of the shed `LateSettlement` notes. The usage rows of late events must end at these instants.
     settled: list[int] = []
 
 
@@ -97,14 +97,14 @@ class ShedSummaries:
         stored = msgspec.msgpack.decode(encoded, type=dict[int, dict[int, bytes]]) if encoded else {}
         for feature_index, summaries in stored.items():
             for account, summary in summaries.items():
-                self._set(account, feature_index, summary)
+                self._set_summary(account, feature_index, summary)
 
     def of(self, account: int, feature_index: int) -> ShedSummary:
         """Return the summary of a chain."""
         found = self._by_feature[feature_index].get(account) if feature_index in self._by_feature else None
         return NOTHING_SHED if found is None else decode_summary(found)
 
-    def with_loads(self, sources: Collection[int]) -> Iterator[tuple[int, int]]:
+    def chains_with_loads(self, sources: Collection[int]) -> Iterator[tuple[int, int]]:
         """Yield the chains that have shed usage rows of any of the given loads."""
         for chain in () if self._loads.isdisjoint(sources) else sorted(self._with_loads):
             if any(load.source in sources for load in self.of(*chain).loads):
@@ -115,12 +115,12 @@ class ShedSummaries:
     ) -> None:
         """Store a chain's summary and its new month records, for the log record at `offset`."""
         former = self._by_feature.get(feature_index, {}).get(account)
-        self._set(account, feature_index, summary)
+        self._set_summary(account, feature_index, summary)
         self._undo_log.append((offset, account, feature_index, former, [month for month, _ in records]))
         for month, record in records:
             self.unfolded.setdefault((month, account), []).append(record)
 
-    def _set(self, account: int, feature_index: int, encoded: bytes | None) -> None:
+    def _set_summary(self, account: int, feature_index: int, encoded: bytes | None) -> None:
         summaries = self._by_feature.setdefault(feature_index, {})
         if (former := summaries.get(account)) is not None:
             self.memory_bytes -= len(former) + _SUMMARY_OVERHEAD
@@ -138,16 +138,16 @@ class ShedSummaries:
         """Trim the undo log below `end_offset`. The fold has the month records of those log records now."""
         while self._undo_log and self._undo_log[0][0] < end_offset:
             _, account, _, _, months = self._undo_log.popleft()
-            self._forget_unfolded(account, months, 0)
+            self._drop_unfolded_records(account, months, 0)
 
     def roll_back(self, folded_offset: int) -> None:
         """Undo the changes of the records from an offset on."""
         while self._undo_log and self._undo_log[-1][0] >= folded_offset:
             _, account, feature_index, former, months = self._undo_log.pop()
-            self._set(account, feature_index, former)
-            self._forget_unfolded(account, months, -1)
+            self._set_summary(account, feature_index, former)
+            self._drop_unfolded_records(account, months, -1)
 
-    def _forget_unfolded(self, account: int, months: list[int], position: int) -> None:
+    def _drop_unfolded_records(self, account: int, months: list[int], position: int) -> None:
         for month in months:
             del self.unfolded[month, account][position]
             if not self.unfolded[month, account]:

@@ -27,7 +27,7 @@ _decode_timelines: Final = msgspec.msgpack.Decoder(dict[str, list[Phase]]).decod
 _decode_facts: Final = msgspec.msgpack.Decoder(dict[str, list[Fact]]).decode
 
 
-class _Stored(msgspec.Struct, array_like=True):
+class _StoredSubscriptions(msgspec.Struct, array_like=True):
     plans: list[tuple[int, PlanRecord]]
     timelines: dict[int, msgspec.Raw]
     facts: dict[int, msgspec.Raw] = {}
@@ -45,7 +45,7 @@ class Subscriptions:
 
     def __init__(self, encoded: bytes = b"") -> None:
         """Start empty, or from the output of `encode`. Raises msgspec.DecodeError for other bytes."""
-        stored = msgspec.msgpack.decode(encoded, type=_Stored) if encoded else _Stored([], {})
+        stored = msgspec.msgpack.decode(encoded, type=_StoredSubscriptions) if encoded else _StoredSubscriptions([], {})
         self.plans: dict[tuple[str, int], PlanVersion] = {}
         self.accounts = list(stored.timelines)
         self.capped: set[int] = set()
@@ -63,19 +63,19 @@ class Subscriptions:
             self.add_plan(record, offset)
         for account, raw in stored.timelines.items():
             timelines = _decode_timelines(raw)
-            self._put(self._timelines, account, timelines)
-            self._note_end(account, timelines)
+            self._store_encoded(self._timelines, account, timelines)
+            self._update_end_time(account, timelines)
             for timeline in timelines.values():
-                self._note_caps(timeline)
+                self._track_capped_features(timeline)
         for account, raw in stored.facts.items():
-            self._put(self._facts, account, _decode_facts(raw))
+            self._store_encoded(self._facts, account, _decode_facts(raw))
 
-    def _put(self, table: dict[int, bytes], account: int, by_group: object) -> None:
+    def _store_encoded(self, table: dict[int, bytes], account: int, by_group: object) -> None:
         former = table.get(account)
         table[account] = encoded = _encode(by_group)
         self.memory_bytes += len(encoded) + (_ENTRY_OVERHEAD if former is None else -len(former))
 
-    def _note_end(self, account: int, timelines: Timelines) -> None:
+    def _update_end_time(self, account: int, timelines: Timelines) -> None:
         lasts = [timeline[-1] for timeline in timelines.values() if timeline]
         if lasts and not any(phase.plan for phase in lasts):
             self.memory_bytes += 0 if account in self._ended_ns else _ENDED_ENTRY_BYTES
@@ -83,7 +83,7 @@ class Subscriptions:
         else:
             self._ended_ns.pop(account, None)
 
-    def _note_caps(self, phases: Timeline) -> None:
+    def _track_capped_features(self, phases: Timeline) -> None:
         self.capped.update(uid for phase in phases for uid, one in phase.overrides.items() if one.caps)
 
     def of(self, account: int) -> Timelines:
@@ -119,18 +119,18 @@ class Subscriptions:
     def _all_facts(self, account: int) -> dict[str, list[Fact]]:
         return _decode_facts(self._facts[account]) if account in self._facts else {}
 
-    def next_number(self, account: int) -> int:
+    def next_phase_number(self, account: int) -> int:
         """Return the next unused `Phase.number` of an account."""
         return (
             max((timeline[-1].number for timeline in self.of(account).values() if timeline), default=-1) + 1
         )
 
-    def endings(self, account: int, time_ns: int, *, has_facts: bool) -> list[TimelineChange]:
+    def ending_changes(self, account: int, time_ns: int, *, has_facts: bool) -> list[TimelineChange]:
         """Return the changes that end an account's subscriptions at `time_ns`, including scheduled ones."""
         facts: list[Fact] = [Cancellation(0, time_ns, time_ns, "")] if has_facts else []
         return [
             TimelineChange(account, group, time_ns, [Phase(number, time_ns, is_derived=has_facts)], facts)
-            for number, group in enumerate(self.of(account), self.next_number(account))
+            for number, group in enumerate(self.of(account), self.next_phase_number(account))
         ]
 
     def add_plan(self, record: PlanRecord, offset: int) -> None:
@@ -139,19 +139,19 @@ class Subscriptions:
             self.plans[record.plan.code, record.plan.version] = version = version_of(record, offset)
             self.capped.update(uid for uid, one in version.allowances.items() if one.caps)
 
-    def change(self, change: TimelineChange, offset: int) -> None:
+    def apply_change(self, change: TimelineChange, offset: int) -> None:
         """Apply a change to a timeline, for the record at `offset`."""
         account, group, former = change.account, change.group, self.of(change.account)
         if former is _NO_TIMELINES:
             self.accounts.append(account)
-        self._note_caps(change.phases)
+        self._track_capped_features(change.phases)
         self._undo_log.append((offset, account, self._timelines.get(account), self._facts.get(account)))
         if change.facts:
             facts = self._all_facts(account)
-            self._put(self._facts, account, {**facts, group: [*facts.get(group, ()), *change.facts]})
+            self._store_encoded(self._facts, account, {**facts, group: [*facts.get(group, ()), *change.facts]})
         timelines = {**former, group: change.applied_to(former.get(group, ()))}
-        self._put(self._timelines, account, timelines)
-        self._note_end(account, timelines)
+        self._store_encoded(self._timelines, account, timelines)
+        self._update_end_time(account, timelines)
         self._decoded.pop(account, None)
 
     def commit(self, end_offset: int) -> None:
@@ -161,15 +161,15 @@ class Subscriptions:
 
     def roll_back(self, folded_offset: int) -> None:
         """Undo the changes of the records from an offset on."""
-        self._undo(self._timelines, self._facts, folded_offset)
+        self._apply_undo_log(self._timelines, self._facts, folded_offset)
         self._decoded.clear()
         for account in {account for offset, account, _, _ in self._undo_log if offset >= folded_offset}:
-            self._note_end(account, self.of(account))
+            self._update_end_time(account, self.of(account))
         self._undo_log = [one for one in self._undo_log if one[0] < folded_offset]
         del self.accounts[len(self._timelines) :]
         self.plans = {key: one for key, one in self.plans.items() if one.offset < folded_offset}
 
-    def _undo(self, timelines: dict[int, bytes], facts: dict[int, bytes], folded_offset: int) -> None:
+    def _apply_undo_log(self, timelines: dict[int, bytes], facts: dict[int, bytes], folded_offset: int) -> None:
         for offset, account, former, former_facts in reversed(self._undo_log):
             if offset < folded_offset:
                 break
@@ -188,7 +188,7 @@ class Subscriptions:
         `keeps` filters accounts.
         """
         timelines, facts = dict(self._timelines), dict(self._facts)
-        self._undo(timelines, facts, folded_offset)
+        self._apply_undo_log(timelines, facts, folded_offset)
         if keeps is not None:
             timelines = {account: one for account, one in timelines.items() if keeps(account)}
             facts = {account: one for account, one in facts.items() if account in timelines}

@@ -32,7 +32,7 @@ Rows = npt.NDArray[Any]
 Row = Any  # one element of `Rows`, whose fields are read and written by name
 
 
-def _fields(kind: str, names: str, *shape: int) -> list[tuple[Any, ...]]:
+def _dtype_fields(kind: str, names: str, *shape: int) -> list[tuple[Any, ...]]:
     return [(name, kind, *shape) for name in names.split()]
 
 
@@ -40,19 +40,19 @@ def _fields(kind: str, names: str, *shape: int) -> list[tuple[Any, ...]]:
 GRANT: Final = np.dtype(
     [
         ("account", "<u8"),
-        *_fields("<u8", "id used beyond", 2),
-        *_fields("<i8", "amount starts_ns expires_ns window_start window_end offset"),
-        *_fields("<u4", "feature next every terms"),
+        *_dtype_fields("<u8", "id used beyond", 2),
+        *_dtype_fields("<i8", "amount starts_ns expires_ns window_start window_end offset"),
+        *_dtype_fields("<u4", "feature next every terms"),
     ]
 )
 SIDE_ROW: Final = np.dtype(
     [
-        *_fields("<i8", "overage_max past_ns past_amount"),
-        *_fields("<u8", "past_used past_beyond", 2),
-        *_fields("<i8", "left period_start left_low due_ns"),
-        *_fields("<u4", "percent percent_high marks month"),
-        *_fields("<i8", "changed_ns measured_ns"),
-        *_fields("<u4", "usage is_stale"),
+        *_dtype_fields("<i8", "overage_max past_ns past_amount"),
+        *_dtype_fields("<u8", "past_used past_beyond", 2),
+        *_dtype_fields("<i8", "left period_start left_low due_ns"),
+        *_dtype_fields("<u4", "percent percent_high marks month"),
+        *_dtype_fields("<i8", "changed_ns measured_ns"),
+        *_dtype_fields("<u4", "usage is_stale"),
         ("turns_ns", "<i8"),
     ]
 )
@@ -64,10 +64,10 @@ LEGACY_SIDE_ROW: Final = np.dtype(SAVED_SIDE_ROW.descr[:-5])
 MONTH: Final = np.dtype(
     [
         ("account", "<u8"),
-        *_fields("<i8", "start_ns end_ns"),
-        *_fields("<u8", "included over", 2),
-        *_fields("<i8", "prepaid bare_start bare_end"),
-        *_fields("<u4", "feature next"),
+        *_dtype_fields("<i8", "start_ns end_ns"),
+        *_dtype_fields("<u8", "included over", 2),
+        *_dtype_fields("<i8", "prepaid bare_start bare_end"),
+        *_dtype_fields("<u4", "feature next"),
     ]
 )
 # The field that flags withheld overage. It keeps the name under which checkpoints of format 12 saved it.
@@ -75,9 +75,9 @@ IS_WITHHELD: Final = "unused"
 USAGE: Final = np.dtype(
     [
         ("account", "<u8"),
-        *_fields("<i8", "start_ns end_ns last_ns"),
-        *_fields("<u8", "cost over", 2),
-        *_fields("<u4", "feature source next"),
+        *_dtype_fields("<i8", "start_ns end_ns last_ns"),
+        *_dtype_fields("<u8", "cost over", 2),
+        *_dtype_fields("<u4", "feature source next"),
         (IS_WITHHELD, "<u4"),
     ]
 )
@@ -85,9 +85,9 @@ PENDING_EVENT: Final = np.dtype(
     [
         ("offset", "<i8"),
         ("account", "<u8"),
-        *_fields("<i8", "time value"),
-        *_fields("<u4", "feature kind"),
-        *_fields("<i8", "used included left start_ns end_ns"),
+        *_dtype_fields("<i8", "time value"),
+        *_dtype_fields("<u4", "feature kind"),
+        *_dtype_fields("<i8", "used included left start_ns end_ns"),
     ]
 )
 
@@ -102,7 +102,7 @@ _SIDE_ROW_FIELDS: Final = list(SIDE_ROW.names or ())
 _OF_SIDE_ROW: Final = frozenset(_SIDE_ROW_FIELDS)
 _ROWS_RESERVED: Final = 1 << 26
 _LIST_ROWS_RESERVED: Final = 1 << 20
-_LISTED_KEPT: Final = 1 << 16  # an empty undo log or queue frees its memory if its capacity exceeds this
+_IDLE_CAPACITY_MAX: Final = 1 << 16  # an empty undo log or queue frees its memory if its capacity exceeds this
 _FIRST_CAPACITY: Final = 1_024
 # The free rows that `with_capacity` guarantees in each undo log and in the queue of pending events. That is
 # enough for one step of the core, except on a long chain.
@@ -137,7 +137,7 @@ class GrantView:
             self._grant[name] = value
 
 
-def _are_nonzero(side_rows: Rows) -> npt.NDArray[np.bool_]:
+def _nonzero_row_mask(side_rows: Rows) -> npt.NDArray[np.bool_]:
     """Return for each side row whether any of its fields is nonzero."""
     return np.asarray(
         np.ascontiguousarray(side_rows).view(np.int64).reshape(-1, SIDE_ROW.itemsize // 8).any(axis=1)
@@ -236,12 +236,12 @@ class Tables:
     @property
     def pending_events(self) -> Rows:
         """The pending events. Some at the front may be written and committed already."""
-        return self._entries(LedgerCounters.PENDING_EVENTS)
+        return self._list_entries(LedgerCounters.PENDING_EVENTS)
 
     @property
     def change_bytes(self) -> int:
         """The memory use of the undo logs and the pending events."""
-        return sum(self._entries(counter).nbytes for counter in self._lists)
+        return sum(self._list_entries(counter).nbytes for counter in self._lists)
 
     @property
     def grant_bytes(self) -> int:
@@ -250,7 +250,7 @@ class Tables:
         rows += self.counters.item(LedgerCounters.SIDE_ROWS) * SIDE_ROW.itemsize
         return rows + self._index.memory_bytes + 250 * len(self.tranches.rows)
 
-    def _entries(self, counter: int) -> Rows:
+    def _list_entries(self, counter: int) -> Rows:
         return self._lists[counter][: self.counters[counter]]
 
     def usage_chain(self, first: int) -> Iterator[int]:
@@ -382,9 +382,9 @@ class Tables:
         for row in sorted(usages, reverse=True):
             core.drop_usage_row(self.with_capacity(), offset, row)
 
-    def made_stale(self, offset: int) -> Rows:
+    def stale_chains_since(self, offset: int) -> Rows:
         """Return the first grant of each stale chain that was changed by uncommitted records from `offset` on."""
-        rows = self._entries(LedgerCounters.CHANGES)[self._count_below(LedgerCounters.CHANGES, offset) :][
+        rows = self._list_entries(LedgerCounters.CHANGES)[self._count_before_offset(LedgerCounters.CHANGES, offset) :][
             "row"
         ]
         rows = rows[rows >= 0]
@@ -403,25 +403,25 @@ class Tables:
         """Trim the undo logs below `end_offset`, if that is worth the copying."""
         for counter in (LedgerCounters.CHANGES, LedgerCounters.MONTH_CHANGES, LedgerCounters.USAGE_CHANGES):
             if self.counters.item(counter):
-                self.drop_settled(counter, self._count_below(counter, end_offset))
+                self.drop_oldest_entries(counter, self._count_before_offset(counter, end_offset))
 
-    def _count_below(self, counter: int, offset: int) -> int:
+    def _count_before_offset(self, counter: int, offset: int) -> int:
         """Return how many entries of an undo log, or of the pending events, lie below `offset`."""
-        offsets = self._entries(counter)["offset"]
+        offsets = self._list_entries(counter)["offset"]
         return bisect_left(offsets, offset)  # numpy's search would copy the column first
 
-    def drop_settled(self, counter: int, count: int) -> bool:
+    def drop_oldest_entries(self, counter: int, count: int) -> bool:
         """Try to drop the first `count` entries of an undo log or of the pending events. True if dropped.
 
         Entries of committed records do no harm, so they stay until they are at least as many as the entries
         that have to be moved.
         """
-        rest = self._entries(counter)[count:]
+        rest = self._list_entries(counter)[count:]
         if len(rest) > count:
             return False
         if len(rest):
             self._lists[counter][: len(rest)] = rest
-        elif len(self._lists[counter]) > _LISTED_KEPT:
+        elif len(self._lists[counter]) > _IDLE_CAPACITY_MAX:
             self._list_arenas[counter] = Arena(rest.dtype, reserve_rows=_LIST_ROWS_RESERVED)
             self._resize_list(counter, _FIRST_CAPACITY)
         self.counters[counter] = len(rest)
@@ -443,7 +443,7 @@ class Tables:
             LedgerCounters.USAGE_CHANGES,
             LedgerCounters.PENDING_EVENTS,
         ):
-            self.counters[counter] = self._count_below(counter, folded_offset)
+            self.counters[counter] = self._count_before_offset(counter, folded_offset)
 
     # ------------------------------------------------------------ checkpoints
 
@@ -454,10 +454,10 @@ class Tables:
 
     def folded_side_rows(self, folded_offset: int) -> Rows:
         """Return the nonzero side rows as of the folded offset, as SAVED_SIDE_ROW."""
-        changes = self._entries(LedgerCounters.CHANGES)[
-            self._count_below(LedgerCounters.CHANGES, folded_offset) :
+        changes = self._list_entries(LedgerCounters.CHANGES)[
+            self._count_before_offset(LedgerCounters.CHANGES, folded_offset) :
         ]
-        are_set = _are_nonzero(self._side_rows.array[: self.counters[LedgerCounters.SIDE_ROWS] + 1])
+        are_set = _nonzero_row_mask(self._side_rows.array[: self.counters[LedgerCounters.SIDE_ROWS] + 1])
         if not len(changes) and not are_set.any():
             return np.zeros(0, SAVED_SIDE_ROW)
         count = int((~changes["row"][changes["row"] < 0]).min(initial=len(self.grants)))
@@ -470,7 +470,7 @@ class Tables:
         side_rows[rows.searchsorted(changed)] = changes["before"][_SIDE_ROW_FIELDS][firsts]
         found = np.zeros(len(rows), SAVED_SIDE_ROW)
         found["row"], found[_SIDE_ROW_FIELDS] = rows, side_rows
-        return found.compress(_are_nonzero(side_rows))
+        return found.compress(_nonzero_row_mask(side_rows))
 
     def folded_months(self, folded_offset: int) -> Rows:
         """Return a copy of the months as of the folded offset."""

@@ -33,7 +33,7 @@ def apply_batch(
     if has_pending_events and verdicts is None:
         producer, sequence, *_ = CHUNK_ENTRY.unpack_from(data.data, int(columns[C_CHUNK_TABLE]))
         if producer == PRODUCER:
-            ledger.pending_events.note_written(base_offset, sequence)
+            ledger.pending_events.record_written(base_offset, sequence)
     has_v6_rules, has_v7_rules = version >= V6_VOID_REFUNDS, version >= V7_EXACT_REFUNDS
     has_voids &= has_v6_rules
     if not has_draws and not has_grants and not has_voids:
@@ -62,7 +62,7 @@ def apply_batch(
     )
     if has_draws and found is not None and ledger.reservations:
         for one in settlements.settlements_in(ledger, data, columns, found, append_ns):
-            settlements.note_if_ended(ledger, one, data, columns, slots, verdicts, base_offset, append_ns)
+            settlements.record_if_window_ended(ledger, one, data, columns, slots, verdicts, base_offset, append_ns)
             if one.held.properties:
                 settled.append((one.first, one.end, one.held.properties))
     if has_draws and ledger.caps is not None:
@@ -80,12 +80,12 @@ def apply_batch(
             if found.pattern_of[first] < 0:
                 single = read_event(data, columns, event)
                 feature_index = int(found.feature_indexes[first])
-                grant_changes.apply_single_event(
+                grant_changes.apply_grant_or_reservation(
                     ledger, single, feature_index, base_offset, append_ns, has_v7_rules=has_v7_rules
                 )
                 first += 1
                 continue
-            end = first + 1 if has_draws else found.run_from(first)
+            end = first + 1 if has_draws else found.end_of_new_grants(first)
             grant_changes.make_grants(ledger, data, columns, found, first, end, base_offset, append_ns)
             first = end
     if has_draws:

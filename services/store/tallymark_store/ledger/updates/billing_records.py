@@ -9,7 +9,7 @@ from tallymark_store.ledger.records import SetBilling
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.tables import grant_offset
 from tallymark_store.ledger.updates import draws
-from tallymark_store.ledger.updates.first_billing import move_to_billing
+from tallymark_store.ledger.updates.first_billing import align_to_first_billing_day
 
 
 def set_billing(ledger: LedgerState, change: SetBilling, offset: int, append_ns: int) -> None:
@@ -21,22 +21,22 @@ def set_billing(ledger: LedgerState, change: SetBilling, offset: int, append_ns:
     ledger.urgent_recounts = {}
     if ledger.features:
         ledger.tables.set_fields(billings=ledger.billings.native)
-        ledger.follow_caps(account, set())
+        ledger.invalidate_account_caps(account, set())
     for feature_index, record in enumerate(ledger.features):
         if record.tracking_uids is None or not (rows := list(ledger.tables.chain(account, feature_index))):
             continue
         if is_first:
-            move_to_billing(
+            align_to_first_billing_day(
                 ledger.tables, rows, ledger.windows(account, feature_index), change.from_ns, offset
             )
         if ledger.is_recounted(feature_index):
-            _note_kept_windows(ledger, rows if is_first else [], change.from_ns, offset)
+            _add_kept_window_notes(ledger, rows if is_first else [], change.from_ns, offset)
             ledger.make_stale(rows[0], offset)
         if is_first:
             draws.check_alerts(ledger, [account], feature_index, offset, append_ns)
 
 
-def _note_kept_windows(ledger: LedgerState, rows: Iterable[int], from_ns: int, offset: int) -> None:
+def _add_kept_window_notes(ledger: LedgerState, rows: Iterable[int], from_ns: int, offset: int) -> None:
     """Add a `KeptWindow` note for each daily or monthly window that runs on past the first billing day."""
     for grant in map(ledger.tables.grant, rows):
         account, feature_index = int(grant["account"]), int(grant["feature"])

@@ -57,7 +57,7 @@ def correct_counts(ledger: LedgerState, changes: Iterable[CostChange], offset: i
         if (held, change.feature_index) != (known, feature_index):
             known = held
             feature_index = change.feature_index
-            rule = caps.first_rule_of(change.feature_index, held)
+            rule = caps.encode_caps(change.feature_index, held)
         caps.correct(rule, change, offset, append_ns)
 
 
@@ -67,13 +67,13 @@ def _caps_when_stored(ledger: LedgerState, change: CostChange) -> list[Effective
     record = next((log[at][1] for at in earlier if log[at][1].uid == uid), None)
     if record is None or change.offset == LOAD_OFFSET:
         return []
-    own = ledger.account_caps.at(change.account, uid, change.offset)
+    own = ledger.account_caps.caps_at_offset(change.account, uid, change.offset)
     account, subscriptions = change.account, ledger.subscriptions
     timelines = ledger.account_caps.timelines_at(account, subscriptions.of(account), change.offset)
     return caps_of(record, subscriptions, ledger.billings, own, account, change.stored_ns, timelines)[0]
 
 
-def note_backdated(
+def save_backdated_phases(
     ledger: LedgerState, change: TimelineChange, before: Timeline, offset: int, append_ns: int
 ) -> None:
     """Save the phases that a backdated change has replaced, if they may have had other caps."""
@@ -85,7 +85,7 @@ def note_backdated(
     pairs = [(phase_at(before, at_ns) or NO_PLAN, phase_at(after, at_ns) or NO_PLAN) for at_ns in starts]
     if any(_may_differ_in_caps(ledger, *pair) for pair in pairs):
         phases = [one for one in before if one.start_ns >= change.from_ns]
-        ledger.account_caps.note_phases(
+        ledger.account_caps.record_replaced_phases(
             change.account, ReplacedPhases(offset, append_ns, change.group, change.from_ns, phases)
         )
 
@@ -101,7 +101,7 @@ def _may_differ_in_caps(ledger: LedgerState, old: Phase, new: Phase) -> bool:
     return any(one.caps for one in allowances)
 
 
-def changes_in(ledger: LedgerState, step: Step) -> Iterator[CostChange]:
+def cap_cost_changes(ledger: LedgerState, step: Step) -> Iterator[CostChange]:
     """Yield the changes in cost that a correction step makes for caps. Raises RemoteProtocolError."""
     try:
         sets = [property_set(one.items()) for one in step.cap_properties]
@@ -140,7 +140,7 @@ def subtract_reverted_loads(ledger: LedgerState, usages: Rows, offset: int, now_
     correct_counts(ledger, changes, offset, now_ns)
 
 
-def capped_properties(ledger: LedgerState, accounts: Iterable[int]) -> set[str] | None:
+def properties_used_by_caps(ledger: LedgerState, accounts: Iterable[int]) -> set[str] | None:
     """Return the properties by which the current and former caps of some accounts may count or filter.
 
     Return None if corrections change no counts: there is no cap, or the log is before rules version 13.
@@ -151,7 +151,7 @@ def capped_properties(ledger: LedgerState, accounts: Iterable[int]) -> set[str] 
     allowances: list[Allowance] = [record.plan.allowance for _, record in ledger.feature_log if record.plan]
     allowances += [one for plan in ledger.subscriptions.plans.values() for one in plan.allowances.values()]
     for account in accounts:
-        caps += ledger.account_caps.all_of(account)
+        caps += ledger.account_caps.current_and_former_caps(account)
         for timeline in ledger.subscriptions.of(account).values():
             allowances += [one for phase in timeline for one in phase.overrides.values()]
     caps += [cap for allowance in allowances for cap in allowance.caps]

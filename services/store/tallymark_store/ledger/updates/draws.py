@@ -15,9 +15,9 @@ from tallymark_core.layouts import LedgerCounters
 from tallymark_core.library import core
 from tallymark_store.ledger.features.versions import Charge
 from tallymark_store.ledger.grants.plan_rows import PlanRows
-from tallymark_store.ledger.grants.windows import Inherited
-from tallymark_store.ledger.recount.boundary_rules import serve_boundary_rules
-from tallymark_store.ledger.recount.grant_order import serve_tranches
+from tallymark_store.ledger.grants.windows import InheritedUsage
+from tallymark_store.ledger.recount.boundary_rules import supply_boundary_rules
+from tallymark_store.ledger.recount.grant_order import supply_tranches
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
@@ -53,7 +53,7 @@ def draw(
                 tables.native,
             )
         ) < last:
-            _serve_need(ledger, base_offset, append_ns)
+            _serve_core_request(ledger, base_offset, append_ns)
     finally:
         if ledger.boundary_tables.is_active:
             ledger.boundary_tables.deactivate(ledger.tables)
@@ -67,15 +67,15 @@ def add_cost(ledger: LedgerState, account: int, charge: Charge, offset: int, app
     if (account, feature_index) not in ledger.urgent_recounts:
         check_alerts(ledger, [account], feature_index, offset, append_ns)
     use = account, feature_index, source, cost, time_ns, offset, append_ns
-    complete(ledger, lambda: core.add_cost(ledger.tables.native, *use), offset, append_ns)
+    call_core_until_done(ledger, lambda: core.add_cost(ledger.tables.native, *use), offset, append_ns)
     ledger.urgent_recounts[account, feature_index] = None
 
 
-def complete(ledger: LedgerState, step: Callable[[], bool], offset: int, append_ns: int) -> None:
+def call_core_until_done(ledger: LedgerState, step: Callable[[], bool], offset: int, append_ns: int) -> None:
     """Retry `step`, a call of the core, until it succeeds, supplying the data that the core asks for."""
     try:
         while not step():
-            _serve_need(ledger, offset, append_ns)
+            _serve_core_request(ledger, offset, append_ns)
     finally:
         if ledger.boundary_tables.is_active:
             ledger.boundary_tables.deactivate(ledger.tables)
@@ -103,10 +103,10 @@ def check_alerts(
             ledger.tables.native, numbers, done, len(numbers), feature_index, offset, append_ns, rearms
         )
     ) < len(numbers):
-        _serve_need(ledger, offset, append_ns)
+        _serve_core_request(ledger, offset, append_ns)
 
 
-def _serve_need(ledger: LedgerState, offset: int, append_ns: int) -> None:
+def _serve_core_request(ledger: LedgerState, offset: int, append_ns: int) -> None:
     """Supply what the core returned early to ask for: capacity, tranches, boundary rules, window or month."""
     tables = ledger.tables
     counters = tables.counters
@@ -117,18 +117,18 @@ def _serve_need(ledger: LedgerState, offset: int, append_ns: int) -> None:
         tables.grow()
     elif counters.item(LedgerCounters.NEEDS_TRANCHES):
         counters[LedgerCounters.NEEDS_TRANCHES] = 0
-        serve_tranches(ledger, row, time_ns)
+        supply_tranches(ledger, row, time_ns)
     elif source >= 0:
-        serve_boundary_rules(ledger, row)
+        supply_boundary_rules(ledger, row)
     elif time_ns < 0:
-        renew(ledger, row, offset, append_ns)
+        renew_grant_row(ledger, row, offset, append_ns)
     else:
         grant = tables.grants[row]
         month = ledger.month_of(int(grant["account"]), int(grant["feature"]), time_ns)
         core.add_month(tables.with_capacity(), offset, row, month.start_ns, month.end_ns)
 
 
-def renew(ledger: LedgerState, row: int, offset: int, append_ns: int) -> None:
+def renew_grant_row(ledger: LedgerState, row: int, offset: int, append_ns: int) -> None:
     """Advance a grant's row to the window that contains `append_ns`.
 
     If the feature tracks usage, an expired grant advances only to its last window.
@@ -136,7 +136,7 @@ def renew(ledger: LedgerState, row: int, offset: int, append_ns: int) -> None:
     grant = ledger.tables.grant(row)
     account, feature_index = int(grant["account"]), int(grant["feature"])
 
-    def inherited(plan: PlanGrant) -> Inherited:
+    def inherited(plan: PlanGrant) -> InheritedUsage:
         # Finding the inherited usage takes a replay, which may differ between releases. Every replica must
         # apply a record alike, so the leader recounts and logs the result.
         if ledger.may_inherit(account, feature_index, plan):
@@ -144,7 +144,7 @@ def renew(ledger: LedgerState, row: int, offset: int, append_ns: int) -> None:
         return resume_alerts(ledger, row, offset, append_ns)
 
     windows = ledger.windows(account, feature_index, inherited)
-    renewed = windows.renewed if ledger.features[feature_index].tracking_uids is None else windows.latest
+    renewed = windows.advanced_windows if ledger.features[feature_index].tracking_uids is None else windows.latest_windows
     PlanRows(ledger.tables, ledger.notes, account, feature_index, offset).write(
         row, windows, renewed(grant, append_ns)
     )

@@ -7,7 +7,7 @@ from tallymark_store.ledger.grants.windows import GrantWindows, Windows
 from tallymark_store.ledger.storage.tables import HARD_OVERAGE, Tables
 
 
-def move_to_billing(
+def align_to_first_billing_day(
     tables: Tables, rows: list[int], windows: GrantWindows, from_ns: int, offset: int
 ) -> None:
     """End an account's running month, and its unused daily and monthly windows, at its first billing day.
@@ -21,17 +21,17 @@ def move_to_billing(
         from_ns: when the billing day begins to apply.
         offset: of the record that sets the billing day.
     """
-    _cut_months(tables, rows[0], from_ns, offset)
+    _truncate_months(tables, rows[0], from_ns, offset)
     for row in rows:
         grant = tables.grant(row)
-        if windows.every_of(grant) in {"day", "month"} and windows.has_same_rule(grant):
-            stored = windows.stored(grant)
-            cut = _cut_windows(stored, from_ns, int(grant["starts_ns"]))
+        if windows.every_of(grant) in {"day", "month"} and windows.has_same_reset_rule(grant):
+            stored = windows.stored_windows(grant)
+            cut = _truncate_unused_windows(stored, from_ns, int(grant["starts_ns"]))
             if cut != stored:
                 windows.write(tables.save_grant(offset, row), cut)
 
 
-def _cut_months(tables: Tables, first: int, from_ns: int, offset: int) -> None:
+def _truncate_months(tables: Tables, first: int, from_ns: int, offset: int) -> None:
     for row in list(tables.month_chain(first)):
         if tables.months[row]["end_ns"] > from_ns:
             month = tables.save_month(offset, row)
@@ -41,7 +41,7 @@ def _cut_months(tables: Tables, first: int, from_ns: int, offset: int) -> None:
                     month[name] = 0
 
 
-def _cut_windows(stored: Windows, from_ns: int, starts_ns: int) -> Windows:
+def _truncate_unused_windows(stored: Windows, from_ns: int, starts_ns: int) -> Windows:
     """Return a grant's windows, cut off at `from_ns` if unused. The next use starts a new window there."""
     present, past = stored
     if present.used or present.beyond or present.period.end_ns <= from_ns:
@@ -50,4 +50,4 @@ def _cut_windows(stored: Windows, from_ns: int, starts_ns: int) -> Windows:
         return Windows(present._replace(period=Period(present.period.start_ns, from_ns)), past)
     if past is None:
         return Windows(present._replace(period=Period(starts_ns, starts_ns)))
-    return _cut_windows(Windows(past), from_ns, starts_ns)
+    return _truncate_unused_windows(Windows(past), from_ns, starts_ns)

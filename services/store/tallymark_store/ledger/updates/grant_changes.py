@@ -13,7 +13,7 @@ from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.chunks.single_events import SingleEvent, account_numbers
 from tallymark_protocol.definitions.features import Terms, ended_by, hold_of, is_of_join, terms_of
 from tallymark_store.ledger.grants.grant_events import GrantEvents, key_of
-from tallymark_store.ledger.notes import FormerTerms, Moved, Revised, revised_amount
+from tallymark_store.ledger.notes import FormerTerms, GrantMoved, GrantAmountRevised, revised_amount
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.tables import Rows
@@ -57,7 +57,7 @@ def make_grants(
             ledger.tables.with_capacity(),
         )
     if patterns is not None and (is_old := patterns["starts_ns"] < ledger.shed.latest_ns).any():
-        _recount_shed_usage(
+        _flag_shed_chains_stale(
             ledger, account_numbers(data, columns)[events[is_old]].tolist(), patterns[is_old], offset
         )
     for feature_index, accounts in reviewed.items():
@@ -69,7 +69,7 @@ def make_grants(
         ledger.urgent_recounts |= dict.fromkeys(chain for chain in chains if ledger.is_stale(*chain))
 
 
-def _recount_shed_usage(ledger: LedgerState, accounts: list[int], patterns: Rows, offset: int) -> None:
+def _flag_shed_chains_stale(ledger: LedgerState, accounts: list[int], patterns: Rows, offset: int) -> None:
     """Flag the chains for a recount in which a new grant may cover shed usage.
 
     The core does the same for the usage rows that are in the tables.
@@ -84,7 +84,7 @@ def _recount_shed_usage(ledger: LedgerState, accounts: list[int], patterns: Rows
     ledger.tables.make_stale(offset, np.array(firsts, np.int64))
 
 
-def apply_single_event(
+def apply_grant_or_reservation(
     ledger: LedgerState,
     event: SingleEvent,
     feature_index: int,
@@ -103,7 +103,7 @@ def apply_single_event(
         held = reservation_of(ledger, hold, event.account, feature_index, offset, append_ns)
         ledger.reservations.put(offset, event.account, feature_index, key, held)
     elif (terms := terms_of(event.value, properties)) is not None and terms.changes:
-        row = ledger.find(event.account, feature_index, key_of(event.account, record.uid, terms.changes))
+        row = ledger.find_grant(event.account, feature_index, key_of(event.account, record.uid, terms.changes))
         if row >= 0:
             draws.check_alerts(ledger, [event.account], feature_index, offset, append_ns)
             if terms.revised:
@@ -111,29 +111,29 @@ def apply_single_event(
             else:
                 _change_grant(ledger, row, terms, offset, append_ns, has_v7_rules=has_v7_rules)
                 if terms.amount == 0 and is_of_join(event.id) and append_ns >= ledger.terms_ns:
-                    _note_move(ledger, row, offset)
+                    _add_moved_note(ledger, row, offset)
             draws.check_alerts(ledger, [event.account], feature_index, offset, append_ns)
 
 
-def has_moved(ledger: LedgerState, row: int) -> bool:
+def was_moved_by_join(ledger: LedgerState, row: int) -> bool:
     """Return whether a join has moved what was left of a grant to another account."""
     grant = ledger.tables.grants[row]
-    moved = ledger.notes.of(int(grant["account"]), int(grant["feature"]), Moved)
+    moved = ledger.notes.of(int(grant["account"]), int(grant["feature"]), GrantMoved)
     return any(one.grant == grant["offset"] for one in moved)
 
 
-def _note_move(ledger: LedgerState, row: int, offset: int) -> None:
+def _add_moved_note(ledger: LedgerState, row: int, offset: int) -> None:
     grant = ledger.tables.grants[row]
     if (feature_index := int(grant["feature"])) in ledger.versions.recount_starts:
-        ledger.notes.add(Moved(offset, int(grant["account"]), feature_index, int(grant["offset"])))
+        ledger.notes.add(GrantMoved(offset, int(grant["account"]), feature_index, int(grant["offset"])))
 
 
 def _change_grant(
     ledger: LedgerState, row: int, terms: Terms, offset: int, append_ns: int, *, has_v7_rules: bool
 ) -> None:
     if append_ns >= ledger.tables.grants[row]["window_end"]:
-        draws.renew(ledger, row, offset, append_ns)
-    _note_former_terms(ledger, row, offset, append_ns)
+        draws.renew_grant_row(ledger, row, offset, append_ns)
+    _save_former_terms(ledger, row, offset, append_ns)
     grant = ledger.tables.save_grant(offset, row)
     if terms.amount is not None:
         grant["amount"] = terms.amount
@@ -152,18 +152,18 @@ def _revise_grant(ledger: LedgerState, row: int, difference: int, offset: int) -
     account, feature_index, made = int(grant["account"]), int(grant["feature"]), int(grant["offset"])
     former = [one for one in ledger.notes.former_terms(account, feature_index) if one.grant == made]
     # A join that moves the grant's balance counts as a change too, even if the amount was already 0.
-    moves = [one.offset for one in ledger.notes.of(account, feature_index, Moved) if one.grant == made]
+    moves = [one.offset for one in ledger.notes.of(account, feature_index, GrantMoved) if one.grant == made]
     before_move = (one for one in former if not moves or one.offset <= moves[0])
     same = list(takewhile(lambda one: one.amount == former[0].amount, before_move))
     if same:
-        ledger.notes.add(Revised(offset, account, feature_index, made, same[-1].until_ns, difference))
+        ledger.notes.add(GrantAmountRevised(offset, account, feature_index, made, same[-1].until_ns, difference))
     if not moves and len(same) == len(former) and all(one.amount == grant["amount"] for one in same):
         grant["amount"] = revised_amount(int(grant["amount"]), difference)
     if ledger.is_recounted(feature_index):
         ledger.make_stale(core.first_grant(ledger.tables.native, account, feature_index), offset)
 
 
-def _note_former_terms(ledger: LedgerState, row: int, offset: int, append_ns: int) -> None:
+def _save_former_terms(ledger: LedgerState, row: int, offset: int, append_ns: int) -> None:
     """Save the terms of a grant that is about to change in a `FormerTerms` note, for recounts."""
     grant = ledger.tables.grant(row)
     account, feature_index = int(grant["account"]), int(grant["feature"])

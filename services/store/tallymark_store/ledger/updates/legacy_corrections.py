@@ -23,11 +23,11 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.billing.correction_steps import Charges, Ints, Step, Use, unpacked
 from tallymark_store.ledger.features.legacy_costs import Cost
-from tallymark_store.ledger.recount.replay import renewable_windows
+from tallymark_store.ledger.recount.replay import windows_with_replay
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.tables import read_int128
 from tallymark_store.ledger.updates import draws
-from tallymark_store.ledger.updates.legacy_refunds import is_forgotten, refund
+from tallymark_store.ledger.updates.legacy_refunds import is_window_forgotten, refund
 from tallymark_store.ledger.updates.voided_events import VoidedEvent
 
 
@@ -42,20 +42,20 @@ class LegacyCorrection(NamedTuple):
         """Refund and charge the grants. Return the changes to `Step.refunded`."""
         refunded = Counter({(account, uid, month): amount for account, uid, month, amount in step.refunded})
         before = refunded.copy()
-        for event, cost in self._grouped(unpacked(step.given_back, Use.WORDS)):
+        for event, cost in self._sum_alike(unpacked(step.given_back, Use.WORDS)):
             key, charged = self._month_key(event, cost), self._charged_in_month(event, cost)
             refund(self.ledger, event, cost, None, self.offset, self.append_ns, has_v7_rules=True)
-            if self._is_forgotten(event, cost):
+            if self._is_window_forgotten(event, cost):
                 refunded[key] += charged - self._charged_in_month(event, cost)
-        for event, cost in self._grouped(unpacked(step.used_again, Use.WORDS)):
-            if self._is_forgotten(event, cost):
+        for event, cost in self._sum_alike(unpacked(step.used_again, Use.WORDS)):
+            if self._is_window_forgotten(event, cost):
                 key = self._month_key(event, cost)
                 charged = min(cost.amount, refunded[key])
                 refunded[key] -= charged
-                self._add_included(event, cost._replace(amount=cost.amount - charged))
-                self._draw(event, cost._replace(amount=charged))
+                self._add_included_usage(event, cost._replace(amount=cost.amount - charged))
+                self._charge_restored_event(event, cost._replace(amount=charged))
             elif cost.tracks_usage or self._has_same_windows_now(event, cost):
-                self._draw(event, cost)
+                self._charge_restored_event(event, cost)
         refunded.subtract(before)
         return [
             (*key, max(min(amount, limits.VALUE_MAX), -limits.VALUE_MAX))
@@ -63,15 +63,15 @@ class LegacyCorrection(NamedTuple):
             if amount
         ]
 
-    def _draw(self, event: VoidedEvent, cost: Cost) -> None:
+    def _charge_restored_event(self, event: VoidedEvent, cost: Cost) -> None:
         """Draw the cost of a restored event from the grants of its event time."""
         ledger, offset, append_ns = self.ledger, self.offset, self.append_ns
         feature_index, time_ns = ledger.feature_index_of(cost.uid), min(event.time_ns, event.stored_ns)
         use = event.account, feature_index, cost.amount, time_ns, event.offset, offset, append_ns
         if cost.amount > 0 and not ledger.features[feature_index].deleted:
-            draws.complete(ledger, lambda: core.draw_cost(ledger.tables.native, *use), offset, append_ns)
+            draws.call_core_until_done(ledger, lambda: core.draw_cost(ledger.tables.native, *use), offset, append_ns)
 
-    def _grouped(self, uses: Ints) -> Iterator[tuple[VoidedEvent, Cost]]:
+    def _sum_alike(self, uses: Ints) -> Iterator[tuple[VoidedEvent, Cost]]:
         """Find the sets of events that are treated alike. Yield one event of each set, with the set's total cost.
 
         The rows of one account and feature must be adjacent.
@@ -83,7 +83,7 @@ class LegacyCorrection(NamedTuple):
             if (feature_index := self.ledger.feature_index_of(uid)) < 0:
                 continue
             times = np.minimum(rows[:, Use.TIME], rows[:, Use.STORED]).clip(0)
-            instants, offsets = self._group_bounds(account, feature_index, times)
+            instants, offsets = self._alike_boundaries(account, feature_index, times)
             keys = (
                 instants.searchsorted(times, side="right"),
                 instants.searchsorted(rows[:, Use.STORED], side="right"),
@@ -99,16 +99,16 @@ class LegacyCorrection(NamedTuple):
                 )
                 yield event, Cost(uid, min(cost, limits.VALUE_MAX), bool(tracks_usage))
 
-    def _group_bounds(self, account: int, feature_index: int, times: Ints) -> tuple[Ints, Ints]:
+    def _alike_boundaries(self, account: int, feature_index: int, times: Ints) -> tuple[Ints, Ints]:
         """Return the sorted instants and offsets that divide an account's events into the sets of `_sum_alike`."""
         ledger, instants, offsets = self.ledger, [], []
-        windows = renewable_windows(ledger, account, feature_index)
+        windows = windows_with_replay(ledger, account, feature_index)
         rows = list(ledger.tables.chain(account, feature_index))
         for grant in map(ledger.tables.grant, rows):
             instants += [
                 int(grant[name]) for name in ("starts_ns", "expires_ns", "window_start", "window_end")
             ]
-            instants += [window.period.start_ns for window in windows.latest(grant, self.append_ns) if window]
+            instants += [window.period.start_ns for window in windows.latest_windows(grant, self.append_ns) if window]
             offsets.append(int(grant["offset"]) + 1)
         while len(times):
             month = ledger.month_of(account, feature_index, int(times.min()))
@@ -121,9 +121,9 @@ class LegacyCorrection(NamedTuple):
     def _grant_rows(self, event: VoidedEvent, cost: Cost) -> list[int]:
         return list(self.ledger.tables.chain(event.account, self.ledger.feature_index_of(cost.uid)))
 
-    def _is_forgotten(self, event: VoidedEvent, cost: Cost) -> bool:
-        windows = renewable_windows(self.ledger, event.account, self.ledger.feature_index_of(cost.uid))
-        return cost.tracks_usage and is_forgotten(
+    def _is_window_forgotten(self, event: VoidedEvent, cost: Cost) -> bool:
+        windows = windows_with_replay(self.ledger, event.account, self.ledger.feature_index_of(cost.uid))
+        return cost.tracks_usage and is_window_forgotten(
             self.ledger.tables, self._grant_rows(event, cost), windows, event, self.append_ns
         )
 
@@ -156,7 +156,7 @@ class LegacyCorrection(NamedTuple):
         months = self.ledger.tables.months
         return 0 if row < 0 else read_int128(months[row]["over"]) + int(months[row]["prepaid"])
 
-    def _add_included(self, event: VoidedEvent, cost: Cost) -> None:
+    def _add_included_usage(self, event: VoidedEvent, cost: Cost) -> None:
         """Add a cost to the included usage of an event's month, without drawing on a grant."""
         if (row := self._month_row(event, cost)) >= 0:
             month = self.ledger.tables.save_month(self.offset, row)

@@ -21,7 +21,7 @@ from tallymark_store.fold.reads.cell_stats import aggregation
 from tallymark_store.ledger.features.draw_tables import event_cost
 from tallymark_store.ledger.features.legacy_costs import Cost, cost_at
 from tallymark_store.ledger.grants.windows import NOTHING, GrantWindows, Windows
-from tallymark_store.ledger.recount.replay import renewable_windows
+from tallymark_store.ledger.recount.replay import windows_with_replay
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.tables import Rows, Tables, read_int128
@@ -89,7 +89,7 @@ def refund(
     draws.check_alerts(ledger, [account], feature_index, offset, append_ns)
     rows = list(tables.chain(account, feature_index))
     if cost.tracks_usage:
-        windows = renewable_windows(ledger, account, feature_index)
+        windows = windows_with_replay(ledger, account, feature_index)
         already_drawn = _refund_tracked(
             tables, rows, windows, voided, cost.amount, offset, append_ns, amended
         )
@@ -130,7 +130,7 @@ def _refund_untracked(
 
     known = [
         row
-        for row in _in_force(grants, rows, voided.offset, voided.stored_ns)
+        for row in _grant_rows_in_force(grants, rows, voided.offset, voided.stored_ns)
         if grants[row]["window_start"] <= min(voided.time_ns, voided.stored_ns)
         and voided.stored_ns < ends_ns(row)
     ]
@@ -173,7 +173,7 @@ def _refund_tracked(
 
     def windows_at(at_ns: int) -> _RefundWindows:
         return _RefundWindows(
-            tables, windows, _in_force(tables.grants, rows, voided.offset, at_ns), at_ns, append_ns
+            tables, windows, _grant_rows_in_force(tables.grants, rows, voided.offset, at_ns), at_ns, append_ns
         )
 
     refunded = windows_at(time_ns)
@@ -197,18 +197,18 @@ def _refund_tracked(
     return already_drawn
 
 
-def is_forgotten(
+def is_window_forgotten(
     tables: Tables, rows: list[int], windows: GrantWindows, voided: VoidedEvent, now_ns: int
 ) -> bool:
     """Return whether the row of a grant that an event may have drawn on no longer has the event's window."""
     time_ns = min(voided.time_ns, voided.stored_ns)
     refunded = _RefundWindows(
-        tables, windows, _in_force(tables.grants, rows, voided.offset, time_ns), time_ns, now_ns
+        tables, windows, _grant_rows_in_force(tables.grants, rows, voided.offset, time_ns), time_ns, now_ns
     )
     return None in refunded.windows.values()
 
 
-def _in_force(grants: Rows, rows: list[int], offset: int, time_ns: int) -> list[int]:
+def _grant_rows_in_force(grants: Rows, rows: list[int], offset: int, time_ns: int) -> list[int]:
     """Return the rows of the grants that existed at `offset`, and were in force at `time_ns`."""
     granted = [
         row
@@ -238,7 +238,7 @@ class _RefundWindows:
             row for row in rows if grants[row]["every"] != EVERY_DEFAULT or windows.default.amount != NOTHING
         ]
         self._tables, self._windows = tables, windows
-        self._known = {row: windows.latest(tables.grant(row), now_ns) for row in rows}
+        self._known = {row: windows.latest_windows(tables.grant(row), now_ns) for row in rows}
         found = {
             row: window for row, known in self._known.items() if (window := known.at(time_ns)) is not None
         }

@@ -34,12 +34,12 @@ def is_due(notes: Notes, feature_index: int, alert: PaceAlert, now_ns: int) -> b
     )
 
 
-def apply_alerts(
+def apply_pace_alerts(
     tables: Tables, notes: Notes, feature_index: int, alerts: list[PaceAlert], offset: int, append_ns: int
 ) -> None:
     """Apply the alerts of the record at an offset."""
     for one in alerts:
-        notes.replace_alerted(PaceAlerted(offset, one.account, feature_index, append_ns, one.granted))
+        notes.replace_pace_alert(PaceAlerted(offset, one.account, feature_index, append_ns, one.granted))
         amounts = one.used, one.included, one.left, one.start_ns, one.end_ns
         tables.add_pending_event(
             (offset, one.account, append_ns, one.runs_out_ns, feature_index, PACE, *amounts)

@@ -92,14 +92,14 @@ def apply_recount(
                 else core.add_default_allowance(tables.with_capacity(), account, feature_index, offset)
             )
             resume_alerts(ledger, row, offset, append_ns)
-            writer.write(row, windows, _windows_of(grant))
+            writer.write(row, windows, _decode_windows(grant))
     shed_ns = (
         0 if recount.shedding is None else _apply_shedding(ledger, first, recount, recount.shedding, offset)
     )
-    _apply_rows(tables, first, recount.row_count, recount.rows, offset)
+    _write_usage_rows(tables, first, recount.row_count, recount.rows, offset)
     for month in recount.months:
         if month.end_ns > shed_ns:
-            _apply_month(ledger, first, month, offset)
+            _write_month_row(ledger, first, month, offset)
     pending_events = [(time_ns, value, 0) for time_ns, value in recount.overage]
     pending_events += [(time_ns, 0, value) for time_ns, value in recount.withheld]
     # The core merges adjacent pending events that have the same time.
@@ -140,7 +140,7 @@ def _apply_shedding(
     return time_ns
 
 
-def _apply_rows(tables: Tables, first: int, count: int, changed: list[RecountedRow], offset: int) -> None:
+def _write_usage_rows(tables: Tables, first: int, count: int, changed: list[RecountedRow], offset: int) -> None:
     chain = list(tables.usage_chain(first))
     if not len(chain) <= count <= len(chain) + len(changed) or any(one.position >= count for one in changed):
         raise RemoteProtocolError(f"the recount at offset {offset} names a usage row that isn't in the log")
@@ -155,7 +155,7 @@ def _apply_rows(tables: Tables, first: int, count: int, changed: list[RecountedR
         stored["source"], stored[IS_WITHHELD] = one.source, one.is_withheld and over != 0
 
 
-def _apply_month(ledger: LedgerState, first: int, month: RecountedMonth, offset: int) -> None:
+def _write_month_row(ledger: LedgerState, first: int, month: RecountedMonth, offset: int) -> None:
     tables = ledger.tables
     row = core.find_month(tables.native, first, max(month.start_ns, 0))
     if row < 0:
@@ -171,7 +171,7 @@ def _apply_month(ledger: LedgerState, first: int, month: RecountedMonth, offset:
     )
 
 
-def _windows_of(grant: RecountedGrant) -> Windows:
+def _decode_windows(grant: RecountedGrant) -> Windows:
     def window(one: RecountedWindow) -> Window:
         used, beyond = map(int128.from_bytes, (one.used, one.beyond))
         return Window(Period(one.start_ns, one.end_ns), one.amount, used, beyond)

@@ -17,7 +17,7 @@ from tallymark_store.ledger.records import (
     LedgerChange,
     Recount,
     SubscriptionChanges,
-    billing_in,
+    billing_day_change,
 )
 from tallymark_store.ledger.recount.ended_months import MONTH_NS_MAX
 
@@ -25,7 +25,7 @@ from tallymark_store.ledger.recount.ended_months import MONTH_NS_MAX
 def fold_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
     """Fold a committed LEDGER record."""
     flags = fold.bills.flags
-    if (billing := billing_in(change)) is not None and billing.from_ns < flags.until_ns:
+    if (billing := billing_day_change(change)) is not None and billing.from_ns < flags.until_ns:
         flags.flag(billing.account, ReviewFlag(billing.from_ns, TIME_END_NS), offset)
     if isinstance(change, SubscriptionChanges) and fold.rules.version >= V13_TERMS:
         _flag_subscription_changes(fold, change, offset)

@@ -14,7 +14,7 @@ from tallymark_protocol.chunks.sections import property_set
 from tallymark_protocol.chunks.single_events import read_event, read_time
 from tallymark_protocol.definitions.features import Hold, ended_by
 from tallymark_store.ledger.grants.grant_events import GrantEvents, key_of
-from tallymark_store.ledger.notes import Settled
+from tallymark_store.ledger.notes import LateSettlement
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.reserved_usage import ended_windows
 from tallymark_store.ledger.state import LedgerState
@@ -61,7 +61,7 @@ def settlements_in(
         first = position if "used" in properties else -1
 
 
-def note_if_ended(
+def record_if_window_ended(
     ledger: LedgerState,
     settlement: Settlement,
     data: Bytes,
@@ -71,7 +71,7 @@ def note_if_ended(
     offset: int,
     append_ns: int,
 ) -> None:
-    """Add a `Settled` note if a window from which the reservation was made has ended before its usage.
+    """Add a `LateSettlement` note if a window from which the reservation was made has ended before its usage.
 
     The settlement's events must not be drawn yet. The recount that follows uses the note (`reserved_usage`).
     """
@@ -91,7 +91,7 @@ def note_if_ended(
     )
     amount = min(held.amount, cost)
     if amount and ended_windows(AccountGrants(ledger, account, feature_index), held.made_ns, used_ns):
-        ledger.notes.add(Settled(offset, account, feature_index, held.made_ns, used_ns, amount))
+        ledger.notes.add(LateSettlement(offset, account, feature_index, held.made_ns, used_ns, amount))
         row = core.first_grant(tables.native, account, feature_index)
         head = tables.save_grant(offset, row)
         # The current interval now begins after the settled usage.
@@ -104,7 +104,7 @@ def _last_and_next_change(
 ) -> list[int]:
     """Return when an account's grants or windows last changed, and when they will next change."""
     found = np.zeros(2, np.int64)
-    draws.complete(
+    draws.call_core_until_done(
         ledger,
         lambda: core.find_grant_change_times(
             ledger.tables.native, account, feature_index, offset, append_ns, found

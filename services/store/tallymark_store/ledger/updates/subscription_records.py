@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tallymark_core.library import core
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_store.ledger.grants.plan_rows import PlanRows, same_rows
+from tallymark_store.ledger.grants.plan_rows import PlanRows, differ_only_in_steps
 from tallymark_store.ledger.grants.windows import GrantWindows
 from tallymark_store.ledger.records import SubscriptionChanges, TimelineChange
 from tallymark_store.ledger.rules.facts import Migration, Start
@@ -12,7 +12,7 @@ from tallymark_store.ledger.rules.phases import Phase, phases_from
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, features_of, grants_of_group
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.updates import billing_records, draws
-from tallymark_store.ledger.updates.cap_corrections import note_backdated
+from tallymark_store.ledger.updates.cap_corrections import save_backdated_phases
 from tallymark_store.ledger.updates.suspended_alerts import suspend_alerts
 
 
@@ -53,9 +53,9 @@ def apply_subscriptions(
             if (account, feature_index) not in checked or append_ns < ledger.terms_ns:
                 draws.check_alerts(ledger, [account], feature_index, offset, append_ns)
                 checked[account, feature_index] = False
-        ledger.subscriptions.change(change, offset)
-        note_backdated(ledger, change, before, offset, append_ns)
-        ledger.follow_caps(account, ledger.subscriptions.capped)
+        ledger.subscriptions.apply_change(change, offset)
+        save_backdated_phases(ledger, change, before, offset, append_ns)
+        ledger.invalidate_account_caps(account, ledger.subscriptions.capped)
         after = ledger.subscriptions.of(account)[group]
         for feature_index in feature_indexes:
             old, new = (
@@ -88,9 +88,9 @@ def _update_plan_rows(
     A recount follows if the change is backdated, or if it changes more than steps and the account has usage.
     """
     account, tables = change.account, ledger.tables
-    PlanRows(tables, ledger.notes, account, feature_index, offset).follow(
+    PlanRows(tables, ledger.notes, account, feature_index, offset).replace_plan_grants(
         old, new, change.from_ns, GrantWindows(ledger.features[feature_index])
     )
     is_backdated = change.from_ns < append_ns and ledger.is_recounted(feature_index)
-    if is_backdated or (not same_rows(old, new) and ledger.has_usage(account, feature_index)):
+    if is_backdated or (not differ_only_in_steps(old, new) and ledger.has_usage(account, feature_index)):
         ledger.make_stale(core.first_grant(tables.native, account, feature_index), offset)

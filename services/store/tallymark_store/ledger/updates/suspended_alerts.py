@@ -1,6 +1,6 @@
 """Keeps an account's alert state across a pause or a trial, so that no threshold fires twice in a window.
 
-During the suspension, the chain's alert state follows whatever grants are in force. A `Suspended` note saves
+During the suspension, the chain's alert state follows whatever grants are in force. A `SuspendedAlertState` note saves
 the earlier state for the grant that resumes the paid window.
 """
 
@@ -12,13 +12,13 @@ from typing import Final
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import EVERY_PLAN
 from tallymark_store.ledger.grants.plan_rows import keeps_row
-from tallymark_store.ledger.grants.windows import Inherited
-from tallymark_store.ledger.notes import Suspended
+from tallymark_store.ledger.grants.windows import InheritedUsage
+from tallymark_store.ledger.notes import SuspendedAlertState
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.tables import read_int128
 
-# The fields of the alert state that a `Suspended` note saves, in their order.
+# The fields of the alert state that a `SuspendedAlertState` note saves, in their order.
 _SAVED_FIELDS: Final = ("percent", "percent_high", "left", "left_low")
 
 
@@ -59,10 +59,10 @@ def suspend_alerts(
 def _save_alert_state(ledger: LedgerState, account: int, feature_index: int, key: int, offset: int) -> None:
     alert_state = ledger.tables.side_row(next(ledger.tables.chain(account, feature_index)))
     percent, percent_high, left, left_low = (int(alert_state[name]) for name in _SAVED_FIELDS)
-    ledger.notes.add(Suspended(offset, account, feature_index, key, (percent, percent_high, left, left_low)))
+    ledger.notes.add(SuspendedAlertState(offset, account, feature_index, key, (percent, percent_high, left, left_low)))
 
 
-def resume_alerts(ledger: LedgerState, row: int, offset: int, append_ns: int) -> Inherited:
+def resume_alerts(ledger: LedgerState, row: int, offset: int, append_ns: int) -> InheritedUsage:
     """Restore the saved alert state if a row is about to get its first window, which resumes a suspended one.
 
     Return the usage and the rollover in the suspended grant's row, which serve until the recount. A scheduled
@@ -73,17 +73,17 @@ def resume_alerts(ledger: LedgerState, row: int, offset: int, append_ns: int) ->
     account, feature_index = int(grant["account"]), int(grant["feature"])
     is_first = grant["every"] & EVERY_PLAN and grant["window_start"] == grant["window_end"]
     if not is_first or not ledger.features[feature_index].feature.has_marks:
-        return Inherited()
+        return InheritedUsage()
     plan = ledger.plan_grants(account, feature_index)[int(grant["offset"])]
     chain = list(tables.chain(account, feature_index))
     if not plan.resumes:
-        return Inherited()
+        return InheritedUsage()
     suspended = next(tables.grants[one] for one in chain if tables.grants[one]["offset"] == plan.resumes)
     window = ledger.windows(account, feature_index).plan_window(plan, plan.starts_ns)
     is_same_window = window.start_ns < suspended["expires_ns"] <= suspended["window_end"]
     if not is_same_window or window.end_ns <= append_ns:
-        return Inherited()
-    notes = [one for one in ledger.notes.of(account, feature_index, Suspended) if one.grant == plan.resumes]
+        return InheritedUsage()
+    notes = [one for one in ledger.notes.of(account, feature_index, SuspendedAlertState) if one.grant == plan.resumes]
     alert_state = tables.save_grant(offset, chain[0])
     if notes:
         alert_state["period_start"] = plan.starts_ns
@@ -92,4 +92,4 @@ def resume_alerts(ledger: LedgerState, row: int, offset: int, append_ns: int) ->
     else:
         alert_state["marks"] = 0
     carried = ledger.notes.carried(account, feature_index, plan.resumes)
-    return Inherited(read_int128(suspended["used"]), read_int128(suspended["beyond"]), carried)
+    return InheritedUsage(read_int128(suspended["used"]), read_int128(suspended["beyond"]), carried)

@@ -12,7 +12,7 @@ from tallymark_store.ledger.features.versions import OWN_EVENTS, Charge, Usage
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.updates import draws
-from tallymark_store.ledger.updates.cap_corrections import changes_in, correct_counts
+from tallymark_store.ledger.updates.cap_corrections import cap_cost_changes, correct_counts
 from tallymark_store.ledger.updates.legacy_corrections import LegacyCorrection
 from tallymark_store.ledger.updates.legacy_refunds import amended_event, cost_of, refund
 from tallymark_store.ledger.updates.voided_events import VoidedEvent, voided_events
@@ -56,7 +56,7 @@ def apply_correction(ledger: LedgerState, step: Step, offset: int, append_ns: in
     if not step.given_back and not step.used_again and not step.charged and not step.capped:
         return []
     ledger.feature_rows.move_to(append_ns)
-    correct_counts(ledger, changes_in(ledger, step), offset, append_ns)
+    correct_counts(ledger, cap_cost_changes(ledger, step), offset, append_ns)
     for account, uid, source, time_ns, precedes, cost in unpacked(step.charged, Charged.WORDS).tolist():
         feature_index = ledger.feature_index_of(uid)
         if ledger.is_recounted(feature_index) and 0 <= time_ns <= append_ns:
