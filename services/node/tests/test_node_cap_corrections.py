@@ -87,7 +87,8 @@ async def test_a_void_gives_back_what_was_counted_though_the_cap_was_away(site, 
     number, uid = await site.client.account_number("acme"), judged.ledger.features[0].uid
     restored = restored_ledger(parts, 0).account_caps
     assert all(
-        restored.caps_at_offset(number, uid, one) == judged.ledger.account_caps.caps_at_offset(number, uid, one)
+        restored.caps_at_offset(number, uid, one)
+        == judged.ledger.account_caps.caps_at_offset(number, uid, one)
         for one in range(judged.end)
     )
     for name in ("uncounted", "counted 2"):

@@ -117,7 +117,11 @@ def _pay_for_a_trial() -> list[Patch]:
 def _refill_with_each_anchor() -> list[Patch]:
     original = Periods._first_period_of_cycle
     return [
-        (Periods, "_first_period_of_cycle", lambda self, cycle, rule: original(self, cycle._replace(restarts=True), rule))
+        (
+            Periods,
+            "_first_period_of_cycle",
+            lambda self, cycle, rule: original(self, cycle._replace(restarts=True), rule),
+        )
     ]
 
 
@@ -177,7 +181,12 @@ ALL = [
         "end_years_with_the_month", "BILL-", _PLANS, lambda: [(Derivation, "_is_yearly", lambda *_: False)]
     ),
     Mutation("pay_for_a_trial", "BILL-", _PLANS, _pay_for_a_trial),
-    Mutation("refill_after_a_pause", "BILL-", _PLANS, lambda: [(AccountGrants, "_carry_over_suspended", lambda *_: None)]),
+    Mutation(
+        "refill_after_a_pause",
+        "BILL-",
+        _PLANS,
+        lambda: [(AccountGrants, "_carry_over_suspended", lambda *_: None)],
+    ),
     Mutation(
         "keep_shed_balances_under_new_terms",
         "BILL-",

@@ -88,7 +88,9 @@ def _keep_billing_months() -> list[Patch]:
 
 def _start_without_rollover() -> list[Patch]:
     original = account_grants._encode_counter
-    return [(account_grants, "_encode_counter", lambda one: original(msgspec.structs.replace(one, carried=())))]
+    return [
+        (account_grants, "_encode_counter", lambda one: original(msgspec.structs.replace(one, carried=())))
+    ]
 
 
 # ------------------------------------------------------------ retention, and the memory limit

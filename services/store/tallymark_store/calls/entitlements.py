@@ -62,11 +62,11 @@ from tallymark_store.ledger.decisions.cap_changes import cap_change
 from tallymark_store.ledger.decisions.subscription_billings import with_rescheduled_changes
 from tallymark_store.ledger.reads.cap_states import cap_states
 from tallymark_store.ledger.reads.monthly_usage import (
+    accounts_per_page,
     billed_months,
+    month_start_range,
     months_of_account,
     months_with_usage,
-    accounts_per_page,
-    month_start_range,
 )
 from tallymark_store.ledger.reads.share_coverage import uncovered_shares
 from tallymark_store.ledger.recount.ended_months import EndedMonths

@@ -76,7 +76,9 @@ def event_costs_of(versions: Versions, feature_index: int, slot: UsageSlot, even
         versions.values_with_own_rates(slot.metric_uid),
     )
     traits = [*events.choices]
-    for bounds, numbers in zip(versions.cost_change_points(slot.metric_uid), (times_ns, events.offsets), strict=True):
+    for bounds, numbers in zip(
+        versions.cost_change_points(slot.metric_uid), (times_ns, events.offsets), strict=True
+    ):
         if len(within := _within_range_of(np.array(bounds, np.int64), numbers)):
             traits.append(within.searchsorted(numbers, side="right"))
     kinds, samples = _group_equal_events(traits, len(times_ns))

@@ -107,7 +107,9 @@ class Measurement:
             windows = self._add_whole_days(
                 slot, self._times, overlay, days.dimensions, days, usage.source, "cost"
             )
-            async for page in self._scan_values(slot, windows, self._versions.values_with_own_rates(usage.metric_uid)):
+            async for page in self._scan_values(
+                slot, windows, self._versions.values_with_own_rates(usage.metric_uid)
+            ):
                 await self._add_rows(await offload(self._page_costs, usage, page, overlay), "cost")
         for slot, usage in self._voids.items():
             async for copies in self._scan_events(slot):

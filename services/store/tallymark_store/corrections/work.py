@@ -380,7 +380,9 @@ class CorrectionRun:
             partition.judged.ledger, partition.judged.schemas, partition.fold.corrections, plan, reader.now_ns
         )
         if effects.properties_used_by_caps:
-            effects.reserved = await reader.reservation_properties(taken + back, effects.properties_used_by_caps)
+            effects.reserved = await reader.reservation_properties(
+                taken + back, effects.properties_used_by_caps
+            )
         for accounts in batches:
             own = [plan.changes[account] for account in accounts]
             step = await reader.offload(self._build_step, reader, plan, accounts, changes, effects)

@@ -220,7 +220,9 @@ class Ledger(LedgerState):
         changes = [
             change
             for account in accounts
-            for change in self.subscriptions.ending_changes(account, append_ns + 1, has_facts=self.terms_ns != NEVER)
+            for change in self.subscriptions.ending_changes(
+                account, append_ns + 1, has_facts=self.terms_ns != NEVER
+            )
         ]
         if changes:
             self.apply_change(SubscriptionChanges(changes), offset, append_ns)

@@ -99,8 +99,28 @@ class PaceAlerted(_Note, frozen=True, tag="pace"):
     granted: int  # the total of the account's one-time grants at that time; a top-up raises it
 
 
-Note = PaceAlerted | SuspendedAlertState | GrantMoved | LateSettlement | FormerTerms | GrantAmountRevised | KeptWindow | SealedMonth | Rollover
-N = TypeVar("N", FormerTerms, GrantAmountRevised, KeptWindow, SealedMonth, LateSettlement, GrantMoved, SuspendedAlertState, PaceAlerted)
+Note = (
+    PaceAlerted
+    | SuspendedAlertState
+    | GrantMoved
+    | LateSettlement
+    | FormerTerms
+    | GrantAmountRevised
+    | KeptWindow
+    | SealedMonth
+    | Rollover
+)
+N = TypeVar(
+    "N",
+    FormerTerms,
+    GrantAmountRevised,
+    KeptWindow,
+    SealedMonth,
+    LateSettlement,
+    GrantMoved,
+    SuspendedAlertState,
+    PaceAlerted,
+)
 
 
 def time_of(note: SealedMonth | LateSettlement) -> int:

@@ -12,7 +12,7 @@ from tallymark_protocol.messages import PlanLine
 from tallymark_protocol.model import Cap
 from tallymark_protocol.periods.names import CYCLE_DAY_MAX
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
-from tallymark_store.ledger.notes import SealedMonth, LateSettlement
+from tallymark_store.ledger.notes import LateSettlement, SealedMonth
 from tallymark_store.ledger.rules.facts import Fact
 from tallymark_store.ledger.rules.phases import Int64, Phase, Timeline, phases_before
 from tallymark_store.ledger.rules.rollover import Carried

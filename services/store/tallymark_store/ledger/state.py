@@ -25,7 +25,7 @@ from tallymark_store.ledger.features.metric_uses import FeatureMetrics, Loads, P
 from tallymark_store.ledger.features.versions import OWN_EVENTS, RecountStart, UsageSlot, Versions
 from tallymark_store.ledger.grants.grant_events import GrantEvents, read_grants
 from tallymark_store.ledger.grants.windows import AccountPlans, GrantWindows, InheritedUsage
-from tallymark_store.ledger.notes import Notes, LateSettlement
+from tallymark_store.ledger.notes import LateSettlement, Notes
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, grants_of
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.boundary_tables import BoundaryTables
@@ -130,7 +130,10 @@ class LedgerState:
         self._refresh_caps()
 
     def invalidate_account_caps(self, account: int, uids: set[int]) -> None:
-        """Invalidate an account's cap rules after a change. `uids` are the features that may now have caps."""
+        """Invalidate an account's cap rules after a change.
+
+        `uids` are the features that may now have caps.
+        """
         feature_indexes = {
             feature_index
             for feature_index in map(self.feature_index_of, uids)
@@ -293,7 +296,7 @@ class LedgerState:
         )
 
     def settled_instants(self, account: int, feature_index: int) -> list[int]:
-        """Return the start and the end of the one-nanosecond interval of each `LateSettlement` note's usage."""
+        """Return the start and end of the one-nanosecond interval of each `LateSettlement` note's usage."""
         instants = [one.used_ns for one in self.notes.of(account, feature_index, LateSettlement)]
         return [
             one + after
@@ -353,7 +356,7 @@ class LedgerState:
         return list(zip(grants["account"].tolist(), grants["feature"].tolist(), strict=True))
 
     def measured_ns(self, account: int, feature_index: int) -> int:
-        """Return the earliest event time for which a chain's usage rows include events older than the feature.
+        """Return the earliest event time for which a chain's usage rows have events older than the feature.
 
         Such events are added when a recount measures them. The result is 0 if the rows include none.
         """

@@ -163,7 +163,9 @@ def chains_of(
 def _features_of(ledger: Ledger, slots: Ints) -> list[int]:
     """Return for each metric the index of the feature that its events take or reserve; -1 for none."""
     return [
-        ledger.feature_of_grants_metric(slot) if (drawing := ledger.current_draw(slot)) is None else drawing.feature_index
+        ledger.feature_of_grants_metric(slot)
+        if (drawing := ledger.current_draw(slot)) is None
+        else drawing.feature_index
         for slot in slots.tolist()
     ]
 
@@ -205,7 +207,8 @@ def judge_single_take(
 class _CapJudge:
     """Checks the events of one payload against their caps.
 
-    Accepted events and open reservations count towards the caps provisionally, until `Caps.undo_tentative_counts`.
+    Accepted events and open reservations count towards the caps provisionally, until
+    `Caps.undo_tentative_counts`.
     """
 
     def __init__(self, ledger: Ledger, caps: Caps, data: Bytes, columns: Ints, append_ns: int) -> None:

@@ -118,7 +118,9 @@ class PageAccounts:
             return np.zeros(0, np.uint64)
         ended, after = EndedMonths(self._partition.judged.ledger, self._fold.month_records), self._read.after
         await ended.load(self._offload, ended.shed_months(starts), after + 1, count=self._fetch_count)
-        return np.array(accounts_with_usage(ended, feature_index, starts, after, self._fetch_count), np.uint64)
+        return np.array(
+            accounts_with_usage(ended, feature_index, starts, after, self._fetch_count), np.uint64
+        )
 
     # ------------------------------------------------------------ closed bills
 

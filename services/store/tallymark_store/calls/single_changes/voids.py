@@ -332,7 +332,10 @@ class Void:
 
         They are added to the event's voiding copy.
         """
-        keys, found = properties_used_by_caps(self._partition.judged.ledger, [event.account_id]), dict[str, str]()
+        keys, found = (
+            properties_used_by_caps(self._partition.judged.ledger, [event.account_id]),
+            dict[str, str](),
+        )
         for code, settled in settled_usage_among([event], keys or set()).items():
             if self._partition.fold.schemas.slot_of(grants_metric(code)) >= 0:
                 ids = [encode_event_id(name) for _, name in settled.events]

@@ -104,7 +104,9 @@ class _OutcomeReplayer(Replayer):
             left += max(amount - counter.used, 0)
         return min(left, limits.VALUE_MAX)
 
-    def _add_result_rows(self, rows: Sequence[UsageRow], interval: Period, _over: int, _withheld: int) -> None:
+    def _add_result_rows(
+        self, rows: Sequence[UsageRow], interval: Period, _over: int, _withheld: int
+    ) -> None:
         """Record the interval that was just replayed. Unlike a recount, this keeps no rows."""
         last_ns = max(row.last_ns for row in rows)
         if last_ns < self._times.start_ns:

@@ -45,7 +45,9 @@ def outcomes_of_single_allowance(
     if timelines:
         if not timelines[0] or not _windows_match_months(ledger, account, timelines[0], months):
             return None
-        *earlier, had = (phase_allowance(phase, ledger.subscriptions.plans, record.uid) for phase in timelines[0])
+        *earlier, had = (
+            phase_allowance(phase, ledger.subscriptions.plans, record.uid) for phase in timelines[0]
+        )
         phase = timelines[0][-1]
         is_base = ledger.subscriptions.plans[phase.plan, phase.version].record.plan.kind == "base"
         if not is_base or any(one is not None and one.rollover for one in (*earlier, had)):
@@ -65,7 +67,10 @@ def outcomes_of_single_allowance(
     if had is None or wanted is None or not had.every == wanted.every == "month":
         return None
     shed = ledger.shed.of(account, feature_index)
-    settled = [*shed.settled, *(note.used_ns for note in ledger.notes.of(account, feature_index, LateSettlement))]
+    settled = [
+        *shed.settled,
+        *(note.used_ns for note in ledger.notes.of(account, feature_index, LateSettlement)),
+    ]
     if max(settled, default=-1) >= from_ns or has_grants(ledger, account, feature_index):
         return None
     costs = _monthly_costs(ended, account, feature_index, shed, months)

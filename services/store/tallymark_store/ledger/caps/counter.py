@@ -31,9 +31,7 @@ _REFUSAL_REASONS: Final[tuple[CapRefusalReason, ...]] = ("full", "too_large", "m
 _pack_request: Final = struct.Struct("<Q7q").pack
 _NO_ACCOUNT: Final = -1
 LOAD_OFFSET: Final = -1  # stands for the offset of an event that came in a load
-_REBUILD_RULES_MIN: Final = (
-    10_000  # with fewer rules than this, unused rules aren't dropped
-)
+_REBUILD_RULES_MIN: Final = 10_000  # with fewer rules than this, unused rules aren't dropped
 # Replaced caps must add up to this many bytes before the encoded rules are rebuilt without them.
 _REPLACED_BYTES_MIN: Final = 2 * 1024 * 1024
 
@@ -118,7 +116,7 @@ class Caps:
     def free_replaced_caps(
         self, change: SetCaps, former: list[OwnCap], feature_index: int, offset: int, now_ns: int
     ) -> None:
-        """Free the rules of an account's replaced caps, and end the counts that only `by_customer` caps used."""
+        """Free the rules of an account's replaced caps, and end counts that only a customer's cap used."""
         replaced = [one for one in former if one not in change.caps]
         self._replaced_bytes += len(msgspec.msgpack.encode(replaced)) + RULE_BYTES * len(former)
         if self._replaced_bytes > max(_REPLACED_BYTES_MIN, self._rules.size // 2):
@@ -133,13 +131,17 @@ class Caps:
         if shapes := shapes - {digest_shape(one.cap, change.feature) for one in others}:
             rows = np.flatnonzero(self.counts.rows["account"] == np.uint64(change.account))
             own = self.counts.rows[rows]
-            self.counts.reset_counts(rows[np.any([has_shape(own, shape) for shape in shapes], axis=0)], offset)
+            self.counts.reset_counts(
+                rows[np.any([has_shape(own, shape) for shape in shapes], axis=0)], offset
+            )
 
     def effective_caps(self, account: int, feature_index: int, now_ns: int) -> list[EffectiveCap]:
         """Return the caps of a feature that apply to an account."""
         return self._caps_and_expiry(account, feature_index, now_ns)[0]
 
-    def _caps_and_expiry(self, account: int, feature_index: int, now_ns: int) -> tuple[list[EffectiveCap], int]:
+    def _caps_and_expiry(
+        self, account: int, feature_index: int, now_ns: int
+    ) -> tuple[list[EffectiveCap], int]:
         record = self._features[feature_index]
         return caps_of(
             record, self._subscriptions, self._billings, self._own.of(account, record.uid), account, now_ns
@@ -187,8 +189,9 @@ class Caps:
     ) -> CapRefusal | None:
         """Check an event against the caps if `checks` is set, and return the refusal, if any.
 
-        With `counts`, an event that isn't refused is counted tentatively, until `undo_tentative_counts`. `over` is the
-        overage that the event adds, plus the overage of earlier events that aren't in the log yet.
+        With `counts`, an event that isn't refused is counted tentatively, until `undo_tentative_counts`.
+        `over` is the overage that the event adds, plus the overage of earlier events that aren't in the log
+        yet.
         """
         if now_ns < self._assigned_ns:  # the clock was set back
             self._rebuild_rules()
@@ -224,10 +227,13 @@ class Caps:
         """Undo the tentative counting of `judge`."""
         self.counts.roll_back(TENTATIVE)
 
-    def read_count(self, account: int, feature_index: int, held: EffectiveCap, now_ns: int) -> tuple[int, int, int]:
-        """Return an account's count of a cap, the end of the cap's window, and a start time for per-value counts.
+    def read_count(
+        self, account: int, feature_index: int, held: EffectiveCap, now_ns: int
+    ) -> tuple[int, int, int]:
+        """Return an account's count of a cap, the end of its window, and a start time for per-value counts.
 
-        The end is 0 if no window is open. A dimension value's count that began before the start time is stale.
+        The end is 0 if no window is open. A dimension value's count that began before the start time is
+        stale.
         """
         rule, found = self.encode_caps(feature_index, [held]), np.zeros(3, np.int64)
         core.read_cap(self.counts.native, self._tables.native, rule, account, feature_index, now_ns, found)

@@ -359,7 +359,10 @@ def caps_of(
         *(one.expires_ns for one in running),
         *(month.period.end_ns for month in months.values()),
     ]
-    if any(one.source != "feature" and _counts_in_plan_month(one.cap) for one in found.values()) and timelines:
+    if (
+        any(one.source != "feature" and _counts_in_plan_month(one.cap) for one in found.values())
+        and timelines
+    ):
         # A subscription's next month may differ from the next billing month.
         changes.append(Calendar(billings.months_of(account), record.zone).month_at(now_ns).end_ns)
     return [found[key] for key in sorted(found)], min(

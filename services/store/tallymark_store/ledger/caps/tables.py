@@ -176,9 +176,9 @@ class CapRules:
     def _encode_cap_fields(self, record: FeatureRecord, cap: Cap) -> list[int]:
         if record.uid not in self._zone_starts:
             zone = record.zone
-            self._zone_starts[record.uid] = self._zones.add([len(zone.instants), *zone.instants, *zone.offsets])[
-                0
-            ]
+            self._zone_starts[record.uid] = self._zones.add(
+                [len(zone.instants), *zone.instants, *zone.offsets]
+            )[0]
         window, (key, value) = window_of_cap(cap), next(iter(cap.where.items()), ("", ""))
         named = sorted(cap.amounts, key=lambda text: (len(text.encode()), text.encode()))
         return [

@@ -121,7 +121,9 @@ def subscribe_outcome(
             | new
             | schedule.anchoring_facts(_anchor_instant(kept), anchored_ns, but=group)
         )
-    return SubscribeOutcome(schedule.changes(new, _months_after_change(schedule.calendar.months, billing, zone)), billing)
+    return SubscribeOutcome(
+        schedule.changes(new, _months_after_change(schedule.calendar.months, billing, zone)), billing
+    )
 
 
 def _is_first_payment(schedule: Schedule, group: str, start: Start, start_ns: int) -> bool:

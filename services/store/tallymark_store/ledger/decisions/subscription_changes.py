@@ -47,7 +47,11 @@ from tallymark_store.ledger.rules.facts import (
     Start,
     Withdrawal,
 )
-from tallymark_store.ledger.rules.legacy_timelines import to_legacy_timeline, facts_of, subscriptions_after_trial
+from tallymark_store.ledger.rules.legacy_timelines import (
+    facts_of,
+    subscriptions_after_trial,
+    to_legacy_timeline,
+)
 from tallymark_store.ledger.rules.phases import (
     NO_PLAN,
     Phase,
@@ -121,7 +125,9 @@ class Schedule:
             quantity=call.quantity or (same if same.start_ns else current).quantity,
             overrides=same.overrides if overrides is None else overrides,
         )
-        wanted = replace(wanted, years_ns=current.years_ns if self._keeps_yearly_terms(call, current, wanted) else 0)
+        wanted = replace(
+            wanted, years_ns=current.years_ns if self._keeps_yearly_terms(call, current, wanted) else 0
+        )
         has_trial = call.trial_days is not None or call.trial_ends_ns is not None
         may_wait = call.first_month == "whole" and not has_trial and not current.trial_ends_ns
         due = self._resolve_due(call.when, waits=may_wait and self._is_downgrade(current, wanted))
@@ -146,7 +152,11 @@ class Schedule:
         # A trial that won't become a paid subscription doesn't withdraw other plans' scheduled changes.
         named = call.plan if start.trial_ends_ns and not start.continues else ""
         kinds: tuple[Kind, ...] = _CHANGE_KINDS if call.version is None else (*_CHANGE_KINDS, "migration")
-        facts = [Withdrawal(*head[:3], named, kinds), start, *_quantity_override_facts(head, call.quantity, overrides)]
+        facts = [
+            Withdrawal(*head[:3], named, kinds),
+            start,
+            *_quantity_override_facts(head, call.quantity, overrides),
+        ]
         if call.ends_ns is not None:
             if call.ends_ns <= start_ns:
                 raise InvalidRequestError(f"the subscription must end after its start, {rfc3339(start_ns)}")
@@ -202,7 +212,9 @@ class Schedule:
             )
             waits = self._is_downgrade(current, wanted)
         head = self._fact_header(group, self._resolve_due(when, waits=waits), call.plan)
-        facts = _quantity_override_facts(head, call.quantity, overrides, prorates=call.first_month == "prorated")
+        facts = _quantity_override_facts(
+            head, call.quantity, overrides, prorates=call.first_month == "prorated"
+        )
         kinds = tuple(fact.kind for fact in facts if fact.kind is not None)
         return [Withdrawal(*head[:3], "", kinds, only_waiting=True), *facts]
 
@@ -212,7 +224,9 @@ class Schedule:
         for group in self._affected_groups(call.plan, record, is_dated=isinstance(call.when, int)):
             if isinstance(call.when, int) or self._subscription_to(call.plan, group):
                 found[group] = [
-                    Cancellation(*self._fact_header(group, self._resolve_due(call.when, waits=True), call.plan))
+                    Cancellation(
+                        *self._fact_header(group, self._resolve_due(call.when, waits=True), call.plan)
+                    )
                 ]
             else:  # the plan is only scheduled
                 found[group] = [Withdrawal(*self._fact_header(group, self.now_ns, call.plan), _CHANGE_KINDS)]
@@ -240,7 +254,7 @@ class Schedule:
         return {group: [kind(*self._fact_header(group, due, call.plan))] for group in groups}
 
     def migrate(self, step: MigrationStep, group: str) -> tuple[int, list[TimelineChange]] | None:
-        """Return the account's former plan version and the changes that migrate it; None if nothing changes."""
+        """Return the account's former plan version and the changes that migrate it; None if unchanged."""
         migration = Migration(0, 0, 0, step.plan, step.version, step.from_version)
         covered = (
             one for one in self._current_and_scheduled(group) if migration.covers(one.plan, one.version)
@@ -374,7 +388,7 @@ class Schedule:
         return self.changes(self.scheduled_groups(), months) if self.has_terms else []
 
     def scheduled_groups(self) -> NewFacts:
-        """Return an empty list of facts for each group with a scheduled change, so that `changes` redoes it."""
+        """Return an empty fact list for each group with a scheduled change, for `changes` to derive anew."""
         timelines = self._timelines.items()
         return {group: [] for group, phases in timelines if phases and phases[-1].start_ns > self.now_ns}
 
@@ -412,7 +426,9 @@ class Schedule:
                 "some"
             )
         derivation.run_until(TIME_END_NS)
-        timeline = derivation.phases if self.has_terms else to_legacy_timeline(derivation.phases, [*known, *new])
+        timeline = (
+            derivation.phases if self.has_terms else to_legacy_timeline(derivation.phases, [*known, *new])
+        )
         same = _common_prefix_length(old, timeline)
         if same == len(old) == len(timeline):
             is_scheduled = any(one not in before for one in after) or any(one not in after for one in before)

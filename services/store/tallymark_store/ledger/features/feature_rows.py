@@ -53,7 +53,9 @@ class FeatureRows:
             row[Feature.PERCENTS : Feature.PERCENTS + len(percents)] = percents
             row[Feature.BELOWS : Feature.BELOWS + len(belows)] = belows
         for feature_index, recount_start in versions.recount_starts.items():
-            changed_ns = max(recount_start.append_ns, versions.default_allowance_history(feature_index)[-1][0])
+            changed_ns = max(
+                recount_start.append_ns, versions.default_allowance_history(feature_index)[-1][0]
+            )
             if terms_ns != NEVER:  # usage rows end at the instant from which overage is withheld
                 changed_ns = max(changed_ns, terms_ns)
             fields = [Feature.IS_RECOUNTED, Feature.CHANGED_NS, Feature.WITHHOLDS_NS]

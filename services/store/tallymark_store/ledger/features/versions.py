@@ -188,7 +188,7 @@ class Versions:
         return found
 
     def cost_change_points(self, metric_uid: int) -> tuple[list[int], list[int]]:
-        """Return the sorted event times, and the offsets, at which the cost of a metric's events may change."""
+        """Return the sorted event times and offsets at which the cost of a metric's events may change."""
         return sorted(rate.since_ns for rate in self.rates.get(metric_uid, ())), [
             offset for offset, _ in self._log
         ]

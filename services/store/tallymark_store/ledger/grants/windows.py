@@ -257,7 +257,9 @@ class GrantWindows:
         stores_amount = grant["every"] != EVERY_DEFAULT or grant["terms"]
         amount = int(grant["amount"]) if stores_amount else self.default.amount
         return Windows(
-            Window(_stored_window_period(grant), amount, read_int128(grant["used"]), read_int128(grant["beyond"])),
+            Window(
+                _stored_window_period(grant), amount, read_int128(grant["used"]), read_int128(grant["beyond"])
+            ),
             _stored_previous_window(grant),
         )
 
@@ -377,7 +379,9 @@ class GrantWindows:
 
         An expired grant stays in its last window, and a future grant is in its first window.
         """
-        return self.advanced_windows(grant, max(min(now_ns, int(grant["expires_ns"]) - 1), int(grant["starts_ns"])))
+        return self.advanced_windows(
+            grant, max(min(now_ns, int(grant["expires_ns"]) - 1), int(grant["starts_ns"]))
+        )
 
     def write(self, grant: Row, windows: Windows) -> None:
         """Write windows into a grant's row."""

@@ -56,7 +56,8 @@ def full_caps(ledger: LedgerState, account: int, feature_index: int, now_ns: int
     found = {
         one.cap.counts
         for one in held
-        if one.cap.amount is not None and caps.read_count(account, feature_index, one, now_ns)[0] >= one.cap.amount
+        if one.cap.amount is not None
+        and caps.read_count(account, feature_index, one, now_ns)[0] >= one.cap.amount
     }
     if has_reservations:
         caps.undo_tentative_counts()

@@ -44,7 +44,9 @@ def months_of_account(
     for month in ledger.billings.months_of(account).named(spec, now_ns, ledger.features[feature_index].zone):
         found = ended.month_at(account, feature_index, month.start_ns)
         rows.append(
-            _to_month_row(account, Month(month.start_ns, month.end_ns, 0, 0, 0) if found is None else found[1])
+            _to_month_row(
+                account, Month(month.start_ns, month.end_ns, 0, 0, 0) if found is None else found[1]
+            )
         )
     return MonthsPage(rows)
 
@@ -56,7 +58,9 @@ def accounts_per_page(starts: Period) -> int:
     )
 
 
-def accounts_with_usage(ended: EndedMonths, feature_index: int, starts: Period, after: int, count: int) -> list[int]:
+def accounts_with_usage(
+    ended: EndedMonths, feature_index: int, starts: Period, after: int, count: int
+) -> list[int]:
     """Return the first `count` accounts above `after` that may have usage in a month starting in `starts`."""
     months = ended.ledger.tables.months
     is_near = (starts.start_ns <= months["start_ns"]) & (months["start_ns"] < starts.end_ns)

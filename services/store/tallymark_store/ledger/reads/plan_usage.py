@@ -76,7 +76,10 @@ class PlanUsage:
     def _may_include_feature(self, line: PlanLine, feature_index: int) -> bool:
         ledger = self._ledger
         if line.is_default:
-            return any(record.plan is not None for _, record in ledger.versions.default_allowance_history(feature_index))
+            return any(
+                record.plan is not None
+                for _, record in ledger.versions.default_allowance_history(feature_index)
+            )
         uid = ledger.features[feature_index].uid
         return uid in ledger.subscriptions.plans[line.plan, line.version].allowances or any(
             uid in phase.overrides
@@ -105,7 +108,9 @@ class PlanUsage:
                 ):
                     return False
             row = following.item(row) - 1
-        settled = ledger.settled_instants(self._account, feature_index)[::2]  # the event times of the settlements
+        settled = ledger.settled_instants(self._account, feature_index)[
+            ::2
+        ]  # the event times of the settlements
         return not settled or not any(month.start_ns <= one < month.end_ns for one in settled)
 
     def _is_in_opening_balance(self, feature_index: int, month: FeatureLine) -> bool:
@@ -136,7 +141,9 @@ class PlanUsage:
         if ledger.is_stale(self._account, feature_index):
             return None
         starts = [line.start_ns for line in plans]
-        for row in self._ended.usage_rows_in_month(self._account, feature_index, Period(month.start_ns, month.end_ns)):
+        for row in self._ended.usage_rows_in_month(
+            self._account, feature_index, Period(month.start_ns, month.end_ns)
+        ):
             at = bisect_right(starts, row.start_ns) - 1
             if at < 0 or row.start_ns >= plans[at].end_ns or plans[at].is_default:
                 at = self._default_line_index(plans, feature_index, row.start_ns)
@@ -181,10 +188,16 @@ class PlanUsage:
         )
         return found
 
-    def _line_for_grant(self, plans: list[PlanLine], feature_index: int, grant: ReplayGrant, time_ns: int) -> int:
+    def _line_for_grant(
+        self, plans: list[PlanLine], feature_index: int, grant: ReplayGrant, time_ns: int
+    ) -> int:
         """Return the index of the line to which a grant belongs at `time_ns`; -1 for the remainder."""
         if grant.plan is None:
-            return self._default_line_index(plans, feature_index, time_ns) if grant.offset == DEFAULT_OFFSET else -1
+            return (
+                self._default_line_index(plans, feature_index, time_ns)
+                if grant.offset == DEFAULT_OFFSET
+                else -1
+            )
         # A settled reservation can draw on a grant that has ended.
         time_ns = min(time_ns, grant.plan.expires_ns - 1)
         timeline = self._ledger.subscriptions.of(self._account)[grant.plan.group]

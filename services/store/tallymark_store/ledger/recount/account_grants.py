@@ -155,7 +155,9 @@ class AccountGrants:
         for row in opening_grants[opening_grants["every"] & EVERY_PLAN == 0]:
             grant = by_offset[grant_offset(row)]
             opened.add(grant.offset)
-            grant.counters += opening_counters(row, grant.starts_ns, first, partial(self._window_period_at, grant))
+            grant.counters += opening_counters(
+                row, grant.starts_ns, first, partial(self._window_period_at, grant)
+            )
         for note in self._ledger.notes.of(self.account, self.feature_index, KeptWindow):
             # The ledger of a what-if query may lack a plan grant.
             counters = by_offset[note.grant].counters if note.grant in by_offset else []
@@ -189,7 +191,10 @@ class AccountGrants:
         """Return the grants on which an event at `time_ns` can draw."""
         *grants, default = self.all
         found = [one for one in grants if one.starts_ns <= time_ns < one.terms_at(time_ns).expires_ns]
-        if not any(replaces_default(one.every) for one in found) and default.terms_at(time_ns).amount != NOTHING:
+        if (
+            not any(replaces_default(one.every) for one in found)
+            and default.terms_at(time_ns).amount != NOTHING
+        ):
             found.append(default)
         return found
 

@@ -129,7 +129,9 @@ def _store_chain_rules(ledger: LedgerState, first: int) -> None:
     if any(plan.has_own_windows for plan in plans):
         windows, rows = ledger.windows(account, feature_index), list(tables.chain(account, feature_index))
         until_ns = int(tables.grants["window_start"][rows].max()) + 1  # the rows hold the current windows
-        rules += [_instant_rule(one) for plan in plans for one in windows.anchored_reset_times(plan, until_ns)]
+        rules += [
+            _instant_rule(one) for plan in plans for one in windows.anchored_reset_times(plan, until_ns)
+        ]
     ledger.boundary_tables.put_chain_rules(tables, first, rules, is_whole=is_whole)
 
 

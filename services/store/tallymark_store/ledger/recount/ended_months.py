@@ -19,7 +19,7 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.periods.bill_periods import month_number
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_store.fold.month_records import MonthRecords, RecordKind
-from tallymark_store.ledger.notes import SealedMonth, LateSettlement
+from tallymark_store.ledger.notes import LateSettlement, SealedMonth
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.starting_points import (
     PackedInt128,

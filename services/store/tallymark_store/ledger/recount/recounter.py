@@ -31,12 +31,12 @@ from tallymark_store.ledger.recount.replay import Replayer, StartingPointMismatc
 from tallymark_store.ledger.recount.replay_state import MonthSums, ReplayGrant, WindowCounter
 from tallymark_store.ledger.recount.shedding import (
     NO_MONTH,
-    ReplayResult,
     ReplayRange,
-    outdated_shed_range,
-    months_to_load,
-    replay_ranges,
+    ReplayResult,
     build_shedding,
+    months_to_load,
+    outdated_shed_range,
+    replay_ranges,
 )
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.tables import DEFAULT_OFFSET
@@ -178,7 +178,9 @@ class _Recounter(Replayer):
         )
         windows = sum(1 + len(one.carried) // 30 for grant in all_grants for one in grant.counters)
         term_count = sum(len(grant.terms) for grant in all_grants)
-        work = _estimate_work(len(self._stored) + len(self._shed_rows), len(all_grants)) + windows + term_count
+        work = (
+            _estimate_work(len(self._stored) + len(self._shed_rows), len(all_grants)) + windows + term_count
+        )
         return RecountResult(recount, unmeasured, work + _STARTING_POINT_WORK * len(self._points))
 
     def _schedule_starting_points(
@@ -299,7 +301,9 @@ class _Recounter(Replayer):
                 months.append(new)
             if new == stored.get(start_ns):
                 continue
-            keeps = new.end_ns < sealed_ns and start_ns not in noted and not self._usage_row_straddles(new.end_ns)
+            keeps = (
+                new.end_ns < sealed_ns and start_ns not in noted and not self._usage_row_straddles(new.end_ns)
+            )
             if keeps and is_shed:
                 old = stored.get(start_ns) or Month(*new[:2], 0, 0, 0)
                 self._notes.append(SealedMonth(0, self._account, self._feature_index, start_ns, *old.figures))

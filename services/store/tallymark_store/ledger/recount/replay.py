@@ -20,7 +20,7 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.features.versions import BEFORE_TRACKING, OWN_EVENTS, UNMEASURED
 from tallymark_store.ledger.grants.windows import GrantWindows, InheritedUsage
-from tallymark_store.ledger.notes import SealedMonth, LateSettlement
+from tallymark_store.ledger.notes import LateSettlement, SealedMonth
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.recount.grant_order import GrantOrder
@@ -110,7 +110,9 @@ def ended_coverage_of(
     until_ns = grants.interval_at(now_ns, grants.month_at(now_ns)).end_ns
     if not ends:
         return EndedCoverage(0, (), until_ns)
-    notes = [LateSettlement(0, account, feature_index, one.made_ns, now_ns + 1, one.amount) for _, one in ends]
+    notes = [
+        LateSettlement(0, account, feature_index, one.made_ns, now_ns + 1, one.amount) for _, one in ends
+    ]
     settled, unsettled = (
         Replayer(ledger, account, feature_index, skips_measuring=True).balance_after_settling(
             pending, changed_ns, now_ns
@@ -134,7 +136,9 @@ class Replayer:
         self.grants = AccountGrants(ledger, account, feature_index)
         plans = [grant.plan for grant in self.grants.all if grant.plan is not None]
         self._order = GrantOrder(ledger, account, feature_index, plans)
-        self._stored = usage_rows(ledger.tables, self._first) if self._first >= 0 else []  # before the recount
+        self._stored = (
+            usage_rows(ledger.tables, self._first) if self._first >= 0 else []
+        )  # before the recount
         self._skips_measuring = skips_measuring
         # By the source of usage rows, the ranges of event time in which the rows count.
         self._spans: dict[int, list[int]] = {OWN_EVENTS: [0, TIME_END_NS], BEFORE_TRACKING: [0, TIME_END_NS]}
@@ -222,7 +226,9 @@ class Replayer:
 
     # ------------------------------------------------------------ starting points
 
-    def _restore_start(self, replay_range: ReplayRange | None, measured: Sequence[UsageRow] = ()) -> list[UsageRow]:
+    def _restore_start(
+        self, replay_range: ReplayRange | None, measured: Sequence[UsageRow] = ()
+    ) -> list[UsageRow]:
         """Restore the starting point of `replay_range`, or else the one in memory.
 
         Return the rows from there on.
@@ -369,7 +375,8 @@ class Replayer:
         if over and windows:
             # Record the overage on one window. Prefer a recurring grant, and then a grant with a soft limit.
             _, with_overage = min(
-                windows, key=lambda one: (one[1].end_ns == TIME_END_NS, not one[0].terms_at(time_ns).overage_max)
+                windows,
+                key=lambda one: (one[1].end_ns == TIME_END_NS, not one[0].terms_at(time_ns).overage_max),
             )
             with_overage.beyond += over
         month.included += cost - over

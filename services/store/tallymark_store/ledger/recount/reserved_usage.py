@@ -4,8 +4,8 @@ Each window that was in force when the reservation was made, and has ended since
 settled usage as it had left at its end. The rest draws on the grants at the usage's event time. All of the
 usage counts in the month of its event time, so no earlier bill changes.
 
-Such a settlement adds a `LateSettlement` note, and the instant of its usage becomes an interval of its own. A void
-or a correction of the usage changes the cost of that interval, which limits how much the note draws.
+Such a settlement adds a `LateSettlement` note, and the instant of its usage becomes an interval of its own. A
+void or a correction of the usage changes the cost of that interval, which limits how much the note draws.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ def ended_windows(grants: AccountGrants, made_ns: int, used_ns: int) -> dict[int
     found: defaultdict[int, list[DrawableWindow]] = defaultdict(list)
     for grant in grants.in_force(made_ns):
         counter = grants.counter(grant, made_ns)
-        ends = (one for one in changes if one < counter.end_ns and _window_ends_at(grants, (grant, counter), one))
+        ends = (
+            one for one in changes if one < counter.end_ns and _window_ends_at(grants, (grant, counter), one)
+        )
         if (end_ns := next(ends, counter.end_ns)) <= used_ns:
             found[end_ns].append((grant, counter))
     return found
@@ -42,7 +44,9 @@ def ended_windows(grants: AccountGrants, made_ns: int, used_ns: int) -> dict[int
 
 def _window_ends_at(grants: AccountGrants, window: DrawableWindow, time_ns: int) -> bool:
     grant, counter = window
-    if all(one is not grant for one in grants.in_force(time_ns)) or not grants.has_reset_rule_at(grant, time_ns):
+    if all(one is not grant for one in grants.in_force(time_ns)) or not grants.has_reset_rule_at(
+        grant, time_ns
+    ):
         return True
     before, after = grant.amount_in(counter, time_ns - 1), grant.amount_in(counter, time_ns)
     return after != UNLIMITED and (before == UNLIMITED or after < before)

@@ -19,7 +19,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.ledger.features.versions import BEFORE_TRACKING, OWN_EVENTS
-from tallymark_store.ledger.notes import SealedMonth, LateSettlement, time_of
+from tallymark_store.ledger.notes import LateSettlement, SealedMonth, time_of
 from tallymark_store.ledger.records import Shedding
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.ended_months import (
@@ -193,7 +193,10 @@ def _build_shed_summary(grants: AccountGrants, replayed: ReplayResult, first_mon
     for row in rows:
         if row.source not in {OWN_EVENTS, BEFORE_TRACKING}:
             ranges.setdefault(row.source, []).append(row.start_ns)
-    settled = {*former.settled, *(note.used_ns for note in replayed.notes if isinstance(note, LateSettlement))}
+    settled = {
+        *former.settled,
+        *(note.used_ns for note in replayed.notes if isinstance(note, LateSettlement)),
+    }
     return ShedSummary(
         replayed.point,
         first_month,

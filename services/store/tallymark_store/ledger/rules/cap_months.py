@@ -12,8 +12,8 @@ from tallymark_store.ledger.rules.terms import (
     Periods,
     paid_phases,
     periods_of,
-    with_cycle,
     window_with_remainder,
+    with_cycle,
 )
 
 

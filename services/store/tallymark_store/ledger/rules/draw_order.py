@@ -20,7 +20,7 @@ from tallymark_protocol.periods.anchors import Anchor
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
-from tallymark_store.ledger.rules.rollover import FOREVER, Carried, unexpired_rollover, total
+from tallymark_store.ledger.rules.rollover import FOREVER, Carried, total, unexpired_rollover
 
 
 class Tranche(NamedTuple):

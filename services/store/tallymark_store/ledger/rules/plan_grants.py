@@ -21,7 +21,12 @@ from tallymark_protocol.model import Every, Rollover
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.rules.phases import Phase, PlanVersion, Timeline, Timelines
-from tallymark_store.ledger.rules.rollover import Carried, rollover_after_month, rollover_after_unused_months, total
+from tallymark_store.ledger.rules.rollover import (
+    Carried,
+    rollover_after_month,
+    rollover_after_unused_months,
+    total,
+)
 from tallymark_store.ledger.rules.terms import MONTH, YEAR, Cycle, with_cycle
 
 Plans = Mapping[tuple[str, int], PlanVersion]

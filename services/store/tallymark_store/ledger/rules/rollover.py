@@ -58,7 +58,9 @@ def unexpired_rollover(
     return _limit_to_max(left, rollover)
 
 
-def rollover_after_unused_months(carried: Carried, rollover: Rollover | None, *, own: int, count: int) -> Carried:
+def rollover_after_unused_months(
+    carried: Carried, rollover: Rollover | None, *, own: int, count: int
+) -> Carried:
     """Return the rollover after `count` whole months without usage, as repeated `rollover_after_month` would.
 
     Applying `Rollover.max` once at the end is enough, because it always keeps the units that expire last.

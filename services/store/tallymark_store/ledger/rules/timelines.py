@@ -220,7 +220,9 @@ class Derivation:
                 self._trial, self._has_ended_contract = None, True
                 self._end_paid_subscription()
             case Pause() if (
-                scheduled.has_named_paid or _fact_names_plan(fact, self._trial) or _fact_names_plan(fact, self._paid)
+                scheduled.has_named_paid
+                or _fact_names_plan(fact, self._trial)
+                or _fact_names_plan(fact, self._paid)
             ):
                 self._pause = fact
             case Resumption():
@@ -246,16 +248,19 @@ class Derivation:
             # Facts that waited for the end of the trial now wait for the end of the paid term.
             if trial is not None:
                 self._scheduled = [
-                    _ScheduledFact(one.fact, False, _fact_names_plan(one.fact, started)) if one.is_of_trial else one
+                    _ScheduledFact(one.fact, False, _fact_names_plan(one.fact, started))
+                    if one.is_of_trial
+                    else one
                     for one in self._scheduled
                 ]
         self._first_month = fact.first_month
         self._restarts = fact.first_month == "new" or (self._restarts and fact.first_month == "prorated")
 
     def _schedule_continuation(self, trial: _Subscription, latest_ns: int) -> None:
-        """When another plan's trial replaces `trial`, schedule the paid subscription that was to follow it."""
+        """Schedule the paid subscription that was to follow `trial`, which another plan's trial replaces."""
         is_cancelled = any(
-            isinstance(one.fact, Cancellation) and _fact_names_plan(one.fact, trial) for one in self._scheduled
+            isinstance(one.fact, Cancellation) and _fact_names_plan(one.fact, trial)
+            for one in self._scheduled
         )
         if (start := trial.start) is not None and start.continues and not is_cancelled:
             start = replace(

@@ -64,7 +64,8 @@ class ShedSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     first_ns: int = 0  # a lower bound on the starts of the shed usage rows
     last_ns: int = -1  # an upper bound on the event times of the shed usage
     loads: list[ShedLoad] = []
-    # The `used_ns` of the shed `LateSettlement` notes. The usage rows of late events must end at these instants.
+    # The `used_ns` of the shed `LateSettlement` notes. The usage rows of late events must end at these
+    # instants.
     settled: list[int] = []
 
 

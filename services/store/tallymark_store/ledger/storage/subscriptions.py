@@ -45,7 +45,11 @@ class Subscriptions:
 
     def __init__(self, encoded: bytes = b"") -> None:
         """Start empty, or from the output of `encode`. Raises msgspec.DecodeError for other bytes."""
-        stored = msgspec.msgpack.decode(encoded, type=_StoredSubscriptions) if encoded else _StoredSubscriptions([], {})
+        stored = (
+            msgspec.msgpack.decode(encoded, type=_StoredSubscriptions)
+            if encoded
+            else _StoredSubscriptions([], {})
+        )
         self.plans: dict[tuple[str, int], PlanVersion] = {}
         self.accounts = list(stored.timelines)
         self.capped: set[int] = set()
@@ -148,7 +152,9 @@ class Subscriptions:
         self._undo_log.append((offset, account, self._timelines.get(account), self._facts.get(account)))
         if change.facts:
             facts = self._all_facts(account)
-            self._store_encoded(self._facts, account, {**facts, group: [*facts.get(group, ()), *change.facts]})
+            self._store_encoded(
+                self._facts, account, {**facts, group: [*facts.get(group, ()), *change.facts]}
+            )
         timelines = {**former, group: change.applied_to(former.get(group, ()))}
         self._store_encoded(self._timelines, account, timelines)
         self._update_end_time(account, timelines)
@@ -169,7 +175,9 @@ class Subscriptions:
         del self.accounts[len(self._timelines) :]
         self.plans = {key: one for key, one in self.plans.items() if one.offset < folded_offset}
 
-    def _apply_undo_log(self, timelines: dict[int, bytes], facts: dict[int, bytes], folded_offset: int) -> None:
+    def _apply_undo_log(
+        self, timelines: dict[int, bytes], facts: dict[int, bytes], folded_offset: int
+    ) -> None:
         for offset, account, former, former_facts in reversed(self._undo_log):
             if offset < folded_offset:
                 break

@@ -102,7 +102,9 @@ _SIDE_ROW_FIELDS: Final = list(SIDE_ROW.names or ())
 _OF_SIDE_ROW: Final = frozenset(_SIDE_ROW_FIELDS)
 _ROWS_RESERVED: Final = 1 << 26
 _LIST_ROWS_RESERVED: Final = 1 << 20
-_IDLE_CAPACITY_MAX: Final = 1 << 16  # an empty undo log or queue frees its memory if its capacity exceeds this
+_IDLE_CAPACITY_MAX: Final = (
+    1 << 16
+)  # an empty undo log or queue frees its memory if its capacity exceeds this
 _FIRST_CAPACITY: Final = 1_024
 # The free rows that `with_capacity` guarantees in each undo log and in the queue of pending events. That is
 # enough for one step of the core, except on a long chain.
@@ -383,10 +385,10 @@ class Tables:
             core.drop_usage_row(self.with_capacity(), offset, row)
 
     def stale_chains_since(self, offset: int) -> Rows:
-        """Return the first grant of each stale chain that was changed by uncommitted records from `offset` on."""
-        rows = self._list_entries(LedgerCounters.CHANGES)[self._count_before_offset(LedgerCounters.CHANGES, offset) :][
-            "row"
-        ]
+        """Return the first grant of each stale chain changed by the uncommitted records from `offset` on."""
+        rows = self._list_entries(LedgerCounters.CHANGES)[
+            self._count_before_offset(LedgerCounters.CHANGES, offset) :
+        ]["row"]
         rows = rows[rows >= 0]
         found: Rows = self.grants[sorted_distinct(rows[self.side_rows_of(rows)["is_stale"] != 0])]
         return found
@@ -483,7 +485,7 @@ class Tables:
         return copy[: core.roll_back_usage_rows(self.native, folded_offset, copy)]
 
     def _copy_with_spare_rows(self, rows: Rows, changes: int) -> Rows:
-        """Return a copy of a table, with spare capacity for the dropped rows that a rollback would restore."""
+        """Return a copy of a table, with spare capacity for dropped rows that a rollback would restore."""
         copy = np.zeros(len(rows) + self.counters.item(changes), rows.dtype)
         copy[: len(rows)] = rows
         return copy

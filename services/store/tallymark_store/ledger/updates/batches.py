@@ -62,7 +62,9 @@ def apply_batch(
     )
     if has_draws and found is not None and ledger.reservations:
         for one in settlements.settlements_in(ledger, data, columns, found, append_ns):
-            settlements.record_if_window_ended(ledger, one, data, columns, slots, verdicts, base_offset, append_ns)
+            settlements.record_if_window_ended(
+                ledger, one, data, columns, slots, verdicts, base_offset, append_ns
+            )
             if one.held.properties:
                 settled.append((one.first, one.end, one.held.properties))
     if has_draws and ledger.caps is not None:

@@ -144,7 +144,11 @@ def renew_grant_row(ledger: LedgerState, row: int, offset: int, append_ns: int) 
         return resume_alerts(ledger, row, offset, append_ns)
 
     windows = ledger.windows(account, feature_index, inherited)
-    renewed = windows.advanced_windows if ledger.features[feature_index].tracking_uids is None else windows.latest_windows
+    renewed = (
+        windows.advanced_windows
+        if ledger.features[feature_index].tracking_uids is None
+        else windows.latest_windows
+    )
     PlanRows(ledger.tables, ledger.notes, account, feature_index, offset).write(
         row, windows, renewed(grant, append_ns)
     )

@@ -13,7 +13,7 @@ from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.chunks.single_events import SingleEvent, account_numbers
 from tallymark_protocol.definitions.features import Terms, ended_by, hold_of, is_of_join, terms_of
 from tallymark_store.ledger.grants.grant_events import GrantEvents, key_of
-from tallymark_store.ledger.notes import FormerTerms, GrantMoved, GrantAmountRevised, revised_amount
+from tallymark_store.ledger.notes import FormerTerms, GrantAmountRevised, GrantMoved, revised_amount
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.tables import Rows
@@ -103,7 +103,9 @@ def apply_grant_or_reservation(
         held = reservation_of(ledger, hold, event.account, feature_index, offset, append_ns)
         ledger.reservations.put(offset, event.account, feature_index, key, held)
     elif (terms := terms_of(event.value, properties)) is not None and terms.changes:
-        row = ledger.find_grant(event.account, feature_index, key_of(event.account, record.uid, terms.changes))
+        row = ledger.find_grant(
+            event.account, feature_index, key_of(event.account, record.uid, terms.changes)
+        )
         if row >= 0:
             draws.check_alerts(ledger, [event.account], feature_index, offset, append_ns)
             if terms.revised:
@@ -156,7 +158,9 @@ def _revise_grant(ledger: LedgerState, row: int, difference: int, offset: int) -
     before_move = (one for one in former if not moves or one.offset <= moves[0])
     same = list(takewhile(lambda one: one.amount == former[0].amount, before_move))
     if same:
-        ledger.notes.add(GrantAmountRevised(offset, account, feature_index, made, same[-1].until_ns, difference))
+        ledger.notes.add(
+            GrantAmountRevised(offset, account, feature_index, made, same[-1].until_ns, difference)
+        )
     if not moves and len(same) == len(former) and all(one.amount == grant["amount"] for one in same):
         grant["amount"] = revised_amount(int(grant["amount"]), difference)
     if ledger.is_recounted(feature_index):

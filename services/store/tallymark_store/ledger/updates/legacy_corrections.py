@@ -69,12 +69,15 @@ class LegacyCorrection(NamedTuple):
         feature_index, time_ns = ledger.feature_index_of(cost.uid), min(event.time_ns, event.stored_ns)
         use = event.account, feature_index, cost.amount, time_ns, event.offset, offset, append_ns
         if cost.amount > 0 and not ledger.features[feature_index].deleted:
-            draws.call_core_until_done(ledger, lambda: core.draw_cost(ledger.tables.native, *use), offset, append_ns)
+            draws.call_core_until_done(
+                ledger, lambda: core.draw_cost(ledger.tables.native, *use), offset, append_ns
+            )
 
     def _sum_alike(self, uses: Ints) -> Iterator[tuple[VoidedEvent, Cost]]:
-        """Find the sets of events that are treated alike. Yield one event of each set, with the set's total cost.
+        """Find the sets of events that are treated alike.
 
-        The rows of one account and feature must be adjacent.
+        Yield one event of each set, with the set's total cost. The rows of one account and feature must be
+        adjacent.
         """
         changes = (np.diff(uses[:, : Use.OFFSET], axis=0) != 0).any(axis=1)
         for rows in np.split(uses, np.flatnonzero(changes) + 1) if len(uses) else ():
@@ -100,7 +103,7 @@ class LegacyCorrection(NamedTuple):
                 yield event, Cost(uid, min(cost, limits.VALUE_MAX), bool(tracks_usage))
 
     def _alike_boundaries(self, account: int, feature_index: int, times: Ints) -> tuple[Ints, Ints]:
-        """Return the sorted instants and offsets that divide an account's events into the sets of `_sum_alike`."""
+        """Return the sorted instants and offsets at which `_sum_alike` divides an account's events."""
         ledger, instants, offsets = self.ledger, [], []
         windows = windows_with_replay(ledger, account, feature_index)
         rows = list(ledger.tables.chain(account, feature_index))
@@ -108,7 +111,9 @@ class LegacyCorrection(NamedTuple):
             instants += [
                 int(grant[name]) for name in ("starts_ns", "expires_ns", "window_start", "window_end")
             ]
-            instants += [window.period.start_ns for window in windows.latest_windows(grant, self.append_ns) if window]
+            instants += [
+                window.period.start_ns for window in windows.latest_windows(grant, self.append_ns) if window
+            ]
             offsets.append(int(grant["offset"]) + 1)
         while len(times):
             month = ledger.month_of(account, feature_index, int(times.min()))

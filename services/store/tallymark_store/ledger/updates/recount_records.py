@@ -140,7 +140,9 @@ def _apply_shedding(
     return time_ns
 
 
-def _write_usage_rows(tables: Tables, first: int, count: int, changed: list[RecountedRow], offset: int) -> None:
+def _write_usage_rows(
+    tables: Tables, first: int, count: int, changed: list[RecountedRow], offset: int
+) -> None:
     chain = list(tables.usage_chain(first))
     if not len(chain) <= count <= len(chain) + len(changed) or any(one.position >= count for one in changed):
         raise RemoteProtocolError(f"the recount at offset {offset} names a usage row that isn't in the log")

@@ -1,7 +1,7 @@
 """Keeps an account's alert state across a pause or a trial, so that no threshold fires twice in a window.
 
-During the suspension, the chain's alert state follows whatever grants are in force. A `SuspendedAlertState` note saves
-the earlier state for the grant that resumes the paid window.
+During the suspension, the chain's alert state follows whatever grants are in force. A `SuspendedAlertState`
+note saves the earlier state for the grant that resumes the paid window.
 """
 
 from __future__ import annotations
@@ -59,7 +59,9 @@ def suspend_alerts(
 def _save_alert_state(ledger: LedgerState, account: int, feature_index: int, key: int, offset: int) -> None:
     alert_state = ledger.tables.side_row(next(ledger.tables.chain(account, feature_index)))
     percent, percent_high, left, left_low = (int(alert_state[name]) for name in _SAVED_FIELDS)
-    ledger.notes.add(SuspendedAlertState(offset, account, feature_index, key, (percent, percent_high, left, left_low)))
+    ledger.notes.add(
+        SuspendedAlertState(offset, account, feature_index, key, (percent, percent_high, left, left_low))
+    )
 
 
 def resume_alerts(ledger: LedgerState, row: int, offset: int, append_ns: int) -> InheritedUsage:
@@ -83,7 +85,11 @@ def resume_alerts(ledger: LedgerState, row: int, offset: int, append_ns: int) ->
     is_same_window = window.start_ns < suspended["expires_ns"] <= suspended["window_end"]
     if not is_same_window or window.end_ns <= append_ns:
         return InheritedUsage()
-    notes = [one for one in ledger.notes.of(account, feature_index, SuspendedAlertState) if one.grant == plan.resumes]
+    notes = [
+        one
+        for one in ledger.notes.of(account, feature_index, SuspendedAlertState)
+        if one.grant == plan.resumes
+    ]
     alert_state = tables.save_grant(offset, chain[0])
     if notes:
         alert_state["period_start"] = plan.starts_ns
