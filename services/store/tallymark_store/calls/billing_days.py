@@ -47,7 +47,7 @@ def checked_billing_change(
 
     Raises InvalidRequestError as `billing_change` does, and if a closed or sealed bill line would move.
     """
-    set_ns = _billing_set_ns(
+    set_ns = _set_ns_for(
         partition, reads, account, now_ns if since_ns is None else min(since_ns, now_ns), now_ns
     )
     change = billing_change(partition.judged.ledger, account, day, zone, since_ns, now_ns, set_ns)
@@ -105,7 +105,7 @@ def billing_for_subscription(
         billing = Billing(from_ns, day, zone, clock_ns=clock_ns)
         from_ns = min(_earliest_start(partition, account, billing, now_ns, sealing_ns), at_once_ns)
     if set_ns is None:
-        set_ns = _billing_set_ns(partition, reads, account, min(from_ns, now_ns), now_ns)
+        set_ns = _set_ns_for(partition, reads, account, min(from_ns, now_ns), now_ns)
         # Thresholds need a cell for the first billing month. That cell lacks the events of the few seconds
         # by which the billing is backdated. This is harmless: if a month begins within `ahead_ns` of
         # `set_ns`, reads never treat its cell as complete.
@@ -115,13 +115,8 @@ def billing_for_subscription(
     return SetBilling(account, from_ns, day, ledger.billings.zone_for_record(zone), set_ns, clock_ns)
 
 
-def _billing_set_ns(
-    partition: Partition, reads: PartitionReads, account: int, from_ns: int, now_ns: int
-) -> int:
-    """Return `SetBilling.set_ns`: now if the account may have usage from `from_ns` on, else 0.
-
-    Returns -1 before rules version 12.
-    """
+def _set_ns_for(partition: Partition, reads: PartitionReads, account: int, from_ns: int, now_ns: int) -> int:
+    """Return `SetBilling.set_ns`: now if there may be usage from `from_ns` on, else 0; -1 under old rules."""
     if partition.judged.rules.version < V12_PLANS_AND_BILLS:
         return -1
     return now_ns if may_have_usage(partition, reads, account, from_ns, now_ns) else 0

@@ -113,7 +113,7 @@ class EntitlementCalls:
             feature_index = await self._feature_index_of(partition, call.call.feature)
             found = await self._lists.answer(partition, feature_index, call)
         elif isinstance(call, StoreCaps):
-            found = await self._answer_cap_call(partition, call.call, call.audit)
+            found = await self._answer_caps(partition, call.call, call.audit)
         elif isinstance(call.call, EntitlementList):
             codes = [record.feature.code for record in store.features.all()]
             found = EntitlementsResult(await self._entitlements(partition, call.call.account_id, codes))
@@ -239,9 +239,7 @@ class EntitlementCalls:
 
     # ------------------------------------------------------------ caps
 
-    async def _answer_cap_call(
-        self, partition: Partition, call: CapCall, entry: AuditEntry | None
-    ) -> CapsResult:
+    async def _answer_caps(self, partition: Partition, call: CapCall, entry: AuditEntry | None) -> CapsResult:
         entry = await self._changes.ensure_audit_metric(partition, entry)
         is_all = isinstance(call, CapList) and not call.feature
         codes = [record.feature.code for record in self._store.features.all()] if is_all else [call.feature]

@@ -21,7 +21,7 @@ from tallymark_store.queries.bound_queries import check_account
 _IDS_MAX: Final = 4  # per query: one for each encoding of an id
 
 
-def narrow_by_event_ids(partition: Partition, call: StoreEvents) -> StoreEvents:
+def narrow_by_ids(partition: Partition, call: StoreEvents) -> StoreEvents:
     """Return an equivalent query with a narrower range. Raises InvalidRequestError for malformed ids."""
     check_event_ids(call.event_ids)
     if not call.event_ids or call.account_id is None or call.consistency == Consistency.STALE:

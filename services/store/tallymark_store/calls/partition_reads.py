@@ -31,7 +31,7 @@ from tallymark_protocol.metric_kinds import AUDIT_CODE
 from tallymark_protocol.periods.account_months import base_of, is_monthly
 from tallymark_protocol.periods.boundaries import current_period, period_of
 from tallymark_store.archive.switch import Archiving
-from tallymark_store.calls.events_by_id import check_event_ids, narrow_by_event_ids
+from tallymark_store.calls.events_by_id import check_event_ids, narrow_by_ids
 from tallymark_store.calls.individual_accounts import merge_account_rows
 from tallymark_store.calls.spilled_reads import alerts_loader, check_spilled_cells
 from tallymark_store.corrections.unsealed_totals import unsealed_result
@@ -157,9 +157,7 @@ class PartitionReads:
                 since_ns = partition.index.start_append_ns
                 return await self._run_in_steps(partition, reads.plan_refused(call, since_ns))
             case StoreEvents():
-                return await self.run(
-                    partition, lambda: reads.plan_events(narrow_by_event_ids(partition, call))
-                )
+                return await self.run(partition, lambda: reads.plan_events(narrow_by_ids(partition, call)))
             case StoreAlerts():
                 as_of = partition.applied
                 return msgspec.structs.replace(reads.alerts(call), as_of=as_of)

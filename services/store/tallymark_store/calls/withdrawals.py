@@ -102,7 +102,7 @@ class WithdrawalCalls:
                 stored[at] = original
         for at in (at for one in usage for at in one.positions):
             stored.pop(at, None)
-        copies, missing, is_needed = self._voiding_copies(
+        copies, missing, is_needed = self._make_copies(
             partition, {first + at: event for at, event in stored.items()}
         )
         if missing:
@@ -113,9 +113,7 @@ class WithdrawalCalls:
             is_needed |= (await self._withdraw_payload(partition, one.payload)).is_needed
         return Withdrawn(is_needed=is_needed)
 
-    def _voiding_copies(
-        self, partition: Partition, stored: dict[int, int]
-    ) -> tuple[list[Any], list[str], bool]:
+    def _make_copies(self, partition: Partition, stored: dict[int, int]) -> tuple[list[Any], list[str], bool]:
         """Return the voiding copies, the metrics without a part for copies, and whether an event must stay.
 
         An event must stay if another call relies on it. `stored` maps the offset of each of the refused

@@ -1,7 +1,6 @@
 """Lists a metric's adjustments, and finds them by id.
 
-Open adjustments are in memory. SettledUsage adjustments are in the month records of the month of their
-creation.
+Open adjustments are in memory. Settled adjustments are in the month records of the month of their creation.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ PAGE_ADJUSTMENTS: Final = 2_000  # a soft limit: a page never splits a log recor
 _ACCOUNTS_AT_ONCE: Final = 1_000
 # A cursor is a month (counted from 1) times this number, plus a log offset. A smaller cursor is the number of
 # adjustments to skip, which is the only form that a store of an older release understands.
-_CURSOR_MONTH_FACTOR: Final = 1 << 51
+_CURSOR_MONTH: Final = 1 << 51
 
 
 def adjustment_for_response(partition: Partition, line: AdjustmentLine, due_ns: int = 0) -> AdjustmentLine:
@@ -53,9 +52,9 @@ class AdjustmentLists:
     async def page(self, call: AdjustmentList) -> tuple[list[AdjustmentLine], int]:
         """Return a page of adjustments, oldest first, and the next page's cursor, or 0 at the end."""
         cursor, end = max(call.cursor, 0), self._fold.applied
-        is_counted = not self._adjustments.has_records or 0 < cursor < _CURSOR_MONTH_FACTOR
+        is_counted = not self._adjustments.has_records or 0 < cursor < _CURSOR_MONTH
         skipped, (first_month, offset) = (
-            (cursor, (0, 0)) if is_counted else (0, divmod(cursor, _CURSOR_MONTH_FACTOR))
+            (cursor, (0, 0)) if is_counted else (0, divmod(cursor, _CURSOR_MONTH))
         )
         count = skipped + PAGE_ADJUSTMENTS
         # Read memory before files. An adjustment that is settled in between moves to a month record, and is
@@ -63,11 +62,7 @@ class AdjustmentLists:
         found, recorded = self._adjustments_in_memory(offset, count), 0
         for month in self._adjustment_months() if is_counted or not call.only_open else ():
             if month >= FIRST_MONTH + first_month - 1 and recorded <= count:
-                lines = [
-                    one
-                    for one in await self._adjustments_created_in(month)
-                    if offset <= id_order(one.id)[0] < end
-                ]
+                lines = [one for one in await self._read_month(month) if offset <= id_order(one.id)[0] < end]
                 found |= {one.id: one for one in lines}
                 recorded += len(lines)
         lines = [found[name] for name in sorted(found, key=id_order)]
@@ -78,7 +73,7 @@ class AdjustmentLists:
         else:
             last, month = id_order(lines[count - 1].id)[0], month_number(lines[count - 1].created_ns)
             lines = [one for one in lines if id_order(one.id)[0] <= last]
-            cursor = (month - FIRST_MONTH + 1) * _CURSOR_MONTH_FACTOR + last + 1
+            cursor = (month - FIRST_MONTH + 1) * _CURSOR_MONTH + last + 1
         return [adjustment_for_response(self._partition, one) for one in lines], cursor
 
     async def by_id(self, ids: Collection[str]) -> dict[str, AdjustmentLine]:
@@ -87,9 +82,7 @@ class AdjustmentLists:
         missing = set(ids).difference(found)
         for month in reversed(self._adjustment_months()):
             if missing:
-                found |= {
-                    one.id: one for one in await self._adjustments_created_in(month) if one.id in missing
-                }
+                found |= {one.id: one for one in await self._read_month(month) if one.id in missing}
                 missing.difference_update(found)
         return {
             name: adjustment_for_response(self._partition, one)
@@ -119,7 +112,7 @@ class AdjustmentLists:
                 found[name] = line
         return found
 
-    async def _adjustments_created_in(self, month: int) -> list[AdjustmentLine]:
+    async def _read_month(self, month: int) -> list[AdjustmentLine]:
         """Return the settled adjustments that were created in a month."""
         records, after = self._fold.month_records, -1
         found: list[AdjustmentLine] = []

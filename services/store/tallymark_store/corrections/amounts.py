@@ -115,7 +115,7 @@ async def unsealed_amounts(
     touched = [reader.metrics.period_of(slot, account, max(start, 0)) for start, _ in timeline.pieces]
     as_stored = Overlay(reader.partition.fold.corrections.excluded, [])
     before, after = [await counting.totals([account], touched, one) for one in (as_stored, overlay)]
-    known = {row.bucket: _total_of_row(row) for row in stored}
+    known = {row.bucket: _row_total(row) for row in stored}
     found = []
     for number, bucket in enumerate(call.buckets):
         difference = plus(after.get((account, bucket), NO_TOTAL), before.get((account, bucket), NO_TOTAL), -1)
@@ -188,7 +188,7 @@ async def _queried_totals(reader: EventReader, code: str, keys: list[Key], now_n
         for first in range(0, len(periods), _PERIODS_PER_READ):
             some = periods[first : first + _PERIODS_PER_READ]
             answer = await reader.totals(StoreTotals(number, code, min(accounts), some), now_ns)
-            found |= {(min(accounts), some[row.bucket]): _total_of_row(row) for row in answer.rows}
+            found |= {(min(accounts), some[row.bucket]): _row_total(row) for row in answer.rows}
             await turns.step()
         return found
     for period in periods:
@@ -197,12 +197,10 @@ async def _queried_totals(reader: EventReader, code: str, keys: list[Key], now_n
         while after < max(accounts):
             page = StoreTotals(number, code, None, [period], top=limits.QUERY_ROWS_MAX, after=after)
             rows = (await reader.totals(page, now_ns)).rows
-            found |= {
-                (row.account_id, period): _total_of_row(row) for row in rows if row.account_id in accounts
-            }
+            found |= {(row.account_id, period): _row_total(row) for row in rows if row.account_id in accounts}
             after = rows[-1].account_id if rows else max(accounts)
     return found
 
 
-def _total_of_row(row: Row) -> Total:
+def _row_total(row: Row) -> Total:
     return Total(row.stats.count, int128.from_bytes(row.stats.sum), held_of(row.stats.held))

@@ -89,7 +89,7 @@ class CorrectionCalls:
         uid = PLANS_UID if is_of_plans else await self._metric_uid(call.metric_code)
         if isinstance(call, AdjustmentSettle):
             async with self.locked(partition):
-                return await self._settle_adjustments(partition, call, uid)
+                return await self._settle_by_id(partition, call, uid)
         await self._store.wait_applied(self._store.serving(call.partition))
         if not self._lease.is_valid:
             raise UnavailableError("this store's lease has expired", code=ErrorCode.NOT_LEADER)
@@ -159,9 +159,7 @@ class CorrectionCalls:
         if self._jobs.get(key) is job:
             del self._jobs[key]
 
-    async def _settle_adjustments(
-        self, partition: Partition, call: AdjustmentSettle, uid: int
-    ) -> AdjustmentsPage:
+    async def _settle_by_id(self, partition: Partition, call: AdjustmentSettle, uid: int) -> AdjustmentsPage:
         check_settlement(call.settlement)
         if len(call.ids) > PAGE_ADJUSTMENTS:
             raise InvalidRequestError(

@@ -48,10 +48,10 @@ class AffectedMetrics:
         self.all_slots = sorted({*slots, *self._parts, *map(schemas.slot_of_uid, uids)} - {-1})
         self.months_of = months_of
         self.sealing_ns = sealing_ns
-        self._open_ns = self._open_ns_by_slot(schemas, sealing_ns)
+        self._open_ns = self._open_starts(schemas, sealing_ns)
         self._own_open_ns: dict[int, dict[int, int]] = {}  # `_open_ns` of each account with a billing day
 
-    def _open_ns_by_slot(
+    def _open_starts(
         self, schemas: SchemaTable, sealing_ns: int, months: AccountMonths = NO_BILLINGS
     ) -> dict[int, int]:
         records = {slot: schemas.record(slot) for slot in self.slots}
@@ -62,7 +62,7 @@ class AffectedMetrics:
 
     def is_current(self, schemas: SchemaTable, sealing_ns: int) -> bool:
         """Return whether no metric has changed and no period was sealed since this view was made."""
-        return self._open_ns == self._open_ns_by_slot(schemas, sealing_ns) and all(
+        return self._open_ns == self._open_starts(schemas, sealing_ns) and all(
             (self.schemas.record(slot), self.schemas.parts_of(slot))
             == (schemas.record(slot), schemas.parts_of(slot))
             for slot in self.all_slots
@@ -76,16 +76,15 @@ class AffectedMetrics:
             (months := months_of(account)).billings == self.months_of(account).billings
             and (
                 not months.billings
-                or self._open_ns_by_slot(self.schemas, sealing_ns, months)
-                == self._open_ns_of_account(account)
+                or self._open_starts(self.schemas, sealing_ns, months) == self._open_starts_of(account)
             )
             for account in accounts
         )
 
-    def _open_ns_of_account(self, account: int) -> dict[int, int]:
+    def _open_starts_of(self, account: int) -> dict[int, int]:
         months = self.months_of(account)
         if months.billings and account not in self._own_open_ns:
-            self._own_open_ns[account] = self._open_ns_by_slot(self.schemas, self.sealing_ns, months)
+            self._own_open_ns[account] = self._open_starts(self.schemas, self.sealing_ns, months)
         return self._own_open_ns.get(account, self._open_ns)
 
     def period_of(self, slot: int, account: int, time_ns: int) -> tuple[int, int]:
@@ -98,7 +97,7 @@ class AffectedMetrics:
             return self.schemas.billing_period_of(slot, time_ns)
         period, open_ns = (
             months.period_at(record.schema, record.zone, time_ns),
-            self._open_ns_of_account(account)[slot],
+            self._open_starts_of(account)[slot],
         )
         if time_ns < open_ns:
             return period.start_ns, min(period.end_ns, open_ns)
@@ -146,7 +145,7 @@ class AffectedMetrics:
     def is_sealed(self, slot: int, account: int, time_ns: int) -> bool:
         """Return whether an event time lies in a sealed period, for a slot and an account."""
         owner = self._parts[slot][0] if slot in self._parts else slot
-        return time_ns < self._open_ns_of_account(account).get(owner, 0)
+        return time_ns < self._open_starts_of(account).get(owner, 0)
 
     def has_daily_periods(self, slot: int) -> bool:
         """Return whether the billing periods of a slot's metric are days.

@@ -137,7 +137,7 @@ class Planner:
             self._cover_ancestors(change.covered + [row[0] for row in change.values], change.covered)
             for change in changes.values()
         ]
-        covered = _concat_offsets(change.covered for change in changes.values())
+        covered = _flat_array(change.covered for change in changes.values())
         wanted = sorted_distinct(self._wanted, covered)
         values = self._values | {row[0]: row for change in changes.values() for row in change.values}
         self._find_cell_changes(changes.values(), wanted)
@@ -230,9 +230,7 @@ class Planner:
         amendment = self._terms.amendment or Amendment()
         for item in refused:
             events, time_ns = [item, *copies.get(item.event.offset, ())], item.event.event_time_ns
-            events = list(
-                compress(events, _offsets_are_among(events, self._covered))
-            )  # a voided copy stays voided
+            events = list(compress(events, _in_offsets(events, self._covered)))  # a voided copy stays voided
             if amendment.time_ns is None and all(
                 self._metrics.is_sealed(slot, item.event.account_id, time_ns)
                 and not self._metrics.aggregation(slot).counts_distinct
@@ -269,8 +267,8 @@ class Planner:
         for change in changes:
             states = zip(
                 change.events,
-                _offsets_are_among(change.events, wanted),
-                _offsets_are_among(change.events, self._corrections.excluded),
+                _in_offsets(change.events, wanted),
+                _in_offsets(change.events, self._corrections.excluded),
                 strict=True,
             )
             for item, is_wanted_out, is_out in states:
@@ -285,7 +283,7 @@ class Planner:
         """Return the plan that reverts a correction. `events` are the events at `offsets_to_revert`."""
         changes: defaultdict[int, AccountChange] = defaultdict(AccountChange)
         own_values = {row[0]: row for row in correction.sealed_values.tolist()}
-        for item, is_covered in zip(events, _offsets_are_among(events, correction.covered), strict=True):
+        for item, is_covered in zip(events, _in_offsets(events, correction.covered), strict=True):
             change, offset = changes[item.event.account_id], item.event.offset
             self._metrics.check_adjustable(item, item.event.event_time_ns)
             change.chosen = correction.accounts.get(item.event.account_id, 0)
@@ -299,9 +297,7 @@ class Planner:
                 continue
             change.events.append(item)
         others = [one for one in self._corrections if one is not correction]
-        kept = _concat_offsets(
-            [correction.kept_out.tolist(), *(change.kept_out for change in changes.values())]
-        )
+        kept = _flat_array([correction.kept_out.tolist(), *(change.kept_out for change in changes.values())])
         wanted = sorted_distinct(excluded_offsets(others), kept)
         self._find_cell_changes(changes.values(), wanted)
         return CorrectionPlan(
@@ -377,7 +373,7 @@ class LedgerEffects:
         self._features = list(ledger.feature_log)
         self.legacy = LegacyUses(ledger)
         self._plan = plan
-        self._legacy_corrections = [one for one in corrections if one.created_ns < ledger.terms_ns]
+        self._before_v13 = [one for one in corrections if one.created_ns < ledger.terms_ns]
         self.properties_used_by_caps = properties_used_by_caps(ledger, plan.changes)
         self.reserved: dict[int, dict[str, str]] = {}
 
@@ -389,11 +385,8 @@ class LedgerEffects:
     def _signed_cap_values(self) -> list[tuple[OverlayValues, int]]:
         """Like `_signed_values`, for caps: corrections from before rules version 13 don't affect caps."""
         plan, signed_values = self._plan, []
-        remaining = [one for one in self._legacy_corrections if one is not plan.reverted]
-        for overlay, earlier, sign in (
-            (plan.before, self._legacy_corrections, -1),
-            (plan.after, remaining, 1),
-        ):
+        remaining = [one for one in self._before_v13 if one is not plan.reverted]
+        for overlay, earlier, sign in ((plan.before, self._before_v13, -1), (plan.after, remaining, 1)):
             skipped = skipped_by_caps(overlay.skipped, earlier)
             signed_values.append((OverlayValues(overlay._replace(skipped=skipped)), sign))
         return signed_values
@@ -424,7 +417,7 @@ class LedgerEffects:
             for event, (feature_index, source, time_ns, cost, precedes) in charges
         ]
         capped, sets, keys = [], dict[tuple[tuple[str, str], ...], int](), self.properties_used_by_caps
-        if keys is not None and self._legacy_corrections:
+        if keys is not None and self._before_v13:
             charges = list(self._charge_changes(events, self._signed_cap_values))
         for event, (feature_index, source, time_ns, cost, _) in charges:
             if keys is not None and time_ns > self._recent_ns:
@@ -438,14 +431,14 @@ class LedgerEffects:
         )
 
 
-def _offsets_are_among(events: Sequence[SlotEvent], ascending: Ints) -> list[bool]:
+def _in_offsets(events: Sequence[SlotEvent], ascending: Ints) -> list[bool]:
     found: list[bool] = are_among(
         np.array([item.event.offset for item in events], np.int64), ascending
     ).tolist()
     return found
 
 
-def _concat_offsets(lists: Iterable[list[int]]) -> Ints:
+def _flat_array(lists: Iterable[list[int]]) -> Ints:
     return np.array([offset for offsets in lists for offset in offsets], np.int64)
 
 

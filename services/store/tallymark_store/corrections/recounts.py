@@ -45,7 +45,7 @@ class _AffectedCells(NamedTuple):
     members: defaultdict[int, set[tuple[Bounds, int, int]]]
 
 
-class _BucketedScan(NamedTuple):
+class _BucketScan(NamedTuple):
     """A scan, with the index of each of its time buckets."""
 
     scan: TotalsScan
@@ -60,7 +60,7 @@ class Recount:
         self._is_set = fold.schemas.record(slot).schema.aggregation.counts_distinct
         self._slot = slot
         self._touched = touched
-        self._only_account = next(iter(touched.periods)) if len(touched.periods) == 1 else None
+        self._account = next(iter(touched.periods)) if len(touched.periods) == 1 else None
         width = len(fold.schemas.record(slot).schema.filters)
         values = {values for days in touched.days.values() for _, values in days}
         self._combinations = {
@@ -74,7 +74,7 @@ class Recount:
             )
             for combination in (known if width else ())
         ]
-        self._scans: list[_BucketedScan] = []  # a scan by period, then a scan by day if there are day cells
+        self._scans: list[_BucketScan] = []  # a scan by period, then a scan by day if there are day cells
 
     async def count(self, reader: EventReader, skipped: Ints) -> None:
         """Count the events below the reader's end."""
@@ -84,17 +84,11 @@ class Recount:
             if buckets:
                 scan = await reader.run(
                     partial(
-                        reader.raw.totals,
-                        self._slot,
-                        self._only_account,
-                        buckets,
-                        skipped,
-                        reader.end,
-                        groups,
+                        reader.raw.totals, self._slot, self._account, buckets, skipped, reader.end, groups
                     )
                 )
                 self._scans.append(
-                    _BucketedScan(scan, {bounds: number for number, bounds in enumerate(buckets)})
+                    _BucketScan(scan, {bounds: number for number, bounds in enumerate(buckets)})
                 )
 
     @property
@@ -136,9 +130,9 @@ class Recount:
         return cells, []
 
     def _rows_by_key(
-        self, scanned: _BucketedScan, accounts: list[int]
+        self, scanned: _BucketScan, accounts: list[int]
     ) -> dict[tuple[int, int, int], list[int]]:
-        rows = scan_rows_of_accounts(scanned.scan.rows, accounts, self._only_account)
+        rows = scan_rows_of_accounts(scanned.scan.rows, accounts, self._account)
         return {(row[ScanRow.ACCOUNT], row[ScanRow.BUCKET], row[ScanRow.GROUP]): row for row in rows}
 
     def _cell_row(self, account: int, bounds: Bounds, combination: int, row: list[int] | None) -> list[int]:
@@ -152,7 +146,7 @@ class Recount:
             cell[Cell.COUNT : Cell.LINKS] = row[_STATISTICS]
         return cell
 
-    def _set_value_rows(self, periods: _BucketedScan, accounts: list[int]) -> list[list[int]]:
+    def _set_value_rows(self, periods: _BucketScan, accounts: list[int]) -> list[list[int]]:
         wanted = [
             (account, *member)
             for account in accounts
@@ -180,7 +174,7 @@ class Recount:
                 *found.get((owner, periods.buckets[period], lo, hi), [-1, 0, 0]),
             ]
             for account, period, lo, hi in wanted
-            for owner in [signed(account) if self._only_account is None else 0]
+            for owner in [signed(account) if self._account is None else 0]
         ]
 
 

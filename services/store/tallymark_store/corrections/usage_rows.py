@@ -51,9 +51,7 @@ from tallymark_store.queries.stepped_reads import SteppedRead
 _SEPARATE_SCANS_MAX: Final = 16  # up to this many accounts are scanned separately; more share one scan
 _ACCOUNTS_PER_ITERATION: Final = 50
 
-_GroupedCosts = list[
-    tuple[int, int, Costs]
-]  # each item: an account, a `Charge.source`, and their events' costs
+_GroupedCosts = list[tuple[int, int, Costs]]  # each: an account, a `Charge.source`, and their costs
 
 
 class Measurement:
@@ -114,7 +112,7 @@ class Measurement:
         for slot, usage in self._voids.items():
             async for copies in self._scan_events(slot):
                 costs = await offload(voided_costs, self._versions, self._feature_index, usage, copies)
-                await self._add_rows(await offload(self._costs_within_ranges, costs), "cost")
+                await self._add_rows(await offload(self._costs_in_range, costs), "cost")
         await offload(self._add_heads)
         return self._rows
 
@@ -268,11 +266,11 @@ class Measurement:
                 rows.append(UsageRow(time_ns, time_ns, time_ns, OWN_EVENTS, 0, over, withheld))
 
     def _page_costs(self, usage: UsageSlot, page: Values, overlay: Overlay) -> _GroupedCosts:
-        return self._costs_within_ranges(
+        return self._costs_in_range(
             event_costs_of(self._versions, self._feature_index, usage, apply_overlay(page, overlay))
         )
 
-    def _costs_within_ranges(self, costs: Costs) -> _GroupedCosts:
+    def _costs_in_range(self, costs: Costs) -> _GroupedCosts:
         """Return the costs that lie in the accounts' ranges and belong in usage rows, grouped by source."""
         found: _GroupedCosts = []
         for account, own in costs_by_account(costs, self._times):

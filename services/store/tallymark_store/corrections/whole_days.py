@@ -24,11 +24,9 @@ from tallymark_store.ledger.features.versions import Usage, UsageSlot, Versions
 _AHEAD_NS: Final = limits.TIME_FUTURE_NS_MAX
 REACH_NS: Final = 62 * DAY_NS  # cells are used only for this final stretch of a range
 _RUNS_MAX: Final = 6  # runs of consecutive days; each gap between two runs costs a scan
-_UNDECLARED_KIND: Final = 2  # `GroupValue.kind` of the group of all undeclared values
+_UNDECLARED: Final = 2  # `GroupValue.kind` of the group of all undeclared values
 
-DayAmountFn = Callable[
-    [Period, DayRow], int | None
-]  # a day's amount from its cells; None if that needs raw events
+DayAmountFn = Callable[[Period, DayRow], int | None]  # returns None if the day needs its raw events
 
 
 class WholeDay(NamedTuple):
@@ -90,8 +88,7 @@ def whole_days(
 def overage_amount(_day: Period, row: DayRow) -> int | None:
     """Return the sum of a day's overage events, or None if that needs the raw events.
 
-    An event with the value 0 creates no usage row. If a cell's last event is such an event, the cell doesn't
-    give the row's last time.
+    An event with the value 0 creates no usage row. If it is a cell's last, the row's last time is unknown.
     """
     stats = row.stats
     if stats.min == stats.max == 0:
@@ -133,8 +130,7 @@ class DayCosts:
         if first_ns <= self._begun_ns or any(first_ns < one < day.end_ns for one in self._instants):
             return None
         if any(
-            one.kind == _UNDECLARED_KIND and hides
-            for one, hides in zip(row.group, self._hides_rates, strict=True)
+            one.kind == _UNDECLARED and hides for one, hides in zip(row.group, self._hides_rates, strict=True)
         ):
             return None
         properties = {

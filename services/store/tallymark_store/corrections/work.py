@@ -223,16 +223,14 @@ class CorrectionRun:
         self._check_limits(plan, len(excluded))
         self._check_unsealed(plan)
         events = (item for change in plan.changes.values() for item in change.events)
-        await reader.offload(
-            self._postponed_lines, metrics, events
-        )  # only validates, before any step is written
+        await reader.offload(self._postponed_lines, metrics, events)  # validates before any step is written
         changes = await changed_totals(reader, plan)
         if not is_preview and not self._call.is_dry_run:
             await self._write_steps(reader, plan, changes)
         examples = chosen[:: max(len(chosen) // _EXAMPLES, 1)][:_EXAMPLES]
         firsts = [selector.firsts[selector.content(item.event)] for item in examples if choice.repeats]
         return msgspec.structs.replace(
-            self._summarize_effect(plan, changes),
+            self._build_effect(plan, changes),
             until=until,
             out_already=sum(item.event.offset in excluded for item in chosen),
             examples=self._events_for_response(metrics, examples),
@@ -260,7 +258,7 @@ class CorrectionRun:
         if not self._call.is_dry_run:
             await self._write_steps(reader, plan, changes)
         uncorrected = _metrics_backfilled_since(reader.metrics, known) if events else []
-        return msgspec.structs.replace(self._summarize_effect(plan, changes), uncorrected=uncorrected)
+        return msgspec.structs.replace(self._build_effect(plan, changes), uncorrected=uncorrected)
 
     def _check_unsealed(self, plan: CorrectionPlan) -> None:
         """Refuse a plan that changes events in months that retention has sealed, or moves events there."""
@@ -282,9 +280,7 @@ class CorrectionRun:
                 code=ErrorCode.TOO_LARGE,
             )
 
-    def _summarize_effect(
-        self, plan: CorrectionPlan, changes: list[tuple[int, TotalChange]]
-    ) -> CorrectionEffect:
+    def _build_effect(self, plan: CorrectionPlan, changes: list[tuple[int, TotalChange]]) -> CorrectionEffect:
         shown = [self._sealed_if_closed(change) for _, change in changes[:_CHANGES_SHOWN]]
         return CorrectionEffect(
             events=sum(change.chosen for change in plan.changes.values()),
@@ -330,7 +326,7 @@ class CorrectionRun:
     ) -> list[tuple[int, int, int, int]]:
         return postponed_lines(metrics, events) if self._partition.judged.rules.version >= V13_TERMS else []
 
-    def _immediate_adjustments(
+    def _step_adjustments(
         self, metrics: AffectedMetrics, changes: list[tuple[int, TotalChange]], deferred: list[int]
     ) -> list[tuple[int, TotalChange]]:
         """Return the changes of sealed periods that the step itself records as adjustments.
@@ -371,9 +367,7 @@ class CorrectionRun:
         partition = self._partition
         taken = [item for change in plan.changes.values() for item in change.taken_out]
         back = [item for change in plan.changes.values() for item in change.put_back]
-        skipped = without(
-            merged(partition.fold.corrections.excluded, _event_offsets(taken)), _event_offsets(back)
-        )
+        skipped = without(merged(partition.fold.corrections.excluded, _offsets_of(taken)), _offsets_of(back))
         recounts = await recount_cells(reader, taken + back, skipped)
         counted, batches = reader.end, list(_account_batches(plan.changes))
         effects = LedgerEffects(
@@ -443,9 +437,9 @@ class CorrectionRun:
             values=packed([row for one in own for row in one.values]),
             due=packed([offset for one in own for offset in one.due]),
             kept_out=packed([offset for one in own for offset in one.kept_out]),
-            taken_out=packed(np.sort(_event_offsets(taken))),
-            put_back=packed(_event_offsets(back)),
-            adjustments=self._immediate_adjustments(
+            taken_out=packed(np.sort(_offsets_of(taken))),
+            put_back=packed(_offsets_of(back)),
+            adjustments=self._step_adjustments(
                 metrics,
                 [(uid, one) for uid, one in changes if one.is_sealed and one.account_id in chosen],
                 deferred,
@@ -559,9 +553,7 @@ class CorrectionRun:
             )
         ]
         copies = await later.find_derived_copies(events)
-        pairs = _replacement_pairs(
-            later.metrics, parents, stored, copies, await later.find_derived_copies(stored)
-        )
+        pairs = _offset_pairs(later.metrics, parents, stored, copies, await later.find_derived_copies(stored))
         uids = [later.metrics.schemas.record(slot).uid for slot in later.metrics.slots]
         follow_up = _follow_up_step(step, replaced=packed(pairs), times=window.times, uids=uids)
         lacking = {old for old, new in pairs if new < 0}
@@ -606,9 +598,7 @@ class CorrectionRun:
             deferred=deferred,
             awaited=self._postponed_lines(reader.metrics, events),
             values=packed([row for change in plan.changes.values() for row in change.values]),
-            adjustments=self._immediate_adjustments(
-                reader.metrics, await changed_totals(reader, plan), deferred
-            ),
+            adjustments=self._step_adjustments(reader.metrics, await changed_totals(reader, plan), deferred),
             used_again=packed(await reader.offload(effects.legacy.of, events, reader.metrics)),
         )
         return await reader.offload(effects.with_charges, follow_up, events), events
@@ -642,7 +632,7 @@ def _follow_up_step(step: Step, **fields: Any) -> Step:
     return Step(step.uid, step.terms, step.is_revert, step.is_last, **fields)
 
 
-def _replacement_pairs(
+def _offset_pairs(
     metrics: AffectedMetrics,
     parents: dict[str, int],
     stored: list[SlotEvent],
@@ -662,7 +652,7 @@ def _replacement_pairs(
     return pairs
 
 
-def _event_offsets(events: list[SlotEvent]) -> Ints:
+def _offsets_of(events: list[SlotEvent]) -> Ints:
     return np.array([item.event.offset for item in events], np.int64)
 
 

@@ -68,12 +68,10 @@ class LineCells(NamedTuple):
             if not dimensions:
                 return stats, []
             slots = [cell[:2] for cell in cells]
-        rows = self._read_group_rows(fold, account, slots, dimensions) if self.has_days else None
+        rows = self._group_rows(fold, account, slots, dimensions) if self.has_days else None
         return None if rows is None else (stats, rows)
 
-    def _read_group_rows(
-        self, fold: Fold, account: int, slots: Slots, dimensions: list[int]
-    ) -> list[Row] | None:
+    def _group_rows(self, fold: Fold, account: int, slots: Slots, dimensions: list[int]) -> list[Row] | None:
         starts, found = (self.period.start_ns, self.period.end_ns), list[tuple[bool, Row]]()
         for slot, subtracts in slots:
             if (rows := group_rows(fold, account, slot, starts, dimensions)) is None:
@@ -130,7 +128,7 @@ def line_cells(fold: Fold, slot: int, months: AccountMonths, period: Period, now
         )
         later = start + max(levels_until_ns(fold) - start_ns, 1)
         return (
-            LineCells(slots, period, start, False, amounts, _spilled_ranges_among(fold, [(1, start, later)]))
+            LineCells(slots, period, start, False, amounts, _only_spilled(fold, [(1, start, later)]))
             if is_whole
             else None
         )
@@ -144,12 +142,10 @@ def line_cells(fold: Fold, slot: int, months: AccountMonths, period: Period, now
     ranges = [] if start is None else [(1, start, start + 1)]
     if has_days and (schema.filters or start is None):
         ranges.append((0, start_ns, end_ns))
-    return LineCells(slots, period, start, has_days, spilled_ranges=_spilled_ranges_among(fold, ranges))
+    return LineCells(slots, period, start, has_days, spilled_ranges=_only_spilled(fold, ranges))
 
 
-def _spilled_ranges_among(
-    fold: Fold, ranges: Sequence[tuple[int, int, int]]
-) -> tuple[tuple[int, int, int], ...]:
+def _only_spilled(fold: Fold, ranges: Sequence[tuple[int, int, int]]) -> tuple[tuple[int, int, int], ...]:
     return tuple(one for one in ranges if fold.state.spilled.may_have(*one))
 
 

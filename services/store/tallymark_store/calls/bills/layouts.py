@@ -236,9 +236,7 @@ class Layouts:
         self._first_ns = horizons.reviewed_ns if read.view is View.REVIEW else 0
         self._first_month = horizons.month if read.view is View.JOINED else 0
         self._period = read.asked.period
-        self._line_subject: Subject | None = (
-            None  # set if the requested period is one of this subject's periods
-        )
+        self._line_subject: Subject | None = None  # set if one of its own periods is requested
         if read.asked.by_line and len(self._wanted) == 1:
             (subject,) = self._wanted
             month = named_month(self._period, now_ns, subject.zone)

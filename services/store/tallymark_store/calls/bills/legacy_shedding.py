@@ -33,15 +33,13 @@ class BillShedding:
     def __init__(self, store: Store, corrections: CorrectionCalls) -> None:
         self._store = store
         self._corrections = corrections
-        self._started_folds: weakref.WeakSet[Fold] = (
-            weakref.WeakSet()
-        )  # the folds that are being shed, or are done
+        self._begun_folds: weakref.WeakSet[Fold] = weakref.WeakSet()  # being shed, or already shed
 
     def start(self, partition: Partition) -> None:
         """Start shedding in the background, if the partition has anything to shed."""
         fold = partition.fold
-        if fold not in self._started_folds and fold.adjustments.has_records:
-            self._started_folds.add(fold)
+        if fold not in self._begun_folds and fold.adjustments.has_records:
+            self._begun_folds.add(fold)
             if _has_bills_to_shed(fold):
                 self._store.appends.run(self._shed_all(partition, fold))
 
@@ -54,7 +52,7 @@ class BillShedding:
                         await self._corrections.wait_folded(partition)
                 await asyncio.sleep(0 if has_capacity else _PAUSE_S)
         except TallymarkError as error:
-            self._started_folds.discard(fold)
+            self._begun_folds.discard(fold)
             _log.info("partition %d: moving old bills to files is delayed: %s", partition.partition, error)
 
 

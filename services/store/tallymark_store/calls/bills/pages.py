@@ -162,12 +162,12 @@ class BillsPage:
         return [self._with_group_by(source) for source in (*self._sources.values(), *deleted)]
 
     def _with_group_by(self, source: LineSource) -> LineSource:
-        keys = self._group_by_keys(source)
+        keys = self._group_by(source)
         return msgspec.structs.replace(
             source, keys=keys, free=[source.free[source.keys.index(key)] for key in keys]
         )
 
-    def _group_by_keys(self, source: LineSource) -> list[str]:
+    def _group_by(self, source: LineSource) -> list[str]:
         return keys_for(source, None if self._read.view else self._read.asked.group_by)
 
     async def _next_accounts(self) -> tuple[list[int], bool]:
@@ -180,9 +180,7 @@ class BillsPage:
         self, account: int, bills: list[BillInfo], adjustments: list[AdjustmentLine]
     ) -> None:
         fold, read = self._fold, self._read
-        months, layouts = (
-            self._months[account] if account in self._months else self._months_and_layouts(account)
-        )
+        months, layouts = self._months[account] if account in self._months else self._layouts_of(account)
         if read.view is View.REVIEW and self._ends_before_review_flag(account, layouts):
             return
         await self._stored.load(account, [layout.bill for layout in layouts])
@@ -267,14 +265,14 @@ class BillsPage:
             bill, plans=shown, present=present, keeps_plans=bill.keeps_plans or view is View.CLOSING
         )
 
-    def _months_and_layouts(self, account: int) -> tuple[AccountMonths, list[Layout]]:
+    def _layouts_of(self, account: int) -> tuple[AccountMonths, list[Layout]]:
         months = self._fold.billings.months_of(account) if self._fold.billings.count else NO_BILLINGS
         return months, self._layouts.of(months)
 
     def _specs_needing_raw_events(self, account: int) -> list[LineSpec]:
         """Return the usage lines that `_read_bill` will read for an account and that need raw events."""
         view, found = self._read.view, list[LineSpec]()
-        _, layouts = self._months[account] = self._months_and_layouts(account)
+        _, layouts = self._months[account] = self._layouts_of(account)
         for layout in layouts:
             if not layout.needing_raw_events:
                 continue
@@ -287,7 +285,7 @@ class BillsPage:
                 found += layout.needing_raw_events
         return found
 
-    def _padded_usage_lines(self, lines: list[UsageLine], layout: Layout) -> list[UsageLine]:
+    def _padded_usage(self, lines: list[UsageLine], layout: Layout) -> list[UsageLine]:
         known = {(line.uid, line.start_ns): line for line in lines}
         return [
             known.get((spec.subject.source.uid, spec.start_ns)) or self._usage.empty_line(spec)
@@ -301,9 +299,7 @@ class BillsPage:
             or FeatureLine(subject.source.uid, start_ns, end_ns, _ZERO, _ZERO)
             for subject, start_ns, end_ns, *_ in layout.features
         ]
-        return msgspec.structs.replace(
-            bill, usage=self._padded_usage_lines(bill.usage, layout), features=features
-        )
+        return msgspec.structs.replace(bill, usage=self._padded_usage(bill.usage, layout), features=features)
 
     def _is_listed_in_closing(self, bill: BillInfo, layout: Layout) -> bool:
         """Return whether a read for a closing lists a bill even if empty: a running or a stored bill."""
@@ -350,14 +346,14 @@ class BillsPage:
         corrected = self._corrected_lines(account, layout) if view is View.REVIEW else set()
         if view is not View.REVIEW or closed is not None or is_joined or corrected:
             if layout.spilled_ranges:
-                await self._usage.load_spilled_cells(layout.spilled_ranges, self._accounts, account)
+                await self._usage.load_spilled(layout.spilled_ranges, self._accounts, account)
             for line in self._usage.lines_without_queries(layout.usage, account):
                 if not isinstance(line, LineSpec):
                     usage.append(line)
                 elif has_usage(queried := await self._usage.query_line(line, account)):
                     usage.append(queried)
             if keeps_empty:
-                usage = self._padded_usage_lines(usage, layout)
+                usage = self._padded_usage(usage, layout)
             if corrected:
                 usage = [
                     msgspec.structs.replace(line, is_corrected=(line.uid, line.start_ns) in corrected)
@@ -416,9 +412,7 @@ class BillsPage:
             if (line.uid in self._sources or is_wanted(source, read)) and (
                 only is None or line.start_ns in only
             ):
-                usage.append(
-                    regrouped(line, source.keys, self._group_by_keys(source)) if line.groups else line
-                )
+                usage.append(regrouped(line, source.keys, self._group_by(source)) if line.groups else line)
         self._bytes += len(encode(usage))
         features = [
             one

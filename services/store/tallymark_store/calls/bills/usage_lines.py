@@ -54,17 +54,14 @@ class UsageLines:
         }
         # For each set of spilled ranges: the last account that was loaded, and how many to load next.
         self._loaded: dict[object, tuple[int, int]] = {}
-        self._active: dict[
-            tuple[int, int], list[int]
-        ] = {}  # by time range: at most a page of accounts, plus one
+        self._active: dict[tuple[int, int], list[int]] = {}  # by time range; at most page size + 1
         # The results of `list_accounts`, by `id(spec)` and account. None: the account needs a query of its
         # own.
         self._listed: dict[int, dict[int, UsageLine | None]] = {}
-        # The queries that `prefetch_raw_events` planned, by account, `id(spec)`, and whether the query is
-        # grouped.
+        # The queries from `prefetch_raw_events`, by account, `id(spec)`, and whether they are grouped.
         self._prepared: dict[tuple[int, int, bool], SteppedRead[TotalsResult]] = {}
 
-    def _group_by_keys(self, spec: LineSpec) -> list[str]:
+    def _group_by(self, spec: LineSpec) -> list[str]:
         return self._keys_of[spec.subject.source.uid]
 
     # ------------------------------------------------------------ all accounts
@@ -87,7 +84,7 @@ class UsageLines:
 
         If the line needs raw events, one query reads it for all these accounts, and the results are cached.
         """
-        keys, bounds = self._group_by_keys(spec), (spec.start_ns, spec.end_ns)
+        keys, bounds = self._group_by(spec), (spec.start_ns, spec.end_ns)
         if spec.subject.number < 0 or spec.start_ns >= spec.end_ns:
             return [], False
         if spec.cells is not None and spec.cells.can_answer(keys):
@@ -155,7 +152,7 @@ class UsageLines:
 
     def _plan_line_queries(self, reads: Reads, spec: LineSpec, account: int) -> int:
         """Plan the queries that `query_line` needs for a line, and return their number of rows so far."""
-        keys, size = self._group_by_keys(spec), 0
+        keys, size = self._group_by(spec), 0
         is_set = spec.subject.record.schema.aggregation.counts_distinct
         for own in [keys, []] if keys and is_set else [keys]:
             with contextlib.suppress(InvalidRequestError):
@@ -169,10 +166,7 @@ class UsageLines:
     # ------------------------------------------------------------ one account
 
     def lines_without_queries(self, specs: Sequence[LineSpec], account: int) -> list[UsageLine | LineSpec]:
-        """Return an account's non-empty lines.
-
-        A line that needs `query_line` is returned as its `LineSpec`.
-        """
+        """Return an account's non-empty lines; for a line that needs a query, its `LineSpec`."""
         found: list[UsageLine | LineSpec] = []
         for spec in specs:
             if spec.subject.number < 0:
@@ -202,16 +196,10 @@ class UsageLines:
                 else None
             )
         if stats is None or stats.alert_flags or len(rows) > limits.BILL_GROUPS_MAX:
-            return (
-                line
-                if has_usage(line := self._line_from_rows(spec, rows, self._group_by_keys(spec)))
-                else None
-            )
+            return line if has_usage(line := self._line_from_rows(spec, rows, self._group_by(spec))) else None
         return UsageLine(uid, spec.start_ns, spec.end_ns, stats, spec.is_sealed, rows)
 
-    async def load_spilled_cells(
-        self, lines: Sequence[LineCells], accounts: Sequence[int], account: int
-    ) -> None:
+    async def load_spilled(self, lines: Sequence[LineCells], accounts: Sequence[int], account: int) -> None:
         """Load the spilled cells that an account's lines need, in a thread, unless they are in memory.
 
         Reads ahead for the following `accounts`, which must be ascending. The read-ahead doubles each time.
@@ -234,7 +222,7 @@ class UsageLines:
 
         The line may be empty, and has no groups if they need deleted raw events.
         """
-        keys = self._group_by_keys(spec)
+        keys = self._group_by(spec)
         if spec.start_ns >= spec.end_ns:
             return self.empty_line(spec)
         try:

@@ -106,10 +106,7 @@ class ShiftedLevels:
         try:
             if record is not None:
                 await self._restore(partition, record, account, since_ns)
-        except (
-            InvalidRequestError,
-            NotFoundError,
-        ) as error:  # the account is erased, or events are sealed or deleted
+        except (InvalidRequestError, NotFoundError) as error:  # erased, sealed, or without raw events
             _log.warning("the levels of account %d can't be restored: %s", account, error.message)
 
     def _current_metric(self, partition: Partition, uid: int) -> MetricRecord | None:

@@ -298,7 +298,7 @@ class Void:
         # call.
         extra_properties = reserved if amended is None else reserved | {AMENDED: "yes"}
         events = [
-            self._make_voiding_copy(one, part, extra_properties)
+            self._voiding_copy(one, part, extra_properties)
             for one, part in zip(subtracted, parts, strict=True)
         ]
         if amended is not None:
@@ -358,7 +358,7 @@ class Void:
         is_current = metric is not None and part is not None and part.schema.filters == metric.schema.filters
         return part.schema.code if is_current and part is not None else ""
 
-    def _make_voiding_copy(self, event: EventRecord, part: str, extra_properties: dict[str, str]) -> Event:
+    def _voiding_copy(self, event: EventRecord, part: str, extra_properties: dict[str, str]) -> Event:
         schemas = self._partition.fold.schemas
         undeclared = undeclared_in(
             schemas, schemas.slot_of(event.metric_code), event.properties, event.offset

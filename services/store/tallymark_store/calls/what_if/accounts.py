@@ -68,7 +68,7 @@ class AccountComparison:
         """Return the ledger in which the account has the draft."""
         return self._draft.ledger_of(self._account, self._feature_index, self.times.start_ns, self._now_ns)
 
-    def _replay_outcome(
+    def _replay(
         self, ledger: Ledger, measured: Sequence[UsageRow] | None, *, skips_measuring: bool
     ) -> Outcome | None:
         ended = EndedMonths(ledger, self._partition.fold.month_records)
@@ -89,9 +89,7 @@ class AccountComparison:
                 ended, self._draft, self._account, self._feature_index, self._months, self._now_ns
             )
             self._actual, what_if = both or (None, None)
-        what_if = what_if or self._replay_outcome(
-            self.draft_ledger(), measured, skips_measuring=measured is not None
-        )
+        what_if = what_if or self._replay(self.draft_ledger(), measured, skips_measuring=measured is not None)
         subscription = self._draft.subscription(self._account, self._now_ns)
         if subscription is None and what_if is not None and not (what_if.intervals and what_if.has_default):
             self.gaps.clear()
@@ -100,9 +98,7 @@ class AccountComparison:
         if what_if is None:
             return None
         caps = (
-            self._cap_excesses(costs, subscription, what_if)
-            if self._draft.has_caps and what_if.intervals
-            else []
+            self._excesses(costs, subscription, what_if) if self._draft.has_caps and what_if.intervals else []
         )
         code = self._ledger.features[self._feature_index].feature.code
         if self._partition.refusals.of(self._account, self._feature_index, code).count:
@@ -126,14 +122,14 @@ class AccountComparison:
             or not self._is_within_feature
             or has_grants(self._ledger, self._account, self._feature_index)
         ):
-            found = self._replay_outcome(self._ledger, None, skips_measuring=True)
+            found = self._replay(self._ledger, None, skips_measuring=True)
             assert found is not None, "nothing is measured"
             return found
         left = self._ledger.balance(self._account, self._feature_index, self._now_ns, self._now_ns).left
         intervals = [IntervalUsage(*one[:3], 0, 0) for one in what_if.intervals]
         return what_if._replace(intervals=intervals, left=None if left == UNLIMITED else max(left, 0))
 
-    def _cap_excesses(
+    def _excesses(
         self, costs: DailyCosts, subscription: tuple[str, Phase] | None, what_if: Outcome
     ) -> list[CapExcess]:
         draft_ledger, times = self.draft_ledger(), self.times

@@ -59,9 +59,7 @@ class _PageReplay:
         self._partition, self._step, self._record, self._now = partition, step, record, now
         self._generation = self._store.generation(partition.partition)
         self._ledger = partition.judged.ledger
-        self._definitions_key: object = (
-            None  # identifies the definitions that `_draft` and `_costs` were built from
-        )
+        self._built_from: object = None  # the definitions behind `_draft` and `_costs`
         self._draft: Draft
         self._costs: dict[int, DailyCosts] = {}  # by feature index
         self._rows: list[WhatIfRow] = []
@@ -99,9 +97,9 @@ class _PageReplay:
         )
         plans = len(self._ledger.subscriptions.plans)
         known = self._ledger.versions, plans, judged.schemas.changes, self._partition.fold.schemas.count
-        if known != self._definitions_key:
+        if known != self._built_from:
             self._ledger.sync_metrics(judged.schemas)
-            self._definitions_key, self._draft, self._costs = (
+            self._built_from, self._draft, self._costs = (
                 known,
                 Draft(self._ledger, self._step, self._record),
                 {},

@@ -79,9 +79,7 @@ def outcomes_of_single_allowance(
         feature_index
     ].append_ns > max(from_ns, start_ns):
         return None
-    actual, what_if = (
-        _allowance_outcome(one, used, now_ns, has_default=not timelines) for one in (had, wanted)
-    )
+    actual, what_if = (_simple_outcome(one, used, now_ns, has_default=not timelines) for one in (had, wanted))
     return actual, what_if
 
 
@@ -118,7 +116,7 @@ def _monthly_costs(
     return [costs.get(month.start_ns, 0) for month in months]
 
 
-def _allowance_outcome(
+def _simple_outcome(
     included: Included, used: Sequence[tuple[Period, int]], now_ns: int, *, has_default: bool
 ) -> Outcome:
     _, own, overage_max, rollover, _ = included
