@@ -21,8 +21,8 @@ from tallymark_store.calls.earlier_usage import fixed_usage_until, may_have_usag
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS, V13_TERMS
 from tallymark_store.ledger.decisions.billing_changes import (
-    billing_change,
     check_features_track_usage,
+    decide_billing_change,
     next_microsecond,
     running_month,
 )
@@ -45,12 +45,13 @@ def checked_billing_change(
 ) -> SetBilling | None:
     """Return the record that sets an account's billing day, or None if nothing changes.
 
-    Raises InvalidRequestError as `billing_change` does, and if a closed or sealed bill line would move.
+    Raises InvalidRequestError as `decide_billing_change` does, and if a closed or sealed bill line would
+    move.
     """
     set_ns = _set_ns_for(
         partition, reads, account, now_ns if since_ns is None else min(since_ns, now_ns), now_ns
     )
-    change = billing_change(partition.judged.ledger, account, day, zone, since_ns, now_ns, set_ns)
+    change = decide_billing_change(partition.judged.ledger, account, day, zone, since_ns, now_ns, set_ns)
     if change is not None:
         partition.judged.rules.announced.check_change(change.from_ns, "the billing day")
         _check_moves_no_closed_line(partition, change, sealing_ns)

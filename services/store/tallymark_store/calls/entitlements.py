@@ -58,12 +58,12 @@ from tallymark_store.calls.deleted_months import check_feature_months_kept
 from tallymark_store.calls.leader_parts import LeaderParts
 from tallymark_store.calls.subscriptions import SubscriptionCalls
 from tallymark_store.fold.rules import V9_MONTHLY_USAGE, V12_PLANS_AND_BILLS
-from tallymark_store.ledger.decisions.cap_changes import cap_change
+from tallymark_store.ledger.decisions.cap_changes import decide_cap_change
 from tallymark_store.ledger.decisions.subscription_billings import with_rescheduled_changes
 from tallymark_store.ledger.reads.cap_states import cap_states
 from tallymark_store.ledger.reads.monthly_usage import (
     accounts_per_page,
-    billed_months,
+    billing_months_page,
     month_start_range,
     months_of_account,
     months_with_usage,
@@ -235,7 +235,7 @@ class EntitlementCalls:
             raise InvalidRequestError(
                 f"billing months can be listed for at most {_MONTHS_MAX} calendar months at a time"
             )
-        return billed_months(partition.judged.ledger, naming, call.cursor, call.account_id)
+        return billing_months_page(partition.judged.ledger, naming, call.cursor, call.account_id)
 
     # ------------------------------------------------------------ caps
 
@@ -280,7 +280,7 @@ class EntitlementCalls:
         )
 
         def write() -> bool:
-            change = cap_change(partition.judged.ledger, call, feature_index, now_ns)
+            change = decide_cap_change(partition.judged.ledger, call, feature_index, now_ns)
             if change is not None:
                 self._changes.append(partition, change, entry, now_ns)
                 if customer is not None:

@@ -48,7 +48,7 @@ from tallymark_store.calls.what_if.calls import WhatIfCalls
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
 from tallymark_store.ledger.decisions.billing_changes import next_microsecond
 from tallymark_store.ledger.decisions.subscription_billings import subscribe_outcome
-from tallymark_store.ledger.decisions.subscription_changes import Schedule, plans_with
+from tallymark_store.ledger.decisions.subscription_changes import Schedule, plans_including
 from tallymark_store.ledger.records import SetBilling, SubscriptionChanges, TimelineChange
 from tallymark_store.ledger.rules.phases import phases_from
 from tallymark_store.partition.partition import Partition
@@ -223,7 +223,7 @@ class SubscriptionCalls:
     ) -> bool:
         """Write a call's changes to the log, and return whether there were any."""
         ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
-        plans, billing = plans_with(ledger, record), None
+        plans, billing = plans_including(ledger, record), None
         zone = zone_of((call.zone if isinstance(call, Subscribe) else None) or "UTC")
         schedule = Schedule(ledger, call.account_id, plans, next_microsecond(now_ns), zone)
         if isinstance(call, SubscriptionWithdraw):
@@ -288,7 +288,7 @@ class SubscriptionCalls:
                 break
             now_ns, plans, changes = (
                 self._now_ns(self._require_leading(partition)),
-                plans_with(ledger, record),
+                plans_including(ledger, record),
                 [],
             )
             at_ns = next_microsecond(now_ns)

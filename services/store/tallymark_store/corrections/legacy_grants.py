@@ -15,7 +15,7 @@ from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 from tallymark_store.fold.billing.correction_steps import Ints, Use
 from tallymark_store.fold.tables.cells import signed
 from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.features.legacy_costs import cost_at
+from tallymark_store.ledger.features.legacy_costs import cost_when_stored
 
 
 class LegacyUses:
@@ -33,7 +33,9 @@ class LegacyUses:
             uid = metrics.schemas.record(slot).uid
             if uid in drawing and isinstance(event.value, int):
                 counts = not metrics.aggregation(slot).has_values
-                if cost := cost_at(event.offset, uid, event.value, event.properties, features, counts=counts):
+                if cost := cost_when_stored(
+                    event.offset, uid, event.value, event.properties, features, counts=counts
+                ):
                     subject = signed(event.account_id), cost.uid, cost.tracks_usage
                     when = event.offset, event.append_time_ns, event.event_time_ns
                     rows.append((*subject, *when, min(cost.amount, limits.VALUE_MAX)))

@@ -329,7 +329,7 @@ def _copy_usage_rows(tables: Tables, accounts: Sequence[int], feature_index: int
     else:
         firsts = (core.first_grant(tables.native, account, feature_index) for account in accounts)
         rows = np.array(
-            [row for first in firsts if first >= 0 for row in tables.usage_chain(first)], np.int64
+            [row for first in firsts if first >= 0 for row in tables.usage_row_numbers(first)], np.int64
         )
     return usages.take(rows)
 

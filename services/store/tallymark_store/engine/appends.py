@@ -189,7 +189,7 @@ class Appends:
         schemas, ledger = partition.judged.schemas, partition.judged.ledger
         known = [pair for pair in checked.derived if schemas.slot_of(pair[1]) >= 0]
         lacks_any = checked.metrics.has_unknown or len(known) < len(checked.derived)
-        lacks_any |= request.kind == _TAKES and ledger.lacks_feature(schemas, checked.metrics.slots)
+        lacks_any |= request.kind == _TAKES and ledger.has_featureless_metric(schemas, checked.metrics.slots)
         if not is_resolved and (not is_current or lacks_any):
             self.run(self._append_after_catalogs(request, partition, checked))
         elif request.kind == _LOOK_UPS:

@@ -39,7 +39,7 @@ from tallymark_store.ledger.records import DropPendingEvents, PaceAlerts, Recoun
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.recount.recounter import UnreadMonthsError, expected_work, recount_account
 from tallymark_store.ledger.recount.shedding import NO_MONTH
-from tallymark_store.ledger.storage.pending_events import event_rows, metric_keys
+from tallymark_store.ledger.storage.pending_events import metric_keys, rows_to_write
 from tallymark_store.ledger.storage.usage_rows import UsageRow
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.pending_event_records import pending_event_record
@@ -321,7 +321,7 @@ class LedgerKeeper:
         """Write one record of pending events. Return False if the catalog doesn't have their metric yet."""
         pending_events = partition.judged.ledger.pending_events
         waiting = pending_events.waiting[:_PENDING_EVENTS_MAX]
-        end, rows = pending_events.written + len(waiting), event_rows(waiting)
+        end, rows = pending_events.written + len(waiting), rows_to_write(waiting)
         keys = metric_keys(rows)
         found = {key: self._code_of(partition, key) for key in sorted(set(keys.tolist()))}
         if None in found.values():

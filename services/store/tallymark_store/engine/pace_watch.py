@@ -20,7 +20,7 @@ from tallymark_runtime.system.clock import Clock
 from tallymark_store.engine.estimates import Estimates
 from tallymark_store.fold.rules import V13_PACE_ALERTS
 from tallymark_store.ledger.records import PaceAlert, PaceAlerts
-from tallymark_store.ledger.updates.pace_alerts import is_due
+from tallymark_store.ledger.updates.pace_alerts import is_pace_alert_due
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.account_slices import accounts_from
 
@@ -112,7 +112,9 @@ class PaceWatch:
                 accounts, rows = accounts[len(rows) :], rows[rows[:, AccountRow.RUNS_OUT_NS] != 0]
                 numbers = (one & limits.ACCOUNT_ID_MAX for one in rows[:, AccountRow.ACCOUNT].tolist())
                 found = map(PaceAlert, numbers, *rows[:, _FIELDS].T.tolist())
-                if due := [one for one in found if is_due(ledger.notes, feature_index, one, now_ns)]:
+                if due := [
+                    one for one in found if is_pace_alert_due(ledger.notes, feature_index, one, now_ns)
+                ]:
                     self._write(partition, PaceAlerts(ledger.features[feature_index].uid, due))
                 await asyncio.sleep(0)
             await asyncio.sleep(0)

@@ -30,7 +30,7 @@ from tallymark_store.ledger.storage.tables import (
     SAVED_SIDE_ROW,
     USAGE,
     Rows,
-    with_fields,
+    convert_dtype,
 )
 
 
@@ -75,7 +75,7 @@ def _usage_tracking_parts(ledger: Ledger, folded_offset: int) -> dict[str, Rows 
     recounted = _recount_parts(ledger, folded_offset)
     side_rows = ledger.tables.folded_side_rows(folded_offset)
     return {
-        "ledger.annexes": side_rows if recounted else with_fields(side_rows, LEGACY_SIDE_ROW),
+        "ledger.annexes": side_rows if recounted else convert_dtype(side_rows, LEGACY_SIDE_ROW),
         "ledger.months": ledger.tables.folded_months(folded_offset),
         "ledger.postings": waiting,
         "ledger.posted": written.to_bytes(8, "little"),

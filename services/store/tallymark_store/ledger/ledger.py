@@ -70,7 +70,7 @@ class Ledger(LedgerState):
             if is_new and record.tracking_uids is not None:
                 self.recount_starts[record.uid] = RecountStart(offset, append_ns, has_opening_balance=False)
         self.restore_features([(offset, record)])
-        self.apply_rules(offset, append_ns, version)
+        self.enable_recounts(offset, append_ns, version)
 
     def restore_features(self, records: list[tuple[int, FeatureRecord]]) -> None:
         """Add FEATURE records with their offsets to `feature_log`, and rebuild what is derived from them."""
@@ -91,7 +91,7 @@ class Ledger(LedgerState):
             self._has_v13_rules = rules.version >= V13_EXACT_CAPS
             self._refresh_caps()
 
-    def apply_rules(self, offset: int, append_ns: int, version: int) -> None:
+    def enable_recounts(self, offset: int, append_ns: int, version: int) -> None:
         """From rules version 12 on, start to recount each feature with usage tracking that isn't recounted.
 
         The current rows of such a feature become its opening balance.
@@ -179,7 +179,7 @@ class Ledger(LedgerState):
         if self.caps is not None and (feature_index := self.feature_index_of(change.feature)) >= 0:
             self.caps.free_replaced_caps(change, former, feature_index, offset, append_ns)
 
-    def apply_schema(self, schemas: SchemaTable, before: Loads, offset: int, last_ns: int) -> None:
+    def recount_switched_loads(self, schemas: SchemaTable, before: Loads, offset: int, last_ns: int) -> None:
         """Make recounts due for the loads that the SCHEMA record at `offset` has applied or reverted.
 
         `before` is the value of `loads` before that record, and `last_ns` is the previous record's append

@@ -123,7 +123,7 @@ N = TypeVar(
 )
 
 
-def time_of(note: SealedMonth | LateSettlement) -> int:
+def note_time_ns(note: SealedMonth | LateSettlement) -> int:
     """Return an instant within the billing month to which a note belongs."""
     return note.start_ns if isinstance(note, SealedMonth) else note.used_ns
 
@@ -179,7 +179,7 @@ class Notes:
             note
             for note in notes
             if (isinstance(note, Rollover) and note is not latest[note.grant])
-            or (isinstance(note, SealedMonth | LateSettlement) and time_of(note) < time_ns)
+            or (isinstance(note, SealedMonth | LateSettlement) and note_time_ns(note) < time_ns)
         ]
         self._drop_notes(offset, account, feature_index, dropped)
 

@@ -21,7 +21,12 @@ from tallymark_store.ledger.caps.counter import Caps
 from tallymark_store.ledger.caps.sources import AccountCaps
 from tallymark_store.ledger.features.draw_tables import MetricDraw, draw_tables
 from tallymark_store.ledger.features.feature_rows import FeatureRows
-from tallymark_store.ledger.features.metric_uses import FeatureMetrics, Loads, PayloadEffects, loads_of
+from tallymark_store.ledger.features.metric_uses import (
+    FeatureMetrics,
+    Loads,
+    PayloadEffects,
+    load_slots_of_metric,
+)
 from tallymark_store.ledger.features.versions import OWN_EVENTS, RecountStart, UsageSlot, Versions
 from tallymark_store.ledger.grants.grant_events import GrantEvents, read_grants
 from tallymark_store.ledger.grants.windows import AccountPlans, GrantWindows, InheritedUsage
@@ -121,7 +126,7 @@ class LedgerState:
         if uids and self.caps is None and self.feature_log:
             self.caps = Caps(self.tables, self.subscriptions, self.billings, self.account_caps, self._salt)
         if self.caps is not None:
-            self.caps.use_features(self.features, uids, has_v13_rules=self._has_v13_rules)
+            self.caps.switch_features(self.features, uids, has_v13_rules=self._has_v13_rules)
 
     def restore_counts(self, counts: Rows, texts: Bytes) -> None:
         """Load the counts of caps from a checkpoint. They may belong to caps that have been removed."""
@@ -231,10 +236,10 @@ class LedgerState:
                 and (slot := schemas.slot_of_uid(uid)) >= 0
             ):
                 found[slot] = own = UsageSlot(uid, OWN_EVENTS, aggregation(schemas, slot).has_values)
-                found |= {load: own._replace(source=load + 1) for load in loads_of(schemas, slot)}
+                found |= {load: own._replace(source=load + 1) for load in load_slots_of_metric(schemas, slot)}
         return found
 
-    def lacks_feature(self, schemas: SchemaTable, slots: Ints) -> bool:
+    def has_featureless_metric(self, schemas: SchemaTable, slots: Ints) -> bool:
         """Return whether a payload has a metric that neither draws on a known feature nor holds grants."""
         return not self.features or not self.payload_effects(schemas, slots).is_complete
 
@@ -295,7 +300,7 @@ class LedgerState:
             or self.shed.of(account, feature_index).last_ns >= 0
         )
 
-    def settled_instants(self, account: int, feature_index: int) -> list[int]:
+    def late_settlement_bounds(self, account: int, feature_index: int) -> list[int]:
         """Return the start and end of the one-nanosecond interval of each `LateSettlement` note's usage."""
         instants = [one.used_ns for one in self.notes.of(account, feature_index, LateSettlement)]
         return [
@@ -327,7 +332,7 @@ class LedgerState:
 
         `first` is the row of its first grant.
         """
-        for row in self.tables.month_chain(first):
+        for row in self.tables.month_row_numbers(first):
             _, start_ns, end_ns, included, over, hard, *_ = self.tables.months[row].item()
             if start_ns < end_ns:  # a month that a new billing day has replaced has an empty range
                 yield start_ns, end_ns, read_int128(included), read_int128(over), hard

@@ -158,12 +158,12 @@ class JudgedState:
         before = ledger.loads
         self.schemas.put(record, offset)
         if has_rates:
-            ledger.apply_schema(self.schemas, before, offset, self.last_append_ns)
+            ledger.recount_switched_loads(self.schemas, before, offset, self.last_append_ns)
 
     def _apply_rules(self, change: rules.Change, offset: int, append_ns: int) -> None:
         self.rules = self.rules.after(change, offset, append_ns)
         self.ledger.use_rules(self.rules)
-        self.ledger.apply_rules(offset, append_ns, self.rules.version)
+        self.ledger.enable_recounts(offset, append_ns, self.rules.version)
 
     def _apply_names(self, change: NamesChange, offset: int, append_ns: int) -> None:
         self.names.apply(change, offset)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from tallymark_protocol.messages import Appended
-from tallymark_store.ledger.storage.pending_events import payload_of
+from tallymark_store.ledger.storage.pending_events import pending_events_payload
 from tallymark_store.ledger.storage.tables import Rows
 from tallymark_store.partition.built_payloads import validated
 from tallymark_store.partition.chunk_table import chunk_words
@@ -20,10 +20,13 @@ from tallymark_store.wal.format import pack_batch_prefix
 def pending_event_record(
     partition: Partition, rows: Rows, codes: Mapping[int, str], end: int, now_ns: int
 ) -> Prepared:
-    """Return a record of pending events. The other arguments are those of `pending_events.payload_of`."""
+    """Return a record of pending events.
+
+    The other arguments are those of `pending_events.pending_events_payload`.
+    """
     judged, n = partition.judged, len(rows)
     base, append_ns = judged.end, judged.stamp(now_ns)
-    payload = payload_of(rows, codes, end, append_ns, judged.ledger.month_of)
+    payload = pending_events_payload(rows, codes, end, append_ns, judged.ledger.month_of)
     data, columns, checksum = validated(payload, "payload of pending events")
     return Prepared(
         answer=Appended(None, base),

@@ -11,9 +11,9 @@ from tallymark_store.ledger.rules.phases import (
     Phase,
     Timeline,
     phase_at,
+    phase_settings,
     phases_from,
-    settings_of,
-    started_ns,
+    plan_started_ns,
 )
 from tallymark_store.ledger.rules.terms import Calendar, term_end
 from tallymark_store.partition.partition import Partition
@@ -68,7 +68,7 @@ def subscription_in(
         phase.version,
         ledger.subscriptions.plans[phase.plan, phase.version].record.plan.kind,
         state,
-        started_ns(timeline, phase),
+        plan_started_ns(timeline, phase),
         phase.quantity,
         {
             ledger.features[feature_index].feature.code: one
@@ -102,4 +102,4 @@ def _state_of(phase: Phase, later: Timeline, now_ns: int) -> SubscriptionState:
 
 def _shown_of(phase: Phase) -> tuple[object, ...]:
     """Return the fields of a phase that callers see, without the paid subscription that a trial suspends."""
-    return phase.is_pause, settings_of(replace((phase.subscriptions() or [NO_PLAN])[0], suspended=None))
+    return phase.is_pause, phase_settings(replace((phase.subscriptions() or [NO_PLAN])[0], suspended=None))

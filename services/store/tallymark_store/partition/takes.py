@@ -177,7 +177,7 @@ def judge_single_take(
 
     None means that `judge_takes` has to decide. Nothing is changed.
     """
-    if ledger.lacks_feature(schemas, slots) or columns[C_TIME_ENCODING] != ABSENT:
+    if ledger.has_featureless_metric(schemas, slots) or columns[C_TIME_ENCODING] != ABSENT:
         return None
     drawing = ledger.current_draw(int(slots[0]))
     if drawing is None:

@@ -5,18 +5,18 @@ import numpy as np
 from tallymark import Rollover
 from tallymark_core.layouts import Tranche as Fields
 from tallymark_protocol.definitions.features import UNLIMITED
-from tallymark_store.ledger.rules.draw_order import Candidate, Rank, Tranche, split_cost
+from tallymark_store.ledger.rules.draw_order import DrawCandidate, Rank, Tranche, split_cost
 from tallymark_store.ledger.rules.rollover import rollover_after_month
 from tallymark_store.ledger.storage.tranches import Tranches
 
 
 def test_usage_draws_on_the_remaining_tranches_by_expiry_and_then_by_rank():
-    plan = Candidate(Rank(10, 1, -2), [Tranche(10, 5), Tranche(30, 5)], used=3)
+    plan = DrawCandidate(Rank(10, 1, -2), [Tranche(10, 5), Tranche(30, 5)], used=3)
     prepaid, unlimited = (
-        Candidate(Rank(30, 7, 0), [Tranche(30, 4)], 0),
-        Candidate(Rank(40, 0, -1), [Tranche(40, UNLIMITED)], 9),
+        DrawCandidate(Rank(30, 7, 0), [Tranche(30, 4)], 0),
+        DrawCandidate(Rank(40, 0, -1), [Tranche(40, UNLIMITED)], 9),
     )
-    add_on = Candidate(Rank(10, 2, -3), [Tranche(10, 1)], 0)
+    add_on = DrawCandidate(Rank(10, 2, -3), [Tranche(10, 1)], 0)
     offers = [unlimited, prepaid, add_on, plan]
     assert [split_cost(cost, offers) for cost in (2, 4, 9, 99)] == [
         [0, 0, 0, 2],

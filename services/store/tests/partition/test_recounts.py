@@ -18,7 +18,7 @@ from tallymark_protocol.periods.boundaries import from_ns, month_of
 from tallymark_protocol.periods.zones import UTC
 from tallymark_store.fold.reads.account_totals import period_stats
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
-from tallymark_store.ledger.decisions.billing_changes import billing_change
+from tallymark_store.ledger.decisions.billing_changes import decide_billing_change
 from tallymark_store.ledger.notes import SealedMonth
 from tallymark_store.ledger.records import Recount, SetBilling
 from tallymark_store.ledger.recount.recounter import recount_account
@@ -236,7 +236,7 @@ def test_each_month_of_a_first_billing_has_a_whole_allowance(days):
     run = RecountedRun(1, None)
     run.store(grant_event(1, "api", 100, every="month", starts_at=run.now - 50 * DAY, id="plan"))
     day = from_ns(run.now - 2 * DAY).day
-    run.write(billing_change(run.ledger, 1, day, UTC, run.now - days * DAY if days else None, run.now))
+    run.write(decide_billing_change(run.ledger, 1, day, UTC, run.now - days * DAY if days else None, run.now))
     run.now += HOUR
     start_ns = run.ledger.month_of(1, 0, run.now).start_ns
     run.store(Event(1, "tokens", 40, start_ns - 1), Event(1, "tokens", 60, start_ns))

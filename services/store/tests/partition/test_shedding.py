@@ -36,7 +36,7 @@ from tallymark_protocol.periods.zones import UTC
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS, VERSION
 from tallymark_store.ledger import ledger_parts
 from tallymark_store.ledger.decisions.billing_changes import next_microsecond
-from tallymark_store.ledger.decisions.subscription_changes import Schedule, plans_with
+from tallymark_store.ledger.decisions.subscription_changes import Schedule, plans_including
 from tallymark_store.ledger.reads.monthly_usage import months_with_usage
 from tallymark_store.ledger.records import Recount, SetBilling, SubscriptionChanges
 from tallymark_store.ledger.recount.recounter import UnreadMonthsError, recount_account
@@ -125,7 +125,7 @@ class History(RecountedRun):
     def call(self, call):
         record = PLANS.get(call.plan)
         self.now = next_microsecond(self.now) + 1_000
-        schedule = Schedule(self.ledger, call.account_id, plans_with(self.ledger, record), self.now)
+        schedule = Schedule(self.ledger, call.account_id, plans_including(self.ledger, record), self.now)
         with suppress(InvalidRequestError, NotFoundError, UnavailableError):
             if isinstance(call, Subscribe):
                 changes = {group_of(record.plan): schedule.subscribe(call, record, None)}

@@ -42,11 +42,11 @@ from tallymark_store.fold.reads.account_totals import period_stats
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
 from tallymark_store.ledger import ledger_digest, ledger_parts, restored_ledger
 from tallymark_store.ledger.decisions.alert_checks import due_alert_check
-from tallymark_store.ledger.decisions.billing_changes import billing_change
+from tallymark_store.ledger.decisions.billing_changes import decide_billing_change
 from tallymark_store.ledger.reads.monthly_usage import months_of_account, months_with_usage
 from tallymark_store.ledger.records import encode_ledger_change
 from tallymark_store.ledger.recount.ended_months import EndedMonths
-from tallymark_store.ledger.storage.pending_events import event_rows, metric_keys
+from tallymark_store.ledger.storage.pending_events import metric_keys, rows_to_write
 from tallymark_store.ledger.storage.tables import read_int128
 from tallymark_store.partition import judge
 from tallymark_store.partition.pending_event_records import pending_event_record
@@ -150,7 +150,7 @@ class Run:
         pending_events = self.ledger.pending_events
         if pending_events:
             waiting = pending_events.waiting[:most]
-            rows = event_rows(waiting)
+            rows = rows_to_write(waiting)
             codes = {key: self.codes[key] for key in set(metric_keys(rows).tolist())}
             self.driver.take(
                 0,
@@ -171,7 +171,7 @@ class Run:
                 return
 
     def set_billing(self, account, day, zone):
-        self.write(billing_change(self.ledger, account, day, zone, None, self.now))
+        self.write(decide_billing_change(self.ledger, account, day, zone, None, self.now))
         self.now += 1_000
 
     def month(self, account, name):
@@ -425,7 +425,7 @@ def test_each_month_of_a_first_billing_has_a_whole_allowance(days):
     run = Run(1, None)
     run.store(grant_event(1, "api", 100, every="month", starts_at=run.now - 50 * DAY, id="plan"))
     day = from_ns(run.now - 2 * DAY).day
-    run.write(billing_change(run.ledger, 1, day, UTC, run.now - days * DAY if days else None, run.now))
+    run.write(decide_billing_change(run.ledger, 1, day, UTC, run.now - days * DAY if days else None, run.now))
     run.now += HOUR
     start_ns = run.ledger.month_of(1, 0, run.now).start_ns
     run.store(Event(1, "tokens", 40, start_ns - 1), Event(1, "tokens", 60, start_ns))

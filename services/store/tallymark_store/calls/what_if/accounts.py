@@ -16,7 +16,7 @@ from tallymark_store.calls.what_if.outcomes import IntervalUsage, Outcome, repla
 from tallymark_store.calls.what_if.single_allowances import has_grants, outcomes_of_single_allowance
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.recount.ended_months import EndedMonths
-from tallymark_store.ledger.rules.phases import Phase, started_ns
+from tallymark_store.ledger.rules.phases import Phase, plan_started_ns
 from tallymark_store.ledger.storage.usage_rows import UsageRow
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.daily_costs import DailyCosts
@@ -135,7 +135,7 @@ class AccountComparison:
         draft_ledger, times = self.draft_ledger(), self.times
         if subscription is not None:
             timeline = self._ledger.subscriptions.of(self._account)[subscription[0]]
-            times = Period(max(times.start_ns, started_ns(timeline, subscription[1])), times.end_ns)
+            times = Period(max(times.start_ns, plan_started_ns(timeline, subscription[1])), times.end_ns)
         found, replay = (
             [],
             CapReplay(draft_ledger, costs, self._account, self._feature_index, times, what_if.intervals),

@@ -22,7 +22,7 @@ from tallymark_store.ledger.rules.facts import Fact, Migration, Start
 from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timelines, phase_at
 from tallymark_store.ledger.rules.plan_grants import Included, phase_allowance
 from tallymark_store.ledger.rules.terms import YEAR
-from tallymark_store.ledger.storage.subscriptions import version_of
+from tallymark_store.ledger.storage.subscriptions import to_plan_version
 
 _VERSION: Final = 2**62  # the draft's version: so high that no migration moves an account off it
 
@@ -37,7 +37,7 @@ class Draft:
 
     def __init__(self, ledger: Ledger, step: WhatIfStep, record: PlanRecord) -> None:
         self._ledger, self._code, self._versions = ledger, step.instead_of, step.versions
-        self._version = version_of(record)
+        self._version = to_plan_version(record)
         self._plans = {**ledger.subscriptions.plans, (self._code, _VERSION): self._version}
         self.defaults: dict[int, FeatureRecord] = {}
         self._changed: dict[int, list[int]] = {}  # caches `changed_features` by version

@@ -82,7 +82,9 @@ class Caps:
 
     # ------------------------------------------------------------ which caps apply
 
-    def use_features(self, features: Sequence[FeatureRecord], uids: set[int], *, has_v13_rules: bool) -> None:
+    def switch_features(
+        self, features: Sequence[FeatureRecord], uids: set[int], *, has_v13_rules: bool
+    ) -> None:
         """Switch to new features, and invalidate every account's rules. `uids` are the features with caps."""
         self._features, self.has_v13_rules = features, has_v13_rules
         self.feature_indexes = frozenset(
@@ -321,7 +323,7 @@ class Caps:
             ),
             offset,
         )
-        self.counts.sweep_soon()
+        self.counts.schedule_sweep()
         for account in accounts:
             self.invalidate_rules(account, self.feature_indexes)
 

@@ -16,7 +16,7 @@ from tallymark_store.fold.tables.growing_arrays import Arena
 from tallymark_store.fold.tables.hash_index import Index
 from tallymark_store.ledger.caps.tables import Shape
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
-from tallymark_store.ledger.storage.tables import with_fields
+from tallymark_store.ledger.storage.tables import convert_dtype
 
 Rows = npt.NDArray[Any]
 
@@ -48,7 +48,7 @@ def compact_counts(counts: Rows, texts: Bytes, rows: Ints) -> tuple[Rows, Bytes]
 
 def to_checkpoint(counts: Rows) -> Rows:
     """Return counts as a checkpoint stores them, which a replica of an earlier release may have to read."""
-    return counts if counts["lo"].any() or counts["hi"].any() else with_fields(counts, _LEGACY_COUNT)
+    return counts if counts["lo"].any() or counts["hi"].any() else convert_dtype(counts, _LEGACY_COUNT)
 
 
 def from_checkpoint(counts: Rows, texts: Bytes) -> Rows:
@@ -60,7 +60,7 @@ def from_checkpoint(counts: Rows, texts: Bytes) -> Rows:
         starts + 2 + texts[starts] + 256 * texts[starts + 1].astype(np.int64) > len(texts)
     ).any():
         raise ValueError("a count refers to a missing text")
-    return with_fields(counts, COUNT)
+    return convert_dtype(counts, COUNT)
 
 
 def has_shape(counts: Rows, shape: Shape) -> npt.NDArray[np.bool_]:
@@ -188,7 +188,7 @@ class Counts:
         self.state[CapState.CHANGES] += len(rows)
         self.rows["end_ns"][rows] = 0
 
-    def sweep_soon(self) -> None:
+    def schedule_sweep(self) -> None:
         """Make the next `commit` remove every count whose window has ended, however few there are."""
         self._sweep_ns = self._count_at_sweep = 0
 

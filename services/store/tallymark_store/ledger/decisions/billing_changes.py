@@ -40,7 +40,7 @@ def check_features_track_usage(ledger: LedgerState) -> None:
             )
 
 
-def billing_change(
+def decide_billing_change(
     ledger: LedgerState,
     account: int,
     day: int,

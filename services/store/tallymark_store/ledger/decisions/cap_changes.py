@@ -14,7 +14,7 @@ from tallymark_store.ledger.records import OwnCap, SetCaps
 from tallymark_store.ledger.state import LedgerState
 
 
-def cap_change(ledger: LedgerState, call: CapSet, feature_index: int, now_ns: int) -> SetCaps | None:
+def decide_cap_change(ledger: LedgerState, call: CapSet, feature_index: int, now_ns: int) -> SetCaps | None:
     """Return the record for a call that sets or removes a cap; None if the call changes nothing.
 
     A temporary cap hides the permanent cap with the same code until it expires. A permanent cap replaces

@@ -48,7 +48,7 @@ from tallymark_store.ledger.rules.facts import (
     Withdrawal,
 )
 from tallymark_store.ledger.rules.legacy_timelines import (
-    facts_of,
+    facts_from_timeline,
     subscriptions_after_trial,
     to_legacy_timeline,
 )
@@ -58,16 +58,16 @@ from tallymark_store.ledger.rules.phases import (
     Timeline,
     Timelines,
     phase_at,
+    phase_settings,
     phases_from,
-    settings_of,
-    started_ns,
+    plan_started_ns,
 )
 from tallymark_store.ledger.rules.plan_grants import Included, Plans
 from tallymark_store.ledger.rules.proration import dependent_proration_starts, replaces_default
 from tallymark_store.ledger.rules.terms import Calendar, term_end
-from tallymark_store.ledger.rules.timelines import Context, Derivation
+from tallymark_store.ledger.rules.timelines import Derivation, DerivationContext
 from tallymark_store.ledger.state import LedgerState
-from tallymark_store.ledger.storage.subscriptions import version_of
+from tallymark_store.ledger.storage.subscriptions import to_plan_version
 
 # A pseudo plan group for dated facts about all plans. Each new timeline of the account starts with them.
 ALL_GROUPS: Final = "*"
@@ -79,12 +79,12 @@ NewFacts = dict[str, list[Fact]]  # by plan group
 _CommonFields = tuple[int, int, Due, str]  # the fields that all facts have
 
 
-def plans_with(ledger: LedgerState, record: PlanRecord | None) -> Plans:
+def plans_including(ledger: LedgerState, record: PlanRecord | None) -> Plans:
     """Return the plan versions of a ledger, plus `record` if the ledger lacks it."""
     known = ledger.subscriptions.plans
     if record is None or (key := (record.plan.code, record.plan.version)) in known:
         return known
-    return ChainMap({key: version_of(record)}, known)
+    return ChainMap({key: to_plan_version(record)}, known)
 
 
 class Schedule:
@@ -181,7 +181,7 @@ class Schedule:
                 f"the account is already on {call.plan!r}, and would lose it at the end of a trial: cancel "
                 "it first"
             )
-        began_ns = started_ns(timeline, current) if is_same else start_ns
+        began_ns = plan_started_ns(timeline, current) if is_same else start_ns
         ends_ns = (
             began_ns + (call.trial_days or 0) * DAY_NS if call.trial_ends_ns is None else call.trial_ends_ns
         )
@@ -402,7 +402,7 @@ class Schedule:
         number, found = self._ledger.subscriptions.next_phase_number(self._account), []
         for group, facts in new.items():
             others = [one for name, one in timelines.items() if name != group]
-            context = Context(self._plans, calendar, partial(self._default_allowance_at, others))
+            context = DerivationContext(self._plans, calendar, partial(self._default_allowance_at, others))
             change = self._timeline_change(group, facts, context, number, derived_ns.get(group, self.now_ns))
             if change is not None:
                 number += len(change.phases)
@@ -410,7 +410,7 @@ class Schedule:
         return found
 
     def _timeline_change(
-        self, group: str, new: list[Fact], context: Context, number: int, derived_ns: int
+        self, group: str, new: list[Fact], context: DerivationContext, number: int, derived_ns: int
     ) -> TimelineChange | None:
         """Return how new facts change a group's timeline; None if they only repeat an earlier call."""
         old, known = self.timeline(group), self._known_facts(group)
@@ -462,7 +462,7 @@ class Schedule:
         if stored := subscriptions.facts_of(self._account, group):
             return stored
         if timeline := self._timelines.get(group):
-            return facts_of(timeline, self.now_ns - 1, self.calendar.month_at(self.now_ns).end_ns)
+            return facts_from_timeline(timeline, self.now_ns - 1, self.calendar.month_at(self.now_ns).end_ns)
         return [replace(one, call=0) for one in subscriptions.facts_of(self._account, ALL_GROUPS)]
 
     def _default_allowance_at(self, others: list[Timeline], uid: int, time_ns: int) -> Included | None:
@@ -497,7 +497,7 @@ def _common_prefix_length(old: Timeline, new: Timeline) -> int:
 
 
 def _comparison_key(phase: Phase) -> tuple[object, ...]:
-    return phase.start_ns, settings_of(phase), phase.prorated, phase.ends_contract
+    return phase.start_ns, phase_settings(phase), phase.prorated, phase.ends_contract
 
 
 def _repeats_last_call(known: Sequence[Fact], new: list[Fact]) -> bool:

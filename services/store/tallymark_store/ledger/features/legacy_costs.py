@@ -21,7 +21,7 @@ class Cost(NamedTuple):
     tracks_usage: bool  # whether the feature tracked usage when the event was stored
 
 
-def cost_at(
+def cost_when_stored(
     offset: int,
     uid: int,
     value: int,

@@ -112,7 +112,7 @@ class FeatureMetrics:
             for load, part in schemas.parts_of(slot):
                 if not part.subtracts and (part.switches or part.spans != [0, TIME_END_NS]):
                     in_part[load + 1] = part, schemas.record(slot)
-            for load in loads_of(schemas, slot):
+            for load in load_slots_of_metric(schemas, slot):
                 self.draws[load] = own._replace(source=load + 1, is_staged=load not in counting)
                 if load in counting:
                     applied.add(load + 1)
@@ -141,7 +141,7 @@ class FeatureMetrics:
         return found
 
 
-def loads_of(schemas: SchemaTable, slot: int) -> list[int]:
+def load_slots_of_metric(schemas: SchemaTable, slot: int) -> list[int]:
     """Return the slots of all of a metric's loads, whether they are applied or not."""
     prefix, voids = part_prefix(schemas.record(slot).schema.code), schemas.voids_slots
     # Another metric may have had the same code earlier or later, so only a range of uids belongs to this

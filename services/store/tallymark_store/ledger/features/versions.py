@@ -17,7 +17,7 @@ from tallymark_protocol.definitions.features import DefaultPlan, FeatureRecord
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.model import Draw
 from tallymark_store.ledger.features.draw_tables import event_cost
-from tallymark_store.ledger.features.legacy_costs import cost_at
+from tallymark_store.ledger.features.legacy_costs import cost_when_stored
 
 ALWAYS_NS: Final = -1  # the `since_ns` of a first version, which applies to all earlier events too
 # The **source** of a usage row says where its events come from. This value stands for a metric's own events.
@@ -241,7 +241,9 @@ class Versions:
             one.has_opening_balance and usage.offset < one.offset for one in self.recount_starts.values()
         ):
             return None
-        cost = cost_at(usage.offset, usage.metric_uid, usage.value, usage.properties, self._log, counts=False)
+        cost = cost_when_stored(
+            usage.offset, usage.metric_uid, usage.value, usage.properties, self._log, counts=False
+        )
         recount_start = None if cost is None else self.recount_starts.get(self._feature_indexes[cost.uid])
         if cost is None or recount_start is None or usage.offset >= recount_start.offset:
             return None

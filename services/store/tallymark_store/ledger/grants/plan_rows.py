@@ -22,7 +22,7 @@ def differ_only_in_steps(before: Sequence[PlanGrant], after: Sequence[PlanGrant]
     return [one._replace(steps=[]) for one in before] == [one._replace(steps=[]) for one in after]
 
 
-def keeps_row(before: PlanGrant, after: PlanGrant) -> bool:
+def keeps_grant_row(before: PlanGrant, after: PlanGrant) -> bool:
     """Return whether a changed plan grant keeps its row. If not, it shows no usage until the recount."""
     return _row_identity(before) == _row_identity(after)
 

@@ -97,7 +97,7 @@ def months_with_usage(
     return MonthsPage(rows, accounts[count] if len(accounts) > count else -1)
 
 
-def billed_months(
+def billing_months_page(
     ledger: LedgerState, select: MonthSelector, cursor: int, only: int | None = None
 ) -> MonthsPage:
     """Return a page of the accounts that have a billing day, each with the months that `select` picks.

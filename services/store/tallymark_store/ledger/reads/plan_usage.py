@@ -108,7 +108,7 @@ class PlanUsage:
                 ):
                     return False
             row = following.item(row) - 1
-        settled = ledger.settled_instants(self._account, feature_index)[
+        settled = ledger.late_settlement_bounds(self._account, feature_index)[
             ::2
         ]  # the event times of the settlements
         return not settled or not any(month.start_ns <= one < month.end_ns for one in settled)

@@ -17,7 +17,7 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.grants.windows import NOTHING, GrantWindows, PlanState
 from tallymark_store.ledger.notes import KeptWindow
-from tallymark_store.ledger.recount.legacy_opening_balances import forgotten_usage, opening_counters
+from tallymark_store.ledger.recount.legacy_opening_balances import forgotten_usage_bound, opening_counters
 from tallymark_store.ledger.recount.replay_state import ReplayGrant, Terms, WindowCounter
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
 from tallymark_store.ledger.rules.terms import REMAINDER_NS, Calendar
@@ -101,10 +101,10 @@ class AccountGrants:
             for until_ns, terms in grant.terms:
                 instants |= {until_ns, terms.expires_ns}
         if ledger.loads.partial and (first := next(ledger.tables.chain(account, feature_index), -1)) >= 0:
-            loads = ledger.tables.usages["source"][[*ledger.tables.usage_chain(first)]].tolist()
+            loads = ledger.tables.usages["source"][[*ledger.tables.usage_row_numbers(first)]].tolist()
             for load in {*loads, *(one.source for one in self.shed.loads)}:
-                instants.update(self.load_spans(load))
-        self.instants = sorted(instants.union(ledger.settled_instants(account, feature_index)))
+                instants.update(self.load_time_ranges(load))
+        self.instants = sorted(instants.union(ledger.late_settlement_bounds(account, feature_index)))
         grants, self.opening_months = ledger.opening_balances.of(account, feature_index)
         self._opened = self._create_initial_counters(grants)
         # Maps a grant's offset to the counters that the grant has before any replay.
@@ -232,7 +232,7 @@ class AccountGrants:
             )
         made = WindowCounter(max([period.start_ns, grant.starts_ns, *floors]), period.end_ns)
         if grant.offset in self._opened and made.end_ns <= self._recount_start.append_ns:
-            made.used, made.is_remembered = forgotten_usage(self.opening_months, made), False
+            made.used, made.is_remembered = forgotten_usage_bound(self.opening_months, made), False
         grant.add(made)
         return made
 
@@ -299,7 +299,7 @@ class AccountGrants:
             if one.plan is not None
             and one.plan.group == plan.group
             and one.starts_ns < plan.starts_ns
-            and plan.shares_windows(one.plan)
+            and plan.inherits_usage_from(one.plan)
         ]
         if self._windows.every_of({"every": plan.every}) not in {"day", "month"}:
             replaced = [one for one in replaced if one.every == plan.every]
@@ -316,7 +316,7 @@ class AccountGrants:
         """Return False for the default allowance if its `every` at `time_ns` isn't that of its counters."""
         return grant.offset != DEFAULT_OFFSET or grant.rule == self._windows_at(grant, time_ns).default.rule
 
-    def load_spans(self, load: int) -> list[int]:
+    def load_time_ranges(self, load: int) -> list[int]:
         """Return the ranges of event time in which the usage rows of a load count."""
         return self._ledger.loads.counted_time_ranges(load, self._months)
 

@@ -124,7 +124,7 @@ def _store_chain_rules(ledger: LedgerState, first: int) -> None:
         rules = _complete_chain_rules(ledger, account, feature_index)
     else:  # the rows lack only the instants at which amounts changed or reservations were settled
         instants = [0, *(step.start_ns for plan in plans for step in plan.steps[1:])]
-        instants += ledger.settled_instants(account, feature_index)
+        instants += ledger.late_settlement_bounds(account, feature_index)
         rules = list(map(_instant_rule, [*instants, *(one.until_ns for one in former)]))
     if any(plan.has_own_windows for plan in plans):
         windows, rows = ledger.windows(account, feature_index), list(tables.chain(account, feature_index))

@@ -222,6 +222,6 @@ class EndedMonths(NamedTuple):
         starts = usages["start_ns"]
         return [
             read_usage_row(usages, row)
-            for row in tables.usage_chain(core.first_grant(tables.native, account, feature_index))
+            for row in tables.usage_row_numbers(core.first_grant(tables.native, account, feature_index))
             if month.start_ns <= starts.item(row) < month.end_ns
         ]

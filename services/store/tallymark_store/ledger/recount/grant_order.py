@@ -8,7 +8,7 @@ from tallymark_protocol.definitions.features import EVERY_PLAN, UNLIMITED
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.ledger.recount.replay_state import ReplayGrant, WindowCounter
 from tallymark_store.ledger.rules.draw_order import (
-    Candidate,
+    DrawCandidate,
     Rank,
     Tranche,
     plan_seniorities,
@@ -68,7 +68,7 @@ class GrantOrder:
                 )
             else:
                 tranches = [Tranche(rank.end_ns, grant.amount_in(counter, time_ns))]
-            candidates.append(Candidate(rank, tranches, counter.used))
+            candidates.append(DrawCandidate(rank, tranches, counter.used))
         covered = []
         for (grant, counter), portion in zip(windows, split_cost(cost, candidates), strict=True):
             counter.used += portion

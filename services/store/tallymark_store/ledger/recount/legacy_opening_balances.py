@@ -28,7 +28,7 @@ def opening_counters(
             yield WindowCounter(start_ns, end_ns, window.used, window.beyond, amount)
 
 
-def forgotten_usage(months: Rows, window: WindowCounter) -> int:
+def forgotten_usage_bound(months: Rows, window: WindowCounter) -> int:
     """Return an upper bound on the usage of a window that is older than those in the opening balance."""
     months = months[(months["start_ns"] < window.end_ns) & (window.start_ns < months["end_ns"])]
     return sum(read_int128(included) for included in months["included"])

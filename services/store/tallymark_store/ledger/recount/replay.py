@@ -187,7 +187,7 @@ class Replayer:
         self._stored = [row for row in self._stored if row.start_ns < changed_ns]
         settled = self._replay_rows(self._restore_start(None), pending)
         settled.draw_until(now_ns)
-        available = sum(portion for _, portion in settled.covered_at(now_ns + 1)) - sum(
+        available = sum(portion for _, portion in settled.pop_covered_usage(now_ns + 1)) - sum(
             use.over for use in self._uses
         )
         for grant in self.grants.in_force(now_ns):
@@ -199,7 +199,7 @@ class Replayer:
     def _replay_rows(self, rows: Sequence[UsageRow], pending: Sequence[LateSettlement] = ()) -> ReservedUsage:
         """Replay the rows, one interval at a time. `pending` are hypothetical settlements, without rows."""
         for load in {row.source for row in rows} - self._spans.keys():
-            self._spans[load] = self.grants.load_spans(load)
+            self._spans[load] = self.grants.load_time_ranges(load)
         notes = [note for note in self._notes if isinstance(note, LateSettlement)]
         settled = ReservedUsage(notes, pending, rows, self.grants, self._order)
         month, first = Period(0, 0), 0
@@ -211,7 +211,7 @@ class Replayer:
             interval, end = self.grants.interval_at(time_ns, month), first
             while end < len(rows) and rows[end].start_ns < interval.end_ns:
                 end += 1
-            self._replay_interval(rows[first:end], interval, month, settled.covered_at(time_ns))
+            self._replay_interval(rows[first:end], interval, month, settled.pop_covered_usage(time_ns))
             first = end
         self._make_starting_points(TIME_END_NS, settled)
         return settled

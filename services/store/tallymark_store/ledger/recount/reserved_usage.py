@@ -109,6 +109,6 @@ class ReservedUsage:
             for number, used_ns in enumerate(self._instants)
         )
 
-    def covered_at(self, time_ns: int) -> list[tuple[ReplayGrant, int]]:
+    def pop_covered_usage(self, time_ns: int) -> list[tuple[ReplayGrant, int]]:
         """Remove and return how much each ended window has covered of the usage at `time_ns`."""
         return self._covered.pop(time_ns, [])

@@ -19,7 +19,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.ledger.features.versions import BEFORE_TRACKING, OWN_EVENTS
-from tallymark_store.ledger.notes import LateSettlement, SealedMonth, time_of
+from tallymark_store.ledger.notes import LateSettlement, SealedMonth, note_time_ns
 from tallymark_store.ledger.records import Shedding
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.ended_months import (
@@ -84,7 +84,7 @@ def outdated_shed_range(grants: AccountGrants, rows: Iterable[UsageRow]) -> Peri
         return None
     times = [row.start_ns for row in rows if row.start_ns < point.time_ns and row.start_ns <= row.last_ns]
     for load in grants.shed.loads:
-        if load.spans != grants.load_spans(load.source):
+        if load.spans != grants.load_time_ranges(load.source):
             times += load.first_ns, load.last_ns
     if not grants.is_point_valid(point):
         return Period(min([point.time_ns, *times]), TIME_END_NS)
@@ -163,7 +163,7 @@ def build_shedding(grants: AccountGrants, replay_range: ReplayRange, replayed: R
                 start,
                 replayed.rows[slice(*rows)],
                 replayed.months[slice(*months)],
-                (note for note in replayed.notes if low <= time_of(note) < high),
+                (note for note in replayed.notes if low <= note_time_ns(note) < high),
             )
     summary = _build_shed_summary(grants, replayed, min(records, default=point.month + 1))
     records |= {
@@ -176,7 +176,7 @@ def build_shedding(grants: AccountGrants, replay_range: ReplayRange, replayed: R
             for month, one in records.items()
             if one != replay_range.records.get(month)
         ],
-        [note for note in replayed.notes if point.time_ns <= time_of(note) < grants.shed.point.time_ns],
+        [note for note in replayed.notes if point.time_ns <= note_time_ns(note) < grants.shed.point.time_ns],
     )
 
 
@@ -203,7 +203,7 @@ def _build_shed_summary(grants: AccountGrants, replayed: ReplayResult, first_mon
         min(starts, default=0),
         max(lasts, default=-1),
         [
-            ShedLoad(source, min(times), max(times), grants.load_spans(source))
+            ShedLoad(source, min(times), max(times), grants.load_time_ranges(source))
             for source, times in sorted(ranges.items())
             if max(times) < end_ns and not grants.is_deleted(source)
         ],

@@ -13,7 +13,7 @@ from tallymark_store.ledger.rules.terms import (
     paid_phases,
     periods_of,
     window_with_remainder,
-    with_cycle,
+    with_phase_cycle,
 )
 
 
@@ -33,7 +33,9 @@ def plan_month(timeline: Timeline, calendar: Calendar, now_ns: int) -> PlanMonth
         return None
     if (phase := phases[-1]).trial_starts_ns:
         trial = Period(phase.trial_starts_ns, phase.trial_ends_ns)
-        month = window_with_remainder(Periods(calendar, MONTH, with_cycle((), phase, MONTH)), now_ns, trial)
+        month = window_with_remainder(
+            Periods(calendar, MONTH, with_phase_cycle((), phase, MONTH)), now_ns, trial
+        )
         return PlanMonth(month, -month.start_ns)
     month = _paid_month(timeline, calendar, now_ns)
     has_trial = any(one.trial_starts_ns for one in phases_from(phases, month.start_ns))

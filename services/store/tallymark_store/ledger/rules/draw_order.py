@@ -38,7 +38,7 @@ class Rank(NamedTuple):
     offset: int  # the offset of the event that created the grant
 
 
-class Candidate(NamedTuple):
+class DrawCandidate(NamedTuple):
     """A grant on which usage can draw: its rank, and the tranches and usage of its window."""
 
     rank: Rank
@@ -83,7 +83,7 @@ def plan_seniorities(plans: Iterable[PlanGrant]) -> dict[int, int]:
     return {key: numbers[group] for key, group in groups.items()}
 
 
-def split_cost(cost: int, candidates: Sequence[Candidate]) -> list[int]:
+def split_cost(cost: int, candidates: Sequence[DrawCandidate]) -> list[int]:
     """Return how much of a cost each candidate covers."""
     tranches = [
         (tranche.expires_ns, candidate.rank, position, tranche.amount)
@@ -98,7 +98,7 @@ def split_cost(cost: int, candidates: Sequence[Candidate]) -> list[int]:
     return portions
 
 
-def _unused_tranches(candidate: Candidate) -> Iterator[Tranche]:
+def _unused_tranches(candidate: DrawCandidate) -> Iterator[Tranche]:
     """Yield a grant's tranches, less the usage so far."""
     used = candidate.used
     for tranche in candidate.tranches:

@@ -11,12 +11,12 @@ from typing import Final
 from msgspec.structs import astuple, replace
 
 from tallymark_store.ledger.rules.facts import Cancellation, Due, Fact, Migration, Overrides, Quantity, Start
-from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline, Timelines, phase_at, settings_of
+from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline, Timelines, phase_at, phase_settings
 
 LEGACY_FIELDS: Final = 11  # how many of the leading fields of `Phase` rules version 12 knows
 
 
-def facts_of(timeline: Timeline, now_ns: int, month_end_ns: int) -> list[Fact]:
+def facts_from_timeline(timeline: Timeline, now_ns: int, month_end_ns: int) -> list[Fact]:
     """Return facts from which a timeline of rules version 12 would be derived.
 
     A change that is scheduled for the end of the billing month becomes a fact that waits for the term's end.
@@ -36,7 +36,7 @@ def facts_of(timeline: Timeline, now_ns: int, month_end_ns: int) -> list[Fact]:
                 paid = NO_PLAN if paid.plan == previous.plan else paid
             previous = paid
         due: Due = "term_end" if phase.start_ns == month_end_ns and not is_in_trial else phase.start_ns
-        if settings_of(phase) != settings_of(previous):
+        if phase_settings(phase) != phase_settings(previous):
             found += _facts_between(previous, phase, (call, announced_ns, due, phase.plan))
         previous, paid = phase, paid if phase.trial_ends_ns else phase
     return found
@@ -53,9 +53,9 @@ def _facts_between(previous: Phase, phase: Phase, head: tuple[int, int, Due, str
         own_call = -1 - head[0]  # negative, so that it differs from every other call number
         yield Migration(own_call, *head[1:], phase.version, previous.version if is_same_plan else None)
         previous = replace(previous, version=phase.version)
-    starts = settings_of(
+    starts = phase_settings(
         replace(previous, quantity=phase.quantity, overrides=phase.overrides)
-    ) != settings_of(phase)
+    ) != phase_settings(phase)
     if starts:
         yield Start(
             *head,

@@ -106,7 +106,7 @@ def phases_from(timeline: Timeline, time_ns: int) -> Timeline:
     return timeline[max(bisect_right(timeline, time_ns, key=_start_of) - 1, 0) :]
 
 
-def settings_of(phase: Phase) -> tuple[object, ...]:
+def phase_settings(phase: Phase) -> tuple[object, ...]:
     """Return the settings of a phase. A new phase begins only when one of them changes."""
     return (
         phase.plan,
@@ -120,11 +120,11 @@ def settings_of(phase: Phase) -> tuple[object, ...]:
         phase.is_utc,
         phase.years_ns,
         phase.trial_starts_ns,
-        phase.suspended and settings_of(phase.suspended),
+        phase.suspended and phase_settings(phase.suspended),
     )
 
 
-def started_ns(timeline: Timeline, phase: Phase) -> int:
+def plan_started_ns(timeline: Timeline, phase: Phase) -> int:
     """Return since when an account has been on a phase's plan without a break. A pause is no break."""
     since_ns = phase.start_ns
     for earlier in reversed(phases_before(timeline, phase.start_ns)):

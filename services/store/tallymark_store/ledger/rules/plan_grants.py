@@ -27,7 +27,7 @@ from tallymark_store.ledger.rules.rollover import (
     rollover_after_unused_months,
     total,
 )
-from tallymark_store.ledger.rules.terms import MONTH, YEAR, Cycle, with_cycle
+from tallymark_store.ledger.rules.terms import MONTH, YEAR, Cycle, with_phase_cycle
 
 Plans = Mapping[tuple[str, int], PlanVersion]
 
@@ -118,7 +118,7 @@ class PlanGrant(NamedTuple):
             self.fixed_term is not None or any(one.anchor_ns for one in self.cycles)
         )
 
-    def shares_windows(self, earlier: PlanGrant) -> bool:
+    def inherits_usage_from(self, earlier: PlanGrant) -> bool:
         """Return whether the usage of an earlier grant of the group counts against this grant's first window.
 
         A trial's usage doesn't count against a paid allowance. A subscription with another anchor or a
@@ -217,7 +217,7 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, term
             # If another grant resumes the suspended grant, `_with_resumed_ends` overwrites this `lost_ns`.
             position = found.index(suspended)
             found[position], suspended = _expire_grant(suspended, phase, terms_ns), None
-        months = () if phase.paid is None else with_cycle(months, phase.paid, MONTH)
+        months = () if phase.paid is None else with_phase_cycle(months, phase.paid, MONTH)
         last, follows_trial = included, included is not None and bool(phase.trial_starts_ns)
     return _with_resumed_ends(found)
 
@@ -295,7 +295,7 @@ def _with_paid_anchor(suspended: PlanGrant, paid: Phase) -> PlanGrant:
     every = suspended.steps[-1].included.every
     if every not in LENGTHS:
         return suspended
-    return suspended._replace(cycles=with_cycle(suspended.cycles, paid, LENGTHS[every]))
+    return suspended._replace(cycles=with_phase_cycle(suspended.cycles, paid, LENGTHS[every]))
 
 
 def _extend_over_phase(grant: PlanGrant, phase: Phase, included: Included) -> PlanGrant:
@@ -312,7 +312,7 @@ def _extend_over_phase(grant: PlanGrant, phase: Phase, included: Included) -> Pl
         grant.steps.append(PlanStep(phase.start_ns, phase, included))
     if included.every not in LENGTHS:
         return grant
-    cycles = with_cycle(grant.cycles, phase, LENGTHS[included.every])
+    cycles = with_phase_cycle(grant.cycles, phase, LENGTHS[included.every])
     trial = Period(phase.trial_starts_ns, phase.trial_ends_ns) if grant.is_trial else None
     is_same = cycles is grant.cycles and trial == grant.fixed_term
     return grant if is_same else grant._replace(cycles=cycles, fixed_term=trial)

@@ -172,7 +172,7 @@ def window_with_remainder(periods: Periods, time_ns: int, term: Period) -> Perio
     return Period(before.start_ns, term.end_ns) if before.start_ns <= time_ns < term.end_ns else found
 
 
-def with_cycle(cycles: Sequence[Cycle], phase: Phase, length: int) -> Sequence[Cycle]:
+def with_phase_cycle(cycles: Sequence[Cycle], phase: Phase, length: int) -> Sequence[Cycle]:
     """Return `cycles`, plus a new cycle if `phase` changes the anchor or restarts the term.
 
     Yearly windows keep their first anchor, unless the subscription has yearly terms.
@@ -213,7 +213,7 @@ def periods_of(paid: Sequence[Phase], calendar: Calendar, length: int) -> Period
     cycles: Sequence[Cycle] = ()
     for phase in paid:
         if length == MONTH or phase.years_ns:
-            cycles = with_cycle(cycles, phase, length)
+            cycles = with_phase_cycle(cycles, phase, length)
     return Periods(calendar, length, cycles or [Cycle(0, 0)])
 
 

@@ -33,13 +33,13 @@ from tallymark_store.ledger.rules.facts import (
     Start,
     Withdrawal,
 )
-from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline, phases_before, settings_of
+from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline, phase_settings, phases_before
 from tallymark_store.ledger.rules.plan_grants import Plans
 from tallymark_store.ledger.rules.proration import DefaultAt, prorated_amounts
 from tallymark_store.ledger.rules.terms import MONTH, YEAR, Calendar, Cycle, Periods
 
 
-class Context(NamedTuple):
+class DerivationContext(NamedTuple):
     """What a timeline depends on besides its facts."""
 
     plans: Plans
@@ -78,7 +78,9 @@ class Derivation:
         phases: the timeline so far. New phases have no `number` yet.
     """
 
-    def __init__(self, facts: Iterable[Fact], context: Context, known: Timeline, from_ns: int) -> None:
+    def __init__(
+        self, facts: Iterable[Fact], context: DerivationContext, known: Timeline, from_ns: int
+    ) -> None:
         self.phases = list(phases_before(known, from_ns))
         self._context, self._from_ns = context, from_ns
         self._unannounced = sorted(facts, key=lambda one: one.order)[::-1]  # a stack: the next fact is last
@@ -389,7 +391,7 @@ class Derivation:
             phase = Phase(0, self._now_ns, is_derived=True, is_contract_end=self._has_ended_contract)
         elif self._pause is not None:
             phase = Phase(0, self._now_ns, is_derived=True, suspended=phase)
-        if settings_of(phase) == settings_of(self.phases[-1] if self.phases else NO_PLAN):
+        if phase_settings(phase) == phase_settings(self.phases[-1] if self.phases else NO_PLAN):
             return
         if phase is paid:
             prorates = self._first_month == "prorated"

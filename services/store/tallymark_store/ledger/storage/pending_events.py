@@ -27,7 +27,7 @@ from tallymark_store.ledger.storage.tables import Row, Rows, Tables
 # The producer id of chunks of pending events. A chunk's sequence is its last event's number, plus one.
 PRODUCER: Final = int.from_bytes(b"postings", "little")
 OVERAGE, PERCENT, BELOW, CAP, PACE = range(5)  # the values of a pending event's "kind" field, as in the core
-_WITHHELD: Final = 5  # the "kind" of the extra rows that `event_rows` makes for withheld overage
+_WITHHELD: Final = 5  # the "kind" of the extra rows that `rows_to_write` makes for withheld overage
 # By kind of alert, the event property that gets the row's "value". The default is "percent".
 _THRESHOLD_PROPERTIES: Final = {BELOW: "below", PACE: "runs_out_ns"}
 
@@ -87,7 +87,7 @@ class PendingEvents:
         return written, rows[rows["offset"] < folded_offset]
 
 
-def event_rows(pending_events: Rows) -> Rows:
+def rows_to_write(pending_events: Rows) -> Rows:
     """Return one row for each event to write. Withheld overage gets a row of its own."""
     is_overage = pending_events["kind"] == OVERAGE
     withheld = pending_events[is_overage & (pending_events["used"] != 0)]
@@ -103,13 +103,13 @@ def metric_keys(rows: Rows) -> Rows:
     return keys
 
 
-def payload_of(
+def pending_events_payload(
     rows: Rows, codes: Mapping[int, str], end: int, now_ns: int, month_of: Callable[[int, int, int], Period]
 ) -> bytes:
     """Return the payload that writes pending events to the log.
 
     Args:
-        rows: the result of `event_rows`.
+        rows: the result of `rows_to_write`.
         codes: the code of each metric, by its key from `metric_keys`.
         end: the number of the last pending event, plus one.
         now_ns: the append time.

@@ -140,7 +140,7 @@ class Subscriptions:
     def add_plan(self, record: PlanRecord, offset: int) -> None:
         """Add a version of a plan, unless the ledger has it already."""
         if (record.plan.code, record.plan.version) not in self.plans:
-            self.plans[record.plan.code, record.plan.version] = version = version_of(record, offset)
+            self.plans[record.plan.code, record.plan.version] = version = to_plan_version(record, offset)
             self.capped.update(uid for uid, one in version.allowances.items() if one.caps)
 
     def apply_change(self, change: TimelineChange, offset: int) -> None:
@@ -212,6 +212,6 @@ class Subscriptions:
         return _encode((plans, *tables))
 
 
-def version_of(record: PlanRecord, offset: int = -1) -> PlanVersion:
+def to_plan_version(record: PlanRecord, offset: int = -1) -> PlanVersion:
     """Return a plan's record as a `PlanVersion`, whose allowances are keyed by feature uid."""
     return PlanVersion(offset, record, {record.uids[code]: one for code, one in record.plan.features.items()})

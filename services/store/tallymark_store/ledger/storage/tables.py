@@ -146,7 +146,7 @@ def _nonzero_row_mask(side_rows: Rows) -> npt.NDArray[np.bool_]:
     )
 
 
-def with_fields(rows: Rows, kind: np.dtype[Any]) -> Rows:
+def convert_dtype(rows: Rows, kind: np.dtype[Any]) -> Rows:
     """Convert rows to a dtype with more fields, which become 0, or with fewer fields."""
     found = np.zeros(len(rows), kind)
     common = [name for name in kind.names or () if name in (rows.dtype.names or ())]
@@ -255,14 +255,14 @@ class Tables:
     def _list_entries(self, counter: int) -> Rows:
         return self._lists[counter][: self.counters[counter]]
 
-    def usage_chain(self, first: int) -> Iterator[int]:
+    def usage_row_numbers(self, first: int) -> Iterator[int]:
         """Yield the row numbers of a chain's usage rows. `first` is the row of the chain's first grant."""
         row, following = int(self.side_row(first)["usage"]) - 1, self.usages["next"]
         while row >= 0:
             yield row
             row = int(following[row]) - 1
 
-    def month_chain(self, first: int) -> Iterator[int]:
+    def month_row_numbers(self, first: int) -> Iterator[int]:
         """Yield the row numbers of a chain's months. `first` is the row of the chain's first grant."""
         row, following = int(self.side_row(first)["month"]) - 1, self.months["next"]
         while row >= 0:
@@ -501,7 +501,7 @@ class Tables:
     ) -> None:
         """Load the rows of a checkpoint. Raises ValueError if they are inconsistent."""
         if side_rows.dtype == LEGACY_SIDE_ROW:
-            side_rows = with_fields(side_rows, SAVED_SIDE_ROW)
+            side_rows = convert_dtype(side_rows, SAVED_SIDE_ROW)
         if [rows.dtype for rows in (grants, side_rows, months, usages, pending_events)] != [
             GRANT,
             SAVED_SIDE_ROW,

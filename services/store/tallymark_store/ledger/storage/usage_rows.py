@@ -35,7 +35,7 @@ FREE_ROW: Final = UsageRow(0, 0, -1, 0, 0)
 def usage_rows(tables: Tables, first: int) -> list[UsageRow]:
     """Return a chain's usage rows in list order. `first` is the row of the chain's first grant."""
     usages = tables.usages
-    return [read_usage_row(usages, row) for row in tables.usage_chain(first)]
+    return [read_usage_row(usages, row) for row in tables.usage_row_numbers(first)]
 
 
 def read_usage_row(usages: Rows, row: int) -> UsageRow:

@@ -32,7 +32,7 @@ def align_to_first_billing_day(
 
 
 def _truncate_months(tables: Tables, first: int, from_ns: int, offset: int) -> None:
-    for row in list(tables.month_chain(first)):
+    for row in list(tables.month_row_numbers(first)):
         if tables.months[row]["end_ns"] > from_ns:
             month = tables.save_month(offset, row)
             month["end_ns"] = from_ns

@@ -18,7 +18,7 @@ from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.tables import Rows
 from tallymark_store.ledger.updates import draws
-from tallymark_store.ledger.updates.settlements import reservation_of
+from tallymark_store.ledger.updates.settlements import build_reservation
 
 # More consecutive grants than this count as an import, whose recounts run in the background.
 _URGENT_GRANTS_MAX: Final = 16
@@ -100,7 +100,7 @@ def apply_grant_or_reservation(
         ledger.reservations.put(offset, event.account, feature_index, key, None)
     elif hold := hold_of(properties):
         key = key_of(event.account, record.uid, event.id).tobytes()
-        held = reservation_of(ledger, hold, event.account, feature_index, offset, append_ns)
+        held = build_reservation(ledger, hold, event.account, feature_index, offset, append_ns)
         ledger.reservations.put(offset, event.account, feature_index, key, held)
     elif (terms := terms_of(event.value, properties)) is not None and terms.changes:
         row = ledger.find_grant(

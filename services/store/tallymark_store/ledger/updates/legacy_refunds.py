@@ -19,7 +19,7 @@ from tallymark_protocol.definitions.features import EVERY_ADDED, EVERY_DEFAULT, 
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.reads.cell_stats import aggregation
 from tallymark_store.ledger.features.draw_tables import event_cost
-from tallymark_store.ledger.features.legacy_costs import Cost, cost_at
+from tallymark_store.ledger.features.legacy_costs import Cost, cost_when_stored
 from tallymark_store.ledger.grants.windows import NOTHING, GrantWindows, Windows
 from tallymark_store.ledger.recount.replay import windows_with_replay
 from tallymark_store.ledger.state import LedgerState
@@ -29,7 +29,7 @@ from tallymark_store.ledger.updates import draws
 from tallymark_store.ledger.updates.voided_events import VoidedEvent
 
 
-def cost_of(
+def voided_event_cost(
     voided: VoidedEvent, log: Iterable[tuple[int, FeatureRecord]], schemas: SchemaTable
 ) -> Cost | None:
     """Return what a voided event cost; None if its metric drew on no feature when it was stored.
@@ -37,7 +37,7 @@ def cost_of(
     `log` has each FEATURE record with its offset.
     """
     counts = not aggregation(schemas, voided.slot).has_values
-    return cost_at(
+    return cost_when_stored(
         voided.offset, int(schemas.uids[voided.slot]), voided.value, voided.properties, log, counts=counts
     )
 

@@ -19,7 +19,7 @@ from tallymark_store.ledger.storage.tables import Tables
 _NOTICE_NS: Final = 14 * DAY_NS
 
 
-def is_due(notes: Notes, feature_index: int, alert: PaceAlert, now_ns: int) -> bool:
+def is_pace_alert_due(notes: Notes, feature_index: int, alert: PaceAlert, now_ns: int) -> bool:
     """Return whether a pace alert should be raised.
 
     An account that runs out within its window gets one alert for each window. An account that runs out later

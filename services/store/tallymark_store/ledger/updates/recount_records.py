@@ -126,8 +126,8 @@ def _apply_shedding(
     ledger.shed.put(offset, account, feature_index, shedding.summary, shedding.records)
     tables.drop(
         offset,
-        months=[row for row in tables.month_chain(first) if ends.item(row) <= time_ns],
-        usages=list(tables.usage_chain(first))[max(recount.row_count, 0) :],
+        months=[row for row in tables.month_row_numbers(first) if ends.item(row) <= time_ns],
+        usages=list(tables.usage_row_numbers(first))[max(recount.row_count, 0) :],
     )
     ledger.notes.drop_before(offset, account, feature_index, time_ns)
     for note in shedding.notes:
@@ -143,7 +143,7 @@ def _apply_shedding(
 def _write_usage_rows(
     tables: Tables, first: int, count: int, changed: list[RecountedRow], offset: int
 ) -> None:
-    chain = list(tables.usage_chain(first))
+    chain = list(tables.usage_row_numbers(first))
     if not len(chain) <= count <= len(chain) + len(changed) or any(one.position >= count for one in changed):
         raise RemoteProtocolError(f"the recount at offset {offset} names a usage row that isn't in the log")
     chain[:0] = reversed(

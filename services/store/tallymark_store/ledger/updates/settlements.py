@@ -33,7 +33,7 @@ class Settlement(NamedTuple):
     held: Reservation
 
 
-def reservation_of(
+def build_reservation(
     ledger: LedgerState, hold: Hold, account: int, feature_index: int, offset: int, append_ns: int
 ) -> Reservation:
     """Return the reservation that an event with a `Hold` creates."""

@@ -11,7 +11,7 @@ from typing import Final
 
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import EVERY_PLAN
-from tallymark_store.ledger.grants.plan_rows import keeps_row
+from tallymark_store.ledger.grants.plan_rows import keeps_grant_row
 from tallymark_store.ledger.grants.windows import InheritedUsage
 from tallymark_store.ledger.notes import SuspendedAlertState
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
@@ -44,7 +44,7 @@ def suspend_alerts(
         if grant.expires_ns <= append_ns:
             if grant.is_suspended:
                 _save_alert_state(ledger, account, feature_index, grant.key, offset)
-        elif not keeps_row(former, grant) and ledger.has_usage(account, feature_index):
+        elif not keeps_grant_row(former, grant) and ledger.has_usage(account, feature_index):
             if former.step_at(append_ns).included == grant.step_at(append_ns).included:
                 # The new row shows no usage until the recount. That must not look like a top-up, which rearms
                 # thresholds.

@@ -14,7 +14,7 @@ from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.updates import draws
 from tallymark_store.ledger.updates.cap_corrections import cap_cost_changes, correct_counts
 from tallymark_store.ledger.updates.legacy_corrections import LegacyCorrection
-from tallymark_store.ledger.updates.legacy_refunds import amended_event, cost_of, refund
+from tallymark_store.ledger.updates.legacy_refunds import amended_event, refund, voided_event_cost
 from tallymark_store.ledger.updates.voided_events import VoidedEvent, voided_events
 
 
@@ -44,7 +44,7 @@ def apply_voids(
         if _subtract_from_usage_rows(ledger, voided, schemas, base_offset, append_ns):
             continue
         amended = amended_event(ledger, voided, data, columns, slots, append_ns)
-        cost = cost_of(voided, ledger.feature_log, schemas)
+        cost = voided_event_cost(voided, ledger.feature_log, schemas)
         if stays := refund(ledger, voided, cost, amended, base_offset, append_ns, has_v7_rules=has_v7_rules):
             already_drawn[voided.amended] = stays
     return settled
@@ -86,5 +86,5 @@ def _subtract_from_usage_rows(
             )
             correct_counts(ledger, [change], offset, append_ns)
         draws.add_cost(ledger, voided.account, charge._replace(cost=-charge.cost), offset, append_ns)
-    earlier = cost_of(voided, ledger.feature_log, schemas)
+    earlier = voided_event_cost(voided, ledger.feature_log, schemas)
     return earlier is None or earlier.uid in ledger.recount_starts
