@@ -17,7 +17,7 @@ from tallymark_store.queries.scan.archived_rows import IntArray, Wanted
 from tallymark_store.queries.scan.equal_bytes import are_equal_to
 from tallymark_store.queries.scan.event_pages import text_value
 
-HITS: Final = 1_024  # events decoded per step
+HITS: Final = 1_024  # matching rows decoded per step
 
 _NO_OFFSETS: Final = np.empty(0, np.int64)
 _NO_HITS: Final = np.empty((0, 3), np.int64)
@@ -55,7 +55,7 @@ class EventsCursor:
         self._next_file = 0
         self._file: RowGroups | None = None
         self._groups: list[int] = []  # row groups yet to search; the lowest offset comes last
-        # Selected rows yet to decode: offset, row and group, sorted by offset.
+        # The selected rows that aren't decoded yet, as (offset, row, row group), sorted by offset.
         self._hits: IntArray = _NO_HITS
 
     def advance(self) -> bool:
@@ -93,7 +93,7 @@ class EventsCursor:
             self._left -= len(self._hits)
 
     def _with_id(self, file: RowGroups, group: int, found: IntArray) -> IntArray:
-        """Return the selected rows of a row group whose ids are wanted."""
+        """Narrow a row group's selected rows to those that have one of the requested event ids."""
         decoded, rows = file.decoded(group, ("id", "id_kind")), found[:, 1]
         kinds, ids = decoded.of_rows("id_kind", rows), decoded.texts["id"]
         starts, ends = ids.bounds.take(rows, axis=0, mode="clip").T

@@ -38,9 +38,9 @@ from tallymark_store.engine.store import Store
 
 _log = logging.getLogger(__name__)
 
-POLL_S: Final = 0.25  # between checks for due work
+POLL_S: Final = 0.25  # the pause between checks for due work
 IDLE_POLLS: Final = 40  # after this many idle polls, free memory is returned to the system
-RETRY_S: Final = 10.0  # after a disk error
+RETRY_S: Final = 10.0  # the pause after an error
 
 
 class Archiver:
@@ -94,7 +94,7 @@ class Archiver:
         self._lag_bytes_max = lag_bytes_max
         self._load = merge_policy.Load(clock.monotonic_ns(), store.events_folded)
         self._threads = Threads(offload)
-        # For reads on behalf of calls, because `Threads` treats any cancellation as a shutdown.
+        # Reads for client calls bypass `Threads`, which treats any cancellation as a shutdown.
         self._offload = offload
         self.counters = Counters()
         self.reader_memory = ReaderMemory(footers_bytes)
@@ -152,7 +152,7 @@ class Archiver:
         await self._take(is_forced=True)
 
     async def left_of(self, number: int, offset: int) -> list[str]:
-        """Return descriptions of where the archive may still have data that the erasure at `offset` removes.
+        """Name the locations in which the archive may still have data that the erasure at `offset` removes.
 
         If this store has no replica of the partition, any file counts.
 

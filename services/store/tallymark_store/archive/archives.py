@@ -219,8 +219,8 @@ class Archives(Mapping[int, PartitionArchive]):
             self.refuse(number, f"it holds more than the log, which ends at offset {partition.log_end}")
             return None
         if found is None:
-            # After a snapshot without an archive, the earlier raw events are unavailable. Write a manifest
-            # that says so at once, so that this case can be told from a lost archive.
+            # After a snapshot without an archive, the earlier raw events are unavailable. Record that in a
+            # manifest at once, so that this case can be distinguished from a lost archive.
             found = Manifest(number, copy_id, end_offset=log_start, start_offset=log_start)
             if log_start > 0:
                 await shared.threads.run(manifests.publish, disk, found, shared.pinned.names(number))

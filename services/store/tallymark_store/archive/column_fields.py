@@ -12,17 +12,17 @@ DONE = 0
 MALFORMED = 1
 NO_METRIC = 2  # an accepted event's code matched no metric at its offset
 
-# Rows of the wide columns (int64[WIDE_FIELDS, n]).
+# The indexes of the 64-bit columns, in an array int64[WIDE_FIELDS, n].
 W_SLOT = 0
-W_ACCOUNT = 1  # bits of a uint64
+W_ACCOUNT = 1  # a uint64, viewed as int64
 W_TIME = 2
 W_APPEND = 3
 W_VALUE = 4
 W_OFFSET = 5
-W_SET = 6  # 0: no properties; otherwise one plus the index of the set in the slice
+W_SET = 6  # 0: no properties; otherwise one plus the index of the property set in the slice
 WIDE_FIELDS = 7
 
-# Rows of the narrow columns (uint8[NARROW_FIELDS, n]).
+# The indexes of the 8-bit columns, in an array uint8[NARROW_FIELDS, n].
 B_OPERATION = 0
 B_TIME_GIVEN = 1
 B_ID_KIND = 2  # 0: no id; otherwise the id's type tag

@@ -13,7 +13,7 @@ from tallymark_store.archive.event_columns import ID_KINDS, OPERATIONS, VALUE_KI
 from tallymark_store.archive.lazy_arrow import pa
 from tallymark_store.queries.scan.archived_rows import ByteArray, Columns, IntArray
 
-# By enumerated column: its labels, and the log's code for the first label.
+# For each enum column: its labels, and the number that the log uses for the first label.
 _LABELS: Final = {"value_kind": (VALUE_KINDS, 1), "operation": (OPERATIONS, 0), "id_kind": (ID_KINDS, 1)}
 _ARRAY_BYTES: Final = 400  # the memory overhead of a numpy array
 
@@ -88,10 +88,10 @@ class DecodedGroup:
                 numbers = array.to_numpy()
             else:
                 numbers = _filled(array, 0).view(np.int64)
-            self.numbers[name] = read_only(numbers)  # set last, because other threads treat this as "decoded"
+            self.numbers[name] = read_only(numbers)  # set last: other threads then see the column as decoded
 
     def of_rows(self, name: str, rows: IntArray) -> npt.NDArray[Any]:
-        """Return the numbers of some rows in a column."""
+        """Return a column's numeric values at the given rows."""
         return self.numbers[name].take(rows, mode="clip")  # "clip" lets a single number stand for all rows
 
     def columns(self, names: Sequence[str], uid: IntArray | None, account: IntArray | None) -> Columns:
@@ -139,7 +139,7 @@ def _filled(array: pa.Array, absent: int) -> npt.NDArray[Any]:
 
 
 def _codes_of(array: pa.DictionaryArray, name: str) -> npt.NDArray[np.int8]:
-    """Translate an enumerated column's labels to the log's codes."""
+    """Translate an enum column's labels to the numbers that the log uses."""
     if array.null_count == len(array):
         return _NO_CODES
     words, base = _LABELS[name]

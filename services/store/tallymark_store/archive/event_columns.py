@@ -29,8 +29,8 @@ from tallymark_store.queries.scan.record_source import ByteArray, IntArray
 
 SORT_KEY: Final = ("metric_uid", "account", "time_ns", "offset")
 
-# The labels of the enumerated columns, in the order of their codes in the log. If code 0 means "absent", it
-# becomes NULL and the first label has code 1.
+# The labels of the enum columns, in the order of their numbers in the log. If number 0 means "absent", it
+# becomes NULL and the first label has number 1.
 VALUE_KINDS: Final = ("text", "uint64")
 OPERATIONS: Final = ("none", "add", "remove")
 ID_KINDS: Final = ("text", "bytes", "uuid", "int")
@@ -49,7 +49,7 @@ _SETS_AT: Final = 12  # the index of the column `dimensions`, which `properties`
 
 @functools.cache
 def file_schema() -> pa.Schema:
-    """Return the columns of a file."""
+    """Return the Arrow schema of an archive file."""
     name = pa.dictionary(pa.int32(), pa.string())
     word = pa.dictionary(pa.int8(), pa.string())
     return pa.schema(
@@ -85,14 +85,14 @@ class MalformedError(Exception):
 
 
 class _Text(NamedTuple):
-    """The strings of a run or a slice: their concatenated bytes, and each string's end."""
+    """A list of strings: their concatenated bytes, and each string's end."""
 
     pool: ByteArray
     ends: IntArray
 
 
 class _Sets(NamedTuple):
-    """The property sets of a run or a slice in the log's encoding: their bytes, and each set's bounds."""
+    """A list of property sets in the log's encoding: their bytes, and each property set's start and end."""
 
     pool: ByteArray
     bounds: IntArray
@@ -241,8 +241,8 @@ class Slice:
             numbers, slots, rows, names.alike, sets.bounds, SETS_BYTES, memo, entries, found, counted
         )
         count = int(counted[0])
-        # Put the strings in log order, in which neighbours are similar and compress better. Entries for
-        # earlier metrics follow.
+        # Put the strings in log order, in which neighbours are similar and compress better. A property set
+        # that several metrics use is ordered by its latest entry; its other entries go at the end.
         latest = memo[memo >= 0]
         is_other = np.ones(count, np.bool_)
         is_other[latest] = False
@@ -322,7 +322,7 @@ def _dictionary(
 
 
 def _all_sets(parts: list[_Sets]) -> _Sets:
-    """Concatenate the property sets of all runs."""
+    """Concatenate several lists of property sets."""
     if not parts:
         return _Sets(np.empty(0, np.uint8), np.empty((0, 2), np.int64))
     bases = np.cumsum([0, *(len(part.pool) for part in parts[:-1])])

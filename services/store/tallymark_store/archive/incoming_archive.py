@@ -31,7 +31,7 @@ from tallymark_store.archive.parquet_files import offsets_metadata
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.whole_files import checksum, read_file, replace_file
 
-MANIFEST_BYTES_MAX = 64 * 1024 * 1024  # the limit for an offered manifest: a few hundred thousand files
+MANIFEST_BYTES_MAX = 64 * 1024 * 1024  # limits a received manifest to a few hundred thousand files
 _FILE_BYTES_MAX = 1 << 44
 _STAGED = INCOMING + manifests.NAME
 
@@ -118,7 +118,7 @@ def holes(manifest: Manifest, offset: int) -> list[tuple[int, int]]:
 
 
 def own_parts(own: Manifest, offered: Manifest, offset: int) -> list[FileRange]:
-    """Return the ranges of this replica's files that fill the holes of an offered archive."""
+    """Return the ranges of this replica's files that have offsets which the sender's archive lacks."""
     parts = []
     for low, high in holes(offered, min(offset, own.end_offset)):
         parts += [
@@ -206,7 +206,7 @@ def assemble(
 def _offered_part(
     disk: Disk, partition: int, file: ArchiveFile, offset: int, check: Callable[[], None]
 ) -> list[ArchiveFile]:
-    """Return an offered file cut at `offset`, or no file if no event remains. Raises ArchiveError."""
+    """Return a received file truncated at `offset`, or [] if no event remains. Raises ArchiveError."""
     staged = staged_name(file.name)
     is_whole = file.end_offset <= offset
     if not is_sound(disk, staged, file) and not (is_whole and is_sound(disk, file.name, file)):
@@ -223,7 +223,7 @@ def _offered_part(
 
 
 def _own_part(disk: Disk, partition: int, part: FileRange, check: Callable[[], None]) -> list[ArchiveFile]:
-    """Return a range of this replica's archive as a file, or no file if it has no event.
+    """Return a file with a range of this replica's archive, or [] if the range has no event.
 
     Raises ArchiveError.
     """

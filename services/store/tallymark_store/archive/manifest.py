@@ -31,7 +31,7 @@ from tallymark_store.queries.scan.archived_files import CACHED, SUFFIX, ArchiveF
 from tallymark_store.whole_files import read_file, replace_file, write_synced
 
 FORMAT_VERSION = 1
-LACKS_VERSION = 2  # for gaps, dropped events or remote files, which earlier releases would overlook
+LACKS_VERSION = 2  # needed for gaps, dropped events or remote files, which older releases ignore
 NAME = "MANIFEST.json"
 LACKS = "LACKS.json"  # says that a partition was restored without its archive
 INCOMING = "in-"  # the prefix of incoming files, which this module never removes
@@ -40,7 +40,7 @@ _CHECK_BYTES = len(_CHECK % 0)
 
 
 def added(before: Iterable[Dropped], more: Iterable[Dropped]) -> tuple[Dropped, ...]:
-    """Sum up entries of dropped events to one entry per metric, sorted by uid."""
+    """Combine `Dropped` entries into one entry per metric, sorted by uid."""
     found: dict[int, Dropped] = {}
     for item in (*before, *more):
         known = found.get(item.metric_uid)
@@ -49,7 +49,7 @@ def added(before: Iterable[Dropped], more: Iterable[Dropped]) -> tuple[Dropped, 
 
 
 def dropped_within(dropped: Iterable[Dropped], ranges: Iterable[tuple[int, int]]) -> list[Dropped]:
-    """Return the entries of dropped events, restricted to these ranges of offsets.
+    """Return the `Dropped` entries that overlap the given offset ranges, clipped to those ranges.
 
     If an entry extends beyond a range, its count becomes an upper bound.
     """
@@ -166,7 +166,7 @@ def subtract(ranges: Iterable[tuple[int, int]], holes: Iterable[tuple[int, int]]
 
 
 def file_name(start_offset: int, end_offset: int, rewritten: int = 0) -> str:
-    """Return the name of the file of a range.
+    """Return the name of the archive file for an offset range.
 
     The names sort in offset order, and an archive never reuses a name for different content.
     """

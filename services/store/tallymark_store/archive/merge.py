@@ -36,10 +36,10 @@ from tallymark_store.engine.disk_reserve import NO_RESERVE, DiskReserve
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.whole_files import checksum
 
-_WAITING_MAX: Final = 64  # at this many pending pieces, they are concatenated
+_WAITING_MAX: Final = 64  # when this many pieces are buffered, they are concatenated
 
 _REPEATED_MAX: Final = 64  # the most cached constant arrays
-# The first column of a pair is NULL wherever the second one is.
+# In each pair, the first column is NULL wherever the second column is NULL.
 _TOGETHER: Final = (("id", "id_kind"), ("value_text", "value_kind"))
 
 Key = tuple[int, ...]
@@ -70,8 +70,8 @@ class _Repeated:
         if made is None or len(made) < rows:
             if len(self._made) >= _REPEATED_MAX:
                 self._made.clear()
-            # Start small, for small files. A request for more rows means large files, so allocate a whole row
-            # group then.
+            # The first array is only as long as requested. A later request for more rows indicates large
+            # files, so that array gets the length of a whole row group.
             length = rows if made is None else max(rows, ROW_GROUP_ROWS)
             made = self._made[name, value] = _repeated(file_schema().field(name).type, value, length)
         return made.slice(0, rows)
@@ -148,7 +148,7 @@ class _Input:
         self._held = pa.table({})
         self._constants: Constants = {}
         self._keys: list[npt.NDArray[np.generic]] = []
-        self._at = 0  # rows of the current group that were consumed
+        self._at = 0  # the number of consumed rows in the current row group
 
     @property
     def has_more(self) -> bool:
@@ -157,11 +157,11 @@ class _Input:
 
     @property
     def rows(self) -> int:
-        """The number of rows left in the current group."""
+        """The number of unconsumed rows in the current row group."""
         return int(self._held.num_rows) - self._at
 
     def fill(self) -> None:
-        """Read the next row group, if no rows are left."""
+        """Read the next row group, if the current row group is consumed."""
         while not self.rows and self.has_more:
             constants = _constants_by_statistics(self._file.metadata, self._next_group)
             wanted = [name for name in file_schema().names if name not in constants]
@@ -177,14 +177,14 @@ class _Input:
 
     @property
     def last(self) -> Key:
-        """The sort key of the current group's last row."""
+        """The sort key of the current row group's last row."""
         return self._key(int(self._held.num_rows) - 1)
 
     def _key(self, row: int) -> Key:
         return tuple(int(column[row]) for column in self._keys)
 
     def take(self, bound: Key | None) -> Piece:
-        """Consume and return the current group's rows up to and including `bound`, or all if it is None."""
+        """Consume and return the row group's rows up to and including the key `bound`; None: all rows."""
         low, high = self._at, int(self._held.num_rows)
         while bound is not None and low < high:
             middle = (low + high) // 2
@@ -234,8 +234,8 @@ def merge(
             active = [source for source in inputs if source.rows]
             if not active:
                 break
-            # Only rows up to the lowest of these keys are safe to write: later rows could sort after rows of
-            # a group that isn't read yet.
+            # Only rows up to the lowest of the inputs' last keys are safe to write: later rows could sort
+            # after rows of a row group that isn't read yet.
             bound = min([source.last for source in active if source.has_more], default=None)
             parts = [part for part in (source.take(bound) for source in active) if part.table.num_rows]
             for piece in sorter.sorted(parts, output):

@@ -29,15 +29,15 @@ from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 FAN_IN: Final = 16
 BASE_ROWS: Final = 32_768
-ROWS_MAX: Final = FAN_IN * FAN_IN * BASE_ROWS  # per merged file; a single event batch may be larger
+ROWS_MAX: Final = FAN_IN * FAN_IN * BASE_ROWS  # per merged file; one log record may exceed it
 BYTES_MAX: Final = 512 * 1024 * 1024  # per merged file
 
-BUSY_EVENTS: Final = 500_000  # per second; below this rate, archiving takes less than half a core
+BUSY_EVENTS: Final = 500_000  # events per second; at lower rates, archiving takes under half a core
 _WINDOW_NS: Final = 1_000_000_000
 
 
 class Load:
-    """The load of a store, measured by the events that it folds."""
+    """Measures whether a store is busy, by the rate at which it folds events."""
 
     def __init__(self, now_ns: int, events: int) -> None:
         self._since_ns = now_ns
@@ -89,7 +89,7 @@ def next_merge(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = (
     runs = [run for run in runs if run.end - run.first >= FAN_IN]
     tiers = {index: tier_of(files[index]) for run in runs for index in range(run.first, run.end)}
     for tier, run in itertools.product(sorted(set(tiers.values())), runs):
-        first = run.first  # the start of the current run of files of this tier or lower
+        first = run.first  # where the current sequence of files of this tier or lower starts
         for index in range(run.first, run.end):
             if tiers[index] > tier:
                 first = index + 1
@@ -120,7 +120,7 @@ class _Run(NamedTuple):
 def _runs(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]]) -> list[_Run]:
     times = np.array([file.max_time_ns for file in files], dtype="datetime64[ns]")
     months = np.maximum.accumulate(times.astype("datetime64[M]").astype(np.int64)).tolist()
-    # Two files with the same next gap have no gap between them.
+    # Two files have no gap between them if the same gap is the next one after both.
     keys = [
         None if file.is_remote or is_full(file) else (month, bisect.bisect_right(gaps, (file.start_offset,)))
         for file, month in zip(files, months, strict=True)

@@ -18,7 +18,7 @@ NAME_COLUMN: Final = "account_name"
 
 
 def name_field() -> pa.Field:
-    """Return the column's field."""
+    """Return the Arrow field of the `account_name` column."""
     return pa.field(NAME_COLUMN, pa.dictionary(pa.int32(), pa.string()))
 
 

@@ -35,7 +35,7 @@ from tallymark_store.archive.name_column import NAME_COLUMN, AccountTexts, name_
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 ROW_GROUP_ROWS: Final = 65_536
-ROW_GROUP_BYTES: Final = 32 * 1024 * 1024  # counts distinct strings; a single row may exceed it
+ROW_GROUP_BYTES: Final = 32 * 1024 * 1024  # a repeated string counts once; a single row may exceed the limit
 FORMAT_VERSION: Final = 1
 
 
@@ -57,7 +57,7 @@ _STATISTICS: Final = (
 _COMPRESSED: Final = (
     "account", "time_given", "value", "value_text", "id", "dimensions", "properties", NAME_COLUMN,
 )  # fmt: skip
-_REPEATS: Final = 8  # from this many rows per distinct value on, a dictionary is smaller than deltas
+_REPEATS: Final = 8  # with at least this many rows per distinct value, a dictionary beats deltas
 _COMPACT_FROM: Final = 64  # a dictionary up to this size is written whole, even with unused entries
 
 
@@ -65,9 +65,9 @@ class Written(NamedTuple):
     """A file that has been written."""
 
     rows: int
-    size: int  # bytes
-    crc32c: int  # of the whole file
-    tail_bytes: int  # the bytes after the pages; pages have their own checksums
+    size: int  # in bytes
+    crc32c: int  # checksum of the whole file
+    tail_bytes: int  # the size of all that follows the pages, which have their own checksums
     tail_crc32c: int
 
     def listed(self, name: str, start_offset: int, end_offset: int, times: tuple[int, int]) -> ArchiveFile:
@@ -105,7 +105,7 @@ class _Sink(io.RawIOBase):
         self.position = 0  # the file position of the buffered bytes; the checksums cover everything before
         self.crc32c = 0
         self.tail_start = 0
-        self.tail_crc32c = 0  # of the bytes since `begin_tail`
+        self.tail_crc32c = 0  # checksum of the bytes written since `begin_tail`
 
     def writable(self) -> bool:
         return True

@@ -35,7 +35,7 @@ from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.wal import DamagedError
 
-RULES_NS: Final = 10_000_000_000  # between updates of the retention cutoffs
+RULES_NS: Final = 10_000_000_000  # the time between updates of the retention cutoffs
 TOOK_BOUNDS_NS: Final = tuple(int(seconds * 1e9) for seconds in (0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100))
 
 
@@ -229,7 +229,7 @@ class PartitionArchive:
         return True
 
     async def sweep(self, file: ArchiveFile) -> None:
-        """Rewrite a file without its expired events. One manifest update lists it and records the drops.
+        """Rewrite a file without its expired events, and record the new file and the drops in one manifest.
 
         Raises:
             DiskFullError: there is no space for the new file.

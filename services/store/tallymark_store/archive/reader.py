@@ -35,7 +35,7 @@ from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, Colu
 from tallymark_store.queries.scan.bucket_plan import are_timed_in
 
 # The limits for all readers of a store together:
-FILES_MAX: Final = 32  # mapped files; mapping a file again takes 0.1 ms
+FILES_MAX: Final = 32  # memory-mapped files; mapping a file again takes 0.1 ms
 INDEXES_MAX_BYTES: Final = 32 * 1024 * 1024  # row group statistics: at most about 10 KB per file
 # Parsed footers: 1.7 MB for 8 million events. Parsing a footer again takes 1 to 3 ms.
 FOOTERS_MAX_BYTES: Final = 256 * 1024 * 1024
@@ -46,7 +46,7 @@ USES_MAX: Final = 4_096  # the most reads of remote files that are remembered un
 _CHUNK_BYTES: Final = 850  # the memory of a parsed footer per column and row group
 _KEYS: Final = ("metric_uid", "account", "time_ns", "offset")
 
-_TimeBounds = dict[tuple[int, int], tuple[int, int]]  # by range of offsets
+_TimeBounds = dict[tuple[int, int], tuple[int, int]]  # maps an offset range to its event time range
 
 
 class FileIndex(NamedTuple):
@@ -133,14 +133,14 @@ class ReaderMemory:
 
 
 class Generation:
-    """The lifetime of one manifest. Its views keep the files mapped that later manifests removed."""
+    """The period in which one manifest is current. Its views keep later-removed files memory-mapped."""
 
     def __init__(self) -> None:
         self.kept: dict[str, MappedFile] = {}  # by name: the files removed at the end of this generation
         self.next: Generation | None = None
 
     def find(self, name: str) -> MappedFile | None:
-        """Return a file that was removed in this generation or a later one."""
+        """Return the mapping of a file that was removed in this generation or a later one."""
         at: Generation | None = self
         while at is not None:
             if name in at.kept:
@@ -179,7 +179,7 @@ class ArchiveReader:
         return self._time_bounds[1]
 
     def keep(self, files: Sequence[ArchiveFile]) -> None:
-        """Map files that are about to be removed, for existing views and for views taken before `switch`.
+        """Memory-map files before their removal, for existing views and for views made before `switch`.
 
         Raises:
             ArchiveDamagedError: a file is already missing, or truncated.
@@ -330,7 +330,7 @@ class ArchiveReader:
             raise self._failed(file.listed, error, str(error)) from error
 
     def read(self, groups: RowGroups, group: int, names: Sequence[str], *, keeps: bool) -> DecodedGroup:
-        """Return a row group with at least the named columns. With `keeps`, cache it whatever its size.
+        """Return a row group with at least the named columns. `keeps` caches it regardless of its size.
 
         Raises ArchiveDamagedError.
         """

@@ -58,12 +58,12 @@ class RemoteCache:
             self.bytes -= found.file.bytes
 
     def use(self, key: Key) -> None:
-        """Note that a file was read."""
+        """Mark a file as the most recently used."""
         if key in self._files:
             self._files.move_to_end(key)
 
     def pin(self, key: Key) -> None:
-        """Protect a file from eviction until `unpin` was called as often as `pin`."""
+        """Protect a file from eviction until each `pin` is undone by an `unpin`."""
         self._pins[key] += 1
 
     def unpin(self, key: Key) -> None:
@@ -74,7 +74,7 @@ class RemoteCache:
             del self._pins[key]
 
     def is_pinned(self, key: Key) -> bool:
-        """Whether a file has to stay."""
+        """Whether a file is protected from eviction."""
         return key in self._pins
 
     def surplus(self) -> list[tuple[Key, Cached]]:

@@ -96,7 +96,7 @@ def is_due(file: ArchiveFile, ruled: Mapping[int, Rule]) -> bool:
 
 
 def coarsened(ranges: Iterable[tuple[int, int, int]]) -> Due:
-    """Merge adjacent ranges of uids, keeping the earliest time, until there are at most DUE_MAX."""
+    """Merge adjacent ranges of uids, keeping their earliest time, until at most DUE_MAX ranges remain."""
     known: dict[tuple[int, int], int] = {}
     for first, last, due_ns in ranges:
         known[first, last] = min(due_ns, known.get((first, last), _FOREVER))
@@ -182,7 +182,7 @@ def sweep(
 
 
 def _due_by_statistics(footer: pq.FileMetaData) -> Due:
-    """Estimate from a file's statistics when it is due for a scan. The result is never too late."""
+    """Estimate from a file's statistics when it is due for a scan. The estimate may be early, never late."""
     column_indexes = {footer.schema.column(at).path: at for at in range(footer.num_columns)}
     ranges = []
     for number in range(footer.num_row_groups):

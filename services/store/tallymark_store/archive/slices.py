@@ -21,7 +21,7 @@ from tallymark_store.archive.parquet_files import offsets_metadata, write_file
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.record_source import RecordCursor, RecordSource, damaged
 
-# The limits of a slice; a single event batch may exceed them. A slice takes about 200 bytes of memory per
+# The limits of a slice; a single log record may exceed them. A slice needs about 200 bytes of memory per
 # event.
 SLICE_EVENTS: Final = 500_000  # counts offsets, including rejected events
 SLICE_BYTES: Final = 32 * 1024 * 1024  # bytes of log
@@ -33,7 +33,7 @@ class PlannedSlice(NamedTuple):
     """The pinned records of a slice, which any thread may read once."""
 
     cursor: RecordCursor
-    events: int  # the number of offsets in its event batches
+    events: int  # the number of offsets in its event records
     start_offset: int
     end_offset: int
 
@@ -65,7 +65,7 @@ def write_slice(
     check: Callable[[], None] = lambda: None,
     accounts: AccountTexts | None = None,
 ) -> ArchiveFile | None:
-    """Write a slice to a file with durable content. If it has no accepted event, return None instead.
+    """Durably write a slice's events to a file. If the slice has no accepted event, return None instead.
 
     Raises:
         DamagedError: a record of the log can't be read.

@@ -31,8 +31,8 @@ from tallymark_store.whole_files import read_file, replace_file
 
 _log = logging.getLogger(__name__)
 
-POLL_S: Final = 5.0  # between rounds, when there was nothing to do
-PROBED_FILES: Final = 3  # before an upload, one of this many latest uploaded files must still exist
+POLL_S: Final = 5.0  # the pause after a round that had nothing to do
+PROBED_FILES: Final = 3  # before an upload, one of the last this many uploads must still exist
 REPLICAS_FILE: Final = "HOMES.json"  # lists this store's replicas that may have remote objects
 
 
@@ -80,7 +80,7 @@ class Uploader:
         return sum(file.bytes for archive in self._archives.values() for file in _to_send(archive.manifest))
 
     def is_tidy(self, number: int, manifest: Manifest | None) -> bool:
-        """Return whether this store is known to have no remote objects of a partition beyond `manifest`'s."""
+        """Return whether a partition is known to have no remote objects here but those in `manifest`."""
         if self._replicas is None:
             return False
         replicas = {copy_id for partition, copy_id in self._replicas if partition == number}
@@ -279,7 +279,7 @@ class Uploader:
         return self._replicas
 
     async def _note_replica(self, number: int, copy_id: str) -> None:
-        """Durably record that a replica may have remote objects, before its first upload."""
+        """Durably record that a replica may have remote objects. Call it before the replica's first upload."""
         known = await self._known_replicas()
         if (number, copy_id) not in known:
             await self._threads.run(_write_replicas, self._disk, {*known, (number, copy_id)})

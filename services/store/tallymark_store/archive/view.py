@@ -32,7 +32,7 @@ class ArchiveView:
         self._time_bounds = reader.time_bounds_of(manifest)
 
     def time_bounds(self, first: int, last: int) -> tuple[int, int] | None:
-        """Return half-open bounds for the event times at offsets [first, last); None without files."""
+        """Return a half-open range that has all event times at offsets [first, last); None if no file does."""
         key, known = (first, min(last, self.end_offset)), self._time_bounds
         if key not in known:
             if not (files := self._between(*key)):
@@ -82,7 +82,7 @@ class RowsCursor:
         self._appends_from = appends_from
         self._next_file = 0
         self._file: RowGroups | None = None  # the current file
-        self._groups: list[int] = []  # its row groups yet to read
+        self._groups: list[int] = []  # the current file's unread row groups
 
     def rewind(self) -> None:
         """Begin again with the first file."""

@@ -47,7 +47,7 @@ def is_after_cursor(request: StoreTotals, rows: IntArray) -> npt.NDArray[np.bool
 
 
 def without(request: StoreTotals, rows: IntArray) -> IntArray:
-    """Return the rows without those of the accounts in `request.without`."""
+    """Return the rows, except those of the accounts that `request.without` excludes."""
     if not request.without:
         return rows
     found: IntArray = rows[
@@ -98,8 +98,7 @@ def summed(sums: Sums, group_of: GroupOf, *, counts_accounts: bool) -> list[Row]
     return [row for _, row in in_order(found)]
 
 
-# --- parts
-# ---------------------------------------------------------------------------------------------------
+# ---------------------------------------------------------------- rows of a metric's parts
 
 
 def negated(rows: IntArray) -> IntArray:
@@ -139,7 +138,7 @@ def joined(pieces: Sequence[IntArray], rules: LogRules) -> IntArray:
     ]
     keys = rows[:, [ScanRow.BUCKET, ScanRow.GROUP, ScanRow.ACCOUNT]]
     firsts = np.flatnonzero(np.concatenate([[True], (keys[1:] != keys[:-1]).any(axis=1)]))
-    # Has the latest event's fields, or the REDUCED flag.
+    # Start from each key's last row, which has the latest event's fields or the REDUCED flag.
     found: IntArray = rows[np.append(firsts[1:], len(rows)) - 1].copy()
     found[:, ScanRow.COUNT] = np.add.reduceat(rows[:, ScanRow.COUNT], firsts)
     found[:, ScanRow.MIN] = np.minimum.reduceat(rows[:, ScanRow.MIN], firsts)

@@ -1,4 +1,4 @@
-"""Lists the accounts that have a grant row for a feature, one slice at a time.
+"""Lists the accounts that have a grant row for a feature, a limited number at a time.
 
 The cursor is a row number in the ledger's grants. Rows never move, and are the same on every replica.
 """
@@ -15,12 +15,12 @@ from tallymark_store.partition.partition import Partition
 
 Accounts = npt.NDArray[np.uint64]
 
-_ACCOUNTS_MAX: Final = 256  # in one slice: about a millisecond on the event loop
-_ROWS_MAX: Final = 16_384  # grant rows searched for one slice
+_ACCOUNTS_MAX: Final = 256  # per call, which then takes about a millisecond on the event loop
+_ROWS_MAX: Final = 16_384  # grant rows searched per call
 
 
 def accounts_from(partition: Partition, feature_index: int, cursor: int) -> tuple[Accounts, int]:
-    """Return the next slice of accounts that aren't erased, and the next cursor, which is -1 at the end."""
+    """Return the next accounts that aren't erased, and the next cursor, which is -1 at the end."""
     tables, accounts = partition.judged.ledger.tables, np.empty(_ACCOUNTS_MAX, np.uint64)
     row = np.array([cursor], np.int64)
     accounts = accounts[

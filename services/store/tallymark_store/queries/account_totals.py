@@ -26,15 +26,15 @@ from tallymark_store.queries.totals_with_parts import CountedPart, joined_rows, 
 
 IntArray = npt.NDArray[np.int64]
 
-_SERIES_MIN: Final = 8  # with at least this many buckets, a series of days is read in one call
-# A billing month is longer, unless it is the first after a new billing day.
+_SERIES_MIN: Final = 8  # with at least this many buckets, the day cells of all are read in one call
+# Every billing month is longer than this, except the first month after a change of the billing day.
 _MONTH_NS_MIN: Final = 25 * DAY_NS
 _LONG_DAYS: Final = 400
-_SERIES_DAYS_MAX: Final = 2  # the longest bucket, in days, of such a series
+_SERIES_DAYS_MAX: Final = 2  # that single call is used only if no bucket has more days than this
 
 
 class AccountTotals:
-    """Runs queries for one account. `shared` is as in `reads.Reads`."""
+    """Runs queries for one account's totals. If `shared` is given, they join its scans of raw events."""
 
     def __init__(self, binder: QueryBinder, shared: SharedScans | None) -> None:
         self._shared = shared
@@ -65,7 +65,7 @@ class AccountTotals:
                     rows = [row for row in rows if row.stats.count or any(row.stats.sum)]
                 if len(rows) > limits.QUERY_ROWS_MAX:
                     raise too_many_rows(limits.QUERY_ROWS_MAX)
-            # Customers may read this result, so it names only the loads that have usage of this account.
+            # The account may read this result, so it names only the loads that have the account's usage.
             names = {part.part.name for part, own_rows in found if any(row.stats.count for row in own_rows)}
             return TotalsResult(
                 rows=rows,
@@ -156,7 +156,7 @@ class AccountTotals:
         return plan
 
     def plan_slot(self, query: BoundQuery, account: int) -> AccountSums:
-        """Do what `plan` does, for one metric slot without its parts."""
+        """Like `plan`, but for one metric slot alone, without the metric's parts."""
         request, slot = query.request, query.slot
         metric, plan = query.metric, query.plan
         selection, group_by = query.selection, query.group_by
@@ -236,8 +236,8 @@ class AccountTotals:
         if stats is None or not stats.count:
             return
         if tuple(exact) != (start, end):
-            # The bucket is only a part of the period, which happens to have no other events. The cell's alert
-            # flags refer to the whole period, so they are dropped.
+            # The bucket is shorter than the period, which happens to have no events outside it. The cell's
+            # alert flags refer to the whole period, so they are dropped.
             stats = msgspec.structs.replace(stats, alert_flags=0)
         cells.add(bucket, (), stats)
 
@@ -252,7 +252,7 @@ class AccountTotals:
     ) -> dict[int, list[int]] | None:
         """Add the day cells of all buckets in one call, and return each bucket's days with incomplete cells.
 
-        Return None without reading if the buckets are few or long: merging each one separately is faster
+        If the buckets are few or long, read nothing and return None: reading each bucket separately is faster
         then.
         """
         if len(plan) < _SERIES_MIN:

@@ -40,7 +40,7 @@ from tallymark_store.queries.stepped_reads import Answer_co, SteppedRead
 IntArray = npt.NDArray[np.int64]
 
 NO_DAYS: Final[IntArray] = np.zeros(0, np.int64)
-_MANY_COMBINATIONS: Final = 2_000  # above this, only the combinations of the queried days are resolved
+_MANY_COMBINATIONS: Final = 2_000  # if there are more, only those of the queried days are resolved
 _BATCH_CELLS: Final = 65_536  # cells processed at a time
 _SHORTEST_DAY_NS: Final = 20 * 3_600 * 10**9  # no time zone transition shortens a day by more
 
@@ -165,8 +165,8 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         is_exact = tuple(request.buckets[0]) == self._fold.schemas.period_of(slot, max(start, 0))
         self._ranked = []
         for account, stats in top_period(self._fold, slot, start, request.top):
-            # The bucket is only a part of the period, which happens to have no other events. The cell's alert
-            # flags refer to the whole period, so they are dropped.
+            # The bucket is shorter than the period, which happens to have no events outside it. The cell's
+            # alert flags refer to the whole period, so they are dropped.
             shown = stats if is_exact else msgspec.structs.replace(stats, alert_flags=0)
             self._ranked.append(Row(shown, account_id=account))
 
@@ -246,7 +246,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
             skipped=self._incomplete_days,
             skipped_count=len(self._incomplete_days),
         )
-        # By combination; metrics without dimensions all use the same one.
+        # The group number of each combination; all metrics without dimensions have the same combination.
         groups = np.zeros(fold.dimensions.combo_count, np.int64)
         for slot in slots:
             self._set_groups(groups, slot, int(starts[0]), int(ends[-1]))
@@ -275,7 +275,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
             return
         # Skip filtered combinations: adding their values to the scan's tables would let them pass the filter.
         indexes = np.flatnonzero(own)
-        # Resolving the combinations of all time would pause the fold too long.
+        # Resolving every combination that ever occurred would pause the fold for too long.
         if len(indexes) > _MANY_COMBINATIONS:
             indexes = np.intersect1d(indexes, self._combinations(slot.number, first, end))
         columns = [C_CODES + dimension for dimension in self._query.group_by]

@@ -55,7 +55,7 @@ class QueryBinder:
         self.source = source
         self.archive = archive
         self.uniques_max = uniques_max
-        # A cache by slot, with the schemas' `changes` as its version.
+        # By slot: the value of `schemas.changes` when the entry was cached, and the metric.
         self._metrics: dict[int, tuple[int, ScanMetric]] = {}
 
     def slot(self, code: str) -> int:
@@ -70,7 +70,7 @@ class QueryBinder:
         return slot
 
     def metric(self, slot: int) -> ScanMetric:
-        """Return the description of a metric slot that scans use."""
+        """Return the `ScanMetric` that describes a metric slot to scans."""
         schemas = self.fold.schemas
         known = self._metrics.get(slot)
         if known is not None and known[0] == schemas.changes:
@@ -218,7 +218,7 @@ class QueryBinder:
 
 
 def filters_of_part(schemas: SchemaTable, slot: int, filters: Sequence[Filter]) -> list[Filter]:
-    """Adapt a metric's filters to one of its parts, which may get newly declared values a moment later."""
+    """Adapt a metric's filters to one of its parts, omitting values that the part hasn't declared yet."""
     found = []
     known = dict(
         zip((one.key for one in schemas.record(slot).schema.filters), schemas.declared(slot), strict=True)

@@ -1,6 +1,6 @@
 """Filters and sorts the accounts of a feature for one page of the list of customers (ADR 57).
 
-It processes slices of `layouts.AccountRow`.
+It processes `layouts.AccountRow` rows, a limited number at a time.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class IncompleteRow(NamedTuple):
 
     at: int
     account: int
-    terms: Terms | None  # set for an idle account: all idle accounts with these terms have the same figures
+    terms: Terms | None  # only for an account without usage: all such accounts with equal terms have equal rows
 
 
 class CustomerSelection:
@@ -195,12 +195,12 @@ class CustomerSelection:
         del self._first[self._call.limit + 1 :]
 
     def first_positions(self) -> list[Position]:
-        """Return the sorted positions of the page so far, plus one more if there is a next page."""
+        """Return the sort positions of the page's accounts so far, plus one more if there is a next page."""
         self._trim()
         return self._first
 
     def row_of(self, position: Position, now_ns: int) -> CustomerRow:
-        """Return the row at a position."""
+        """Return the result row of the account at a sort position."""
         account = position[-1]
         refused = self._refused.get(account, _NO_REFUSAL)
         return CustomerRow(CustomerPosition(*position), self._plan_of(account, now_ns), *refused)

@@ -1,4 +1,4 @@
-"""Reads an account's daily cost of a feature, from day cells and the feature's rates.
+"""Reads what an account's events drew on a feature each day, from day cells and the feature's rates.
 
 The days are those of each metric's time zone. Loads count, and voids are subtracted. Cells don't always
 determine the exact cost, so a result says whether it is exact.
@@ -54,7 +54,7 @@ class _Slot(NamedTuple):
 
 
 class DailyCosts:
-    """Reads the daily costs of one feature.
+    """Reads the daily costs of one feature: the amounts that events drew on it.
 
     An object serves until the partition's metrics or features change.
 
@@ -147,7 +147,7 @@ class DailyCosts:
     def _rows(
         self, slot: _Slot, merged: Ints, dimensions: list[int]
     ) -> Iterator[tuple[Sequence[GroupValue], int, int]]:
-        """Yield the group, the day's start and the sum or count of each row."""
+        """Yield each merged cell's dimension values, the start of its day, and its sum or event count."""
         merged = merged[merged[:, Merged.COMBINATION] >= 0]
         columns = merged[:, Merged.DAY : Merged.HI + 1].T.tolist()
         days, counts, lows, highs = columns
@@ -182,7 +182,7 @@ class DailyCosts:
         return not any(day_ns < change_ns and day_ns in merged[:, Merged.DAY] for change_ns, day_ns in days)
 
     def _hides_values(self, slot: _Slot, draw: Draw, values: dict[str, GroupValue], per: str | None) -> bool:
-        """Return whether a cell of undeclared values mixes values that `per` or the rates distinguish."""
+        """Return whether a cell of undeclared values mixes values that `per` or the rates must tell apart."""
         if per is not None and values[per].kind == _UNDECLARED:
             return True
         if draw.by is None or values[draw.by].kind != _UNDECLARED:

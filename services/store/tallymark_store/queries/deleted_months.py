@@ -1,7 +1,7 @@
 """Refuses reads that need cells or raw events which retention has deleted (ADR 52).
 
-A read is judged by its plan, not by its range: a period that ends after the horizon is answered, wherever it
-begins. So is a range from before the partition's first event, because its plan is empty.
+A read's bucket plan decides, not its range: a period that ends after the horizon is answered, wherever it
+begins. A range before the partition's first event is answered too, because its plan is empty.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _EDGES: Final = ((BucketPlan.HEAD_START, BucketPlan.HEAD_END), (BucketPlan.TAIL_
 
 
 def periods_kept_ns(fold: Fold, slot: int) -> int:
-    """Return the time by which all of a metric's deleted periods had ended; 0 if none is deleted."""
+    """Return a time such that the metric's periods that end by then are deleted; 0 if none is deleted."""
     return fold.rules.horizons.periods_ns(fold.schemas.record(slot).schema)
 
 

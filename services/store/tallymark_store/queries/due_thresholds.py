@@ -1,4 +1,4 @@
-"""Determines which totals of a time-weighted metric have reached a threshold, and when the next will.
+"""Determines which totals of a time-weighted metric have reached a threshold, and when to check again.
 
 Pure.
 """
@@ -20,7 +20,7 @@ TOTAL_MAX: Final = 2**126 - 1  # the largest total that the core compares with t
 class Due(NamedTuple):
     """The result of checking all accounts in one billing period."""
 
-    totals: dict[int, int]  # by account, for those that reached a new threshold; rounded down
+    totals: dict[int, int]  # by account: the total, rounded down, if it has reached a new threshold
     next_ns: int  # no threshold is reached before this time, unless a level changes
 
 

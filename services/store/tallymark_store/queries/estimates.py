@@ -32,12 +32,12 @@ from tallymark_store.queries.account_slices import Accounts
 _REACH_NS: Final = 16 * DAY_NS  # all days that count for the pace start within this time before now
 _BALANCE: Final = struct.Struct(f"{layouts.Balance.WORDS}q")
 _MONTH: Final = struct.Struct("<16xq16s16s")  # the end, `included` and `over` of a row of `tables.MONTH`
-# An account's recent costs are cached if they take more cells than this, as with thousands of dimension
-# values.
+# An account's recent costs are cached if computing them reads more cells than this, as with thousands of
+# dimension values.
 _CELLS_MAX: Final = 512
 _CACHED_NS: Final = 10 * SECOND_NS
 _CELLS_PER_CALL: Final = 20_000  # about a millisecond on the event loop
-_CACHED_MAX: Final = 4_096  # accounts in the cache
+_CACHED_MAX: Final = 4_096  # the most accounts in the cache
 _DATES_PER_CALL: Final = 16  # run-out dates that Python computes in one call of `rows`
 _DATE_OF_STEADY_PLANS: Final = 1  # a value of `AccountRow.DATE_BASIS`, as in the core
 
@@ -71,7 +71,7 @@ class Estimator:
             OutputBuffer(layouts.RecentCosts.WORDS),
             OutputBuffer(layouts.Forecast.WORDS),
         )
-        # By account: the expiry time, and its recent costs.
+        # By account: when the cache entry expires, and the account's recent costs.
         self._cached: dict[int, tuple[int, bytes]] = {}
 
     @staticmethod
@@ -90,7 +90,7 @@ class Estimator:
         return groups_between(self._partition.fold.state.spilled, slots, accounts, [days])
 
     def day_end(self, now_ns: int) -> int:
-        """Return when the current day of one of the feature's metrics next ends, which changes the pace."""
+        """Return the earliest end of the current day among the feature's metrics. The pace changes then."""
         slots = self.sources[:, layouts.CostSource.DRAW].tolist()
         return min(
             (self._partition.fold.schemas.day_of(slot, now_ns)[1] for slot in slots), default=TIME_END_NS
@@ -191,7 +191,7 @@ class Estimator:
         cost, days, runs_out_ns, has_run_out, wanted, allowed, _, _ = self._forecast.words
         if not days:
             return None
-        # Without a grant no take is allowed, so no limit stops this usage.
+        # Without a grant the account can't take, so its usage is only metered and no limit stops it.
         is_only_metered = over and not in_force
         more = wanted if is_only_metered else allowed
         return PaceEstimate(

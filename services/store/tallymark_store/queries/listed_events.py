@@ -1,6 +1,6 @@
 """Prepares raw events for listing.
 
-Events of parts get the code of the metric they count for, and events removed by corrections are omitted.
+An event of a part gets the code of the part's main metric, and events removed by corrections are omitted.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from tallymark_store.queries.scan.value_pages import ValuesScan
 from tallymark_store.queries.stepped_reads import SteppedRead
 
 _PAGE_EVENTS: Final = 100_000
-# Below the size of an archive's row group, so a row group becomes a page without a copy.
+# Less than the rows of an archive's row group, so that a row group becomes a page without being copied.
 _PAGE_VALUES: Final = 60_000
 _PAGE_BYTES: Final = 64 * 1024 * 1024
 _UNIQUES_MAX: Final = 8 << 20
@@ -24,7 +24,7 @@ _UNIQUES_MAX: Final = 8 << 20
 class Window(NamedTuple):
     """Selects a metric's events by account, event time and offset."""
 
-    account: int | None  # None: of all accounts
+    account: int | None  # None: all accounts
     times: tuple[int, int]  # half-open
     offsets: tuple[int, int]  # half-open
 

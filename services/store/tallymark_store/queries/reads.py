@@ -82,9 +82,9 @@ from tallymark_store.queries.totals_with_parts import CountedTotals
 
 IntArray = npt.NDArray[np.int64]
 
-# Alert records searched for one page, to bound the time on the event loop.
+# The most alert records searched for one page, to bound the time on the event loop.
 ALERTS_SCANNED_MAX: Final = 1 << 20
-# The same for records in files, which are verified and copied first.
+# The same limit for alert records in files, which must be verified and copied first.
 FILED_ALERTS_SCANNED_MAX: Final = 1 << 16
 
 
@@ -134,7 +134,7 @@ class Reads:
         self._amounts = TimeWeightedTotals(self._binder, self._accounts)
 
     def sharing(self) -> tuple[Reads, SharedScans]:
-        """Return a `Reads` whose single-account queries use common scans, and those scans."""
+        """Return a `Reads` whose single-account queries pool their scans, and the `SharedScans` that runs them."""
         shared, uniques_max = SharedScans(self._binder), self._binder.uniques_max
         reads = Reads(self._fold, self._source, uniques_max=uniques_max, archive=self._archive, shared=shared)
         return reads, shared
@@ -255,7 +255,7 @@ class Reads:
             self._binder, query, incomplete_days=incomplete_days, joins=joins, cell_parts=cell_parts
         )
 
-    # ------------------------------------------------------------ the rest
+    # ------------------------------------------------------------ running totals, events and alerts
 
     def realtime(self, request: StoreRealtime, now_ns: int) -> RealtimeResult:
         """Return the running total of a billing period, scanning raw events if necessary.
@@ -443,7 +443,7 @@ class Reads:
         )
 
     def plan_refused(self, request: StoreEvents, since_ns: int) -> SteppedRead[EventsResult]:
-        """Plan a count of refused events.
+        """Plan a count of duplicates, conflicts and rejected events.
 
         `since_ns` is the append time of the last record that was dropped from the log.
 

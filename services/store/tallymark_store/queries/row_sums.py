@@ -1,4 +1,4 @@
-"""Sums the totals of several accounts, from the rows that scans and cells produce."""
+"""Sums the totals of several accounts, given as scan rows (`layouts.ScanRow`)."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def rows_of_cells(cells: IntArray, buckets: IntArray) -> IntArray:
         Cell.LAST_OFFSET,
         Cell.LO,
     ]
-    rows[:, ScanRow.COUNT :] = cells[:, columns]  # a set's cell has its number of members in `LO`
+    rows[:, ScanRow.COUNT :] = cells[:, columns]  # a COUNT_UNIQUE cell has its number of distinct values in `LO`
     return rows
 
 
@@ -88,7 +88,7 @@ class Sums:
     def _totals(
         self, rows: IntArray, firsts: IntArray, counts: list[int], sums: list[int], uniques: list[int]
     ) -> list[int]:
-        """Return the sum of the accounts' totals for each run of rows that starts at `firsts`."""
+        """Return the sum of the accounts' totals for each range of rows. `firsts` are the ranges' starts."""
         match self._agg_type:
             case AggType.COUNT:
                 return counts
@@ -112,7 +112,7 @@ def _values_at(values: IntArray, firsts: IntArray) -> list[int]:
 
 
 def _sums_at(low: npt.NDArray[np.uint64], high: IntArray, firsts: IntArray) -> list[int]:
-    """Return the sums of 128-bit numbers, one for each run of rows that begins at `firsts`."""
+    """Return the sum of 128-bit numbers for each range of rows. `firsts` are the ranges' starts."""
     parts = [
         np.add.reduceat(part, firsts).tolist() for part in (low & 0xFFFFFFFF, low >> np.uint64(32), high)
     ]

@@ -56,13 +56,13 @@ class SharedScans:
         self._binder = binder
         self._fold = fold = binder.fold
         self._skipped, self._erased, self._rules = fold.corrections.excluded, fold.erased, fold.rules
-        self._queries: dict[object, BoundQuery] = {}  # this and the next field are keyed by scan
+        self._queries: dict[object, BoundQuery] = {}  # by scan key, like the next field
         self._parts: defaultdict[object, list[ScanPortion]] = defaultdict(list)
-        self._counts: Counter[object] = Counter()  # how often an account has made the same query
+        self._counts: Counter[object] = Counter()  # how often each account has made each query
 
     @property
     def is_current(self) -> bool:
-        """Whether more queries can join: corrections, erasures and the log's rules haven't changed."""
+        """Whether more queries can be added: corrections, erasures and the log's rules are unchanged."""
         fold = self._fold
         return (
             fold.corrections.excluded is self._skipped
@@ -147,7 +147,7 @@ def _may_be_dropped(query: BoundQuery, intervals: Sequence[Interval]) -> bool:
 
 
 def _covering(spans: IntArray) -> list[Interval]:
-    """Return the sorted, disjoint intervals that some spans cover."""
+    """Return the union of the spans' time ranges, as sorted, disjoint intervals."""
     spans = spans[spans[:, ScanSpan.START].argsort()]
     starts, ends = spans[:, ScanSpan.START], np.maximum.accumulate(spans[:, ScanSpan.END])
     is_first = np.append(True, starts[1:] > ends[:-1])

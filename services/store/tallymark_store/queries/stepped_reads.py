@@ -43,7 +43,7 @@ class GrowingTotals(msgspec.Struct):
     last_offset: int = -1
     unique: int | None = None
     alert_flags: int = 0
-    moment: int | None = None  # only for a time-weighted metric
+    moment: int | None = None  # sum of value times event time; only for a time-weighted metric
 
     def add(self, other: Stats) -> None:
         """Add the statistics of more events.
@@ -145,7 +145,7 @@ class RowsScan(Scan, Protocol):
 
     @property
     def tables(self) -> DimensionTables:
-        """The tables of groups that rows refer to."""
+        """The tables that map the rows' group numbers to dimension values."""
         ...
 
 
@@ -226,7 +226,7 @@ class AccountSums:
         *,
         is_single: bool = False,
     ) -> None:
-        """Keep the sources of the totals.
+        """Keep the cells and the scan from which the totals are built.
 
         Args:
             aggregation: the metric's aggregation.

@@ -38,7 +38,7 @@ Objects = npt.NDArray[np.object_]
 
 _ROWS_AT_ONCE: Final = 8_192  # numpy holds the GIL while it works on arrays of Python integers
 _COMPONENT: Final = ScanRow.UNIQUES  # this unused column holds the index of a row's component
-# The fields of `Changes` in a row: each one's first column, and its number of words.
+# For each field of `Changes`: its first column in a scan row, and its number of 64-bit words.
 _SUMS: Final = (ScanRow.COUNT, 1), (ScanRow.LO, 2), (ScanRow.MOMENT, 3)
 
 
@@ -52,7 +52,7 @@ class AccountsTotals(NamedTuple):
     groups: IntArray
     events: Objects
     sums: Objects
-    amounts: Objects  # this field and the next ones are those of `Held`
+    amounts: Objects  # this field and the following ones have the same meaning as in `Held`
     amounts_ns: Objects
     dividends: Objects
     length_ns: int
@@ -113,7 +113,7 @@ class AllChanges:
 
         tables = [wanted(read.rows, number, read.group) for number, read in enumerate(reads)]
         for number, level in enumerate(levels):
-            # The first piece is the level cells minus all changes that were read.
+            # The timeline's first piece equals the level cells minus all changes that were read.
             rows = tables[number]
             first = np.concatenate([wanted(level.rows, number, level.groups.__getitem__), _negated(rows)])
             first[:, [ScanRow.BUCKET, ScanRow.LAST_TIME]] = 0
@@ -124,7 +124,7 @@ class AllChanges:
 
     @property
     def last_ns(self) -> int:
-        """The time of the latest change; 0 where there is none."""
+        """The time of the latest level change, or 0 if there is none."""
         return int(self._rows[:, ScanRow.LAST_TIME].max(initial=0))
 
     def by_account(self) -> Iterator[AccountsTotals]:
@@ -178,7 +178,7 @@ class AllChanges:
         )
 
     def together(self) -> GroupTotals:
-        """Return the sums of all accounts. Raises InvalidRequestError where there are too many rows."""
+        """Return the sums of all accounts. Raises InvalidRequestError if there are too many rows."""
         rows, totals = self._rows, GroupTotals()
         ends = np.full(len(rows), TIME_END_NS, np.int64)
         accounts = rows[:, ScanRow.ACCOUNT].view(np.uint64)
@@ -331,7 +331,7 @@ def _row(changes: AllChanges, found: AccountsTotals, index: int) -> Row:
 
 
 def _starts_run(keys: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
-    """Return which rows of sorted keys differ from the row before."""
+    """Return a mask of the rows whose key differs from the previous row's. `keys` must be sorted."""
     found = np.ones(len(keys), np.bool_)
     found[1:] = (keys[1:] != keys[:-1]).any(axis=1)
     return found
@@ -347,7 +347,7 @@ def _summed(rows: IntArray, keys: IntArray) -> tuple[IntArray, tuple[Objects, Ob
 
 
 def _wide_sums(words: IntArray, firsts: IntArray) -> Objects:
-    """Sum signed multi-word integers, lowest word first, over each run of rows that starts at `firsts`."""
+    """Sum signed multi-word integers, lowest word first, over the row ranges that start at `firsts`."""
     if len(firsts) == len(words):  # nothing to add up
         found: Objects = words[:, -1].astype(object)
         for column in words.T[-2::-1]:

@@ -60,7 +60,7 @@ from tallymark_store.queries.stepped_reads import SteppedRead
 from tallymark_store.wal import DamagedError
 
 _YEAR_NS: Final = 367 * DAY_S * SECOND_NS  # the longest finite billing period
-_STEPS_MAX: Final = 20 * limits.QUERY_ROWS_MAX  # limit on pieces times groups in one query
+_STEPS_MAX: Final = 20 * limits.QUERY_ROWS_MAX  # the limit for timeline pieces multiplied by groups, per query
 
 
 class _IncompleteLevelsError(Exception):
@@ -70,8 +70,8 @@ class _IncompleteLevelsError(Exception):
 class Component(NamedTuple):
     """One component of a time-weighted total: the metric's own changes, or those of one part."""
 
-    # Has a bucket for each piece of the timeline. With `is_backward`, the first bucket is empty, and further
-    # buckets cover the time after the last piece.
+    # The query has a bucket for each piece of the timeline. With `is_backward`, the first bucket is empty,
+    # and further buckets cover the time after the last piece.
     query: BoundQuery
     spans: Sequence[int]  # alternating starts and ends of the times in which its levels count
     part: Part | None
@@ -115,7 +115,7 @@ def components_of(
         and all(has_levels(fold, own) for own, _ in components)
         and not 0 < request.buckets[0][0] <= fold.changes_from_ns
     )
-    # With daily periods, day cells are as few as period cells, and can be read in one call.
+    # With daily periods there are no more day cells than period cells, and one call reads all day cells.
     by_period = (
         not request.filters and not request.group_by and record.schema.period_type is not PeriodType.DAY
     )
@@ -252,7 +252,7 @@ class TimeWeightedTotals:
                 if component.is_backward:
                     changes = _with_first_piece(timeline, changes, level)
                 alone.add(timeline, changes, component.spans, ends_ns, 1)
-                if part is not None and alone:  # customers may see only the loads that have their own usage
+                if part is not None and alone:  # an account sees only the loads that have its usage
                     names.add(part.name)
                 if request.by_part:
                     rows += [_of_part(row, part, uid) for row in alone.rows()]
@@ -291,7 +291,7 @@ class TimeWeightedTotals:
         return {group: by_piece[0] for group, by_piece in _by_group(rows).items()}
 
     def _alert_flags(self, request: StoreTotals, account: int, slot: int) -> dict[int, int]:
-        """Return by bucket the thresholds that were reached, for the buckets that are billing periods."""
+        """Return the flags of the reached thresholds, for each bucket that is a billing period."""
         schemas, flags = self._fold.schemas, {}
         if schemas.record(slot).schema.thresholds and not request.filters and not request.group_by:
             months = self._fold.billings.months_of(account)

@@ -1,4 +1,4 @@
-"""Computes the totals of a metric with parts: its own events, plus each part while that part counts.
+"""Computes the totals of a metric with parts: its own events, plus each part for the times it counts.
 
 Every part is a metric itself, so it is read like any other metric, at the same offset. A voided event may
 have been the minimum, the maximum or the latest event, so a total from which events are subtracted reports
@@ -34,7 +34,7 @@ class CountedTotals:
 
     def __init__(self, rules: LogRules) -> None:
         self._added = GrowingTotals(rules)
-        self._count = 0  # this and the next field sum what is subtracted
+        self._count = 0  # this field and the next sum up the subtracted events
         self._total = 0
 
     def add(self, stats: Stats, *, subtracts: bool) -> None:

@@ -78,8 +78,8 @@ class ArchiveFiles:
         self._found_before = report.count
         # By metric uid: retention may have dropped events before this time.
         self._cutoffs: dict[int, int] = {}
-        # By metric uid: how many of those events are in the log but not in the archive, at the compared
-        # offsets.
+        # By metric uid: the number of such expired events that are in the log but not in the archive, at the
+        # compared offsets.
         self._gone: Counter[int] = Counter()
         self._redactor = Redactor(NOBODY, {})
         names = disk.list()
@@ -114,7 +114,7 @@ class ArchiveFiles:
 
     @property
     def is_sound(self) -> bool:
-        """Whether there has been no finding about this archive."""
+        """Whether the verification has had no finding about this archive so far."""
         return self._report.count == self._found_before
 
     def _find(self, name: str, sentence: str, *, expected: object = "", found: object = "") -> None:

@@ -75,7 +75,7 @@ class StoreDirectory:
         self.prefix = prefix
         self.window_ns = dedup_window_ns if cluster is None else cluster.dedup_window_ns
         self._replica_ids: dict[int, str] = {}  # replica ids by partition, from the file REPLICAS
-        self._has_refused = False  # whether startup would refuse any replica
+        self._has_refused = False  # whether startup would refuse to serve any replica
 
     def verify(self) -> None:
         """Verify the folder.

@@ -14,7 +14,7 @@ from tallymark_runtime.disk import ByteArray, BytesLike, Disk, File, FileMissing
 
 
 class _Frozen:
-    """A file of the real disk that drops all writes."""
+    """A file of the real disk. Writes to it are ignored."""
 
     def __init__(self, file: File) -> None:
         self._file = file
@@ -51,11 +51,11 @@ class OverlayDisk:
     def __init__(self, base: Disk) -> None:
         self._base = base
         self._memory = MemoryDisk()
-        self._names: dict[str, str] = {name: name for name in base.list()}  # by visible name, the real name
+        self._names: dict[str, str] = {name: name for name in base.list()}  # maps visible to real names
         self._inner: dict[str, OverlayDisk] = {}
 
     def at(self, folder: str) -> OverlayDisk:
-        """Return the port for a folder inside this one."""
+        """Return the overlay of a subfolder."""
         if folder not in self._inner:
             self._inner[folder] = OverlayDisk(self._base.at(folder))
         return self._inner[folder]

@@ -41,21 +41,21 @@ class CheckedStore(NamedTuple):
     window_ns: int  # the dedup window
     scratch: Scratch | None
     replica_ids: Mapping[int, str]  # by partition
-    numbers: Sequence[int]  # of all partitions
+    numbers: Sequence[int]  # the numbers of all partitions
 
 
 class PartitionCheck:
     """Checks one partition's checkpoint and archive, and recounts its totals; see `directory`."""
 
     def __init__(self, store: CheckedStore, wal: Wal, found: Recovery, number: int) -> None:
-        self.is_refused = False  # whether startup would refuse the replica
+        self.is_refused = False  # whether startup would refuse to serve the replica
         self._store = store
         self._report = store.report
         self._wal = wal
         self._number = number
         self._scratch = store.scratch
         self._is_damaged = found.is_damaged(number)
-        self._corrupt_blocks = 0  # counts only immutable files, which a backup's copy can replace
+        self._corrupt_blocks = 0  # in immutable files only, which can be replaced from a backup
         self._disk = store.disk
         self._checkpoints = f"{store.prefix}checkpoints/{folder(number)}"
         self._archive = f"{store.prefix}archive/{folder(number)}"
@@ -259,7 +259,7 @@ class PartitionCheck:
         return True
 
     def _recounted(self, running: Partition | None) -> Partition | None:
-        """Fold the whole log and return the state, comparing it with the checkpoint at that one's offset."""
+        """Fold the whole log and return the state. At the checkpoint's offset, compare the two states."""
         partition = self._partition()
         end = partition.index.log_end
         stop = end if running is None else min(running.applied, end)

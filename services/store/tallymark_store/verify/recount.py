@@ -55,7 +55,7 @@ MEMBER: Final = np.dtype(
         ("offset", "<i8"), ("removed", "<i8"),
     ]
 )  # fmt: skip
-_MERGE_FROM: Final = 1 << 16  # the minimum number of pending rows to merge
+_MERGE_FROM: Final = 1 << 16  # pending rows are merged only once there are at least this many
 _GOLDEN: Final = np.uint64(0x9E3779B97F4A7C15)
 
 
@@ -97,7 +97,7 @@ class PeriodTotals:
         self._slots = {int(uid): slot for slot, uid in enumerate(schemas.uids[: schemas.count].tolist())}
         self._totals: list[npt.NDArray[Any]] = []
         self._members: list[npt.NDArray[Any]] = []
-        # For amounts over time: by slot, account and period, the sum of value times time.
+        # For time-weighted metrics: by slot, account and period, the sum of value times event time.
         self._moments: Counter[tuple[int, int, int]] = Counter()
         self.unknown: set[int] = set()  # uids of metrics that are not among the schemas
 
@@ -174,7 +174,7 @@ class PeriodTotals:
         self._merge_pending()
 
     def _merge_pending(self) -> None:
-        """Merge the pending rows once they are as many as the merged rows."""
+        """Merge the pending rows once there are as many of them as rows that are already merged."""
         for parts, merge in ((self._totals, self._merged), (self._members, self._newest)):
             waiting = sum(len(part) for part in parts[1:])
             if len(parts) > 1 and waiting >= max(len(parts[0]), _MERGE_FROM):
@@ -217,7 +217,7 @@ class PeriodTotals:
         return offsets, times, ~is_early, bounded
 
     def _latest(self, times: Ints, offsets: Ints, is_first: npt.NDArray[np.bool_]) -> Ints:
-        """Return the row of the latest event of each group of adjacent rows."""
+        """Return the row of the latest event in each range of rows. `is_first` marks the ranges' starts."""
         order = np.lexsort((*self._in_order(times, offsets), is_first.cumsum()))
         found: Ints = order[np.append(np.flatnonzero(is_first)[1:], len(times)) - 1]
         return found
@@ -240,7 +240,7 @@ class PeriodTotals:
         return merged
 
     def _newest(self, members: npt.NDArray[Any]) -> npt.NDArray[Any]:
-        """Return the latest operation for each member of each set."""
+        """Return the latest operation (add or remove) for each value of each set."""
         if not len(members):
             return members
         keys = self._in_order(members["time"], members["offset"])
@@ -324,9 +324,9 @@ def without_deleted(totals: npt.NDArray[Any], fold: Fold) -> npt.NDArray[Any]:
 
 
 def dropped_of_kept(dropped: Sequence[Dropped], fold: Fold) -> list[Dropped]:
-    """Return the manifest's dropped events, adjusted for periods whose totals retention has deleted.
+    """Return the manifest's `Dropped` entries, adjusted for periods whose totals retention has deleted.
 
-    No total misses the events of those periods, so the affected counts become upper bounds.
+    The events of those periods aren't missing from any total, so the affected counts become upper bounds.
     """
     start_ns = fold.rules.horizons.start_ns
     return [
@@ -389,7 +389,7 @@ def period_cell_count(fold: Fold) -> int:
 
 def _are_of_periods(cells: Ints) -> npt.NDArray[np.bool_]:
     found: npt.NDArray[np.bool_] = (cells[:, Cell.KEY] >> 32) & 0xFFFFFFFF == c.PERIOD
-    # Leave out accounts' billing months and level cells, which only a complete log can verify.
+    # Omit the cells of accounts' billing months and the level cells: only a complete log can verify them.
     found &= (cells[:, Cell.START] > OWN_MONTH // 2) & (cells[:, Cell.START] != LEVEL_START)
     return found
 
@@ -475,7 +475,7 @@ def _groups(rows: npt.NDArray[Any], names: tuple[str, ...]) -> npt.NDArray[np.bo
 
 
 def _members_of(table: pa.Table, uid: int) -> tuple[Ints, Ints]:
-    """Return the two words under which the fold stores each row's value in a set."""
+    """Return the two 64-bit words that represent each row's value in a COUNT_UNIQUE set of the fold."""
     plain = table.column("value").fill_null(0).to_numpy()
     lo, hi = plain.copy(), np.zeros(len(plain), np.int64)
     texts = table.column("value_text")

@@ -71,7 +71,7 @@ class Scratch:
 
 
 class _Counted:
-    """A recounted partition, with the parts of a store that spilling needs."""
+    """A recounted partition, with the store components that spilling needs."""
 
     def __init__(self, partition: Partition, scratch: Scratch) -> None:
         self.partition = partition

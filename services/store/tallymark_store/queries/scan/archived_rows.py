@@ -104,15 +104,15 @@ class Columns(NamedTuple):
 
 
 def _column(values: npt.NDArray[Any]) -> tuple[npt.NDArray[Any], int]:
-    """Return a column and the step from row to row: 0 if one entry stands for all rows."""
+    """Return a column and its stride from row to row: 1, or 0 if one entry stands for all rows."""
     return values, int(len(values) > 1)
 
 
 class Wanted(NamedTuple):
     """The archived events that a query asks for."""
 
-    uid: int | None  # None: of all metrics
-    account: int | None  # None: of all accounts
+    uid: int | None  # None: all metrics
+    account: int | None  # None: all accounts
     starts: IntArray  # the starts of sorted, disjoint intervals of event time
     ends: IntArray  # their exclusive ends
     first: int  # the offsets are [first, last)
@@ -147,7 +147,7 @@ class ArchivedEvents(Protocol):
 
     @property
     def found(self) -> Sequence[tuple[int, EventRecord]]:
-        """The events that the last `advance` found, each after the size of its properties, id and text."""
+        """The events of the last `advance`, as (size of the properties, id and text value; event)."""
         ...
 
     def advance(self) -> bool:
@@ -190,7 +190,7 @@ class Archived(Protocol):
 
 
 def usable(archived: Archived | None, log_start: int) -> Archived | None:
-    """Return the archive, if there is no gap between it and a log that begins at `log_start`; else None."""
+    """Return the archive if it reaches a log that begins at `log_start` without a gap; else None."""
     if archived is None or not archived.start_offset <= log_start <= archived.end_offset:
         return None
     return archived

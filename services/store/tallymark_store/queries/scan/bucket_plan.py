@@ -21,14 +21,14 @@ Interval = tuple[int, int, int]
 
 
 def columns_of(rows: Sequence[tuple[int, ...]], width: int) -> Ints:
-    """Return the columns of rows of numbers, each contiguous. Raises OverflowError."""
+    """Transpose rows of numbers into contiguous columns. Raises OverflowError."""
     numbers = np.fromiter(itertools.chain.from_iterable(rows), np.int64, len(rows) * width)
     return np.ascontiguousarray(numbers.reshape(len(rows), width).T)
 
 
 def are_timed_in(low: Ints, high: Ints, starts: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
     """Return which inclusive ranges [low, high] overlap any sorted, disjoint interval [start, end)."""
-    # A range overlaps an interval if more intervals start by its end than have ended by its start.
+    # A range overlaps an interval if more intervals start at or before `high` than end at or before `low`.
     return starts.searchsorted(high, side="right") > ends.searchsorted(low, side="right")
 
 

@@ -65,7 +65,7 @@ def as_members(events: list[EventRecord]) -> list[EventRecord]:
 
 
 def check_log(erased: Erased, account: int | None, first_offset: int) -> None:
-    """Refuse a scan by a dimension without declared values, if the log from an offset on has erased events.
+    """Refuse a scan by a free dimension if the log has erased events at or after `first_offset`.
 
     Raises:
         UnavailableError: the log still has dimension values that were erased from the cells, so results from

@@ -231,7 +231,7 @@ class EventsScan:
 
 
 def have_id(event_ids: Sequence[bytes], data: ByteArray, described: IntArray) -> npt.NDArray[np.bool_]:
-    """Return for each event whether it has one of some ids. Without ids, every event does."""
+    """Return for each event whether its id is in `event_ids`. If `event_ids` is empty, all events match."""
     found = np.full(len(described), not event_ids)
     for event_id in event_ids:
         found |= are_equal_to(

@@ -1,4 +1,4 @@
-"""Lists the newest events in a partition's log, including refused events, as a live view for people.
+"""Lists the newest events in a partition's log, accepted or not, as a live view for people.
 
 The scan runs backwards, one window of offsets per step. It doesn't read the archive, and stops after
 `limits.LATEST_REACH` offsets.
@@ -31,7 +31,7 @@ from tallymark_store.queries.scan.record_source import (
     rows_between,
 )
 
-_WINDOW: Final = 2_048  # offsets read in one step
+_WINDOW: Final = 2_048  # the number of offsets read in one step
 _HIDDEN_MAX: Final = 20_000  # the scan gives up after decoding this many events that aren't listed
 
 
@@ -66,7 +66,7 @@ class LatestScan:
         self.done = False
 
     def step(self, _events_max: int = RUN_EVENTS) -> bool:
-        """Read the next earlier window; return whether the scan is done. Raises DamagedError."""
+        """Read the preceding range of offsets; return whether the scan is done. Raises DamagedError."""
         if self.done:
             return True
         lowest = max(self._first, self._source.log_start)
@@ -83,7 +83,7 @@ class LatestScan:
     def _newest_of(
         self, data: ByteArray, records: IntArray, first: int, count: int, segment: int
     ) -> list[EventRecord]:
-        """Return up to `count` of the newest events that some records have within the window."""
+        """Return up to `count` of the records' newest unread events, at offsets from `first` on."""
         account = self._request.account_id
         choice = core.structures["event_filter"](
             account=account or 0,
@@ -131,7 +131,7 @@ class LatestScan:
 
 
 def _readable(data: ByteArray, fields: list[int]) -> list[int]:
-    """Return an event's `EventParts` with malformed fields cleared. A refused event may have such fields."""
+    """Return an event's `EventParts` with malformed fields cleared. Only unaccepted events have any."""
     if fields[EventParts.VERDICT] == Reason.ACCEPTED:
         return fields
     for start, end, read in (

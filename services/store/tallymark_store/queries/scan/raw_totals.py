@@ -58,10 +58,10 @@ from tallymark_store.queries.scan.scanned_metric import DimensionTables, ScanMet
 
 IntArray = npt.NDArray[np.int64]
 
-RUN_EVENTS: Final = 1_000_000  # events for each step of `run`
-UNIQUES_MAX: Final = 3 << 20  # values in memory at a time; 48 bytes each
+RUN_EVENTS: Final = 1_000_000  # the events scanned per step of `run`
+UNIQUES_MAX: Final = 3 << 20  # the most distinct values in memory at a time; 48 bytes each
 ROWS_MAX: Final = 16 << 20  # row limit of a scan over all accounts; 96 bytes each
-# Rough costs of reading the archive, in units of one log event. They limit the work of a step.
+# Rough costs of reading the archive, as multiples of the cost of one log event. They limit a step's work.
 _ADVANCE_EVENTS: Final = 20_000  # for opening a file, or setting up a row group
 _DECODING_COST: Final = 4  # for each archived event
 _PASSES_MAX: Final = 4_096
@@ -70,7 +70,7 @@ METRIC_INDEXES: Final = 65_536  # the number of values that a payload's 16-bit m
 
 
 def rows_of_intervals(rows: RecordRows, starts: IntArray, ends: IntArray) -> RecordRows:
-    """Return the rows that may hold an event timed in one of the sorted, disjoint intervals [start, end)."""
+    """Return the log index entries whose event times overlap a sorted, disjoint interval [start, end)."""
     return rows.take(are_timed_in(rows.min_time_ns, rows.max_time_ns, starts, ends))
 
 
@@ -210,7 +210,7 @@ class TotalsScan:
 
     @property
     def tables(self) -> DimensionTables:
-        """Return the tables of groups that rows refer to."""
+        """The tables that map the rows' group numbers to dimension values."""
         return self._tables
 
     @property

@@ -29,7 +29,7 @@ ByteArray = npt.NDArray[np.uint8]
 IntArray = npt.NDArray[np.int64]
 
 TAIL_SEGMENT = 2**62  # a pseudo-segment, for records that aren't written to their file yet
-RUN_BYTES_MAX = 64 * 1024 * 1024  # verified and scanned at a time
+RUN_BYTES_MAX = 64 * 1024 * 1024  # the most bytes that are verified and scanned at a time
 
 
 class RecordRows(NamedTuple):
@@ -41,7 +41,7 @@ class RecordRows(NamedTuple):
     segment: IntArray
     body: IntArray  # position of the body (see `wal.format`) in its segment
     length: IntArray  # length of the body
-    # This and the next column bound its event times, inclusive; a missing time counts as `append_ns`.
+    # This column and the next bound the record's event times, inclusive; no time counts as `append_ns`.
     min_time_ns: IntArray
     max_time_ns: IntArray
 
@@ -56,7 +56,7 @@ _NO_BYTES = np.empty(0, np.uint8)
 
 
 class Pinned(NamedTuple):
-    """Rows whose bytes can be read from any thread at any later time."""
+    """Index entries whose records can be read from any thread at any later time."""
 
     rows: RecordRows
     tail: ByteArray  # the bodies of rows in TAIL_SEGMENT
@@ -80,7 +80,7 @@ class RecordSource(Protocol):
         ...
 
     def pin(self, rows: RecordRows) -> Pinned:
-        """Keep a result of `rows` readable at any later time. Call it in the same event loop iteration."""
+        """Keep the records that `rows` returned readable. Call it in the same event loop iteration as `rows`."""
         ...
 
     def segment(self, number: int) -> ByteArray:
@@ -98,7 +98,7 @@ def rows_between(source: RecordSource, first: int, last: int) -> RecordRows:
 
 
 class RecordCursor:
-    """Reads records in runs, each of one segment, and verifies every record."""
+    """Reads and verifies records, in runs of consecutive records from one segment."""
 
     def __init__(self, source: RecordSource, rows: RecordRows) -> None:
         rows, tail = source.pin(rows)
@@ -206,7 +206,7 @@ class WalSource:
         return RecordRows(base_offset, count, append_ns, segment, body, length, min_time_ns, max_time_ns)
 
     def pin(self, rows: RecordRows) -> Pinned:
-        """Copy the bodies that aren't on disk yet."""
+        """Keep records readable, by copying the bodies of those that aren't on disk yet."""
         synced = self._wal.synced_end
 
         def is_waiting(number: int) -> bool:

@@ -1,4 +1,4 @@
-"""Counts refused events by verdict.
+"""Counts the events that weren't accepted, by verdict.
 
 A record keeps all events of its payload, each with a verdict, so duplicates, conflicts and rejected events
 remain until that part of the log is dropped. The archive contains only accepted events.
@@ -27,7 +27,7 @@ _VERDICTS: Final = 256  # a verdict is a byte
 
 
 class RefusedScan:
-    """Counts refused events, in the records that were committed when it was made."""
+    """Counts the events that weren't accepted, in the records that were committed when the scan was made."""
 
     def __init__(
         self, source: RecordSource, *, account: int, code: str, start_ns: int, end_ns: int, applied: int
@@ -50,7 +50,7 @@ class RefusedScan:
         return not self.done and self._cursor.may_wait
 
     def step(self, events_max: int = RUN_EVENTS) -> bool:
-        """Look at about `events_max` further events; return whether it is done.
+        """Scan about `events_max` further events; return whether the scan is done.
 
         Raises:
             DamagedError: a record is damaged.

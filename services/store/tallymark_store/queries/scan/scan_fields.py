@@ -27,4 +27,4 @@ CODE_MISSING = 0
 CODE_OTHER = 1
 CODE_VALUES = 2
 
-UNRESOLVED = -2  # in a memo: the property set's group isn't known yet
+UNRESOLVED = -2  # in the cache of each property set's group: not looked up yet

@@ -24,7 +24,7 @@ from tallymark_store.queries.scan import scan_fields
 IntArray = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]
 
-# Free space for the new dimension values of one property set, which a scan needs to make progress.
+# A scan can only proceed with this much free space, for the new dimension values of one property set.
 _SPARE_BYTES: Final = limits.DIMENSIONS_MAX * limits.PROPERTY_VALUE_BYTES_MAX
 
 
@@ -37,7 +37,7 @@ class ScanDimension(NamedTuple):
 
 
 class ScanMetric(NamedTuple):
-    """The description of one metric, as identified by its uid, that a scan needs."""
+    """What a scan needs to know about one metric. A code that is created again is another metric."""
 
     code: str
     uid: int
@@ -68,7 +68,7 @@ class ScanMetric(NamedTuple):
 
 
 GroupKey = tuple[tuple[int, str], ...]
-"""A group: (kind, value) per grouped dimension; kinds as in `messages.GroupValue`."""
+"""One group of a GROUP BY: a (kind, value) for each grouped dimension, as in `messages.GroupValue`."""
 
 
 class DimensionTables:

@@ -1,4 +1,4 @@
-"""Reads the numbers of raw events as columns, page by page and in any order.
+"""Reads the numeric fields of raw events as columns, page by page and in any order.
 
 No Python runs for each event.
 """
@@ -41,7 +41,7 @@ class Values(NamedTuple):
 
 
 class _Choice:
-    """A dimension, and the values of it that the caller distinguishes."""
+    """A dimension, and those of its values that the caller distinguishes."""
 
     def __init__(self, key: str, values: Sequence[str]) -> None:
         encoded = [value.encode() for value in values]
@@ -63,7 +63,7 @@ class _Choice:
 
 
 class _LoggedEvents(EventsScan):
-    """Hands the `EventParts` of the log's events to a function, and leaves the archive to its caller."""
+    """Passes the `EventParts` of the log's events to a callback. The caller reads the archive itself."""
 
     def __init__(
         self, take: Callable[[ByteArray, IntArray], None], source: RecordSource, **named: Any
