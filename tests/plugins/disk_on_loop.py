@@ -36,7 +36,7 @@ ALLOWED: Final = (
     # The log has outrun the thread that prepares its segments, or a record is larger than a segment.
     "tallymark_store.wal.segments:SegmentStore.take",
     # No reader may open a damaged file again.
-    "tallymark_store.archive.local_files:LocalFiles.drop",
+    "tallymark_store.archive.local_files:LocalFiles.discard_damaged_copy",
 )
 """Functions as `module:qualified name`, or the beginnings of such names, with all that they call."""
 

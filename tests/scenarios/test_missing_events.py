@@ -138,7 +138,7 @@ async def test_what_came_after_a_backup_is_sent_again(tmp_path: Path) -> None:
         await send(client, 250)
         await correct(node, client, tmp_path)
         expected = await answers(client)
-        await node._store.archiver.take_all()
+        await node._store.archiver.archive_all()
     await command("restore", str(target), "--data-dir", str(tmp_path / "new"))
     for path, own in {
         "'old'": f"'{old}'",

@@ -265,7 +265,7 @@ async def test_a_billing_moves_no_usage_that_is_sealed_or_would_be_at_once(tmp_p
 
 @pytest.mark.ci
 async def test_the_bills_of_many_anchors_share_their_scans(tmp_path, monkeypatch):
-    rng, scans, scan = random.Random(1), [], AccountTotals._scan
+    rng, scans, scan = random.Random(1), [], AccountTotals._prepare_scan
     anchors = {account: at(1, rng.randint(2, 4)) + rng.randrange(86_400) * SECOND for account in range(1, 13)}
     async with site(tmp_path, "2027-04-10") as (_, client):
         await define(client)
@@ -287,7 +287,9 @@ async def test_the_bills_of_many_anchors_share_their_scans(tmp_path, monkeypatch
         await client.ingest(events)
         for account in anchors:
             await client.void(account, "calls", id="voided")
-        monkeypatch.setattr(AccountTotals, "_scan", lambda *given: scans.append(scan(*given)) or scans[-1])
+        monkeypatch.setattr(
+            AccountTotals, "_prepare_scan", lambda *given: scans.append(scan(*given)) or scans[-1]
+        )
         for _ in ("open", "closed"):
             assert expected == {
                 (bill.account_id, index, model): total

@@ -262,7 +262,7 @@ async def test_a_backup_restores_a_partition_whose_whole_log_was_dropped(tmp_pat
                     for i in range(1_000)
                 ]
             )
-            await node._store.archiver.take_all()
+            await node._store.archiver.archive_all()
             await node._store.checkpointer.take()
             if any(index.log_start == index.log_end > 0 for index in indexes):
                 break
@@ -348,7 +348,7 @@ async def test_a_backup_begins_again_when_an_archive_file_was_merged_away(tmp_pa
         archives = node._store.archiver.archives
         while 0 not in archives or not archives[0].manifest.files:
             await asyncio.sleep(0.01)  # until the archive is open and knows that the events are committed
-            await node._store.archiver.take_all()
+            await node._store.archiver.archive_all()
         archive = archives[0]
         kept = node._store.backups
         plan = await kept.begin(StoreBackup(0))
@@ -368,7 +368,7 @@ async def with_a_short_log(node: dev.Node, client: AsyncClient) -> None:
     partitions = node._store.store.partitions.values()
     for turn in range(100):
         await send(client, turn * 500, 500, filler="x" * 1_000)
-        await node._store.archiver.take_all()
+        await node._store.archiver.archive_all()
         await node._store.checkpointer.take()
         if all(partition.index.log_start > 0 for partition in partitions):
             return

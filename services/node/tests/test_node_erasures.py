@@ -146,7 +146,7 @@ async def fill(node: dev.Node, client: AsyncClient, rounds: int = 8) -> int:
         assert (await client.ingest(events)).n_stored == len(events)
         await client.query(None, "calls", DAYS)  # has the events folded
         if node._store.archiver is not None and number < rounds - 1:
-            await node._store.archiver.take_all()
+            await node._store.archiver.archive_all()
             await node._store.checkpointer.take()
     await client.void(NAME, "calls", id="private-id-1", reason="a private reason")
     await client.void(NAME, "calls", id="private-id-4", reason="another private reason")
@@ -472,7 +472,7 @@ async def test_a_file_of_several_row_groups_is_blanked(
         for account in ("ann", NAME, "bob"):
             await client.ingest(events_of(account, 0, 25_000))
         await client.query(None, "calls", DAYS)
-        await node._store.archiver.take_all()
+        await node._store.archiver.archive_all()
         file = only_file(tmp_path)
         assert pq.ParquetFile(file).num_row_groups == 3
         before = pq.ParquetFile(file).read().to_pylist()
@@ -502,7 +502,7 @@ async def test_words_of_dropped_events_go_too(tmp_path: Path, monkeypatch: pytes
             [Event(1, "brief", properties={"a": "private"}), Event(2, "kept", properties={"a": "b"})]
         )
         await client.query(None, "kept", DAYS)  # has the events folded
-        await node._store.archiver.take_all()
+        await node._store.archiver.archive_all()
         assert node._store.archiver.counters.events_dropped == 1
         assert any("archive" in name for name in found_in(tmp_path))
         assert (await client.accounts.erase(1, wait=60)).is_finished

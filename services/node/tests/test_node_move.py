@@ -385,7 +385,7 @@ async def test_events_of_both_sides_of_a_move_are_counted_again_in_their_order(t
         server, january = ("--server", site.node.address), (account, "level", "--period", "2025-01")
         assert "they are the same" in await command(*server, "recount", *january)
         await command(*server, "statement", "create", *january, "--output", statement)
-        await site.node._store.archiver.take_all()
+        await site.node._store.archiver.archive_all()
     await command("statement", "verify", statement, "--archive", site.data / "store" / "archive")
 
 

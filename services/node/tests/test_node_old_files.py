@@ -48,7 +48,7 @@ async def fill(node, client, backups):
     while not store.partitions[0].index.log_start:
         store.wal.leave_segment()
         await client.ingest(Event("acme", "calls", 10))
-        await node._store.archiver.take_all()
+        await node._store.archiver.archive_all()
         await node._store.checkpointer.take()
     coordinator = RemoteCoordinator(node.store_address, rng=random.Random(1))
     try:

@@ -64,7 +64,7 @@ async def wait_uploaded(node: dev.Node) -> int:
     assert archiver is not None
     assert archiver.uploader is not None
     for _ in range(3_000):
-        await archiver.take_all()
+        await archiver.archive_all()
         if not archiver.uploader.waiting_bytes and not archiver.files.cache.bytes:
             listed = [file for archive in archiver.archives.values() for file in archive.manifest.files]
             return sum(file.is_remote for file in listed)
@@ -150,7 +150,7 @@ async def test_events_are_counted_while_the_remote_storage_is_away(
         while not node._store.archiver.uploader.waiting_bytes:
             await send(client, sent, 50)
             sent += 50
-            await node._store.archiver.take_all()
+            await node._store.archiver.archive_all()
         assert (await client.query(1, "sum", current_month())).value.count == sum(
             i % 7 == 1 for i in range(sent)
         )

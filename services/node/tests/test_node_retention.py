@@ -129,7 +129,7 @@ async def live(folder: Path) -> None:
                 await client.set_level("acme", "storage", 10 + number)
         await client.advance_clock(to=at(2028, 5, 10))
         await client.close_bills("2028-04")
-        await site.node._store.archiver.take_all()
+        await site.node._store.archiver.archive_all()
 
 
 @pytest.fixture(scope="module")
@@ -443,7 +443,7 @@ async def test_the_data_is_gone_and_the_horizons_outlast_restarts_backups_and_ch
     business: Path, tmp_path: Path, site: Site
 ) -> None:
     await site.client.ingest([Event(account, "signups", 1) for account in ACCOUNTS])
-    await site.node._store.archiver.take_all()
+    await site.node._store.archiver.archive_all()
     await site.node._store.checkpointer.take()
     with pytest.raises(InvalidRequestError, match="retain_months"):
         await site.client.page_of_events("globex", at(2027, 3), at(2027, 4), metric_code="calls")

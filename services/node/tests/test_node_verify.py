@@ -82,7 +82,7 @@ async def counts(client: AsyncClient) -> list[int]:
 async def keep(node: dev.Node, client: AsyncClient) -> None:
     """Fold all events, and write them to the archive and to a checkpoint."""
     await counts(client)  # a query waits for the fold
-    await node._store.archiver.take_all()
+    await node._store.archiver.archive_all()
     await node._store.checkpointer.take()
 
 
@@ -116,12 +116,12 @@ async def test_the_advice_of_verify_mends_a_directory(tmp_path: Path) -> None:
     cases = [
         (whole, "store/REPLICAS", advice.REPLICAS, ""),
         (whole, "store/checkpoints/wal-start", advice.WAL_START, ""),
-        (whole, f"{checkpoints}/state-*", advice.counted_again(0), checkpoints),
-        (whole, f"{checkpoints}/ids-*", advice.counted_again(0), checkpoints),
-        (whole, f"{archive}/events-*", advice.archived_again(0), archive),
+        (whole, f"{checkpoints}/state-*", advice.for_rebuildable_checkpoint(0), checkpoints),
+        (whole, f"{checkpoints}/ids-*", advice.for_rebuildable_checkpoint(0), checkpoints),
+        (whole, f"{archive}/events-*", advice.for_rebuildable_archive(0), archive),
         (short, "store/checkpoints/wal-start", advice.WAL_START, ""),
-        (short, f"{archive}/events-*", advice.archive_file_lost(0), archive),
-        (short, f"{archive}/MANIFEST.json", advice.archive_lost(0), archive),
+        (short, f"{archive}/events-*", advice.for_lost_archive_file(0), archive),
+        (short, f"{archive}/MANIFEST.json", advice.for_lost_archive(0), archive),
     ]
     for number, (source, pattern, sentence, moved) in enumerate(cases):
         folder = tmp_path / f"case-{number}"

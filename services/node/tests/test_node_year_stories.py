@@ -57,7 +57,7 @@ class Business(Site):
 
     async def reopen(self) -> None:
         """Restart from a checkpoint, with the raw events in the archive."""
-        await self.node._store.archiver.take_all()
+        await self.node._store.archiver.archive_all()
         await self.node._store.checkpointer.take()
         await self.restart(self.data)
 
@@ -371,7 +371,7 @@ async def pruned(tmp_path):
         preview = await client.corrections.preview("calls", month(2027, 1), account="acme", factor=2)
         await client.corrections.apply(preview, "double")
         await client.void("acme", "calls", id="month 3")
-        await shop.node._store.archiver.take_all()
+        await shop.node._store.archiver.archive_all()
         await client.advance_clock(to=at(2028, 5, 10))
         await use(range(4, 18))
         for number in range(1, 17):

@@ -410,7 +410,7 @@ def _divide_memory(spilling: Spilling, id_budget: IdBudget, archiving: Archiving
     spilling.use_budgets(memory_budget.cells_of(size_bytes) or 0, memory_budget.alerts_of(size_bytes) or 0)
     id_budget.limit_bytes = memory_budget.ids_of(size_bytes)
     if archiving.archiver is not None:
-        archiving.archiver.reader_memory.use_budget(memory_budget.footers_of(size_bytes))
+        archiving.archiver.reader_memory.set_budget(memory_budget.footers_of(size_bytes))
 
 
 def _make_lease(config: StoreConfig, ports: Ports) -> LeaseKeeper:

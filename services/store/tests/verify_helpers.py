@@ -121,7 +121,7 @@ class Directory:
 
     async def archived(self) -> None:
         assert self.archiver is not None
-        await self.archiver.take_all()
+        await self.archiver.archive_all()
 
     def recycle(self) -> None:
         """Drop the log that checkpoints and archive cover."""

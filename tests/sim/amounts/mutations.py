@@ -42,12 +42,12 @@ def _add_voided_changes() -> list[Patch]:
 
 
 def _wait_for_an_event() -> list[Patch]:
-    original = threshold_watch.due_totals
+    original = threshold_watch.check_thresholds
 
     def due_totals(*args: Any, **terms: Any) -> Any:
         return original(*args, **terms)._replace(next_ns=TIME_END_NS)
 
-    return [(threshold_watch, "due_totals", due_totals)]
+    return [(threshold_watch, "check_thresholds", due_totals)]
 
 
 ALL = [

@@ -64,7 +64,7 @@ def _take_old_segments_for_dropped() -> list[Patch]:
 
 
 def _leave_old_objects_in_the_bucket() -> list[Patch]:
-    return [(Uploader, "is_tidy", lambda *_: True), (Uploader, "_tidy", _always)]
+    return [(Uploader, "has_no_stray_objects", lambda *_: True), (Uploader, "_remove_unlisted", _always)]
 
 
 def _blank_declared_values() -> list[Patch]:

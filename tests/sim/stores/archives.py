@@ -16,10 +16,10 @@ import pyarrow.parquet as pq
 from tallymark_protocol.chunks.layout import TIME_ABSENT
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import manifest as manifests
-from tallymark_store.archive.incoming_archive import is_sound
+from tallymark_store.archive.incoming_archive import matches_checksum
 from tallymark_store.archive.manifest import ArchiveError, Manifest
 from tallymark_store.archive.parquet_files import open_file
-from tallymark_store.archive.remote_storage import objects_of
+from tallymark_store.archive.remote_storage import remote_folder
 from tallymark_store.partition.folder import folder
 from tallymark_store.queries.scan.archived_files import ArchiveFile, Dropped
 
@@ -65,8 +65,8 @@ def check_archive(
     found: list[tuple[int, int, str, int, str]] = []
     for file in manifest.files:
         if file.is_remote:
-            _check_remote(process, objects_of(number, manifest.copy_id), file, where)
-        elif not is_sound(disk, file.name, file):
+            _check_remote(process, remote_folder(number, manifest.copy_id), file, where)
+        elif not matches_checksum(disk, file.name, file):
             raise SimulationError(f"{where}: {file.name} is not what the manifest lists")
         table = _opened(process, disk, number, manifest, file).read(list(_COLUMNS), use_threads=False)
         rows = list(zip(*(table.column(name).to_pylist() for name in _COLUMNS), strict=True))
@@ -117,7 +117,7 @@ def _opened(
 ) -> pq.ParquetFile:
     if not file.is_remote:
         return open_file(disk, file.name)
-    data = process.remote.objects[f"{objects_of(number, manifest.copy_id)}/{file.object_name}"]
+    data = process.remote.objects[f"{remote_folder(number, manifest.copy_id)}/{file.object_name}"]
     return pq.ParquetFile(pa.BufferReader(data))
 
 

@@ -505,17 +505,17 @@ def merge_doubles_a_range() -> list[Patch]:
     recycle=True,
 )
 def install_without_archived_files() -> list[Patch]:
-    owned = incoming_archive.owned
+    owned = incoming_archive.adopt_manifest
 
     def fewer(manifest: Any, copy_id: str, offset: int, files: Any) -> Any:
         return owned(manifest, copy_id, offset, files[1:])
 
-    return [(incoming_archive, "owned", fewer)]
+    return [(incoming_archive, "adopt_manifest", fewer)]
 
 
 @_mutation("raw events are dropped that nobody writes down", "kill", "power", recycle=True, retains=True)
 def drop_without_writing_down() -> list[Patch]:
-    return [(manifests, "added", lambda before, more: tuple(before))]
+    return [(manifests, "merge_dropped", lambda before, more: tuple(before))]
 
 
 @_mutation(
@@ -530,7 +530,7 @@ def use_one_remote_folder() -> list[Patch]:
     def shared(partition: int, copy_id: str) -> str:
         return f"p-{partition:04d}"
 
-    return [(module, "objects_of", shared) for module in (uploader, local_files, archives)]
+    return [(module, "remote_folder", shared) for module in (uploader, local_files, archives)]
 
 
 # ---------------------------------------------------------------- totals

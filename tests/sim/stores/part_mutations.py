@@ -14,7 +14,7 @@ from tallymark_store.engine import control_records
 from tallymark_store.fold import snapshots
 from tallymark_store.fold.metrics import parts as fold_parts
 from tallymark_store.queries import account_totals, reads
-from tallymark_store.queries.totals_with_parts import CountedTotals
+from tallymark_store.queries.totals_with_parts import NetTotals
 
 from ..mutation import Mutation, Patch
 from .simulation import Options
@@ -49,12 +49,12 @@ def _forget_ended_parts() -> list[Patch]:
 
 
 def _add_what_is_subtracted() -> list[Patch]:
-    original = CountedTotals.add
+    original = NetTotals.add
 
-    def add(self: CountedTotals, stats: Any, *, subtracts: bool) -> None:
+    def add(self: NetTotals, stats: Any, *, subtracts: bool) -> None:
         original(self, stats, subtracts=False)
 
-    return [(CountedTotals, "add", add)]
+    return [(NetTotals, "add", add)]
 
 
 def _lose_parts_in_checkpoints() -> list[Patch]:

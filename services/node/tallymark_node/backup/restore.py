@@ -158,7 +158,7 @@ class Restorer:
             from tallymark_store.archive import manifest as manifests
 
             lacks = manifests.Lacks(part.raw_start, part.archive_problem)
-            manifests.write_lacks(disk.at("archive").at(folder(number)), lacks)
+            manifests.write_lacks_file(disk.at("archive").at(folder(number)), lacks)
         if part.digest:
             self._check_digest(disk, wal, part)
         wal.sync_all()

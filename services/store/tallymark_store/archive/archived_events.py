@@ -15,7 +15,7 @@ from tallymark_protocol.values.identifiers import decode_event_id, encode_event_
 from tallymark_store.archive.reader import OpenedFiles, RowGroups
 from tallymark_store.queries.scan.archived_rows import IntArray, Wanted
 from tallymark_store.queries.scan.equal_bytes import are_equal_to
-from tallymark_store.queries.scan.event_pages import text_value
+from tallymark_store.queries.scan.event_pages import decode_text_value
 
 HITS: Final = 1_024  # matching rows decoded per step
 
@@ -62,25 +62,27 @@ class EventsCursor:
         """Do one bounded step of work. Return False when the listing is complete."""
         self.found = []
         if self._file is not None and self._groups:
-            self._select(self._file)
+            self._select_next_rows(self._file)
         elif self._file is not None and len(self._hits):
-            self._make(self._file)
+            self._decode_next_rows(self._file)
         elif self._next_file < len(self._files) and self._left > 0:
             self._file = self._files.open(self._next_file)
             self._next_file += 1
             lows = self._file.index.offset_low
-            self._groups = sorted(self._file.index.groups(*self._wanted), key=lambda group: -lows[group])
+            self._groups = sorted(
+                self._file.index.matching_row_groups(*self._wanted), key=lambda group: -lows[group]
+            )
         else:
             self._file = None
         return self._file is not None
 
-    def _select(self, file: RowGroups) -> None:
+    def _select_next_rows(self, file: RowGroups) -> None:
         """Select the matching rows of the next row group."""
         group = self._groups.pop()
         columns = file.columns(group, (), has_uids=self._wanted.uid is not None)
         found = np.empty((columns.rows, 2), np.int64)
         count = core.select_archived(columns.native(_NO_OFFSETS), self._choice, self._wanted.last, found)
-        found = self._with_id(file, group, found[:count]) if self._event_ids and count else found[:count]
+        found = self._filter_by_id(file, group, found[:count]) if self._event_ids and count else found[:count]
         if len(found):
             earlier = len(self._hits)
             hits = np.empty((earlier + len(found), 3), np.int64)
@@ -92,10 +94,10 @@ class EventsCursor:
         if not self._groups:
             self._left -= len(self._hits)
 
-    def _with_id(self, file: RowGroups, group: int, found: IntArray) -> IntArray:
+    def _filter_by_id(self, file: RowGroups, group: int, found: IntArray) -> IntArray:
         """Narrow a row group's selected rows to those that have one of the requested event ids."""
         decoded, rows = file.decoded(group, ("id", "id_kind")), found[:, 1]
-        kinds, ids = decoded.of_rows("id_kind", rows), decoded.texts["id"]
+        kinds, ids = decoded.values_at("id_kind", rows), decoded.texts["id"]
         starts, ends = ids.bounds.take(rows, axis=0, mode="clip").T
         is_wanted = np.zeros(len(rows), np.bool_)
         for event_id in self._event_ids:
@@ -103,45 +105,45 @@ class EventsCursor:
             is_wanted |= (kinds == event_id[0]) & are_equal_to(text, ids.data, starts, ends)
         return found[is_wanted]
 
-    def _make(self, file: RowGroups) -> None:
+    def _decode_next_rows(self, file: RowGroups) -> None:
         """Decode the next selected rows to events."""
         hits, self._hits = self._hits[:HITS], self._hits[HITS:]
         groups = hits[:, 2]
         for group in set(groups.tolist()):
-            self.found += _events(file, group, hits[groups == group, 1])
+            self.found += _decode_events(file, group, hits[groups == group, 1])
         self.found.sort(key=lambda found: found[1].offset)
 
 
-def _events(file: RowGroups, group: int, rows: IntArray) -> list[tuple[int, EventRecord]]:
+def _decode_events(file: RowGroups, group: int, rows: IntArray) -> list[tuple[int, EventRecord]]:
     """Decode rows of a row group to events, each with the size of its properties, id and text value."""
     # Later steps and the next page may need this group again.
     decoded = file.decoded(group, _EVENT_COLUMNS, keeps=True)
     texts = decoded.texts
-    accounts = decoded.of_rows("account", rows).view(np.uint64).tolist()
-    numbers = [decoded.of_rows(name, rows).tolist() for name in _NUMBERS]
+    accounts = decoded.values_at("account", rows).view(np.uint64).tolist()
+    numbers = [decoded.values_at(name, rows).tolist() for name in _NUMBERS]
     codes: dict[int, str] = {}
     sets: dict[tuple[int, int], tuple[int, dict[str, str]]] = {}
     events = []
     # An event from before a move carries the partition that first stored it, not the file's partition.
-    partitions = decoded.of_rows("partition", rows).tolist()
+    partitions = decoded.values_at("partition", rows).tolist()
     for row, account, partition, *fields in zip(rows.tolist(), accounts, partitions, *numbers, strict=True):
         metric, time_ns, append_ns, value, value_kind, operation, id_kind, declared, other, offset = fields
         if metric not in codes:
             codes[metric] = texts["metric"].at(metric).decode()
         if (declared, other) not in sets:
-            encoded = _joined(texts["dimensions"].at(declared), texts["properties"].at(other))
+            encoded = _merge_property_sets(texts["dimensions"].at(declared), texts["properties"].at(other))
             sets[declared, other] = len(encoded), parse_properties(encoded)
         size, properties = sets[declared, other]
         event_id = None
         if id_kind:
             try:
-                event_id = _ID_OF[id_kind - 1](texts["id"].at(row))
+                event_id = _ID_ENCODERS[id_kind - 1](texts["id"].at(row))
             except (ValueError, IndexError) as error:
-                raise file.damaged(f"an id is malformed: {error}") from error
+                raise file.damage_error(f"an id is malformed: {error}") from error
             size += len(event_id)
         if value_kind:
             text = texts["value_text"].at(row)
-            value, size = text_value(text), size + len(text)
+            value, size = decode_text_value(text), size + len(text)
         event = EventRecord(
             account_id=account,
             metric_code=codes[metric],
@@ -158,16 +160,16 @@ def _events(file: RowGroups, group: int, rows: IntArray) -> list[tuple[int, Even
     return events
 
 
-def _joined(declared: bytes, other: bytes) -> bytes:
+def _merge_property_sets(declared: bytes, other: bytes) -> bytes:
     """Recombine a property set from the columns `dimensions` and `properties`, sorted by key bytes."""
     if not declared or not other:
         return declared or other
-    entries = [*_entries(declared), *_entries(other)]
+    entries = [*_split_property_set(declared), *_split_property_set(other)]
     entries.sort()
     return b"".join(entry for _, entry in entries)
 
 
-def _entries(encoded: bytes) -> list[tuple[bytes, bytes]]:
+def _split_property_set(encoded: bytes) -> list[tuple[bytes, bytes]]:
     entries = []
     at = 0
     while at < len(encoded):
@@ -179,7 +181,7 @@ def _entries(encoded: bytes) -> list[tuple[bytes, bytes]]:
 
 
 # For each of `ID_KINDS`: converts an id's text in the file to its canonical bytes.
-_ID_OF: Final[tuple[Callable[[bytes], bytes], ...]] = (
+_ID_ENCODERS: Final[tuple[Callable[[bytes], bytes], ...]] = (
     lambda text: b"\x01" + text,
     lambda text: b"\x02" + bytes.fromhex(text.decode("ascii")),
     lambda text: b"\x03" + uuid.UUID(text.decode("ascii")).bytes,

@@ -30,7 +30,7 @@ from tallymark_store.archive.reader import ReaderMemory
 from tallymark_store.archive.remote_storage import RemoteStorage
 from tallymark_store.archive.snapshot_archives import SnapshotArchives
 from tallymark_store.archive.threads import StoreClosingError, Threads
-from tallymark_store.archive.uploader import Uploader, has_had_objects
+from tallymark_store.archive.uploader import Uploader, has_uploaded_files
 from tallymark_store.engine.disk_reserve import DiskReserve
 from tallymark_store.engine.poll_interval import PollInterval
 from tallymark_store.engine.ports import Offload
@@ -126,11 +126,11 @@ class Archiver:
             await pace.pause(POLL_S, counters.took_ns.count)
             before = counters.events_archived, counters.merges
             try:
-                await self.take_due()
+                await self.archive_due()
                 idle_polls = idle_polls + 1 if before == (counters.events_archived, counters.merges) else 0
                 if idle_polls == IDLE_POLLS:
                     await self._threads.run(_release_memory)
-            except DiskError:  # `_take` has logged the partition and the error
+            except DiskError:  # `_archive_partitions` has logged the partition and the error
                 counters.failures += 1
                 await asyncio.sleep(RETRY_S)
             except Exception:  # without archiving the log grows forever, so the loop must survive any error
@@ -138,20 +138,20 @@ class Archiver:
                 _log.exception("not everything could be archived")
                 await asyncio.sleep(RETRY_S)
 
-    async def take_due(self) -> None:
+    async def archive_due(self) -> None:
         """Archive the partitions that are due, and merge files.
 
         Raises:
             DiskError: a disk operation failed. Finished slices are kept, and the other partitions were still
                 processed.
         """
-        await self._take(is_forced=False)
+        await self._archive_partitions(is_forced=False)
 
-    async def take_all(self) -> None:
-        """Archive everything that is committed and folded now, due or not. Raises like `take_due`."""
-        await self._take(is_forced=True)
+    async def archive_all(self) -> None:
+        """Archive everything that is committed and folded now, due or not. Raises like `archive_due`."""
+        await self._archive_partitions(is_forced=True)
 
-    async def left_of(self, number: int, offset: int) -> list[str]:
+    async def locations_awaiting_erasure(self, number: int, offset: int) -> list[str]:
         """Name the locations in which the archive may still have data that the erasure at `offset` removes.
 
         If this store has no replica of the partition, any file counts.
@@ -160,7 +160,7 @@ class Archiver:
             DiskError: the disk can't be read.
         """
         archives = self.archives
-        archive = archives.settled(number)
+        archive = archives.stable_archive(number)
         before = None if archive is None else archive.manifest
         names = set(await self._offload(_list_durably, archives.folder(number)))
         due = [] if before is None else [file for file in before.files if file.clean_below <= offset]
@@ -169,7 +169,7 @@ class Archiver:
             locations += ["archive"] if names else []
         elif archives.problem(number):
             locations.append(f"archive, which can't be used: {archives.problem(number)}")
-        elif before is None or archive is not archives.settled(number):
+        elif before is None or archive is not archives.stable_archive(number):
             locations.append("archive")
         else:
             listed = {manifests.NAME, manifests.LACKS, *(file.local_name for file in before.files)}
@@ -177,10 +177,10 @@ class Archiver:
                 locations.append("archive")
         if self.uploader is None:
             if any(file.is_remote for file in due) or await self._offload(
-                has_had_objects, self._disk, number
+                has_uploaded_files, self._disk, number
             ):
                 locations.append("archive's former remote storage: set archive_url again")
-        elif any(file.is_remote for file in due) or not self.uploader.is_tidy(number, before):
+        elif any(file.is_remote for file in due) or not self.uploader.has_no_stray_objects(number, before):
             locations.append(
                 "archive's remote storage"
                 + (f", which is failing: {self.uploader.problem}" if self.uploader.problem else "")
@@ -193,14 +193,14 @@ class Archiver:
         Raises DiskError.
         """
         async with self.archives.lock:
-            archive = self.archives.settled(number)
+            archive = self.archives.stable_archive(number)
             if archive is not None:
                 await archive.publish(archive.manifest)
 
-    async def _take(self, *, is_forced: bool) -> None:
+    async def _archive_partitions(self, *, is_forced: bool) -> None:
         failure: Exception | None = None
         archives = self.archives
-        if not is_forced and self._may_wait():
+        if not is_forced and self._can_yield_to_ingest():
             self._free_bytes = await self._threads.run(self._disk.free_bytes)
         async with archives.lock:
             for number in sorted(archives.keys() | self._store.replicas.keys() | archives.abandoned):
@@ -208,7 +208,7 @@ class Archiver:
                     if number in archives.receiving:
                         continue
                     if number in self._store.replicas:
-                        await self._take_partition(number, is_forced=is_forced)
+                        await self._archive_partition(number, is_forced=is_forced)
                     else:
                         await archives.discard(number)
                 except StoreClosingError:
@@ -221,10 +221,10 @@ class Archiver:
         if failure is not None:
             raise failure
 
-    async def _take_partition(self, number: int, *, is_forced: bool) -> None:
+    async def _archive_partition(self, number: int, *, is_forced: bool) -> None:
         archive = await self.archives.open(number)
-        target = self.archives.target(number)
-        if archive is None or target is None or (not is_forced and self._has_to_wait(archive)):
+        target = self.archives.archivable_end(number)
+        if archive is None or target is None or (not is_forced and self._should_postpone(archive)):
             return
         try:
             if is_forced or self._is_due(archive, target):
@@ -232,13 +232,13 @@ class Archiver:
                 while archive.manifest.end_offset < target:
                     if not await archive.add_slice(target):
                         return
-                    if not is_forced and self._has_to_wait(archive):
+                    if not is_forced and self._should_postpone(archive):
                         break
-            await self._rewrite_file(archive, is_forced=is_forced)
+            await self._rewrite_next_file(archive, is_forced=is_forced)
         except ArchiveError as error:
             await self.archives.handle_damage(number, error)
         else:
-            self.archives.note_readable(number)
+            self.archives.record_read_success(number)
 
     def _is_due(self, archive: PartitionArchive, target: int) -> bool:
         waiting = target - archive.manifest.end_offset
@@ -249,32 +249,34 @@ class Archiver:
         is_old = self._clock.monotonic_ns() - archive.updated_ns >= self._interval_ns
         return waiting > 0 and (is_far_behind or is_old)
 
-    async def _rewrite_file(self, archive: PartitionArchive, *, is_forced: bool) -> None:
+    async def _rewrite_next_file(self, archive: PartitionArchive, *, is_forced: bool) -> None:
         """Do one rewrite: redact a file, drop its expired events, or merge files.
 
         Doing more would hold up the other partitions.
         """
-        archive.update_rules(at_once=is_forced)
-        unredacted = next((file for file in archive.unredacted() if not file.is_remote), None)
-        file = unredacted or archive.retention.next_file(archive.manifest.files, is_remote=False)
+        archive.update_retention_rules(at_once=is_forced)
+        unredacted = next((file for file in archive.unredacted_files() if not file.is_remote), None)
+        file = unredacted or archive.retention.next_file_to_scan(archive.manifest.files, is_remote=False)
         if file is None or not archive.is_current:
             await self._merge_next(archive)
             return
         try:
-            await (archive.sweep(file) if unredacted is None else archive.redact(file))
+            await (archive.drop_expired_events(file) if unredacted is None else archive.redact(file))
         except DiskFullError:
             await self._merge_next(archive)  # a merge may still fit on the disk
             raise
 
     async def _merge_next(self, archive: PartitionArchive) -> None:
-        if self.archives.settled(archive.manifest.partition) is archive:
+        if self.archives.stable_archive(archive.manifest.partition) is archive:
             await archive.merge_next()
 
-    def _has_to_wait(self, archive: PartitionArchive) -> bool:
+    def _should_postpone(self, archive: PartitionArchive) -> bool:
         """Return whether to postpone archiving, because the store is busy and the log has space to grow."""
-        return self._may_wait() and self._lag_bytes(archive) <= min(self._lag_bytes_max, self._free_bytes)
+        return self._can_yield_to_ingest() and self._lag_bytes(archive) <= min(
+            self._lag_bytes_max, self._free_bytes
+        )
 
-    def _may_wait(self) -> bool:
+    def _can_yield_to_ingest(self) -> bool:
         return self._lag_bytes_max > 0 and self._load.is_busy(
             self._clock.monotonic_ns(), self._store.events_folded
         )

@@ -25,7 +25,7 @@ from tallymark_store.partition.folder import folder
 from tallymark_store.replication.effects import Role
 
 
-class _Refusal(NamedTuple):
+class _RefusedArchive(NamedTuple):
     copy_id: str
     why: str
 
@@ -56,7 +56,7 @@ class Archives(Mapping[int, PartitionArchive]):
         self._has_remote = has_remote
         self._report = shared.report
         self._open: dict[int, PartitionArchive] = {}
-        self._refused: dict[int, _Refusal] = {}
+        self._refused: dict[int, _RefusedArchive] = {}
         self._damaged: dict[int, str] = {}  # by partition: the damage that a query found
         self._unreadable: dict[int, str] = {}  # by partition: the file whose last read failed
 
@@ -78,7 +78,7 @@ class Archives(Mapping[int, PartitionArchive]):
         replica = self._store.replicas.get(number)
         return "" if replica is None else replica.copy_id
 
-    def target(self, number: int) -> int | None:
+    def archivable_end(self, number: int) -> int | None:
         """Return the offset up to which a partition can be archived now, or None if it can't be archived."""
         partition, replica = self._store.partitions.get(number), self._store.replicas.get(number)
         if partition is None or partition.error is not None:
@@ -91,26 +91,26 @@ class Archives(Mapping[int, PartitionArchive]):
 
     # ------------------------------------------------------------ lookups
 
-    def current(self, number: int) -> PartitionArchive | None:
+    def current_archive(self, number: int) -> PartitionArchive | None:
         """Return the open archive of this store's current replica, if there is one."""
         archive = self._open.get(number)
         return archive if archive is not None and archive.is_current else None
 
-    def settled(self, number: int) -> PartitionArchive | None:
+    def stable_archive(self, number: int) -> PartitionArchive | None:
         """Return the current archive, unless its manifest is in doubt or a snapshot is replacing it."""
-        archive = self.current(number)
+        archive = self.current_archive(number)
         if archive is None or not archive.is_certain:
             return None
         return None if number in self.receiving or number in self.awaited else archive
 
     def view(self, number: int) -> ArchiveView | None:
         """Return a fixed view of a partition's archive for a query, or None if there is no archive."""
-        archive = self.current(number)
+        archive = self.current_archive(number)
         return None if archive is None else ArchiveView(archive.reader, archive.manifest)
 
     def end_offset(self, number: int) -> int:
         """Return the offset below which the archive durably has all raw events, so the log may be dropped."""
-        archive = self.current(number)
+        archive = self.current_archive(number)
         return 0 if archive is None else archive.manifest.end_offset
 
     def problem(self, number: int) -> str:
@@ -122,7 +122,7 @@ class Archives(Mapping[int, PartitionArchive]):
         refusal = self._refused.get(number)
         return refusal is not None and refusal.copy_id == self.copy_id(number)
 
-    def damaged(self, number: int, why: str, reader: object = None) -> bool:
+    def mark_damaged(self, number: int, why: str, reader: object = None) -> bool:
         """Stop using an archive in which damage was found. The next `open` rebuilds or refuses it.
 
         Return False, and do nothing, if `reader` belongs to an archive that is no longer open.
@@ -161,13 +161,13 @@ class Archives(Mapping[int, PartitionArchive]):
         Raises:
             DiskError: a disk operation failed.
         """
-        if self.target(number) is None or number in self.awaited:
+        if self.archivable_end(number) is None or number in self.awaited:
             return None
         damage = self._damaged.pop(number, None)
         if damage is not None:
             await self.rebuild_or_refuse(number, damage)
             return None
-        archive = self.current(number)
+        archive = self.current_archive(number)
         if archive is None:
             self._open.pop(number, None)
         else:
@@ -180,18 +180,20 @@ class Archives(Mapping[int, PartitionArchive]):
                 return archive
         if self.is_refused(number):
             return None
-        manifest = await self._load(number, self.copy_id(number))
+        manifest = await self._load_manifest(number, self.copy_id(number))
         if manifest is None:
             return None
         disk = self.folder(number)
         fresh = PartitionArchive(manifest, disk, self._shared)
-        await self._shared.threads.run(incoming_archive.clear, disk)  # leftovers of an abandoned snapshot
+        await self._shared.threads.run(
+            incoming_archive.remove_incoming, disk
+        )  # leftovers of an abandoned snapshot
         if not fresh.is_current:
             return None  # the replica was reset during the await
         self._open[number] = fresh
         return fresh
 
-    async def _load(self, number: int, copy_id: str) -> Manifest | None:
+    async def _load_manifest(self, number: int, copy_id: str) -> Manifest | None:
         """Read or create the manifest of a replica's archive. Return None if the archive is unusable."""
         shared, disk = self._shared, self.folder(number)
         try:
@@ -214,7 +216,7 @@ class Archives(Mapping[int, PartitionArchive]):
                 return None
             # An archive without files has no events to lose, but its record of gaps and dropped events must
             # be kept.
-            found = manifests.extended(found, log_start) if found.dropped or found.gaps else None
+            found = manifests.extend_with_gap(found, log_start) if found.dropped or found.gaps else None
         if found is not None and found.end_offset > partition.log_end:
             self.refuse(number, f"it holds more than the log, which ends at offset {partition.log_end}")
             return None
@@ -228,7 +230,7 @@ class Archives(Mapping[int, PartitionArchive]):
 
     async def discard(self, number: int) -> None:
         """Remove a discarded replica's archive and its incoming files. Raises DiskError."""
-        await self._shared.threads.run(_discard, self.folder(number))
+        await self._shared.threads.run(_delete_archive, self.folder(number))
         self._open.pop(number, None)
         self.abandoned.discard(number)
 
@@ -246,7 +248,7 @@ class Archives(Mapping[int, PartitionArchive]):
             raise error.refusal from error
         await self.rebuild_or_refuse(number, str(error))
 
-    def note_readable(self, number: int) -> None:
+    def record_read_success(self, number: int) -> None:
         """Record a successful read, which resets the count of consecutive read failures."""
         self._unreadable.pop(number, None)
 
@@ -268,10 +270,10 @@ class Archives(Mapping[int, PartitionArchive]):
         """Stop using an archive but leave its files, which may be the only copy of their events."""
         self._shared.counters.failures += 1
         self._open.pop(number, None)
-        self._refused[number] = _Refusal(self.copy_id(number), why)
+        self._refused[number] = _RefusedArchive(self.copy_id(number), why)
         self._report(f"partition {number}: its archive is left untouched, and nothing is added to it: {why}")
 
 
-def _discard(disk: Disk) -> None:
-    incoming_archive.clear(disk)
+def _delete_archive(disk: Disk) -> None:
+    incoming_archive.remove_incoming(disk)
     manifests.discard(disk)

@@ -17,19 +17,19 @@ import numpy.typing as npt
 from tallymark_runtime.disk import Disk
 from tallymark_store.archive.lazy_arrow import pa, pq
 from tallymark_store.archive.manifest import ArchiveError, file_name
-from tallymark_store.archive.merge import joined
-from tallymark_store.archive.name_column import AccountTexts
+from tallymark_store.archive.merge import concat_tables
+from tallymark_store.archive.name_column import AccountNameLookup
 from tallymark_store.archive.parquet_files import (
     ROW_GROUP_BYTES,
     ROW_GROUP_ROWS,
     FileWriter,
-    compacted,
+    compact_dictionaries,
     open_file,
 )
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 
-def cut(
+def write_offset_range(
     disk: Disk,
     name: str,
     file: ArchiveFile,
@@ -66,7 +66,7 @@ def cut(
         found: npt.NDArray[np.bool_] = (offsets >= first) & (offsets < offset)
         return found
 
-    made = write_part(disk, file, open_file(disk, name), chosen, new_name, metadata, check)
+    made = write_selected_rows(disk, file, open_file(disk, name), chosen, new_name, metadata, check)
     if made is None:
         return None
     return msgspec.structs.replace(
@@ -74,7 +74,7 @@ def cut(
     )
 
 
-def write_part(
+def write_selected_rows(
     disk: Disk,
     file: ArchiveFile,
     opened: pq.ParquetFile,
@@ -82,36 +82,37 @@ def write_part(
     new_name: str,
     metadata: Mapping[str, str],
     check: Callable[[], None] = lambda: None,
-    accounts: AccountTexts | None = None,
+    accounts: AccountNameLookup | None = None,
     *,
-    change: Callable[[pa.Table], pa.Table] = compacted,
+    change: Callable[[pa.Table], pa.Table] = compact_dictionaries,
 ) -> ArchiveFile | None:
     """Write selected rows of a file to a new file. If none is selected, write no file and return None.
 
-    Raises like `cut`.
+    Raises like `write_offset_range`.
 
     Args:
         disk: the folder.
         file: the source file's manifest entry.
         opened: the source file, opened.
         choose: takes a row group's index and rows, and returns a mask of the rows to keep.
-        new_name: as for `cut`.
-        metadata: as for `cut`.
-        check: as for `cut`.
+        new_name: as for `write_offset_range`.
+        metadata: as for `write_offset_range`.
+        check: as for `write_offset_range`.
         accounts: the names of accounts; None: the new file keeps the source file's names.
         change: transforms the selected rows of each row group before they are written.
     """
-    with PartWriter(disk, file, new_name, metadata, accounts) as writer:
+    with RowCopyWriter(disk, file, new_name, metadata, accounts) as writer:
         for number, group in enumerate(row_groups(opened)):
             check()
             writer.add(change(group.filter(pa.array(choose(number, group)))))
         return writer.finish()
 
 
-class PartWriter:
+class RowCopyWriter:
     """Writes rows from one file to a new file, in full row groups.
 
-    As a context manager, it removes the new file if the block fails. The arguments are those of `write_part`.
+    As a context manager, it removes the new file if the block fails. The arguments are those of
+    `write_selected_rows`.
     """
 
     def __init__(
@@ -120,7 +121,7 @@ class PartWriter:
         file: ArchiveFile,
         new_name: str,
         metadata: Mapping[str, str],
-        accounts: AccountTexts | None = None,
+        accounts: AccountNameLookup | None = None,
     ) -> None:
         self._file = file
         self._begin = partial(FileWriter, disk, new_name, metadata=metadata, accounts=accounts)
@@ -130,7 +131,7 @@ class PartWriter:
         self._rows = 0
         self._low_ns, self._high_ns = 2**63 - 1, -(2**63)
 
-    def __enter__(self) -> PartWriter:
+    def __enter__(self) -> RowCopyWriter:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -147,20 +148,20 @@ class PartWriter:
             max(self._high_ns, int(times.max())),
         )
         self._rows += part.num_rows
-        self._wait(part)
+        self._buffer_rows(part)
         if self._waiting_rows >= ROW_GROUP_ROWS or self._waiting_bytes >= ROW_GROUP_BYTES:
-            table = joined(self._waiting)
+            table = concat_tables(self._waiting)
             self._waiting, self._waiting_rows, self._waiting_bytes = [], 0, 0
-            self._write(table.slice(0, ROW_GROUP_ROWS))
+            self._write_table(table.slice(0, ROW_GROUP_ROWS))
             if table.num_rows > ROW_GROUP_ROWS:
-                self._wait(compacted(table.slice(ROW_GROUP_ROWS)))
+                self._buffer_rows(compact_dictionaries(table.slice(ROW_GROUP_ROWS)))
 
-    def _wait(self, part: pa.Table) -> None:
+    def _buffer_rows(self, part: pa.Table) -> None:
         self._waiting.append(part)
         self._waiting_rows += part.num_rows
         self._waiting_bytes += part.nbytes
 
-    def _write(self, table: pa.Table) -> None:
+    def _write_table(self, table: pa.Table) -> None:
         self._writer = self._writer or self._begin(first=table)
         self._writer.write(table)
 
@@ -170,7 +171,7 @@ class PartWriter:
         Without any row, no file is written and the result is None.
         """
         if self._waiting:
-            self._write(joined(self._waiting))
+            self._write_table(concat_tables(self._waiting))
         if self._writer is None:
             return None
         written = self._writer.close()

@@ -72,25 +72,25 @@ class DecodedGroup:
             ValueError: a column has an invalid value.
         """
         for name in sorted(table.column_names):  # sorting puts `value_kind` before `value_text`
-            array = _whole(table.column(name))
+            array = _as_one_array(table.column(name))
             numbers = _NO_NUMBERS
             if name in _LABELS:
-                numbers = _codes_of(array, name)
+                numbers = _enum_numbers(array, name)
             elif name == "value_text":
-                self.texts[name] = _tagged_texts(array, self.numbers["value_kind"])
+                self.texts[name] = _encode_text_values(array, self.numbers["value_kind"])
             elif name == "id":
-                self.texts[name] = _NO_TEXTS if array.null_count == len(array) else _texts_of(array)
+                self.texts[name] = _NO_TEXTS if array.null_count == len(array) else _to_texts(array)
             elif name == "metric":
-                numbers, self.texts[name] = _filled(array.indices, 0), _texts_of(array.dictionary)
+                numbers, self.texts[name] = _to_numpy(array.indices, 0), _to_texts(array.dictionary)
             elif name in ("dimensions", "properties"):
-                numbers, self.texts[name] = _property_sets(array, name)
+                numbers, self.texts[name] = _encode_property_sets(array, name)
             elif name == "partition":
                 numbers = array.to_numpy()
             else:
-                numbers = _filled(array, 0).view(np.int64)
+                numbers = _to_numpy(array, 0).view(np.int64)
             self.numbers[name] = read_only(numbers)  # set last: other threads then see the column as decoded
 
-    def of_rows(self, name: str, rows: IntArray) -> npt.NDArray[Any]:
+    def values_at(self, name: str, rows: IntArray) -> npt.NDArray[Any]:
         """Return a column's numeric values at the given rows."""
         return self.numbers[name].take(rows, mode="clip")  # "clip" lets a single number stand for all rows
 
@@ -120,7 +120,7 @@ class DecodedGroup:
         )
 
 
-def _whole(column: pa.ChunkedArray) -> pa.Array:
+def _as_one_array(column: pa.ChunkedArray) -> pa.Array:
     """Return a column as one array."""
     if column.num_chunks == 1:
         return column.chunk(0)
@@ -130,7 +130,7 @@ def _whole(column: pa.ChunkedArray) -> pa.Array:
     return found.chunk(0) if isinstance(found, pa.ChunkedArray) else found
 
 
-def _filled(array: pa.Array, absent: int) -> npt.NDArray[Any]:
+def _to_numpy(array: pa.Array, absent: int) -> npt.NDArray[Any]:
     """Convert a numeric Arrow array to numpy, with `absent` in place of NULL."""
     if array.null_count:
         array = array.fill_null(absent)
@@ -138,7 +138,7 @@ def _filled(array: pa.Array, absent: int) -> npt.NDArray[Any]:
     return numbers
 
 
-def _codes_of(array: pa.DictionaryArray, name: str) -> npt.NDArray[np.int8]:
+def _enum_numbers(array: pa.DictionaryArray, name: str) -> npt.NDArray[np.int8]:
     """Translate an enum column's labels to the numbers that the log uses."""
     if array.null_count == len(array):
         return _NO_CODES
@@ -148,10 +148,10 @@ def _codes_of(array: pa.DictionaryArray, name: str) -> npt.NDArray[np.int8]:
         numbers = [*(words.index(word) + base for word in array.dictionary.to_pylist()), 0]
     except ValueError:
         raise ValueError(f"{name} has unknown values") from None
-    return np.array(numbers, np.int8)[_filled(array.indices, -1)] if any(numbers) else _NO_CODES
+    return np.array(numbers, np.int8)[_to_numpy(array.indices, -1)] if any(numbers) else _NO_CODES
 
 
-def _bytes_of(array: pa.Array) -> tuple[ByteArray, npt.NDArray[np.int32]]:
+def _string_buffers(array: pa.Array) -> tuple[ByteArray, npt.NDArray[np.int32]]:
     """Return the bytes of an array of strings, and their ends: string n is at [ends[n], ends[n + 1])."""
     _, ends, data = array.buffers()
     count, offset = len(array), array.offset
@@ -161,18 +161,18 @@ def _bytes_of(array: pa.Array) -> tuple[ByteArray, npt.NDArray[np.int32]]:
     return (_NO_TEXTS.data if data is None else read_only(np.frombuffer(data, np.uint8))), own_ends
 
 
-def _texts_of(array: pa.Array) -> Texts:
-    data, ends = _bytes_of(array)
+def _to_texts(array: pa.Array) -> Texts:
+    data, ends = _string_buffers(array)
     bounds = np.empty((len(array), 2), np.int64)
     bounds[:, 0], bounds[:, 1] = ends[:-1], ends[1:]
     return Texts(data, read_only(bounds))
 
 
-def _tagged_texts(array: pa.Array, kinds: npt.NDArray[np.int8]) -> Texts:
+def _encode_text_values(array: pa.Array, kinds: npt.NDArray[np.int8]) -> Texts:
     """Return the values in `value_text` in the log's encoding."""
     if kinds is _NO_CODES:
         return _NO_TEXTS
-    data, ends = _bytes_of(array)
+    data, ends = _string_buffers(array)
     rows = len(array)
     out: ByteArray = np.empty(int(ends[-1]) - int(ends[0]) + 9 * rows, np.uint8)
     bounds = np.empty((max(rows, 1), 2), np.int64)
@@ -181,17 +181,17 @@ def _tagged_texts(array: pa.Array, kinds: npt.NDArray[np.int8]) -> Texts:
     return Texts(read_only(out), read_only(bounds))
 
 
-def _property_sets(array: pa.DictionaryArray, name: str) -> tuple[npt.NDArray[np.int32], Texts]:
+def _encode_property_sets(array: pa.DictionaryArray, name: str) -> tuple[npt.NDArray[np.int32], Texts]:
     """Return each row's property set index, and the sets in the log's encoding.
 
     Set 0 is empty.
     """
     if array.null_count == len(array):
         return _NO_INDEXES, _NO_TEXTS
-    data, ends = _bytes_of(array.dictionary)
+    data, ends = _string_buffers(array.dictionary)
     out: ByteArray = np.empty(len(data), np.uint8)
     bounds = np.empty((len(ends), 2), np.int64)
     if core.property_sets_from_json(data, ends, len(ends) - 1, out, len(out), bounds) < 0:
         raise ValueError(f"{name} contains strings that are not property sets")
-    indexes = _filled(array.indices, -1).astype(np.int32) + np.int32(1)
+    indexes = _to_numpy(array.indices, -1).astype(np.int32) + np.int32(1)
     return indexes, Texts(read_only(out), read_only(bounds))

@@ -84,14 +84,14 @@ class MalformedError(Exception):
         self.body = body
 
 
-class _Text(NamedTuple):
+class _Strings(NamedTuple):
     """A list of strings: their concatenated bytes, and each string's end."""
 
     pool: ByteArray
     ends: IntArray
 
 
-class _Sets(NamedTuple):
+class _PropertySets(NamedTuple):
     """A list of property sets in the log's encoding: their bytes, and each property set's start and end."""
 
     pool: ByteArray
@@ -112,9 +112,9 @@ class Slice:
         self._names = names
         self._wide: IntArray = np.empty((k.WIDE_FIELDS, events_max), np.int64)
         self._narrow: ByteArray = np.empty((k.NARROW_FIELDS, events_max), np.uint8)
-        self._ids: list[_Text] = []
-        self._texts: list[_Text] = []
-        self._sets: list[_Sets] = []
+        self._ids: list[_Strings] = []
+        self._texts: list[_Strings] = []
+        self._sets: list[_PropertySets] = []
         self._state: IntArray = np.zeros(DecodingState.WORDS, np.int64)
         self._slots: IntArray = np.empty(METRIC_INDEXES, np.int64)
 
@@ -129,7 +129,7 @@ class Slice:
         times = self._wide[k.W_TIME, : self.rows]
         return int(times.min()), int(times.max())
 
-    def take(self, data: ByteArray, records: IntArray) -> None:
+    def add_records(self, data: ByteArray, records: IntArray) -> None:
         """Decode a run of records (`layouts.Record`) whose bytes are in `data`.
 
         Raises:
@@ -157,24 +157,26 @@ class Slice:
             why = "it is malformed" if status == k.MALFORMED else "it names a metric that doesn't exist"
             raise MalformedError(why, int(records[state[DecodingState.RECORD], Record.BODY]))
         spans = spans[: state[DecodingState.RUN_ROWS]]
-        self._ids.append(self._strings(core.write_ids, data, spans, int(state[DecodingState.ID_BYTES])))
-        self._texts.append(self._strings(core.write_texts, data, spans, int(state[DecodingState.TEXT_BYTES])))
-        self._take_sets(data, sets[: state[DecodingState.SETS]].copy())
+        self._ids.append(self._copy_strings(core.write_ids, data, spans, int(state[DecodingState.ID_BYTES])))
+        self._texts.append(
+            self._copy_strings(core.write_texts, data, spans, int(state[DecodingState.TEXT_BYTES]))
+        )
+        self._copy_sets(data, sets[: state[DecodingState.SETS]].copy())
 
-    def _strings(self, write: Any, data: ByteArray, spans: IntArray, bytes_max: int) -> _Text:
+    def _copy_strings(self, write: Any, data: ByteArray, spans: IntArray, bytes_max: int) -> _Strings:
         if not bytes_max:
-            return _Text(np.empty(0, np.uint8), np.zeros(len(spans), np.int64))
+            return _Strings(np.empty(0, np.uint8), np.zeros(len(spans), np.int64))
         pool: ByteArray = np.empty(bytes_max, np.uint8)
         ends: IntArray = np.empty(len(spans), np.int64)
         used = write(data, spans, len(spans), pool, ends)
-        return _Text(pool[:used].copy(), ends)
+        return _Strings(pool[:used].copy(), ends)
 
-    def _take_sets(self, data: ByteArray, sets: IntArray) -> None:
+    def _copy_sets(self, data: ByteArray, sets: IntArray) -> None:
         if not len(sets):
             return
         pool: ByteArray = np.empty(int((sets[:, 1] - sets[:, 0]).sum()), np.uint8)
         core.copy_property_sets(data, sets, len(sets), pool)
-        self._sets.append(_Sets(pool, sets))
+        self._sets.append(_PropertySets(pool, sets))
         self._state[DecodingState.SETS_BEFORE] += len(sets)
 
     def tables(self) -> Iterator[pa.Table]:
@@ -184,45 +186,47 @@ class Slice:
             return
         wide, narrow = self._wide[:, :rows], self._narrow[:, :rows]
         slots = wide[k.W_SLOT]
-        found = sorted_rows(
+        found = sort_order(
             names.ranks[slots].view(np.uint64),
             wide[k.W_ACCOUNT].view(np.uint64),
             wide[k.W_TIME].view(np.uint64),
         )
         order = found.astype(np.intp)  # convert once; numpy would convert for every column
-        slots = _in_order(slots, order)
+        slots = _reordered(slots, order)
         codes = sorted(set(names.codes_of))
         index_of = {code: index for index, code in enumerate(codes)}
         code_indexes = np.array([index_of[code] for code in names.codes_of], np.int32)
-        kinds = _in_order(narrow[k.B_TEXT_KIND], order)
-        id_kinds = _in_order(narrow[k.B_ID_KIND], order)
+        kinds = _reordered(narrow[k.B_TEXT_KIND], order)
+        id_kinds = _reordered(narrow[k.B_ID_KIND], order)
         arrays = [
-            _dictionary(code_indexes[slots], codes),
+            _dict_array(code_indexes[slots], codes),
             pa.array(names.uids[slots]),
-            pa.array(_in_order(wide[k.W_ACCOUNT], order).view(np.uint64)),
-            pa.array(_in_order(wide[k.W_TIME], order)),
-            pa.array(_in_order(narrow[k.B_TIME_GIVEN], order).view(np.bool_)),
-            pa.array(_in_order(wide[k.W_APPEND], order)),
-            pa.array(_in_order(wide[k.W_VALUE], order), mask=kinds != 0 if kinds.any() else None),
-            _taken(self._texts, narrow[k.B_TEXT_KIND] != 0, found),
-            _dictionary(kinds.view(np.int8) - np.int8(1), list(VALUE_KINDS), kinds == 0),
-            _dictionary(_in_order(narrow[k.B_OPERATION], order).view(np.int8), list(OPERATIONS)),
-            _taken(self._ids, narrow[k.B_ID_KIND] != 0, found),
-            _dictionary(id_kinds.view(np.int8) - np.int8(1), list(ID_KINDS), id_kinds == 0),
+            pa.array(_reordered(wide[k.W_ACCOUNT], order).view(np.uint64)),
+            pa.array(_reordered(wide[k.W_TIME], order)),
+            pa.array(_reordered(narrow[k.B_TIME_GIVEN], order).view(np.bool_)),
+            pa.array(_reordered(wide[k.W_APPEND], order)),
+            pa.array(_reordered(wide[k.W_VALUE], order), mask=kinds != 0 if kinds.any() else None),
+            _reordered_strings(self._texts, narrow[k.B_TEXT_KIND] != 0, found),
+            _dict_array(kinds.view(np.int8) - np.int8(1), list(VALUE_KINDS), kinds == 0),
+            _dict_array(_reordered(narrow[k.B_OPERATION], order).view(np.int8), list(OPERATIONS)),
+            _reordered_strings(self._ids, narrow[k.B_ID_KIND] != 0, found),
+            _dict_array(id_kinds.view(np.int8) - np.int8(1), list(ID_KINDS), id_kinds == 0),
             pa.array(np.full(rows, self._partition, np.uint16)),
             pa.array(wide[k.W_OFFSET].take(order)),
         ]
-        sets, numbers = _all_sets(self._sets), _in_order(wide[k.W_SET], order)
+        sets, numbers = _concat_property_sets(self._sets), _reordered(wide[k.W_SET], order)
         at = 0
         while at < rows:
-            columns = self._set_columns(sets, numbers[at:], slots[at:])
+            columns = self._property_columns(sets, numbers[at:], slots[at:])
             count = len(columns[0])
             parts = [array.slice(at, count) for array in arrays]
             parts[_SETS_AT:_SETS_AT] = columns
             yield pa.Table.from_arrays(parts, schema=file_schema())
             at += count
 
-    def _set_columns(self, sets: _Sets, numbers: IntArray, slots: IntArray) -> list[pa.DictionaryArray]:
+    def _property_columns(
+        self, sets: _PropertySets, numbers: IntArray, slots: IntArray
+    ) -> list[pa.DictionaryArray]:
         """Return the columns `dimensions` and `properties` for the first rows, as many as SETS_BYTES allows.
 
         Args:
@@ -232,7 +236,7 @@ class Slice:
         """
         rows, names = len(numbers), self._names
         if not len(sets.bounds):
-            return [_dictionary(np.zeros(rows, np.int32), [""], np.ones(rows, np.bool_))] * 2
+            return [_dict_array(np.zeros(rows, np.int32), [""], np.ones(rows, np.bool_))] * 2
         entries: IntArray = np.empty((rows, SetEntry.WORDS), np.int64)
         found: IntArray = np.empty(rows, np.int64)
         memo: IntArray = np.full(len(sets.bounds), -1, np.int64)
@@ -253,15 +257,15 @@ class Slice:
         found = index_of[found[:taken]]
         raw = int((entries[:, SetEntry.SET_END] - entries[:, SetEntry.SET_START]).sum())
         bound = _JSON_GROWTH * raw + _PROPERTY_GROWTH * count
-        declared, other = (_Text(np.empty(bound, np.uint8), np.empty(count, np.int64)) for _ in range(2))
+        declared, other = (_Strings(np.empty(bound, np.uint8), np.empty(count, np.int64)) for _ in range(2))
         core.property_sets_to_json(sets.pool, entries, count, names.declared, *declared, *other)
         return [
-            _encoded(_Text(text.pool[: int(text.ends.max(initial=0))], text.ends), found)
+            _property_set_column(_Strings(text.pool[: int(text.ends.max(initial=0))], text.ends), found)
             for text in (declared, other)
         ]
 
 
-def _in_order(column: npt.NDArray[_Word], order: npt.NDArray[np.intp]) -> npt.NDArray[_Word]:
+def _reordered(column: npt.NDArray[_Word], order: npt.NDArray[np.intp]) -> npt.NDArray[_Word]:
     """Return a column's rows in the given order.
 
     Most columns are constant, and are returned unchanged.
@@ -272,7 +276,7 @@ def _in_order(column: npt.NDArray[_Word], order: npt.NDArray[np.intp]) -> npt.ND
     return taken
 
 
-def sorted_rows(*keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.int32]:
+def sort_order(*keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.int32]:
     """Return row numbers in the order of the keys, the first key most significant; the sort is stable."""
     rows = len(keys[0])
     order: npt.NDArray[np.int32] = np.arange(rows, dtype=np.int32)
@@ -291,7 +295,7 @@ def sorted_rows(*keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.int32]:
     return order
 
 
-def _string_array(parts: list[_Text], is_valid: npt.NDArray[np.bool_] | None) -> pa.Array:
+def _string_array(parts: list[_Strings], is_valid: npt.NDArray[np.bool_] | None) -> pa.Array:
     """Concatenate several pools of strings into one Arrow array."""
     count = sum(len(part.ends) for part in parts)
     offsets: npt.NDArray[np.int32] = np.zeros(count + 1, np.int32)
@@ -305,13 +309,15 @@ def _string_array(parts: list[_Text], is_valid: npt.NDArray[np.bool_] | None) ->
     return pa.Array.from_buffers(pa.string(), count, [bitmap, pa.py_buffer(offsets), pa.py_buffer(pool)])
 
 
-def _taken(parts: list[_Text], is_valid: npt.NDArray[np.bool_], order: npt.NDArray[np.int32]) -> pa.Array:
+def _reordered_strings(
+    parts: list[_Strings], is_valid: npt.NDArray[np.bool_], order: npt.NDArray[np.int32]
+) -> pa.Array:
     if not is_valid.any():
         return pa.nulls(len(order), pa.string())
     return pc.take(_string_array(parts, is_valid), pa.array(order))
 
 
-def _dictionary(
+def _dict_array(
     indexes: npt.NDArray[Any], words: list[str] | pa.Array, mask: npt.NDArray[np.bool_] | None = None
 ) -> pa.DictionaryArray:
     if mask is not None and not mask.any():
@@ -321,21 +327,21 @@ def _dictionary(
     return pa.DictionaryArray.from_arrays(indices, dictionary)
 
 
-def _all_sets(parts: list[_Sets]) -> _Sets:
+def _concat_property_sets(parts: list[_PropertySets]) -> _PropertySets:
     """Concatenate several lists of property sets."""
     if not parts:
-        return _Sets(np.empty(0, np.uint8), np.empty((0, 2), np.int64))
+        return _PropertySets(np.empty(0, np.uint8), np.empty((0, 2), np.int64))
     bases = np.cumsum([0, *(len(part.pool) for part in parts[:-1])])
     bounds = [part.bounds + base for part, base in zip(parts, bases.tolist(), strict=True)]
-    return _Sets(np.concatenate([part.pool for part in parts]), np.concatenate(bounds))
+    return _PropertySets(np.concatenate([part.pool for part in parts]), np.concatenate(bounds))
 
 
-def _encoded(texts: _Text, found: IntArray) -> pa.DictionaryArray:
+def _property_set_column(texts: _Strings, found: IntArray) -> pa.DictionaryArray:
     """Return a dictionary column of property sets. `found` is one plus each row's index, or 0 for none."""
     # Entry 0 is the empty set.
     encoded = _string_array(
-        [_Text(np.empty(0, np.uint8), np.zeros(1, np.int64)), texts], None
+        [_Strings(np.empty(0, np.uint8), np.zeros(1, np.int64)), texts], None
     ).dictionary_encode()
     index_of_entry = encoded.indices.to_numpy()
     indexes = index_of_entry[found]
-    return _dictionary(indexes, encoded.dictionary, indexes == index_of_entry[0])
+    return _dict_array(indexes, encoded.dictionary, indexes == index_of_entry[0])

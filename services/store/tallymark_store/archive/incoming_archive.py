@@ -3,16 +3,17 @@
 A replica that installs a snapshot of offset X also receives the events below X: the sender's files, except
 those that it already has. Stores archive independently, so the sender's archive may extend beyond X. The file
 that contains X is then cut, so that the archive ends where the log begins. The sender's archive may also
-begin later than this replica's, or have gaps; the replica keeps its own files for those ranges (`own_parts`).
-The manifest lists offsets that are in neither archive as gaps. The result carries this replica's id::
+begin later than this replica's, or have gaps; the replica keeps its own files for those ranges
+(`local_ranges_to_keep`). The manifest lists offsets that are in neither archive as gaps. The result carries
+this replica's id::
 
     in-events-<from>-<to>.parquet ...              incomplete: kept for a retry, removed at startup
     in-events-... in-MANIFEST.json                 complete: activated once the log from X on is on disk
     events-... in-events-... in-MANIFEST.json      the files are being renamed
     events-... in-MANIFEST.json MANIFEST.json      active; in-MANIFEST.json and unlisted files are removed
 
-`finish` runs these steps, resuming after the last completed step. The snapshot's checkpoint is published only
-afterwards, so startup calls `finish` (again) when it finds a log without a checkpoint.
+`activate` runs these steps, resuming after the last completed step. The snapshot's checkpoint is published
+only afterwards, so startup calls `activate` (again) when it finds a log without a checkpoint.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ import msgspec
 
 from tallymark_runtime.disk import Disk, FileMissingError
 from tallymark_store.archive import manifest as manifests
-from tallymark_store.archive.cut import cut
+from tallymark_store.archive.cut import write_offset_range
 from tallymark_store.archive.manifest import INCOMING, ArchiveError, Manifest, unreadable_is_damaged
 from tallymark_store.archive.parquet_files import offsets_metadata
 from tallymark_store.queries.scan.archived_files import ArchiveFile
@@ -41,7 +42,7 @@ def staged_name(name: str) -> str:
     return INCOMING + name
 
 
-def offered(data: bytes, partition: int, offset: int) -> Manifest:
+def decode_offered_manifest(data: bytes, partition: int, offset: int) -> Manifest:
     """Decode and validate the manifest that was sent with a snapshot of `offset`.
 
     Raises:
@@ -58,7 +59,7 @@ def offered(data: bytes, partition: int, offset: int) -> Manifest:
     return manifest
 
 
-def plan(disk: Disk, manifest: Manifest, offset: int) -> list[int]:
+def plan_downloads(disk: Disk, manifest: Manifest, offset: int) -> list[int]:
     """Return the indexes of the offered files that must be fetched for a snapshot of `offset`.
 
     A file from this replica's archive or from an earlier attempt is reused if its checksum matches. Other
@@ -79,15 +80,15 @@ def plan(disk: Disk, manifest: Manifest, offset: int) -> list[int]:
     for name, index in wanted.items():
         file = manifest.files[index]
         # This replica's archive ends at or below `offset`, so it can't have a file that reaches further.
-        if file.end_offset <= offset and is_sound(disk, name, file):
+        if file.end_offset <= offset and matches_checksum(disk, name, file):
             if staged_name(name) in names:
-                disk.remove(staged_name(name))  # otherwise `finish` would overwrite the intact file with it
-        elif not is_sound(disk, staged_name(name), file):
+                disk.remove(staged_name(name))  # otherwise `activate` would overwrite the intact file with it
+        elif not matches_checksum(disk, staged_name(name), file):
             missing.append(index)
     return missing
 
 
-def is_sound(disk: Disk, name: str, file: ArchiveFile) -> bool:
+def matches_checksum(disk: Disk, name: str, file: ArchiveFile) -> bool:
     """Return whether the file `name` has the size and checksum of a manifest entry. Raises DiskError."""
     try:
         with unreadable_is_damaged(file):
@@ -112,15 +113,15 @@ class FileRange(NamedTuple):
         return (self.first, self.last) == (self.file.start_offset, self.file.end_offset)
 
 
-def holes(manifest: Manifest, offset: int) -> list[tuple[int, int]]:
+def missing_offsets(manifest: Manifest, offset: int) -> list[tuple[int, int]]:
     """Return the ranges of offsets below `offset` that an archive lacks."""
-    return manifests.subtract([(0, offset)], manifest.covered(offset))
+    return manifests.subtract_ranges([(0, offset)], manifest.covered_ranges(offset))
 
 
-def own_parts(own: Manifest, offered: Manifest, offset: int) -> list[FileRange]:
+def local_ranges_to_keep(own: Manifest, offered: Manifest, offset: int) -> list[FileRange]:
     """Return the ranges of this replica's files that have offsets which the sender's archive lacks."""
     parts = []
-    for low, high in holes(offered, min(offset, own.end_offset)):
+    for low, high in missing_offsets(offered, min(offset, own.end_offset)):
         parts += [
             FileRange(file, max(file.start_offset, low), min(file.end_offset, high))
             for file in own.files
@@ -129,7 +130,7 @@ def own_parts(own: Manifest, offered: Manifest, offset: int) -> list[FileRange]:
     return parts
 
 
-def own_archive(disk: Disk, partition: int, copy_id: str) -> Manifest | None:
+def read_local_manifest(disk: Disk, partition: int, copy_id: str) -> Manifest | None:
     """Return the manifest of a replica's archive, or None if it is missing or damaged.
 
     Raises DiskError.
@@ -141,7 +142,9 @@ def own_archive(disk: Disk, partition: int, copy_id: str) -> Manifest | None:
     return found if (found.partition, found.copy_id) == (partition, copy_id) else None
 
 
-def joined(offered: Manifest, own: Manifest | None, lost: Sequence[FileRange], offset: int) -> Manifest:
+def combine_coverage(
+    offered: Manifest, own: Manifest | None, lost: Sequence[FileRange], offset: int
+) -> Manifest:
     """Combine two archives' coverage and dropped events below `offset` into a manifest without files.
 
     Args:
@@ -150,26 +153,26 @@ def joined(offered: Manifest, own: Manifest | None, lost: Sequence[FileRange], o
         lost: the ranges of `own` that can't be read.
         offset: the exclusive end of the combined archive.
     """
-    covered = offered.covered(offset)
+    covered = offered.covered_ranges(offset)
     dropped = manifests.dropped_within(offered.dropped, [(0, offset)])
     if own is not None:
-        kept = manifests.subtract(own.covered(offset), covered)
-        kept = manifests.subtract(kept, sorted((part.first, part.last) for part in lost))
+        kept = manifests.subtract_ranges(own.covered_ranges(offset), covered)
+        kept = manifests.subtract_ranges(kept, sorted((part.first, part.last) for part in lost))
         dropped += manifests.dropped_within(own.dropped, kept)
         covered = sorted([*covered, *kept])
     start = covered[0][0] if covered else offset
-    gaps = manifests.subtract([(start, offset)], covered)
+    gaps = manifests.subtract_ranges([(start, offset)], covered)
     return msgspec.structs.replace(
         offered,
         start_offset=start,
         end_offset=offset,
         gaps=tuple(gaps),
         files=(),
-        dropped=manifests.added((), dropped),
+        dropped=manifests.merge_dropped((), dropped),
     )
 
 
-def owned(manifest: Manifest, copy_id: str, offset: int, files: tuple[ArchiveFile, ...]) -> Manifest:
+def adopt_manifest(manifest: Manifest, copy_id: str, offset: int, files: tuple[ArchiveFile, ...]) -> Manifest:
     """Return the manifest with this replica's id and files, ending where the replica's log begins."""
     return msgspec.structs.replace(manifest, copy_id=copy_id, end_offset=offset, files=files)
 
@@ -183,33 +186,35 @@ def assemble(
         ArchiveError: an offered file is damaged.
         DiskError: a disk operation failed.
     """
-    own = own_archive(disk, offered.partition, copy_id)
+    own = read_local_manifest(disk, offered.partition, copy_id)
     files = []
     for file in offered.files:
         if file.start_offset >= offset:
             break
         file = msgspec.structs.replace(file, is_remote=False)  # the sender's remote copy isn't this replica's
-        files += _offered_part(disk, offered.partition, file, offset, check)
+        files += _trim_received_file(disk, offered.partition, file, offset, check)
     lost: list[FileRange] = []
-    for part in () if own is None else own_parts(own, offered, offset):
+    for part in () if own is None else local_ranges_to_keep(own, offered, offset):
         check()
         try:
-            files += _own_part(disk, offered.partition, part, check)
+            files += _extract_local_range(disk, offered.partition, part, check)
         except ArchiveError:
             lost.append(part)
     files.sort(key=lambda file: file.start_offset)
-    made = owned(joined(offered, own, lost, offset), copy_id, offset, tuple(files))
+    made = adopt_manifest(combine_coverage(offered, own, lost, offset), copy_id, offset, tuple(files))
     mark_complete(disk, made)
     return made
 
 
-def _offered_part(
+def _trim_received_file(
     disk: Disk, partition: int, file: ArchiveFile, offset: int, check: Callable[[], None]
 ) -> list[ArchiveFile]:
     """Return a received file truncated at `offset`, or [] if no event remains. Raises ArchiveError."""
     staged = staged_name(file.name)
     is_whole = file.end_offset <= offset
-    if not is_sound(disk, staged, file) and not (is_whole and is_sound(disk, file.name, file)):
+    if not matches_checksum(disk, staged, file) and not (
+        is_whole and matches_checksum(disk, file.name, file)
+    ):
         raise ArchiveError(
             f"the archive's file {file.name} doesn't match the size or checksum that the leader offered"
         )
@@ -217,12 +222,16 @@ def _offered_part(
         return [file]
     first = file.start_offset
     name = staged_name(manifests.file_name(first, offset))
-    head = cut(disk, staged, file, offset, name, offsets_metadata(partition, first, offset), check)
+    head = write_offset_range(
+        disk, staged, file, offset, name, offsets_metadata(partition, first, offset), check
+    )
     disk.remove(staged)
     return [] if head is None else [head]
 
 
-def _own_part(disk: Disk, partition: int, part: FileRange, check: Callable[[], None]) -> list[ArchiveFile]:
+def _extract_local_range(
+    disk: Disk, partition: int, part: FileRange, check: Callable[[], None]
+) -> list[ArchiveFile]:
     """Return a file with a range of this replica's archive, or [] if the range has no event.
 
     Raises ArchiveError.
@@ -230,13 +239,13 @@ def _own_part(disk: Disk, partition: int, part: FileRange, check: Callable[[], N
     file, first, last = part
     if part.is_whole and file.is_remote:
         return [file]
-    if not is_sound(disk, file.local_name, file):
+    if not matches_checksum(disk, file.local_name, file):
         raise ArchiveError(f"the archive's file {file.name} is damaged")
     if part.is_whole:
         return [file]
     name = staged_name(manifests.file_name(first, last))
     metadata = offsets_metadata(partition, first, last)
-    made = cut(disk, file.local_name, file, last, name, metadata, check, first=first)
+    made = write_offset_range(disk, file.local_name, file, last, name, metadata, check, first=first)
     return [] if made is None else [made]
 
 
@@ -257,7 +266,7 @@ def is_complete(disk: Disk) -> bool:
     return _STAGED in disk.list()
 
 
-def finish(disk: Disk, partition: int, offset: int, pinned: frozenset[str] = frozenset()) -> None:
+def activate(disk: Disk, partition: int, offset: int, pinned: frozenset[str] = frozenset()) -> None:
     """Durably activate the archive received with a snapshot of `offset`. This is idempotent.
 
     Files with `pinned` names aren't removed, because they are being read.
@@ -280,10 +289,10 @@ def finish(disk: Disk, partition: int, offset: int, pinned: frozenset[str] = fro
         if staged_name(listed.name) in names:
             disk.rename(staged_name(listed.name), listed.name)
     manifests.publish(disk, manifest, pinned)
-    clear(disk)
+    remove_incoming(disk)
 
 
-def clear(disk: Disk) -> None:
+def remove_incoming(disk: Disk) -> None:
     """Remove all incoming files.
 
     `in-MANIFEST.json` is removed first, durably, so that an incomplete archive never looks complete.

@@ -16,7 +16,7 @@ from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_store.archive.archives import Archives
 from tallymark_store.archive.remote_cache import Cached, Key, RemoteCache
-from tallymark_store.archive.remote_storage import RemoteStorage, RemoteStorageError, objects_of
+from tallymark_store.archive.remote_storage import RemoteStorage, RemoteStorageError, remote_folder
 from tallymark_store.archive.threads import Threads
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
@@ -59,7 +59,7 @@ class LocalFiles:
             UnavailableError: the file is in remote storage, and can't be fetched at present.
         """
         archive = self._archives.get(number)
-        listed = (None if archive is None else archive.listed(file)) or file
+        listed = (None if archive is None else archive.current_entry(file)) or file
         if not listed.is_remote or self._remote is None:
             yield listed.local_name
             return
@@ -67,13 +67,17 @@ class LocalFiles:
         self.cache.pin(key)
         try:
             # Fetch even if the cache lists the file: the caller may have just found it missing.
-            await self._wait_fetched(key, Cached(objects_of(number, self._archives.copy_id(number)), listed))
-            self.cache.use(key)
+            await self._wait_for_fetch(
+                key, Cached(remote_folder(number, self._archives.copy_id(number)), listed)
+            )
+            self.cache.mark_used(key)
             yield listed.local_name
         finally:
             self.cache.unpin(key)
 
-    def damaged(self, number: int, why: str, reader: object = None, file: ArchiveFile | None = None) -> bool:
+    def handle_damage(
+        self, number: int, why: str, reader: object = None, file: ArchiveFile | None = None
+    ) -> bool:
         """Handle damage that a query found: refetch a remote file, or else stop using the archive.
 
         Return False if the query can be retried, because the file will be fetched again or `reader` belongs
@@ -82,11 +86,11 @@ class LocalFiles:
         archive = self._archives.get(number)
         is_present = archive is not None and (reader is None or archive.reader is reader)
         if archive is not None and is_present and file is not None and self._remote is not None:
-            listed = archive.listed(file)
+            listed = archive.current_entry(file)
             if listed is not None and listed.is_remote:
-                self.drop(number, listed)
+                self.discard_damaged_copy(number, listed)
                 return False
-        return self._archives.damaged(number, why, reader)
+        return self._archives.mark_damaged(number, why, reader)
 
     async def close(self) -> None:
         """Cancel all fetches, and wait for their end."""
@@ -96,7 +100,7 @@ class LocalFiles:
 
     # ------------------------------------------------------------ fetching
 
-    async def _wait_fetched(self, key: Key, cached: Cached) -> None:
+    async def _wait_for_fetch(self, key: Key, cached: Cached) -> None:
         """Wait until a file is on the local disk. Concurrent callers share one fetch."""
         task = self._fetches.get(key)
         if task is None:
@@ -131,8 +135,8 @@ class LocalFiles:
             self.cache.add(key, cached)  # count it now, so that other fetches leave space for it
             # The fetch itself will report an unreachable remote storage.
             with contextlib.suppress(RemoteStorageError):
-                await self.make_room()
-        await self._wait_evicted(key)
+                await self.evict_over_limit()
+        await self._wait_for_eviction(key)
         disk = self._archives.folder(key.partition)
         self.fetched_bytes += await self._threads.run(
             self._remote.fetch, disk, cached.folder, cached.file, self._threads.check
@@ -141,7 +145,7 @@ class LocalFiles:
 
     # ------------------------------------------------------------ removing
 
-    async def make_room(self) -> None:
+    async def evict_over_limit(self) -> None:
         """Evict files until the cache is within its limit, but only files that remote storage still has.
 
         Raises:
@@ -149,12 +153,12 @@ class LocalFiles:
             DiskError: a disk operation failed.
         """
         for number, archive in self._archives.items():
-            for name in archive.reader.take_used():
-                self.cache.use(Key(number, name))
+            for name in archive.reader.pop_used_remote_files():
+                self.cache.mark_used(Key(number, name))
         missing = ""
-        for key, cached in self.cache.surplus():
+        for key, cached in self.cache.files_to_evict():
             found = self._archives.get(key.partition)
-            is_needed = found is None or found.listed(cached.file) is not None
+            is_needed = found is None or found.current_entry(cached.file) is not None
             if is_needed and not await self._is_uploaded(cached):
                 missing = cached.file.object_name
             elif not self.cache.is_pinned(key) and key in self.cache:  # check again after the await
@@ -175,7 +179,7 @@ class LocalFiles:
         key = Key(number, file.local_name)
         self.cache.forget(key)
         if key in self._evictions:
-            await self._wait_evicted(key)
+            await self._wait_for_eviction(key)
             return
         self._evictions[key] = asyncio.Event()
         try:
@@ -185,11 +189,11 @@ class LocalFiles:
             if (archive := self._archives.get(number)) is not None:
                 archive.reader.release(file.name)
 
-    async def _wait_evicted(self, key: Key) -> None:
+    async def _wait_for_eviction(self, key: Key) -> None:
         while key in self._evictions:
             await self._evictions[key].wait()
 
-    def drop(self, number: int, file: ArchiveFile) -> None:
+    def discard_damaged_copy(self, number: int, file: ArchiveFile) -> None:
         """Hide a damaged cached file from readers at once. The next reader fetches the file again."""
         assert file.is_remote, "remote storage has the file"
         self.cache.forget(Key(number, file.local_name))

@@ -39,7 +39,7 @@ _CHECK = ',"crc32c":"%08x"}\n'  # replaces the JSON object's closing brace
 _CHECK_BYTES = len(_CHECK % 0)
 
 
-def added(before: Iterable[Dropped], more: Iterable[Dropped]) -> tuple[Dropped, ...]:
+def merge_dropped(before: Iterable[Dropped], more: Iterable[Dropped]) -> tuple[Dropped, ...]:
     """Combine `Dropped` entries into one entry per metric, sorted by uid."""
     found: dict[int, Dropped] = {}
     for item in (*before, *more):
@@ -100,9 +100,9 @@ class Manifest(msgspec.Struct, frozen=True):
         """The number of events in all files."""
         return sum(file.rows for file in self.files)
 
-    def covered(self, end: int) -> list[tuple[int, int]]:
+    def covered_ranges(self, end: int) -> list[tuple[int, int]]:
         """Return the sorted, disjoint, non-empty ranges of offsets below `end` that the archive covers."""
-        return subtract([(self.start_offset, min(self.end_offset, end))], self.gaps)
+        return subtract_ranges([(self.start_offset, min(self.end_offset, end))], self.gaps)
 
 
 class Lacks(msgspec.Struct, frozen=True):
@@ -148,7 +148,9 @@ def unreadable_is_damaged(file: ArchiveFile) -> Iterator[None]:
         raise UnreadableError(file.name, error) from error
 
 
-def subtract(ranges: Iterable[tuple[int, int]], holes: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+def subtract_ranges(
+    ranges: Iterable[tuple[int, int]], holes: Iterable[tuple[int, int]]
+) -> list[tuple[int, int]]:
     """Subtract sorted holes from sorted ranges. The result has no empty range."""
     left = []
     taken = list(holes)
@@ -174,14 +176,14 @@ def file_name(start_offset: int, end_offset: int, rewritten: int = 0) -> str:
     return f"events-{start_offset:020d}-{end_offset:020d}{again}{SUFFIX}"
 
 
-def all_local(manifest: Manifest) -> Manifest:
+def as_all_local(manifest: Manifest) -> Manifest:
     """Return the manifest with every file marked local, for a receiver that gets all files."""
     return msgspec.structs.replace(
         manifest, files=tuple(msgspec.structs.replace(file, is_remote=False) for file in manifest.files)
     )
 
 
-def extended(manifest: Manifest, log_start: int) -> Manifest:
+def extend_with_gap(manifest: Manifest, log_start: int) -> Manifest:
     """Extend an archive without files to the log's start, recording the skipped offsets as a gap."""
     gap = manifest.end_offset, log_start
     before = manifest.gaps
@@ -190,7 +192,7 @@ def extended(manifest: Manifest, log_start: int) -> Manifest:
     return msgspec.structs.replace(manifest, end_offset=log_start, gaps=(*before, gap))
 
 
-def versioned(manifest: Manifest) -> Manifest:
+def with_lowest_version(manifest: Manifest) -> Manifest:
     """Return the manifest with the lowest format version that can express it."""
     is_whole = (
         not manifest.gaps and not manifest.dropped and not any(file.is_remote for file in manifest.files)
@@ -201,11 +203,11 @@ def versioned(manifest: Manifest) -> Manifest:
 
 def encode(manifest: Manifest) -> bytes:
     """Return a manifest's bytes."""
-    body = msgspec.json.encode(versioned(manifest))[:-1]
-    return body + _check_of(body)
+    body = msgspec.json.encode(with_lowest_version(manifest))[:-1]
+    return body + _checksum_suffix(body)
 
 
-def _check_of(body: bytes) -> bytes:
+def _checksum_suffix(body: bytes) -> bytes:
     text: str = _CHECK % google_crc32c.value(body)
     return text.encode()
 
@@ -217,7 +219,7 @@ def decode(data: bytes) -> Manifest:
         ArchiveError: the bytes are damaged, or of a format version that this software doesn't know.
     """
     body = data[:-_CHECK_BYTES]
-    if data[-_CHECK_BYTES:] != _check_of(body):
+    if data[-_CHECK_BYTES:] != _checksum_suffix(body):
         raise ArchiveError("the archive's manifest is damaged: its checksum doesn't match")
     try:
         manifest = msgspec.json.decode(body + b"}", type=Manifest)
@@ -230,13 +232,13 @@ def decode(data: bytes) -> Manifest:
         )
     # Normalize the version in memory, so that equal archives compare equal.
     manifest = msgspec.structs.replace(manifest, format_version=FORMAT_VERSION)
-    problem = _problem(manifest)
+    problem = _find_inconsistency(manifest)
     if problem:
         raise ArchiveError(f"the archive's manifest is invalid: {problem}")
     return manifest
 
 
-def _problem(manifest: Manifest) -> str:
+def _find_inconsistency(manifest: Manifest) -> str:
     edges = [
         (manifest.start_offset,) * 2,
         *((f.start_offset, f.end_offset) for f in manifest.files),
@@ -277,12 +279,12 @@ def load(disk: Disk, pinned: frozenset[str] = frozenset(), has_remote: bool = Fa
         DiskError: the disk can't be read.
     """
     if NAME not in disk.list():
-        _remove_others(disk, pinned)
+        _remove_files_except(disk, pinned)
         return None
     manifest = decode(read_file(disk, NAME))
     # A crash may have followed the manifest's rename. Make the rename durable before relying on it.
     disk.sync_dir()
-    _remove_others(disk, {NAME, *(listed.local_name for listed in manifest.files), *pinned})
+    _remove_files_except(disk, {NAME, *(listed.local_name for listed in manifest.files), *pinned})
     names = set(disk.list())
     for listed in manifest.files:
         if not listed.is_remote:
@@ -323,10 +325,10 @@ def publish(disk: Disk, manifest: Manifest, pinned: frozenset[str] = frozenset()
     """
     disk.sync_dir()  # makes the names of new files durable
     replace_file(disk, NAME, encode(manifest))
-    _remove_others(disk, {NAME, *(listed.local_name for listed in manifest.files), *pinned})
+    _remove_files_except(disk, {NAME, *(listed.local_name for listed in manifest.files), *pinned})
 
 
-def write_lacks(disk: Disk, lacks: Lacks) -> None:
+def write_lacks_file(disk: Disk, lacks: Lacks) -> None:
     """Durably write `LACKS.json`, which records that the partition's archive is missing.
 
     A later archive removes the file.
@@ -347,11 +349,11 @@ def discard(disk: Disk) -> None:
     if NAME in disk.list():
         disk.remove(NAME)
         disk.sync_dir()
-    _remove_others(disk, set())
+    _remove_files_except(disk, set())
     disk.sync_dir()
 
 
-def _remove_others(disk: Disk, kept: Collection[str]) -> None:
+def _remove_files_except(disk: Disk, kept: Collection[str]) -> None:
     for name in disk.list():
         if name not in kept and not name.startswith((INCOMING, CACHED)):
             disk.remove(name)

@@ -22,13 +22,13 @@ from tallymark_runtime.disk import Disk
 from tallymark_store.archive.event_columns import SORT_KEY, file_schema
 from tallymark_store.archive.lazy_arrow import pa, pq
 from tallymark_store.archive.manifest import ArchiveError, file_name, unreadable_is_damaged
-from tallymark_store.archive.name_column import AccountTexts
+from tallymark_store.archive.name_column import AccountNameLookup
 from tallymark_store.archive.parquet_files import (
     ROW_GROUP_BYTES,
     ROW_GROUP_ROWS,
     FileWriter,
     Written,
-    compacted,
+    compact_dictionaries,
     offsets_metadata,
     open_file,
 )
@@ -53,12 +53,12 @@ class Piece(NamedTuple):
     table: pa.Table
     constants: Constants
 
-    def part(self, first: int, count: int) -> Piece:
+    def slice_rows(self, first: int, count: int) -> Piece:
         """Return a slice of the rows, with unused dictionary entries removed."""
-        return Piece(compacted(self.table.slice(first, count)), self.constants)
+        return Piece(compact_dictionaries(self.table.slice(first, count)), self.constants)
 
 
-class _Repeated:
+class _ConstantArrays:
     """Creates and caches arrays that repeat one value."""
 
     def __init__(self) -> None:
@@ -73,7 +73,7 @@ class _Repeated:
             # The first array is only as long as requested. A later request for more rows indicates large
             # files, so that array gets the length of a whole row group.
             length = rows if made is None else max(rows, ROW_GROUP_ROWS)
-            made = self._made[name, value] = _repeated(file_schema().field(name).type, value, length)
+            made = self._made[name, value] = _constant_arrays(file_schema().field(name).type, value, length)
         return made.slice(0, rows)
 
     def table(
@@ -87,7 +87,7 @@ class _Repeated:
         return pa.Table.from_arrays(arrays, schema=file_schema())
 
 
-def _repeated(kind: pa.DataType, value: object, rows: int) -> pa.Array:
+def _constant_arrays(kind: pa.DataType, value: object, rows: int) -> pa.Array:
     if not pa.types.is_dictionary(kind):
         return pa.nulls(rows, kind) if value is None else pa.repeat(pa.scalar(value, kind), rows)
     words = pa.array([] if value is None else [value], kind.value_type)
@@ -138,12 +138,12 @@ def _common_constants(pieces: Sequence[Piece]) -> Constants:
     }
 
 
-class _Input:
+class _MergeInput:
     """An input file of a merge, which is read one row group at a time."""
 
-    def __init__(self, disk: Disk, name: str, repeated: _Repeated) -> None:
+    def __init__(self, disk: Disk, name: str, repeated: _ConstantArrays) -> None:
         self._file = open_file(disk, name)
-        self._repeated = repeated
+        self._constant_arrays = repeated
         self._next_group = 0
         self._held = pa.table({})
         self._constants: Constants = {}
@@ -160,7 +160,7 @@ class _Input:
         """The number of unconsumed rows in the current row group."""
         return int(self._held.num_rows) - self._at
 
-    def fill(self) -> None:
+    def refill(self) -> None:
         """Read the next row group, if the current row group is consumed."""
         while not self.rows and self.has_more:
             constants = _constants_by_statistics(self._file.metadata, self._next_group)
@@ -168,7 +168,7 @@ class _Input:
             rows = self._file.metadata.row_group(self._next_group).num_rows
             read = self._file.read_row_group(self._next_group, columns=wanted, use_threads=False)
             self._constants = constants | _evident_constants(read)
-            self._held = self._repeated.table(
+            self._held = self._constant_arrays.table(
                 dict(zip(read.column_names, read.columns, strict=True)), constants, rows
             )
             self._keys = [self._held.column(name).to_numpy() for name in SORT_KEY]
@@ -178,21 +178,21 @@ class _Input:
     @property
     def last(self) -> Key:
         """The sort key of the current row group's last row."""
-        return self._key(int(self._held.num_rows) - 1)
+        return self._sort_key_at(int(self._held.num_rows) - 1)
 
-    def _key(self, row: int) -> Key:
+    def _sort_key_at(self, row: int) -> Key:
         return tuple(int(column[row]) for column in self._keys)
 
-    def take(self, bound: Key | None) -> Piece:
+    def consume_up_to(self, bound: Key | None) -> Piece:
         """Consume and return the row group's rows up to and including the key `bound`; None: all rows."""
         low, high = self._at, int(self._held.num_rows)
         while bound is not None and low < high:
             middle = (low + high) // 2
-            if self._key(middle) <= bound:
+            if self._sort_key_at(middle) <= bound:
                 low = middle + 1
             else:
                 high = middle
-        taken = Piece(self._held, self._constants).part(self._at, high - self._at)
+        taken = Piece(self._held, self._constants).slice_rows(self._at, high - self._at)
         self._at = high
         return taken
 
@@ -203,7 +203,7 @@ def merge(
     name: str,
     metadata: Mapping[str, str],
     check: Callable[[], None] = lambda: None,
-    accounts: AccountTexts | None = None,
+    accounts: AccountNameLookup | None = None,
 ) -> Written:
     """Write the rows of several files to a new one. The files stay as they are.
 
@@ -221,24 +221,26 @@ def merge(
     """
     assert len(files) >= 2, "there is something to merge"
     for file in files:
-        verify(disk, file)
+        verify_checksum(disk, file)
         check()
-    repeated = _Repeated()
-    inputs = [_Input(disk, file.name, repeated) for file in files]
-    output = _Output(disk, name, metadata, repeated, accounts)
+    repeated = _ConstantArrays()
+    inputs = [_MergeInput(disk, file.name, repeated) for file in files]
+    output = _MergeOutput(disk, name, metadata, repeated, accounts)
     sorter = _Sorter(min(len(files) * ROW_GROUP_ROWS, sum(file.rows for file in files)), repeated)
     try:
         while True:
             for source in inputs:
-                source.fill()
+                source.refill()
             active = [source for source in inputs if source.rows]
             if not active:
                 break
             # Only rows up to the lowest of the inputs' last keys are safe to write: later rows could sort
             # after rows of a row group that isn't read yet.
             bound = min([source.last for source in active if source.has_more], default=None)
-            parts = [part for part in (source.take(bound) for source in active) if part.table.num_rows]
-            for piece in sorter.sorted(parts, output):
+            parts = [
+                part for part in (source.consume_up_to(bound) for source in active) if part.table.num_rows
+            ]
+            for piece in sorter.merge_sorted(parts, output):
                 output.add(piece)
                 check()
         written = output.close()
@@ -256,7 +258,7 @@ def merge_files(
     files: Sequence[ArchiveFile],
     check: Callable[[], None] = lambda: None,
     reserve: DiskReserve = NO_RESERVE,
-    accounts: AccountTexts | None = None,
+    accounts: AccountNameLookup | None = None,
 ) -> ArchiveFile:
     """Merge adjacent files if the disk has space for the result, and return its manifest entry.
 
@@ -269,10 +271,10 @@ def merge_files(
     reserve.check(disk, name, sum(file.bytes for file in files))
     written = merge(disk, files, name, offsets_metadata(partition, start, end), check, accounts)
     low, high = min(file.min_time_ns for file in files), max(file.max_time_ns for file in files)
-    return written.listed(name, start, end, (low, high))
+    return written.manifest_entry(name, start, end, (low, high))
 
 
-def verify(disk: Disk, file: ArchiveFile) -> None:
+def verify_checksum(disk: Disk, file: ArchiveFile) -> None:
     """Verify all bytes of a file.
 
     Raises:
@@ -285,12 +287,12 @@ def verify(disk: Disk, file: ArchiveFile) -> None:
         raise ArchiveError(f"the archive's file {file.name} is damaged: its checksum doesn't match")
 
 
-def joined(tables: list[pa.Table]) -> pa.Table:
+def concat_tables(tables: list[pa.Table]) -> pa.Table:
     """Concatenate tables into a single chunk, with one dictionary per dictionary column."""
     return tables[0] if len(tables) == 1 else pa.concat_tables(tables).unify_dictionaries().combine_chunks()
 
 
-def _joined_pieces(pieces: list[Piece], repeated: _Repeated, order: pa.Array | None = None) -> Piece:
+def _concat_pieces(pieces: list[Piece], repeated: _ConstantArrays, order: pa.Array | None = None) -> Piece:
     """Concatenate pieces, and reorder the rows by `order` if it is given.
 
     Constant columns are neither copied nor reordered.
@@ -300,14 +302,14 @@ def _joined_pieces(pieces: list[Piece], repeated: _Repeated, order: pa.Array | N
     constants = _common_constants(pieces)
     varying = [name for name in file_schema().names if name not in constants]
     rows = sum(piece.table.num_rows for piece in pieces)
-    table = joined([piece.table.select(varying) for piece in pieces])
+    table = concat_tables([piece.table.select(varying) for piece in pieces])
     if order is not None:
         table = table.take(order)
     columns = dict(zip(varying, table.columns, strict=True))
     return Piece(repeated.table(columns, constants, rows), constants)
 
 
-class _Output:
+class _MergeOutput:
     """Writes the merged file. It buffers rows until they fill a row group, by count or by size."""
 
     def __init__(
@@ -315,37 +317,37 @@ class _Output:
         disk: Disk,
         name: str,
         metadata: Mapping[str, str],
-        repeated: _Repeated,
-        accounts: AccountTexts | None,
+        repeated: _ConstantArrays,
+        accounts: AccountNameLookup | None,
     ) -> None:
         self._accounts = accounts
         self._disk = disk
         self._name = name
         self._metadata = metadata
-        self._repeated = repeated
+        self._constant_arrays = repeated
         self._writer: FileWriter | None = None
         self._waiting: list[Piece] = []
         self._rows = 0
         self._bytes = 0
 
     @property
-    def rows_left(self) -> int:
+    def free_rows_in_group(self) -> int:
         """The number of rows that still fit in the current row group."""
         return ROW_GROUP_ROWS - self._rows
 
     def add(self, piece: Piece) -> None:
-        """Append rows, at most `rows_left` of them."""
+        """Append rows, at most `free_rows_in_group` of them."""
         self._waiting.append(piece)
         self._rows += piece.table.num_rows
         self._bytes += piece.table.nbytes
-        if not self.rows_left or self._bytes >= ROW_GROUP_BYTES:
-            self._write()
+        if not self.free_rows_in_group or self._bytes >= ROW_GROUP_BYTES:
+            self._write_row_group()
         elif len(self._waiting) == _WAITING_MAX:
-            self._waiting = [_joined_pieces(self._waiting, self._repeated)]
+            self._waiting = [_concat_pieces(self._waiting, self._constant_arrays)]
             self._bytes = self._waiting[0].table.nbytes
 
-    def _write(self) -> None:
-        table = _joined_pieces(self._waiting, self._repeated).table
+    def _write_row_group(self) -> None:
+        table = _concat_pieces(self._waiting, self._constant_arrays).table
         self._writer = self._writer or FileWriter(
             self._disk, self._name, table, self._metadata, self._accounts
         )
@@ -356,7 +358,7 @@ class _Output:
     def close(self) -> Written:
         """Write the last rows, and make the file's content durable."""
         if self._rows:
-            self._write()
+            self._write_row_group()
         assert self._writer is not None, "a file has rows"
         return self._writer.close()
 
@@ -373,13 +375,13 @@ class _Sorter:
     arrays for the keys and the order are reused, because allocating them costs more than sorting.
     """
 
-    def __init__(self, rows: int, repeated: _Repeated) -> None:
+    def __init__(self, rows: int, repeated: _ConstantArrays) -> None:
         """Allocate the key arrays for `rows` rows."""
-        self._repeated = repeated
+        self._constant_arrays = repeated
         self._keys = np.empty((len(SORT_KEY) - 1, rows), np.uint64)
         self._order: npt.NDArray[np.int32] = np.empty(ROW_GROUP_ROWS, np.int32)
 
-    def sorted(self, parts: list[Piece], output: _Output) -> Iterator[Piece]:
+    def merge_sorted(self, parts: list[Piece], output: _MergeOutput) -> Iterator[Piece]:
         """Yield the rows of all parts in sort order, in pieces that fit the output's current row group."""
         ends = np.cumsum([part.table.num_rows for part in parts], dtype=np.int64)
         starts = ends - [part.table.num_rows for part in parts]
@@ -390,10 +392,10 @@ class _Sorter:
         # The number of rows that fill a row group by size, assuming that all rows are equally large.
         most = max(left * ROW_GROUP_BYTES // sum(part.table.nbytes for part in parts), 1)
         while left:
-            count = min(left, output.rows_left, most)
+            count = min(left, output.free_rows_in_group, most)
             left -= count
             if len(parts) == 1:
-                yield parts[0].part(int(at[0]), count)
+                yield parts[0].slice_rows(int(at[0]), count)
                 at += count
                 continue
             before = at - starts
@@ -404,8 +406,8 @@ class _Sorter:
             if core.merge_sorted_rows(uids, accounts, times, at, ends, len(at), order, count) == NO_MEMORY:
                 raise MemoryError("not enough memory to merge archive files")
             taken = zip(parts, before.tolist(), (at - starts).tolist(), strict=True)
-            pieces = [part.part(first, last - first) for part, first, last in taken if last > first]
-            yield _joined_pieces(pieces, self._repeated, pa.array(order))
+            pieces = [part.slice_rows(first, last - first) for part, first, last in taken if last > first]
+            yield _concat_pieces(pieces, self._constant_arrays, pa.array(order))
 
     def _copy_keys(self, parts: list[Piece], starts: Ints, ends: Ints) -> None:
         if ends[-1] > self._keys.shape[1]:  # another writer may have made larger row groups

@@ -58,7 +58,7 @@ class Load:
         return self._is_busy
 
 
-def is_full(file: ArchiveFile) -> bool:
+def is_full_size(file: ArchiveFile) -> bool:
     """Whether a file is never merged again, because two such files would be too large."""
     return 2 * file.rows > ROWS_MAX or 2 * file.bytes > BYTES_MAX
 
@@ -82,10 +82,10 @@ def next_merge(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = (
         files: an archive's files, in offset order.
         gaps: ranges of offsets that no merged file may span.
     """
-    runs = _runs(files, gaps)
+    runs = _mergeable_ranges(files, gaps)
     for run in runs:
         if run.has_ended and run.end - run.first > 1:
-            return run.first, _end_of(files, run.first, min(run.end, run.first + FAN_IN))
+            return run.first, _end_within_size_limit(files, run.first, min(run.end, run.first + FAN_IN))
     runs = [run for run in runs if run.end - run.first >= FAN_IN]
     tiers = {index: tier_of(files[index]) for run in runs for index in range(run.first, run.end)}
     for tier, run in itertools.product(sorted(set(tiers.values())), runs):
@@ -94,7 +94,7 @@ def next_merge(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = (
             if tiers[index] > tier:
                 first = index + 1
             elif index + 1 - first == FAN_IN:
-                return first, _end_of(files, first, index + 1)
+                return first, _end_within_size_limit(files, first, index + 1)
     return None
 
 
@@ -103,13 +103,17 @@ def final_files(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = 
 
     The arguments are those of `next_merge`.
     """
-    alone = {run.first for run in _runs(files, gaps) if run.has_ended and run.end - run.first == 1}
+    alone = {
+        run.first for run in _mergeable_ranges(files, gaps) if run.has_ended and run.end - run.first == 1
+    }
     return [
-        file for index, file in enumerate(files) if index in alone or (is_full(file) and not file.is_remote)
+        file
+        for index, file in enumerate(files)
+        if index in alone or (is_full_size(file) and not file.is_remote)
     ]
 
 
-class _Run(NamedTuple):
+class _MergeableRange(NamedTuple):
     """Adjacent files [first, end) of one month that may be merged."""
 
     first: int
@@ -117,24 +121,26 @@ class _Run(NamedTuple):
     has_ended: bool
 
 
-def _runs(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]]) -> list[_Run]:
+def _mergeable_ranges(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]]) -> list[_MergeableRange]:
     times = np.array([file.max_time_ns for file in files], dtype="datetime64[ns]")
     months = np.maximum.accumulate(times.astype("datetime64[M]").astype(np.int64)).tolist()
     # Two files have no gap between them if the same gap is the next one after both.
     keys = [
-        None if file.is_remote or is_full(file) else (month, bisect.bisect_right(gaps, (file.start_offset,)))
+        None
+        if file.is_remote or is_full_size(file)
+        else (month, bisect.bisect_right(gaps, (file.start_offset,)))
         for file, month in zip(files, months, strict=True)
     ]
     runs, first = [], 0
     for key, same in itertools.groupby(keys):
         end = first + len(list(same))
         if key is not None:
-            runs.append(_Run(first, end, has_ended=key[0] < months[-1]))
+            runs.append(_MergeableRange(first, end, has_ended=key[0] < months[-1]))
         first = end
     return runs
 
 
-def _end_of(files: Sequence[ArchiveFile], first: int, end: int) -> int:
+def _end_within_size_limit(files: Sequence[ArchiveFile], first: int, end: int) -> int:
     """Return the end of the longest prefix of files [first, end) that fits in one merged file.
 
     At least two files fit, because none of them is full.

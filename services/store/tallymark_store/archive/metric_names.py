@@ -41,7 +41,7 @@ class MetricNames:
         meanings: dict[str, list[tuple[int, int]]] = {}
         for slot, code in enumerate(self.codes_of):  # slots are in log order
             meanings.setdefault(code, []).append((schemas.offsets_of(slot)[0], slot))
-        self.pool, bounds = _pooled([code.encode() for code in meanings])
+        self.pool, bounds = _concat_with_bounds([code.encode() for code in meanings])
         self.codes: Ints = np.zeros((len(meanings), Code.WORDS), np.int64)
         self.versions: Ints = np.zeros((self.count, CodeVersion.WORDS), np.int64)
         at = 0
@@ -68,13 +68,13 @@ class MetricNames:
             self.alike[slot] = alike.setdefault(frozenset(declared), slot)
             self.slot_keys[slot] = (len(keys), len(keys) + len(declared))
             keys += declared
-        self.keys, self.key_bounds = _pooled(keys)
+        self.keys, self.key_bounds = _concat_with_bounds(keys)
         self.declared = core.structures["declared_keys"](
             keys=self.keys, bounds=self.key_bounds, of_metric=self.slot_keys
         )
 
 
-def _pooled(parts: list[bytes]) -> tuple[Bytes, Ints]:
+def _concat_with_bounds(parts: list[bytes]) -> tuple[Bytes, Ints]:
     """Return the concatenated parts, and each part's start and end."""
     ends = np.cumsum([len(part) for part in parts], dtype=np.int64)
     starts = ends - np.array([len(part) for part in parts], np.int64)

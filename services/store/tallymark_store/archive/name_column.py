@@ -22,7 +22,7 @@ def name_field() -> pa.Field:
     return pa.field(NAME_COLUMN, pa.dictionary(pa.int32(), pa.string()))
 
 
-class AccountTexts:
+class AccountNameLookup:
     """A partition's account names, for vectorized lookups. Any thread may use the object.
 
     Args:
@@ -34,7 +34,7 @@ class AccountTexts:
         self._starts: npt.NDArray[np.int64] = np.concatenate((np.zeros(1, np.int64), table.ends))
         self._texts = table.texts
 
-    def of(self, accounts: npt.NDArray[np.uint64]) -> pa.DictionaryArray:
+    def names_column(self, accounts: npt.NDArray[np.uint64]) -> pa.DictionaryArray:
         """Return the name of each row's account, or NULL if the account has none.
 
         An account's rows must be adjacent.
@@ -50,9 +50,9 @@ class AccountTexts:
         word: npt.NDArray[np.int32] = np.full(len(heads), -1, np.int32)
         word[is_named] = word_of
         rows = np.repeat(word, np.diff(heads, append=len(accounts)))
-        return pa.DictionaryArray.from_arrays(pa.array(rows, mask=rows < 0), self._taken(words))
+        return pa.DictionaryArray.from_arrays(pa.array(rows, mask=rows < 0), self._names_at(words))
 
-    def _taken(self, indexes: npt.NDArray[Any]) -> pa.Array:
+    def _names_at(self, indexes: npt.NDArray[Any]) -> pa.Array:
         buffers = [None, pa.py_buffer(self._starts), pa.py_buffer(self._texts)]
         every = pa.Array.from_buffers(pa.large_binary(), len(self._numbers), buffers)
         return pc.take(every, pa.array(indexes)).cast(pa.large_string()).cast(pa.string())

@@ -31,7 +31,7 @@ from tallymark_runtime.disk import Disk, DiskError, File
 from tallymark_runtime.disk.paced import SYNC_BYTES
 from tallymark_store.archive.event_columns import SORT_KEY, file_schema
 from tallymark_store.archive.lazy_arrow import pa, pc, pq
-from tallymark_store.archive.name_column import NAME_COLUMN, AccountTexts, name_field
+from tallymark_store.archive.name_column import NAME_COLUMN, AccountNameLookup, name_field
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 ROW_GROUP_ROWS: Final = 65_536
@@ -70,7 +70,9 @@ class Written(NamedTuple):
     tail_bytes: int  # the size of all that follows the pages, which have their own checksums
     tail_crc32c: int
 
-    def listed(self, name: str, start_offset: int, end_offset: int, times: tuple[int, int]) -> ArchiveFile:
+    def manifest_entry(
+        self, name: str, start_offset: int, end_offset: int, times: tuple[int, int]
+    ) -> ArchiveFile:
         """Return this file's manifest entry. `times` are its lowest and highest event time."""
         return ArchiveFile(
             name=name,
@@ -95,7 +97,7 @@ def offsets_metadata(partition: int, start_offset: int, end_offset: int) -> dict
     }
 
 
-class _Sink(io.RawIOBase):
+class _ArrowFileSink(io.RawIOBase):
     """Adapts a `File` of the disk port for pyarrow to write to, and computes checksums."""
 
     def __init__(self, file: File) -> None:
@@ -113,7 +115,7 @@ class _Sink(io.RawIOBase):
     def write(self, data: Any) -> int:
         self._waiting += data
         if len(self._waiting) >= SYNC_BYTES:
-            self.flush_piece()
+            self.flush_buffer()
         return len(data)
 
     def tell(self) -> int:
@@ -123,7 +125,7 @@ class _Sink(io.RawIOBase):
         """Start the file's tail: the indexes and the footer, which have no page checksums."""
         self.tail_start = self.tell()
 
-    def flush_piece(self) -> None:
+    def flush_buffer(self) -> None:
         """Write and sync the buffered bytes."""
         piece, self._waiting = np.frombuffer(self._waiting, np.uint8), bytearray()
         self.crc32c = google_crc32c.extend(self.crc32c, piece)
@@ -136,7 +138,7 @@ class _Sink(io.RawIOBase):
         self._file.sync()
 
 
-class _Source(io.RawIOBase):
+class _ArrowFileSource(io.RawIOBase):
     """Adapts a file of the disk port for pyarrow to read from.
 
     The file is open only during each read, because a merge reads many files at once.
@@ -189,18 +191,18 @@ class FileWriter:
         name: str,
         first: pa.Table,
         metadata: Mapping[str, str],
-        accounts: AccountTexts | None = None,
+        accounts: AccountNameLookup | None = None,
     ) -> None:
         self._accounts = accounts
         self._disk = disk
         self._name = name
         self._file = disk.create(name)
-        self._sink = _Sink(self._file)
+        self._sink = _ArrowFileSink(self._file)
         self._rows = 0
         schema = file_schema()
         dictionaries = [
             *_DICTIONARY_COLUMNS,
-            *(column for column in _TIME_COLUMNS if _repeats(first[column])),
+            *(column for column in _TIME_COLUMNS if _has_many_repeats(first[column])),
         ]
         if accounts is not None or NAME_COLUMN in first.column_names:
             schema = schema.append(name_field())
@@ -225,13 +227,13 @@ class FileWriter:
     def write(self, table: pa.Table) -> None:
         """Write the next rows, in groups of ROW_GROUP_ROWS and ROW_GROUP_BYTES at most."""
         if self._accounts is not None:
-            names = self._accounts.of(table.column("account").to_numpy())
+            names = self._accounts.names_column(table.column("account").to_numpy())
             table = table.select(file_schema().names).append_column(name_field(), names)
         at = 0
         while at < table.num_rows:
             group = table.slice(at, ROW_GROUP_ROWS)
             group = group.slice(0, _rows_that_fit(group))
-            self._writer.write_table(compacted(group), row_group_size=ROW_GROUP_ROWS)
+            self._writer.write_table(compact_dictionaries(group), row_group_size=ROW_GROUP_ROWS)
             self._rows += group.num_rows
             at += group.num_rows
 
@@ -240,7 +242,7 @@ class FileWriter:
         try:
             self._sink.begin_tail()
             self._writer.close()
-            self._sink.flush_piece()
+            self._sink.flush_buffer()
         finally:
             self._file.close()
         sink = self._sink
@@ -261,7 +263,7 @@ def write_file(
     tables: Iterable[pa.Table],
     metadata: Mapping[str, str],
     check: Callable[[], None] = lambda: None,
-    accounts: AccountTexts | None = None,
+    accounts: AccountNameLookup | None = None,
 ) -> Written:
     """Write sorted tables, one after the other, to one file.
 
@@ -286,10 +288,10 @@ def open_file(disk: Disk, name: str) -> pq.ParquetFile:
 
     The file must not be renamed while it is in use. This function and later reads raise DiskError.
     """
-    return pq.ParquetFile(pa.PythonFile(_Source(disk, name), mode="r"), pre_buffer=False)
+    return pq.ParquetFile(pa.PythonFile(_ArrowFileSource(disk, name), mode="r"), pre_buffer=False)
 
 
-def _repeats(column: pa.ChunkedArray) -> bool:
+def _has_many_repeats(column: pa.ChunkedArray) -> bool:
     values = np.sort(column.to_numpy())
     return (1 + int(np.count_nonzero(values[1:] != values[:-1]))) * _REPEATS <= len(values)
 
@@ -320,7 +322,7 @@ def _single_chunk(column: pa.ChunkedArray) -> pa.DictionaryArray:
     return whole
 
 
-def compacted(table: pa.Table, *, also_small: bool = False) -> pa.Table:
+def compact_dictionaries(table: pa.Table, *, also_small: bool = False) -> pa.Table:
     """Return the table without unused dictionary entries. A slice keeps its whole table's dictionaries.
 
     Small dictionaries stay as they are, unless `also_small` is set.

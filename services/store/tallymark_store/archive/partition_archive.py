@@ -20,7 +20,7 @@ from tallymark_store.archive import merge_policy, redaction, retention
 from tallymark_store.archive.manifest import ArchiveError, Manifest
 from tallymark_store.archive.merge import merge_files
 from tallymark_store.archive.metric_names import MetricNames
-from tallymark_store.archive.name_column import AccountTexts
+from tallymark_store.archive.name_column import AccountNameLookup
 from tallymark_store.archive.parquet_files import offsets_metadata
 from tallymark_store.archive.pinned_files import PinnedFiles
 from tallymark_store.archive.reader import ArchiveReader, ReaderMemory
@@ -109,7 +109,7 @@ class PartitionArchive:
         replica = self._shared.store.replicas.get(self.manifest.partition)
         return replica is not None and replica.copy_id == self.manifest.copy_id
 
-    def listed(self, file: ArchiveFile) -> ArchiveFile | None:
+    def current_entry(self, file: ArchiveFile) -> ArchiveFile | None:
         """Return the manifest's current entry for a file, or None if the archive no longer has the file."""
         return next((other for other in self.manifest.files if other.has_bytes_of(file)), None)
 
@@ -135,10 +135,10 @@ class PartitionArchive:
                 write_slice,
                 self.disk,
                 number,
-                self._names_of(partition),
+                self._metric_names(partition),
                 planned,
                 shared.threads.check,
-                self._account_texts(),
+                self._account_names(),
             )
         except DamagedError as error:
             if self.is_current and shared.store.partitions.get(number) is partition:
@@ -154,18 +154,18 @@ class PartitionArchive:
             shared.counters.took_ns.observe(shared.clock.monotonic_ns() - began_ns)
         return True
 
-    def _names_of(self, partition: Partition) -> MetricNames:
+    def _metric_names(self, partition: Partition) -> MetricNames:
         """Return the metrics of all folded events."""
         schemas = partition.fold.schemas
         if self._names is None or self._names.count != schemas.count:
             self._names = MetricNames(schemas)
         return self._names
 
-    def _account_texts(self) -> AccountTexts | None:
+    def _account_names(self) -> AccountNameLookup | None:
         """Return the names of the partition's accounts as of the folded offset; None if there are none."""
         partition = self._shared.store.partitions.get(self.manifest.partition)
         table = None if partition is None else partition.judged.names.table()
-        return None if table is None or not len(table.numbers) else AccountTexts(table)
+        return None if table is None or not len(table.numbers) else AccountNameLookup(table)
 
     async def merge_next(self) -> None:
         """Merge some files into one, if the merge policy finds any."""
@@ -185,7 +185,7 @@ class PartitionArchive:
             files[first:last],
             shared.threads.check,
             shared.reserve,
-            self._account_texts(),
+            self._account_names(),
         )
         if not self.is_current:
             return
@@ -199,7 +199,7 @@ class PartitionArchive:
 
     # ------------------------------------------------------------ retention
 
-    def update_rules(self, *, at_once: bool) -> None:
+    def update_retention_rules(self, *, at_once: bool) -> None:
         """Update the retention cutoffs, at most every `RULES_NS` unless `at_once` is set.
 
         The current time is the partition's log time, or this node's clock if that is earlier. Dropped events
@@ -215,7 +215,7 @@ class PartitionArchive:
             return  # the replica was removed meanwhile, or a snapshot is being installed
         log_ns = partition.index.append_ns_before(partition.applied)
         fold, wall_ns = partition.fold, min(log_ns, shared.clock.now_ns())
-        self.retention.set_rules(retention.rules(fold.schemas, wall_ns, fold.rules.horizons))
+        self.retention.set_rules(retention.retention_rules(fold.schemas, wall_ns, fold.rules.horizons))
 
     def has_space_to_fetch(self, file: ArchiveFile) -> bool:
         """Return False if rewriting a remote file failed for lack of disk space, and would fail again."""
@@ -228,7 +228,7 @@ class PartitionArchive:
             return False
         return True
 
-    async def sweep(self, file: ArchiveFile) -> None:
+    async def drop_expired_events(self, file: ArchiveFile) -> None:
         """Rewrite a file without its expired events, and record the new file and the drops in one manifest.
 
         Raises:
@@ -240,18 +240,18 @@ class PartitionArchive:
         if self.retention.lacked_space(file):
             shared.reserve.check(self.disk, file.name, file.bytes)  # fail before reading the file again
         try:
-            swept: retention.Swept = await shared.threads.run(
-                retention.sweep,
+            swept: retention.ExpiryResult = await shared.threads.run(
+                retention.drop_expired_events,
                 self.disk,
                 file,
                 rules,
                 metadata,
                 shared.threads.check,
                 shared.reserve,
-                self._account_texts(),
+                self._account_names(),
             )
         except DiskFullError:
-            self.retention.found_no_space(file, rules)
+            self.retention.record_no_space(file, rules)
             raise
         if not self.is_current:
             return
@@ -259,24 +259,26 @@ class PartitionArchive:
             index = self.manifest.files.index(file)
             left = () if swept.file is None else (swept.file,)
             files = (*self.manifest.files[:index], *left, *self.manifest.files[index + 1 :])
-            dropped = manifests.added(self.manifest.dropped, swept.dropped)
+            dropped = manifests.merge_dropped(self.manifest.dropped, swept.dropped)
             await self.publish(msgspec.structs.replace(self.manifest, files=files, dropped=dropped))
             shared.counters.events_dropped += sum(item.events for item in swept.dropped)
             if swept.file is not None:
                 shared.counters.took_ns.observe(shared.clock.monotonic_ns() - began_ns)
         elif swept.due != file.due:
-            self.retention.found_due(file, swept.due)
+            self.retention.record_next_scan(file, swept.due)
         if swept.file is not None:
-            self.retention.found_clean(swept.file, rules)
+            self.retention.record_nothing_expired(swept.file, rules)
 
     # ------------------------------------------------------------ erased accounts
 
-    def unredacted(self) -> list[ArchiveFile]:
+    def unredacted_files(self) -> list[ArchiveFile]:
         """Return the files that may still have data of erased accounts."""
         partition = self._shared.store.partitions.get(self.manifest.partition)
         if partition is None or not partition.fold.erased.end:
             return []
-        return [file for file in self.manifest.files if redaction.is_due(file, partition.fold.erased)]
+        return [
+            file for file in self.manifest.files if redaction.needs_redaction(file, partition.fold.erased)
+        ]
 
     async def redact(self, file: ArchiveFile) -> None:
         """Redact erased accounts' data from a file, and record that in the manifest.
@@ -296,7 +298,7 @@ class PartitionArchive:
             offsets_metadata(number, file.start_offset, file.end_offset),
             shared.threads.check,
             shared.reserve,
-            self._account_texts(),
+            self._account_names(),
         )
         if self.is_current:
             files = tuple(clean if other.has_bytes_of(file) else other for other in self.manifest.files)
@@ -304,12 +306,12 @@ class PartitionArchive:
 
     # ------------------------------------------------------------ the manifest
 
-    async def list_as_remote(self, file: ArchiveFile) -> ArchiveFile | None:
+    async def mark_as_remote(self, file: ArchiveFile) -> ArchiveFile | None:
         """Mark a file as remote in the manifest, and rename the local file to its name as a cached copy.
 
         Return the new manifest entry, or None if the archive no longer has the file or the file is pinned.
         """
-        shared, listed = self._shared, self.listed(file)
+        shared, listed = self._shared, self.current_entry(file)
         if listed is None or file.name in shared.pinned.names(self.manifest.partition):
             return None
         uploaded = msgspec.structs.replace(listed, is_remote=True)
@@ -321,7 +323,7 @@ class PartitionArchive:
             await shared.threads.run(self.disk.rename, listed.name, uploaded.local_name)
         finally:
             shared.pinned.unpin(reader)
-        return self.listed(file)
+        return self.current_entry(file)
 
     async def publish(self, manifest: Manifest) -> None:
         """Replace the manifest. The content of its files must already be durable.
@@ -330,7 +332,7 @@ class PartitionArchive:
             ArchiveError: a file that is to be removed is damaged, and running queries may still need it.
             DiskError: the disk refused; `is_certain` is False then.
         """
-        manifest = msgspec.structs.replace(manifest, files=self.retention.with_due(manifest.files))
+        manifest = msgspec.structs.replace(manifest, files=self.retention.with_scan_times(manifest.files))
         names = {file.name for file in manifest.files}
         removed = [file for file in self.manifest.files if file.name not in names]
         was_certain, self.is_certain = self.is_certain, False
@@ -344,11 +346,11 @@ class PartitionArchive:
             raise ArchiveError(error.message) from error
         finally:
             self.is_switched.set()
-        self.retention.published()
+        self.retention.clear_scan_times()
         self.is_certain = True
-        self.reader.switch(manifest)
+        self.reader.switch_manifest(manifest)
 
     def _write_manifest(self, manifest: Manifest, removed: list[ArchiveFile], pinned: frozenset[str]) -> None:
         # Map the files to be removed first, because a query that begins during the switch still needs them.
-        self.reader.keep(removed)
+        self.reader.map_before_removal(removed)
         manifests.publish(self.disk, manifest, pinned)

@@ -21,10 +21,10 @@ class PinnedFiles:
         """Release the files of a reader, if it has any."""
         self._pins.pop(reader, None)
 
-    def of(self, partition: int) -> list[ArchiveFile]:
+    def files_of(self, partition: int) -> list[ArchiveFile]:
         """Return the pinned files of a partition's archive."""
         return [file for number, files in self._pins.values() if number == partition for file in files]
 
     def names(self, partition: int) -> frozenset[str]:
         """Return the names of the pinned files of a partition's archive."""
-        return frozenset(file.name for file in self.of(partition))
+        return frozenset(file.name for file in self.files_of(partition))

@@ -2,7 +2,7 @@
 
 An `ArchiveReader` belongs to one replica's archive. A query takes a `view` of one manifest on the event loop;
 any thread may then read the view, one row group or footer at a time. Files that a merge removes are mapped
-beforehand (`keep`), and stay mapped for as long as an older view exists (`Generation`).
+beforehand (`map_before_removal`), and stay mapped for as long as an older view exists (`Generation`).
 
 A query decodes little: the manifest's offsets and times select the files, footer statistics select the row
 groups, and only the needed columns are decoded. The reader parses each footer once. It keeps the statistics
@@ -29,10 +29,15 @@ from tallymark_runtime.disk import Disk, DiskError, File, FileMissingError
 from tallymark_store.archive.decoded_columns import DecodedGroup, read_only
 from tallymark_store.archive.lazy_arrow import pa, pq
 from tallymark_store.archive.manifest import Manifest
-from tallymark_store.archive.shared_cache import CacheBudget, SharedCache, part_name
+from tallymark_store.archive.shared_cache import CacheBudget, SharedCache, file_part_key
 from tallymark_store.queries.scan.archived_files import ArchiveFile
-from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, Columns, FileAwayError, IntArray
-from tallymark_store.queries.scan.bucket_plan import are_timed_in
+from tallymark_store.queries.scan.archived_rows import (
+    ArchiveDamagedError,
+    Columns,
+    FileNotLocalError,
+    IntArray,
+)
+from tallymark_store.queries.scan.bucket_plan import overlap_intervals
 
 # The limits for all readers of a store together:
 FILES_MAX: Final = 32  # memory-mapped files; mapping a file again takes 0.1 ms
@@ -42,7 +47,7 @@ FOOTERS_MAX_BYTES: Final = 256 * 1024 * 1024
 # Decoded row groups up to this size are cached, because most of their cost is Parquet's setup for each
 # column.
 _DECODED_GROUP_BYTES_MAX: Final = 256 * 1024
-USES_MAX: Final = 4_096  # the most reads of remote files that are remembered until `take_used`
+USES_MAX: Final = 4_096  # the most reads of remote files that are remembered until `pop_used_remote_files`
 _CHUNK_BYTES: Final = 850  # the memory of a parsed footer per column and row group
 _KEYS: Final = ("metric_uid", "account", "time_ns", "offset")
 
@@ -67,7 +72,7 @@ class FileIndex(NamedTuple):
         """Return roughly how much memory the index takes."""
         return sum(array.nbytes + 128 for array in self)
 
-    def groups(
+    def matching_row_groups(
         self,
         uid: int | None,
         account: int | None,
@@ -94,7 +99,7 @@ class FileIndex(NamedTuple):
             wanted &= (self.uid_low <= np.uint64(uid)) & (self.uid_high >= np.uint64(uid))
         if account is not None:
             wanted &= (self.account_low <= np.uint64(high)) & (self.account_high >= np.uint64(low))
-        wanted &= are_timed_in(self.time_low, self.time_high, starts, ends)
+        wanted &= overlap_intervals(self.time_low, self.time_high, starts, ends)
         groups: list[int] = np.flatnonzero(wanted).tolist()
         return groups
 
@@ -119,9 +124,9 @@ class ReaderMemory:
         self.files = CacheBudget(FILES_MAX)
         self.indexes = CacheBudget(INDEXES_MAX_BYTES)
         self.footers, self.decoded = CacheBudget(0), CacheBudget(0)
-        self.use_budget(footers_bytes)
+        self.set_budget(footers_bytes)
 
-    def use_budget(self, footers_bytes: int | None) -> None:
+    def set_budget(self, footers_bytes: int | None) -> None:
         """Change the budget. The caches shrink when their next entry is added."""
         size_max = FOOTERS_MAX_BYTES if footers_bytes is None else min(footers_bytes, FOOTERS_MAX_BYTES)
         self.footers.size_max, self.decoded.size_max = size_max, size_max // 8
@@ -178,8 +183,8 @@ class ArchiveReader:
             self._time_bounds = manifest, {}
         return self._time_bounds[1]
 
-    def keep(self, files: Sequence[ArchiveFile]) -> None:
-        """Memory-map files before their removal, for existing views and for views made before `switch`.
+    def map_before_removal(self, files: Sequence[ArchiveFile]) -> None:
+        """Memory-map files before their removal, for all views made before the next `switch_manifest`.
 
         Raises:
             ArchiveDamagedError: a file is already missing, or truncated.
@@ -191,19 +196,19 @@ class ArchiveReader:
                 if listed.is_remote:
                     continue  # a query that needs the file will fetch it
                 # Bypass the cache, so that a file about to be removed doesn't evict files in use.
-                found = self._remap(listed, self.generation)
+                found = self._map_uncached(listed, self.generation)
             self.generation.kept[listed.name] = found
 
-    def switch(self, manifest: Manifest) -> None:
+    def switch_manifest(self, manifest: Manifest) -> None:
         """Start a new manifest's generation, and drop the cache entries of files that it doesn't list."""
         self.generation.next = Generation()
         self.generation = self.generation.next
         self._remote_files = {listed.name: listed for listed in manifest.files if listed.is_remote}
         kept = {listed.name for listed in manifest.files}
         for cache in (self._mapped, self._indexes, self._footers, self._decoded):
-            cache.drop_others(kept)  # this also removes erased events from memory
+            cache.drop_all_except(kept)  # this also removes erased events from memory
 
-    def take_used(self) -> list[str]:
+    def pop_used_remote_files(self) -> list[str]:
         """Return the local names of the remote files read since the last call, in order of use."""
         return [self._used.popleft() for _ in range(len(self._used))]
 
@@ -217,23 +222,23 @@ class ArchiveReader:
         """Return a mapped file for a view of the given generation.
 
         Raises:
-            FileAwayError: the file is in remote storage only.
-            ArchiveDamagedError, UnavailableError: as `keep`.
+            FileNotLocalError: the file is in remote storage only.
+            ArchiveDamagedError, UnavailableError: as `map_before_removal`.
         """
         now = self._remote_files.get(listed.name, listed)
         if now.is_remote:
             self._used.append(now.local_name)
         found = self._mapped.get(listed.name)
         if found is None:
-            found = self._remap(listed, generation)
+            found = self._map_uncached(listed, generation)
             if generation.find(listed.name) is not found:
                 self._mapped.put(listed.name, found, 1)
         return found
 
-    def _remap(self, listed: ArchiveFile, generation: Generation) -> MappedFile:
+    def _map_uncached(self, listed: ArchiveFile, generation: Generation) -> MappedFile:
         """Map a file without using the cache."""
         try:
-            with contextlib.closing(self._opened(listed)) as file:
+            with contextlib.closing(self._open_by_current_name(listed)) as file:
                 data = file.map()
         except FileMissingError as error:
             found = generation.find(listed.name)
@@ -241,21 +246,21 @@ class ArchiveReader:
                 return found
             now = self._remote_files.get(listed.name, listed)
             if now.is_remote:
-                raise FileAwayError(
+                raise FileNotLocalError(
                     f"partition {self.partition}: the archive's file {listed.name} is in remote storage: "
                     "try again",
                     now,
                 ) from error
-            raise self.damaged(listed, "it is missing") from error
+            raise self.damage_error(listed, "it is missing") from error
         except DiskError as error:
             raise UnavailableError(
                 f"partition {self.partition}: its archive can't be read: {error}"
             ) from error
         if len(data) != listed.bytes:
-            raise self.damaged(listed, f"it has {len(data)} bytes instead of {listed.bytes}")
+            raise self.damage_error(listed, f"it has {len(data)} bytes instead of {listed.bytes}")
         return MappedFile(listed, pa.py_buffer(data))
 
-    def _opened(self, listed: ArchiveFile) -> File:
+    def _open_by_current_name(self, listed: ArchiveFile) -> File:
         """Open a file by its current name, which changes when the file is uploaded."""
         try:
             return self._disk.open(listed.local_name)
@@ -265,7 +270,7 @@ class ArchiveReader:
                 raise
             return self._disk.open(remote.local_name)
 
-    def damaged(self, listed: ArchiveFile, why: str) -> ArchiveDamagedError:
+    def damage_error(self, listed: ArchiveFile, why: str) -> ArchiveDamagedError:
         """Return the error for a damaged file."""
         return ArchiveDamagedError(
             f"partition {self.partition}: the archive's file {listed.name} is damaged: {why}",
@@ -274,11 +279,11 @@ class ArchiveReader:
             file=listed,
         )
 
-    def _failed(self, listed: ArchiveFile, error: Exception, why: str) -> TallymarkError:
+    def _read_error(self, listed: ArchiveFile, error: Exception, why: str) -> TallymarkError:
         """Return the error for a file that Arrow can't read. Running out of memory isn't damage."""
         if isinstance(error, (MemoryError, pa.ArrowCapacityError)):
             return UnavailableError(f"not enough memory to read the archive's file {listed.name}: {error}")
-        return self.damaged(listed, why)
+        return self.damage_error(listed, why)
 
     def index(self, file: MappedFile) -> FileIndex:
         """Return the index of a file's row groups. Raises ArchiveDamagedError."""
@@ -287,11 +292,11 @@ class ArchiveReader:
         if found is not None:
             return found
         try:
-            found = _index_of(self.footer(file))
+            found = _build_file_index(self.footer(file))
         except (pa.ArrowException, OSError, ValueError) as error:
-            raise self._failed(file.listed, error, str(error)) from error
+            raise self._read_error(file.listed, error, str(error)) from error
         if int(found.rows.sum()) != file.listed.rows:
-            raise self.damaged(file.listed, "its footer's row count doesn't match the manifest")
+            raise self.damage_error(file.listed, "its footer's row count doesn't match the manifest")
         self._indexes.put(name, found, found.bytes)
         return found
 
@@ -301,15 +306,15 @@ class ArchiveReader:
         found = self._footers.get(name)
         if found is not None:
             return found
-        self._verify(file)
+        self._verify_checksum(file)
         try:
             found = pq.read_metadata(pa.BufferReader(file.data))
         except (pa.ArrowException, OSError, ValueError) as error:
-            raise self._failed(file.listed, error, str(error)) from error
+            raise self._read_error(file.listed, error, str(error)) from error
         self._footers.put(name, found, found.num_row_groups * found.num_columns * _CHUNK_BYTES)
         return found
 
-    def _verify(self, file: MappedFile) -> None:
+    def _verify_checksum(self, file: MappedFile) -> None:
         """Verify the checksum of a file's tail, or of the whole file if the tail has no checksum."""
         listed, data = file.listed, np.frombuffer(file.data, np.uint8)
         if listed.tail_bytes:
@@ -317,7 +322,7 @@ class ArchiveReader:
         else:
             is_right = google_crc32c.value(data) == listed.crc32c
         if not is_right:
-            raise self.damaged(listed, "its checksum doesn't match")
+            raise self.damage_error(listed, "its checksum doesn't match")
 
     def open(self, file: MappedFile) -> pq.ParquetFile:
         """Open a file for reading row groups, in one thread at a time. Raises ArchiveDamagedError."""
@@ -327,28 +332,30 @@ class ArchiveReader:
                 pa.BufferReader(file.data), metadata=footer, page_checksum_verification=True
             )
         except (pa.ArrowException, OSError, ValueError) as error:
-            raise self._failed(file.listed, error, str(error)) from error
+            raise self._read_error(file.listed, error, str(error)) from error
 
-    def read(self, groups: RowGroups, group: int, names: Sequence[str], *, keeps: bool) -> DecodedGroup:
+    def read_row_group(
+        self, groups: RowGroups, group: int, names: Sequence[str], *, keeps: bool
+    ) -> DecodedGroup:
         """Return a row group with at least the named columns. `keeps` caches it regardless of its size.
 
         Raises ArchiveDamagedError.
         """
         listed = groups.file.listed
-        key = part_name(listed.name, group)
+        key = file_part_key(listed.name, group)
         decoded = self._decoded.get(key) or DecodedGroup(int(groups.index.rows[group]))
         lacking = [name for name in names if name not in decoded.numbers]
         if not lacking:
             return decoded
         try:
-            table = groups.opened().read_row_group(group, columns=lacking, use_threads=False)
+            table = groups.parquet_file().read_row_group(group, columns=lacking, use_threads=False)
             if table.num_rows != decoded.rows or table.num_columns != len(lacking):
                 raise ValueError(
                     f"it has {table.num_rows} rows in {table.num_columns} of {len(lacking)} columns"
                 )
             decoded.add(table)
         except (pa.ArrowException, OSError, ValueError, KeyError) as error:
-            raise self._failed(listed, error, f"row group {group}: {error}") from error
+            raise self._read_error(listed, error, f"row group {group}: {error}") from error
         size = decoded.bytes
         if keeps or size <= _DECODED_GROUP_BYTES_MAX or key in self._decoded:
             self._decoded.put(key, decoded, size)
@@ -363,17 +370,17 @@ class RowGroups:
         self.index = reader.index(file)
         self.partition = reader.partition
         self._reader = reader
-        self._opened: pq.ParquetFile | None = None
+        self._open_by_current_name: pq.ParquetFile | None = None
 
-    def opened(self) -> pq.ParquetFile:
+    def parquet_file(self) -> pq.ParquetFile:
         """Return the Parquet file, opening it on first use."""
-        if self._opened is None:
-            self._opened = self._reader.open(self.file)
-        return self._opened
+        if self._open_by_current_name is None:
+            self._open_by_current_name = self._reader.open(self.file)
+        return self._open_by_current_name
 
     def decoded(self, group: int, names: Sequence[str], *, keeps: bool = False) -> DecodedGroup:
-        """See `ArchiveReader.read`."""
-        return self._reader.read(self, group, names, keeps=keeps)
+        """See `ArchiveReader.read_row_group`."""
+        return self._reader.read_row_group(self, group, names, keeps=keeps)
 
     def columns(self, group: int, names: Sequence[str], *, has_uids: bool) -> Columns:
         """Return a row group as arrays for the core. A constant uid or account column isn't decoded."""
@@ -389,12 +396,12 @@ class RowGroups:
             wanted.append("account")
         return self.decoded(group, wanted).columns(wanted, uid, account)
 
-    def damaged(self, why: str) -> ArchiveDamagedError:
+    def damage_error(self, why: str) -> ArchiveDamagedError:
         """Return the error for damage of the file."""
-        return self._reader.damaged(self.file.listed, why)
+        return self._reader.damage_error(self.file.listed, why)
 
 
-def _index_of(footer: pq.FileMetaData) -> FileIndex:
+def _build_file_index(footer: pq.FileMetaData) -> FileIndex:
     column_indexes = {footer.schema.column(at).path: at for at in range(footer.num_columns)}
     rows, bounds = [], []
     for number in range(footer.num_row_groups):

@@ -20,11 +20,11 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_runtime.disk import Disk
-from tallymark_store.archive.cut import write_part
+from tallymark_store.archive.cut import write_selected_rows
 from tallymark_store.archive.lazy_arrow import pa, pc, pq
 from tallymark_store.archive.manifest import ArchiveError, file_name, unreadable_is_damaged
-from tallymark_store.archive.merge import verify
-from tallymark_store.archive.name_column import NAME_COLUMN, AccountTexts
+from tallymark_store.archive.merge import verify_checksum
+from tallymark_store.archive.name_column import NAME_COLUMN, AccountNameLookup
 from tallymark_store.archive.parquet_files import open_file
 from tallymark_store.engine.disk_reserve import DiskReserve
 from tallymark_store.fold.erased_accounts import ERASED_TEXT, Erased, erased_string
@@ -59,13 +59,13 @@ class Redactor(NamedTuple):
             },
         )
 
-    def rows_of(self, table: pa.Table) -> Mask:
+    def erased_row_mask(self, table: pa.Table) -> Mask:
         """Return which rows of a table are erased."""
         return self.erased.covers(table.column("account").to_numpy(), table.column("offset").to_numpy())
 
     def redacted(self, table: pa.Table) -> pa.Table:
         """Return the table with erased rows redacted, and without unused dictionary entries."""
-        is_erased = self.rows_of(table)
+        is_erased = self.erased_row_mask(table)
         mask = pa.array(is_erased)
         for index, field in enumerate(table.schema):
             if field.name not in (*_REMOVED_COLUMNS, "value_text", "dimensions"):
@@ -76,16 +76,16 @@ class Redactor(NamedTuple):
             elif field.name == "value_text":
                 is_text = pc.equal(table.column("value_kind").cast(pa.string()), "text").fill_null(False)
                 is_gone = pc.and_(mask, is_text.combine_chunks())
-                texts = pc.replace_with_mask(texts, is_gone, _hashed(texts.filter(is_gone)))
+                texts = pc.replace_with_mask(texts, is_gone, _hash_strings(texts.filter(is_gone)))
             elif is_erased.any():
                 uids = table.column("metric_uid").to_numpy()[is_erased]
-                texts = pc.replace_with_mask(texts, mask, self._declared_only(uids, texts.filter(mask)))
+                texts = pc.replace_with_mask(texts, mask, self._redact_dimensions(uids, texts.filter(mask)))
             if pa.types.is_dictionary(field.type):
                 texts = texts.dictionary_encode().cast(field.type)
             table = table.set_column(index, field, texts)
         return table
 
-    def _declared_only(self, uids: npt.NDArray[np.uint64], sets: pa.Array) -> pa.Array:
+    def _redact_dimensions(self, uids: npt.NDArray[np.uint64], sets: pa.Array) -> pa.Array:
         """Return erased rows' dimensions with undeclared values replaced. `uids` are the rows' metrics.
 
         Python code runs only once per distinct set.
@@ -97,11 +97,12 @@ class Redactor(NamedTuple):
         )
         words = encoded.dictionary.to_pylist()
         texts = [
-            None if index < 0 else self._set_of(uid % 2**64, words[index]) for uid, index in pairs.tolist()
+            None if index < 0 else self._redact_property_set(uid % 2**64, words[index])
+            for uid, index in pairs.tolist()
         ]
         return pa.array(texts, pa.string()).take(pa.array(pair_of.reshape(-1)))
 
-    def _set_of(self, uid: int, text: str) -> str:
+    def _redact_property_set(self, uid: int, text: str) -> str:
         declared = self.declared.get(uid, frozenset())
         kept = {
             key: value if (key, value) in declared else ERASED_TEXT for key, value in json.loads(text).items()
@@ -109,13 +110,13 @@ class Redactor(NamedTuple):
         return msgspec.json.encode(kept).decode()
 
 
-def _hashed(texts: pa.Array) -> pa.Array:
+def _hash_strings(texts: pa.Array) -> pa.Array:
     words = texts.dictionary_encode()
     hashes = [erased_string(word) for word in words.dictionary.to_pylist()]
     return pa.array(hashes, pa.string()).take(words.indices)
 
 
-def is_due(file: ArchiveFile, erased: Erased) -> bool:
+def needs_redaction(file: ArchiveFile, erased: Erased) -> bool:
     """Return whether a file may have data of erased events, judging by its manifest entry."""
     return file.clean_below < erased.end
 
@@ -127,7 +128,7 @@ def redact(
     metadata: Mapping[str, str],
     check: Callable[[], None],
     reserve: DiskReserve,
-    accounts: AccountTexts | None,
+    accounts: AccountNameLookup | None,
 ) -> ArchiveFile:
     """Redact a file, and return the new manifest entry.
 
@@ -143,7 +144,7 @@ def redact(
     with unreadable_is_damaged(file):
         opened = open_file(disk, file.local_name)
     # Verify first: a new checksum must not cover damaged bytes, and a damaged file must not pass as clean.
-    verify(disk, file)
+    verify_checksum(disk, file)
     if not _needs_rewrite(opened, redactor.erased, file.clean_below, check):
         return clean
     name = file_name(file.start_offset, file.end_offset, file.rewritten + 1)
@@ -152,7 +153,7 @@ def redact(
     def every_row(_: int, group: pa.Table) -> Mask:
         return np.ones(group.num_rows, np.bool_)
 
-    made = write_part(
+    made = write_selected_rows(
         disk, clean, opened, every_row, name, metadata, check, accounts, change=redactor.redacted
     )
     if made is None or made.rows != file.rows:
@@ -174,7 +175,7 @@ def _needs_rewrite(
             group = opened.read_row_group(number, columns=["account", *names], use_threads=False)
             if (erased.offsets_of(group.column("account").to_numpy()) >= clean_below).any():
                 return True
-            if any(_has_unused(chunk) for name in names for chunk in group.column(name).chunks):
+            if any(_has_unused_entries(chunk) for name in names for chunk in group.column(name).chunks):
                 return True
     except (MemoryError, pa.ArrowCapacityError):  # running out of memory isn't damage
         raise
@@ -183,7 +184,7 @@ def _needs_rewrite(
     return False
 
 
-def _has_unused(column: pa.DictionaryArray) -> bool:
+def _has_unused_entries(column: pa.DictionaryArray) -> bool:
     is_unused = pc.binary_length(column.dictionary).fill_null(0).to_numpy() > 0
     is_unused[column.indices.drop_null().to_numpy()] = False
     return bool(is_unused.any())

@@ -41,7 +41,7 @@ class RemoteCache:
     def __contains__(self, key: Key) -> bool:
         return key in self._files
 
-    def of(self, folder: str) -> list[ArchiveFile]:
+    def files_in_folder(self, folder: str) -> list[ArchiveFile]:
         """Return the cached files of one remote folder."""
         return [cached.file for cached in self._files.values() if cached.folder == folder]
 
@@ -57,7 +57,7 @@ class RemoteCache:
         if found is not None:
             self.bytes -= found.file.bytes
 
-    def use(self, key: Key) -> None:
+    def mark_used(self, key: Key) -> None:
         """Mark a file as the most recently used."""
         if key in self._files:
             self._files.move_to_end(key)
@@ -77,7 +77,7 @@ class RemoteCache:
         """Whether a file is protected from eviction."""
         return key in self._pins
 
-    def surplus(self) -> list[tuple[Key, Cached]]:
+    def files_to_evict(self) -> list[tuple[Key, Cached]]:
         """Return the files to evict to get within the limit, least recently used first.
 
         Pinned files are never among them.

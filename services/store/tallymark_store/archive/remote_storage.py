@@ -20,7 +20,7 @@ import google_crc32c
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_runtime.object_stores.targets import READ_BYTES, Target
-from tallymark_store.archive.merge import verify
+from tallymark_store.archive.merge import verify_checksum
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 PART: Final = ".part"  # the suffix of a file that is being fetched
@@ -39,7 +39,7 @@ def _translating_errors(what: str) -> Iterator[None]:
         raise RemoteStorageError(f"{what}: {error}") from error
 
 
-def objects_of(partition: int, copy_id: str) -> str:
+def remote_folder(partition: int, copy_id: str) -> str:
     """Return the remote folder for a replica's objects."""
     return f"p-{partition:04d}/{copy_id}"
 
@@ -57,7 +57,7 @@ class RemoteStorage:
         self._open = open_target
         self._target: Target | None = None
 
-    def _connected(self) -> Target:
+    def _open_target_once(self) -> Target:
         if self._target is None:
             self._target = self._open()
         return self._target
@@ -65,17 +65,17 @@ class RemoteStorage:
     def has(self, folder: str, file: ArchiveFile) -> bool:
         """Return whether remote storage has the file now, with the right size."""
         with _translating_errors(f"can't check for {file.object_name}"):
-            return self._connected().size(f"{folder}/{file.object_name}") == file.bytes
+            return self._open_target_once().size(f"{folder}/{file.object_name}") == file.bytes
 
     def names(self, folder: str) -> list[str]:
         """Return the names of a replica's objects."""
         with _translating_errors(f"can't list {folder}"):
-            return self._connected().names(folder)
+            return self._open_target_once().names(folder)
 
     def delete(self, folder: str, name: str) -> None:
         """Remove an object, if it is there."""
         with _translating_errors(f"can't remove {name}"):
-            self._connected().delete(f"{folder}/{name}")
+            self._open_target_once().delete(f"{folder}/{name}")
 
     def send(self, disk: Disk, folder: str, file: ArchiveFile, check: Callable[[], None]) -> None:
         """Upload a local file, and read it back to verify every byte.
@@ -85,14 +85,14 @@ class RemoteStorage:
             DiskError: the local file can't be read.
         """
         path = f"{folder}/{file.object_name}"
-        if self.has(folder, file) and self._is_sound(path, file, check):
+        if self.has(folder, file) and self._object_matches_file(path, file, check):
             return  # uploaded before a crash
-        verify(disk, file)
+        verify_checksum(disk, file)
         with (
             contextlib.closing(disk.open(file.name)) as source,
             _translating_errors(f"can't copy {file.name}"),
         ):
-            writer = self._connected().create(path)
+            writer = self._open_target_once().create(path)
             try:
                 for position in range(0, file.bytes, READ_BYTES):
                     check()
@@ -103,13 +103,13 @@ class RemoteStorage:
                 with contextlib.suppress(OSError, ValueError):
                     writer.abort()
                 raise
-        if not self._is_sound(path, file, check):
+        if not self._object_matches_file(path, file, check):
             raise RemoteStorageError(f"{file.object_name} doesn't match the local file after the upload")
 
-    def _is_sound(self, path: str, file: ArchiveFile, check: Callable[[], None]) -> bool:
+    def _object_matches_file(self, path: str, file: ArchiveFile, check: Callable[[], None]) -> bool:
         size = crc = 0
         with _translating_errors(f"can't read {file.object_name}"):
-            for data in self._connected().read(path):
+            for data in self._open_target_once().read(path):
                 check()
                 size += len(data)
                 crc = google_crc32c.extend(crc, data)
@@ -134,7 +134,7 @@ class RemoteStorage:
         position = crc = 0
         try:
             with _translating_errors(f"can't fetch {file.object_name}"):
-                for data in self._connected().read(f"{folder}/{file.object_name}"):
+                for data in self._open_target_once().read(f"{folder}/{file.object_name}"):
                     check()
                     written.write(position, [data])
                     position += len(data)

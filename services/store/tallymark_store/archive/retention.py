@@ -28,11 +28,11 @@ import numpy.typing as npt
 
 from tallymark_protocol.periods.horizons import NO_HORIZONS, Horizons
 from tallymark_runtime.disk import Disk
-from tallymark_store.archive.cut import write_part
+from tallymark_store.archive.cut import write_selected_rows
 from tallymark_store.archive.lazy_arrow import pa, pq
 from tallymark_store.archive.manifest import ArchiveError, file_name, unreadable_is_damaged
-from tallymark_store.archive.merge import verify
-from tallymark_store.archive.name_column import AccountTexts
+from tallymark_store.archive.merge import verify_checksum
+from tallymark_store.archive.name_column import AccountNameLookup
 from tallymark_store.archive.parquet_files import open_file
 from tallymark_store.engine.disk_reserve import NO_RESERVE, DiskReserve
 from tallymark_store.fold.metrics.schemas import SchemaTable
@@ -55,8 +55,8 @@ class Rule(NamedTuple):
     cutoff_ns: int  # an event is dropped if its event time and append time are both earlier
 
 
-class Swept(NamedTuple):
-    """The result of `sweep`."""
+class ExpiryResult(NamedTuple):
+    """The result of `drop_expired_events`."""
 
     file: ArchiveFile | None  # the file with the remaining events; None if no event remains
     dropped: tuple[Dropped, ...]  # empty: the file is unchanged
@@ -69,7 +69,7 @@ def cutoff_ns(days: int, now_ns: int, day_ns: int) -> int:
     return max(now_ns // step * step - days * day_ns, 0)
 
 
-def rules(schemas: SchemaTable, now_ns: int, horizons: Horizons = NO_HORIZONS) -> dict[int, Rule]:
+def retention_rules(schemas: SchemaTable, now_ns: int, horizons: Horizons = NO_HORIZONS) -> dict[int, Rule]:
     """Return the retention rules as of `now_ns`, by metric uid."""
     found = {}
     for slot in range(schemas.count):
@@ -83,7 +83,7 @@ def rules(schemas: SchemaTable, now_ns: int, horizons: Horizons = NO_HORIZONS) -
     return found
 
 
-def is_due(file: ArchiveFile, ruled: Mapping[int, Rule]) -> bool:
+def may_have_expired_events(file: ArchiveFile, ruled: Mapping[int, Rule]) -> bool:
     """Return whether a file may have expired events, judging by its manifest entry."""
     if not file.due:
         return any(file.min_time_ns < rule.cutoff_ns for rule in ruled.values())
@@ -95,7 +95,7 @@ def is_due(file: ArchiveFile, ruled: Mapping[int, Rule]) -> bool:
     return False
 
 
-def coarsened(ranges: Iterable[tuple[int, int, int]]) -> Due:
+def coarsen_due_ranges(ranges: Iterable[tuple[int, int, int]]) -> Due:
     """Merge adjacent ranges of uids, keeping their earliest time, until at most DUE_MAX ranges remain."""
     known: dict[tuple[int, int], int] = {}
     for first, last, due_ns in ranges:
@@ -108,7 +108,7 @@ def coarsened(ranges: Iterable[tuple[int, int, int]]) -> Due:
     )
 
 
-def old_rows(table: pa.Table, cutoffs: Mapping[int, int]) -> Mask:
+def expired_row_mask(table: pa.Table, cutoffs: Mapping[int, int]) -> Mask:
     """Return a mask of the rows whose event time and append time are both before their metric's cutoff."""
     uids = np.array(sorted(cutoffs), np.uint64)
     bounds = np.array([cutoffs[uid] for uid in sorted(cutoffs)] or [0], np.int64)
@@ -121,15 +121,15 @@ def old_rows(table: pa.Table, cutoffs: Mapping[int, int]) -> Mask:
     return old
 
 
-def sweep(
+def drop_expired_events(
     disk: Disk,
     file: ArchiveFile,
     ruled: Mapping[int, Rule],
     metadata: Mapping[str, str],
     check: Callable[[], None] = lambda: None,
     reserve: DiskReserve = NO_RESERVE,
-    accounts: AccountTexts | None = None,
-) -> Swept:
+    accounts: AccountNameLookup | None = None,
+) -> ExpiryResult:
     """Rewrite a file without its expired events. No file is written if none or all have expired.
 
     The new file's content is durable.
@@ -144,9 +144,9 @@ def sweep(
         with unreadable_is_damaged(file):
             opened = open_file(disk, file.local_name)
         estimate = _due_by_statistics(opened.metadata)
-        if not is_due(msgspec.structs.replace(file, due=estimate), ruled):
-            return Swept(file, (), estimate)
-        verify(disk, file)  # verify first, because dropped events can't be restored
+        if not may_have_expired_events(msgspec.structs.replace(file, due=estimate), ruled):
+            return ExpiryResult(file, (), estimate)
+        verify_checksum(disk, file)  # verify first, because dropped events can't be restored
         check()
         masks: list[Mask] = []
         found: dict[int, Dropped] = {}
@@ -156,29 +156,31 @@ def sweep(
             keys = opened.read_row_group(
                 group, columns=["metric_uid", "time_ns", "append_time_ns", "offset"], use_threads=False
             )
-            old = old_rows(keys, cutoffs)
+            old = expired_row_mask(keys, cutoffs)
             masks.append(old)
-            _count(found, keys.filter(pa.array(old)), ruled)
-            _take_earliest(earliest, keys.filter(pa.array(~old)))
+            _count_dropped_events(found, keys.filter(pa.array(old)), ruled)
+            _update_earliest_expiry(earliest, keys.filter(pa.array(~old)))
     except (MemoryError, pa.ArrowCapacityError):  # running out of memory isn't damage
         raise
     except (pa.ArrowException, OSError) as error:
         raise ArchiveError(f"an archive file cannot be read: {error}") from error
     dropped = tuple(found[uid] for uid in sorted(found))
-    due = coarsened((uid, uid, due_ns) for uid, due_ns in earliest.items())
+    due = coarsen_due_ranges((uid, uid, due_ns) for uid, due_ns in earliest.items())
     gone = sum(item.events for item in dropped)
     if not gone:
-        return Swept(file, (), due)
+        return ExpiryResult(file, (), due)
     if gone == file.rows:
-        return Swept(None, dropped)
+        return ExpiryResult(None, dropped)
     name = file_name(file.start_offset, file.end_offset, file.rewritten + 1)
     reserve.check(disk, name, file.bytes)
-    made = write_part(disk, file, opened, lambda group, _: ~masks[group], name, metadata, check, accounts)
+    made = write_selected_rows(
+        disk, file, opened, lambda group, _: ~masks[group], name, metadata, check, accounts
+    )
     assert made is not None, "something is left"
     if made.rows != file.rows - gone:
         raise ArchiveError(f"{made.rows} of {file.rows} rows are left after dropping {gone}")
     left = msgspec.structs.replace(made, name=name, rewritten=file.rewritten + 1, due=due)
-    return Swept(left, dropped, due)
+    return ExpiryResult(left, dropped, due)
 
 
 def _due_by_statistics(footer: pq.FileMetaData) -> Due:
@@ -195,10 +197,10 @@ def _due_by_statistics(footer: pq.FileMetaData) -> Due:
             return ((0, 2**64 - 1, -(2**63)),)
         uid, time, append = columns
         ranges.append((int(uid.min), int(uid.max), max(int(time.min), int(append.min))))
-    return coarsened(ranges)
+    return coarsen_due_ranges(ranges)
 
 
-def _take_earliest(earliest: dict[int, int], left: pa.Table) -> None:
+def _update_earliest_expiry(earliest: dict[int, int], left: pa.Table) -> None:
     """Update `earliest` with the first time at which each metric's remaining events can expire."""
     if not left.num_rows:
         return
@@ -209,7 +211,7 @@ def _take_earliest(earliest: dict[int, int], left: pa.Table) -> None:
         earliest[uid] = min(due_ns, earliest.get(uid, _FOREVER))
 
 
-def _count(found: dict[int, Dropped], old: pa.Table, ruled: Mapping[int, Rule]) -> None:
+def _count_dropped_events(found: dict[int, Dropped], old: pa.Table, ruled: Mapping[int, Rule]) -> None:
     if not old.num_rows:
         return
     uids = old.column("metric_uid").to_numpy()

@@ -29,7 +29,7 @@ class RetentionPlan:
         if rules != self.rules:
             self.rules, self._clean, self._lacked_space = rules, set(), set()
 
-    def next_file(self, files: Sequence[ArchiveFile], *, is_remote: bool) -> ArchiveFile | None:
+    def next_file_to_scan(self, files: Sequence[ArchiveFile], *, is_remote: bool) -> ArchiveFile | None:
         """Return a remote or a local file that may have expired events, or None.
 
         Files whose rewrite failed for lack of disk space come last, smallest first.
@@ -44,7 +44,7 @@ class RetentionPlan:
                 postponed.append(file)
                 continue
             due = self._due.get(file.name, file.due)
-            if retention.is_due(msgspec.structs.replace(file, due=due), self.rules):
+            if retention.may_have_expired_events(msgspec.structs.replace(file, due=due), self.rules):
                 return file
             self._clean.add(file.name)
         return min(postponed, key=lambda file: file.bytes, default=None)
@@ -53,30 +53,30 @@ class RetentionPlan:
         """Return whether rewriting the file failed for lack of disk space."""
         return file.name in self._lacked_space
 
-    def found_no_space(self, file: ArchiveFile, rules: dict[int, retention.Rule]) -> None:
+    def record_no_space(self, file: ArchiveFile, rules: dict[int, retention.Rule]) -> None:
         """Record that rewriting a file under these rules failed for lack of disk space."""
         if rules is self.rules:
             self._lacked_space.add(file.name)
 
-    def found_clean(self, file: ArchiveFile, rules: dict[int, retention.Rule]) -> None:
+    def record_nothing_expired(self, file: ArchiveFile, rules: dict[int, retention.Rule]) -> None:
         """Record that a file has no events that expire under these rules."""
         if rules is self.rules:
             self._clean.add(file.name)
 
-    def found_due(self, file: ArchiveFile, due: retention.Due) -> None:
+    def record_next_scan(self, file: ArchiveFile, due: retention.Due) -> None:
         """Record when a file is due for its next scan.
 
         A restart before the next manifest is written only costs one extra scan.
         """
         self._due[file.name] = due
 
-    def with_due(self, files: Sequence[ArchiveFile]) -> tuple[ArchiveFile, ...]:
+    def with_scan_times(self, files: Sequence[ArchiveFile]) -> tuple[ArchiveFile, ...]:
         """Return the files for the next manifest, with the scan times recorded since the last manifest."""
         return tuple(
             msgspec.structs.replace(file, due=self._due[file.name]) if file.name in self._due else file
             for file in files
         )
 
-    def published(self) -> None:
+    def clear_scan_times(self) -> None:
         """Forget the recorded scan times, which the manifest on disk now has."""
         self._due.clear()

@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar
 V = TypeVar("V")
 
 
-def part_name(file: str, number: int) -> str:
+def file_part_key(file: str, number: int) -> str:
     """Return the name of the entry for a part of a file."""
     return f"{file} {number}"
 
@@ -44,7 +44,7 @@ class CacheBudget:
         )
         self._caches = 0
 
-    def next_number(self) -> int:
+    def next_cache_number(self) -> int:
         """Return the number of a new cache."""
         with self.lock:
             self._caches += 1
@@ -56,7 +56,7 @@ class SharedCache(Generic[V]):
 
     def __init__(self, budget: CacheBudget) -> None:
         self._budget = budget
-        self._number = budget.next_number()
+        self._number = budget.next_cache_number()
         self._entries: dict[str, V] = {}
 
     def __contains__(self, name: str) -> bool:
@@ -95,7 +95,7 @@ class SharedCache(Generic[V]):
             removed = [self._remove(name) for name in names]
         del removed
 
-    def drop_others(self, names: Collection[str]) -> None:
+    def drop_all_except(self, names: Collection[str]) -> None:
         """Remove all entries except those of the named files and their parts."""
         self.drop([name for name in list(self._entries) if name.partition(" ")[0] not in names])
 

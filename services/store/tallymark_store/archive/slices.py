@@ -16,10 +16,10 @@ from tallymark_runtime.disk import Disk
 from tallymark_store.archive.event_columns import MalformedError, Slice
 from tallymark_store.archive.manifest import file_name
 from tallymark_store.archive.metric_names import MetricNames
-from tallymark_store.archive.name_column import AccountTexts
+from tallymark_store.archive.name_column import AccountNameLookup
 from tallymark_store.archive.parquet_files import offsets_metadata, write_file
 from tallymark_store.queries.scan.archived_files import ArchiveFile
-from tallymark_store.queries.scan.record_source import RecordCursor, RecordSource, damaged
+from tallymark_store.queries.scan.record_source import RecordCursor, RecordSource, damaged_record_error
 
 # The limits of a slice; a single log record may exceed them. A slice needs about 200 bytes of memory per
 # event.
@@ -63,7 +63,7 @@ def write_slice(
     names: MetricNames,
     planned: PlannedSlice,
     check: Callable[[], None] = lambda: None,
-    accounts: AccountTexts | None = None,
+    accounts: AccountNameLookup | None = None,
 ) -> ArchiveFile | None:
     """Durably write a slice's events to a file. If the slice has no accepted event, return None instead.
 
@@ -75,12 +75,12 @@ def write_slice(
     while (run := planned.cursor.next_run(RUN_EVENTS)) is not None:
         check()
         try:
-            taken.take(*run)
+            taken.add_records(*run)
         except MalformedError as error:
-            raise damaged(partition, planned.cursor.segment, error.body, str(error)) from error
+            raise damaged_record_error(partition, planned.cursor.segment, error.body, str(error)) from error
     if not taken.rows:
         return None
     start, end = planned.start_offset, planned.end_offset
     name = file_name(start, end)
     written = write_file(disk, name, taken.tables(), offsets_metadata(partition, start, end), check, accounts)
-    return written.listed(name, start, end, taken.times)
+    return written.manifest_entry(name, start, end, taken.times)

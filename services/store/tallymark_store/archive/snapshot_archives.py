@@ -16,7 +16,7 @@ from tallymark_store.archive import incoming_archive
 from tallymark_store.archive.archives import Archives
 from tallymark_store.archive.local_files import LocalFiles
 from tallymark_store.archive.manifest import ArchiveError, Manifest
-from tallymark_store.archive.merge import verify
+from tallymark_store.archive.merge import verify_checksum
 from tallymark_store.archive.partition_archive import Shared
 from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 
@@ -51,7 +51,7 @@ class SnapshotArchives:
                 if archives.is_refused(number):
                     return None
                 raise UnavailableError(f"partition {number} has no archive at present")
-            target = archives.target(number) or 0
+            target = archives.archivable_end(number) or 0
             while archive.manifest.end_offset < offset:
                 if target < offset or not await archive.add_slice(target):
                     raise UnavailableError(f"partition {number} can't be archived up to offset {offset}")
@@ -61,7 +61,7 @@ class SnapshotArchives:
         try:
             for file in files:
                 if not file.is_remote:  # a remote file is verified when it is fetched
-                    await self._threads.run(verify, archive.disk, file)
+                    await self._threads.run(verify_checksum, archive.disk, file)
         except ArchiveError as error:
             self.unpin(reader)
             async with archives.lock:
@@ -72,12 +72,12 @@ class SnapshotArchives:
         except BaseException:
             self.unpin(reader)
             raise
-        archives.note_readable(number)
+        archives.record_read_success(number)
         return manifest
 
     async def pin_current(self, reader: object, number: int) -> Manifest | None:
         """Pin the archive's current files until `unpin`. Return its manifest, or None if it isn't open."""
-        while (archive := self._archives.current(number)) is not None:
+        while (archive := self._archives.current_archive(number)) is not None:
             if archive.is_switched.is_set():
                 self._pinned.pin(reader, number, archive.manifest.files)
                 return archive.manifest
@@ -109,10 +109,12 @@ class SnapshotArchives:
         Raises:
             DiskError: a disk operation failed.
         """
-        holes = incoming_archive.holes(manifest, offset)
+        holes = incoming_archive.missing_offsets(manifest, offset)
         await self._archive_log(number, max([high for _, high in holes], default=0))
         return list(
-            await self._threads.run(incoming_archive.plan, self._archives.folder(number), manifest, offset)
+            await self._threads.run(
+                incoming_archive.plan_downloads, self._archives.folder(number), manifest, offset
+            )
         )
 
     async def assemble(self, number: int, manifest: Manifest, offset: int) -> None:
@@ -123,9 +125,9 @@ class SnapshotArchives:
             DiskError: a disk operation failed.
         """
         copy_id, disk = self._archives.copy_id(number), self._archives.folder(number)
-        own = await self._threads.run(incoming_archive.own_archive, disk, number, copy_id)
+        own = await self._threads.run(incoming_archive.read_local_manifest, disk, number, copy_id)
         async with contextlib.AsyncExitStack() as stack:
-            for part in () if own is None else incoming_archive.own_parts(own, manifest, offset):
+            for part in () if own is None else incoming_archive.local_ranges_to_keep(own, manifest, offset):
                 if part.file.is_remote and not part.is_whole:
                     await stack.enter_async_context(self._files.local_copy(number, part.file))
             made = await self._threads.run(
@@ -139,14 +141,14 @@ class SnapshotArchives:
                 f"archive has offsets {ranges}"
             )
 
-    async def receive_none(self, number: int, offset: int) -> None:
+    async def prepare_without_archive(self, number: int, offset: int) -> None:
         """Prepare for a snapshot without an archive: archive the local log, and remove incoming files.
 
         Raises:
             DiskError: a disk operation failed.
         """
         await self._archive_log(number, offset)
-        await self._threads.run(incoming_archive.clear, self._archives.folder(number))
+        await self._threads.run(incoming_archive.remove_incoming, self._archives.folder(number))
 
     async def _archive_log(self, number: int, end: int) -> None:
         """Archive the committed records below offset `end`, before a snapshot replaces the log."""
@@ -154,7 +156,7 @@ class SnapshotArchives:
             return
         async with self._archives.lock:
             archive = await self._archives.open(number)
-            target = min(self._archives.target(number) or 0, end)
+            target = min(self._archives.archivable_end(number) or 0, end)
             while archive is not None and archive.manifest.end_offset < target:
                 if not await archive.add_slice(target):
                     break
@@ -165,11 +167,11 @@ class SnapshotArchives:
         if archive is not None:
             # Map the old archive's files, so that running queries can finish after the files are removed.
             with contextlib.suppress(ArchiveDamagedError):
-                archive.reader.keep(archive.manifest.files)
+                archive.reader.map_before_removal(archive.manifest.files)
         self._archives.close(number)
         self._archives.awaited.add(number)
 
-    def copy_discarded(self, number: int) -> None:
+    def on_replica_discarded(self, number: int) -> None:
         """Record that a replica was discarded, so that its archive and incoming files get removed."""
         self._archives.awaited.discard(number)
         self._archives.abandoned.add(number)
@@ -186,10 +188,10 @@ class SnapshotArchives:
                 return
             try:
                 await self._threads.run(
-                    incoming_archive.finish, disk, number, offset, self._pinned.names(number)
+                    incoming_archive.activate, disk, number, offset, self._pinned.names(number)
                 )
             except ArchiveError as error:
-                await self._threads.run(incoming_archive.clear, disk)
+                await self._threads.run(incoming_archive.remove_incoming, disk)
                 self._counters.failures += 1
                 self._report(
                     f"partition {number}: the archive received with the snapshot is skipped: {error}"

@@ -32,9 +32,9 @@ class Threads:
         Raises:
             StoreClosingError: another call was cancelled, which means that the store is shutting down.
         """
-        return await wait_despite_cancel(self._offload(function, *args), self._close)
+        return await wait_despite_cancel(self._offload(function, *args), self._mark_closing)
 
-    def _close(self) -> None:
+    def _mark_closing(self) -> None:
         self._is_closing = True
 
     def check(self) -> None:

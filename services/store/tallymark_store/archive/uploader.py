@@ -24,7 +24,7 @@ from tallymark_store.archive.manifest import NAME as MANIFEST
 from tallymark_store.archive.manifest import ArchiveError, Manifest, UnreadableError
 from tallymark_store.archive.partition_archive import PartitionArchive, Shared
 from tallymark_store.archive.remote_cache import Cached, Key
-from tallymark_store.archive.remote_storage import PART, RemoteStorage, RemoteStorageError, objects_of
+from tallymark_store.archive.remote_storage import PART, RemoteStorage, RemoteStorageError, remote_folder
 from tallymark_store.archive.threads import Threads
 from tallymark_store.queries.scan.archived_files import CACHED, ArchiveFile
 from tallymark_store.whole_files import read_file, replace_file
@@ -77,9 +77,11 @@ class Uploader:
     @property
     def waiting_bytes(self) -> int:
         """The bytes of final files that are waiting to be uploaded."""
-        return sum(file.bytes for archive in self._archives.values() for file in _to_send(archive.manifest))
+        return sum(
+            file.bytes for archive in self._archives.values() for file in _files_to_upload(archive.manifest)
+        )
 
-    def is_tidy(self, number: int, manifest: Manifest | None) -> bool:
+    def has_no_stray_objects(self, number: int, manifest: Manifest | None) -> bool:
         """Return whether a partition is known to have no remote objects here but those in `manifest`."""
         if self._replicas is None:
             return False
@@ -119,16 +121,16 @@ class Uploader:
                 )
                 problems.append(f"partition {number}: {error!r}")
         try:
-            await self._files.make_room()
-            await self._forget_replicas()
+            await self._files.evict_over_limit()
+            await self._purge_discarded_replicas()
         except (RemoteStorageError, DiskError, ArchiveError) as error:
             problems.append(str(error))
         if problems:
             self.failures += 1
-        self._report_change("; ".join(problems))
+        self._report_problem_change("; ".join(problems))
         return 0 if problems else done
 
-    def _report_change(self, problem: str) -> None:
+    def _report_problem_change(self, problem: str) -> None:
         if problem and not self.problem:
             self._report(
                 "the archive's remote storage is failing; until it is fixed, final files stay local and "
@@ -141,50 +143,50 @@ class Uploader:
     # ------------------------------------------------------------ one partition
 
     async def _process_partition(self, number: int) -> int:
-        archive = self._archives.settled(number)
+        archive = self._archives.stable_archive(number)
         if archive is None:
             return 0
-        objects = objects_of(number, archive.manifest.copy_id)
-        waiting = self._pinned.names(number) | {file.name for file in archive.unredacted()}
-        to_send = (file for file in _to_send(archive.manifest) if file.name not in waiting)
+        objects = remote_folder(number, archive.manifest.copy_id)
+        waiting = self._pinned.names(number) | {file.name for file in archive.unredacted_files()}
+        to_send = (file for file in _files_to_upload(archive.manifest) if file.name not in waiting)
         file = next((f for f in to_send if f"{objects}/{f.object_name}" not in self._damaged), None)
         if file is not None:
-            return await self._send(archive, file, objects)
-        await self._tidy(archive, objects)
-        return await self._sweep(archive)
+            return await self._upload_file(archive, file, objects)
+        await self._remove_unlisted(archive, objects)
+        return await self._rewrite_remote_file(archive)
 
-    async def _send(self, archive: PartitionArchive, file: ArchiveFile, objects: str) -> int:
+    async def _upload_file(self, archive: PartitionArchive, file: ArchiveFile, objects: str) -> int:
         """Upload a file and mark it as remote in the manifest. Return 1 if that made progress, else 0."""
         number = archive.manifest.partition
         self._tidied.pop(number, None)  # the object may be obsolete by the time it is uploaded
-        await self._note_replica(number, archive.manifest.copy_id)
-        await self._check_location(number)
+        await self._record_replica(number, archive.manifest.copy_id)
+        await self._check_earlier_uploads(number)
         try:
             await self._threads.run(self._remote.send, archive.disk, objects, file, self._threads.check)
         except ArchiveError as error:
-            self._found_damage(archive, file, error)
+            self._handle_damaged_file(archive, file, error)
             return 1  # other files may be waiting
         self.sent_bytes += file.bytes
         async with self._archives.lock:
-            is_settled = self._archives.settled(number) is archive
-            listed = await archive.list_as_remote(file) if is_settled else None
+            is_settled = self._archives.stable_archive(number) is archive
+            listed = await archive.mark_as_remote(file) if is_settled else None
         if listed is None:
             return 0
         self._files.cache.add(Key(number, listed.local_name), Cached(objects, listed))
-        await self._files.make_room()
+        await self._files.evict_over_limit()
         return 1
 
-    def _found_damage(self, archive: PartitionArchive, file: ArchiveFile, error: ArchiveError) -> None:
+    def _handle_damaged_file(self, archive: PartitionArchive, file: ArchiveFile, error: ArchiveError) -> None:
         """Have the archive rebuilt if the log has the damaged file's events. Otherwise skip the file."""
         number = archive.manifest.partition
-        if self._archives.settled(number) is not archive or archive.listed(file) is None:
+        if self._archives.stable_archive(number) is not archive or archive.current_entry(file) is None:
             return  # the file was about to be removed
-        name = f"{objects_of(number, archive.manifest.copy_id)}/{file.object_name}"
+        name = f"{remote_folder(number, archive.manifest.copy_id)}/{file.object_name}"
         if isinstance(error, UnreadableError) and name not in self._unreadable:
             self._unreadable.add(name)
             raise error  # the failure may be transient, so retry once
         if archive.is_in_log(file):
-            self._archives.damaged(number, str(error), archive.reader)
+            self._archives.mark_damaged(number, str(error), archive.reader)
             return
         self._damaged.add(name)
         self.failures += 1
@@ -192,15 +194,15 @@ class Uploader:
             f"partition {number}: {error}; it stays here, and others go to the archive's remote storage"
         )
 
-    def _last_sent(self, number: int) -> list[Cached]:
+    def _latest_uploads(self, number: int) -> list[Cached]:
         """Return the latest uploaded files of a partition's replica."""
-        archive = self._archives.current(number)
+        archive = self._archives.current_archive(number)
         if archive is None:
             return []
-        objects = objects_of(number, archive.manifest.copy_id)
+        objects = remote_folder(number, archive.manifest.copy_id)
         return [Cached(objects, file) for file in archive.manifest.files if file.is_remote][-PROBED_FILES:]
 
-    async def _check_location(self, number: int) -> None:
+    async def _check_earlier_uploads(self, number: int) -> None:
         """Check that remote storage has earlier uploads, and so isn't an empty folder or a missing mount.
 
         For a partition without remote files, the other partitions' files are checked.
@@ -208,8 +210,8 @@ class Uploader:
         Raises:
             RemoteStorageError: none of the files is there.
         """
-        others = (cached for other in self._archives for cached in self._last_sent(other))
-        sent = self._last_sent(number) or list(others)
+        others = (cached for other in self._archives for cached in self._latest_uploads(other))
+        sent = self._latest_uploads(number) or list(others)
         for folder, file in sent:
             if await self._threads.run(self._remote.has, folder, file):
                 return
@@ -218,14 +220,14 @@ class Uploader:
                 "previously uploaded files are missing: is archive_url the same location, and is it mounted?"
             )
 
-    async def _tidy(self, archive: PartitionArchive, objects: str) -> None:
+    async def _remove_unlisted(self, archive: PartitionArchive, objects: str) -> None:
         """Register a partition's cached files, and remove cached files and objects that aren't listed."""
         number, copy_id = archive.manifest.partition, archive.manifest.copy_id
         files = [file for file in archive.manifest.files if file.is_remote]
         names = frozenset(file.object_name for file in files)
         if self._tidied.get(number) == (copy_id, names):
             return
-        pinned = [file for file in self._pinned.of(number) if file.is_remote]
+        pinned = [file for file in self._pinned.files_of(number) if file.is_remote]
         local = {file.local_name: file for file in (*files, *pinned)}
         is_done = not pinned
         for name in await self._threads.run(archive.disk.list):
@@ -249,11 +251,11 @@ class Uploader:
         if is_done:
             self._tidied[number] = copy_id, names
 
-    async def _sweep(self, archive: PartitionArchive) -> int:
+    async def _rewrite_remote_file(self, archive: PartitionArchive) -> int:
         """Redact one remote file or drop its expired events. Return 1 if a file was processed, else 0."""
         number = archive.manifest.partition
-        unredacted = next((file for file in archive.unredacted() if file.is_remote), None)
-        file = unredacted or archive.retention.next_file(archive.manifest.files, is_remote=True)
+        unredacted = next((file for file in archive.unredacted_files() if file.is_remote), None)
+        file = unredacted or archive.retention.next_file_to_scan(archive.manifest.files, is_remote=True)
         if file is None or not archive.has_space_to_fetch(file):
             return 0
         # Fetch before locking, because a fetch may take long.
@@ -261,12 +263,12 @@ class Uploader:
             self._files.local_copy(number, file),
             self._archives.lock,
         ):
-            if self._archives.settled(number) is not archive or file not in archive.manifest.files:
+            if self._archives.stable_archive(number) is not archive or file not in archive.manifest.files:
                 return 0
             try:
-                await (archive.sweep(file) if unredacted is None else archive.redact(file))
+                await (archive.drop_expired_events(file) if unredacted is None else archive.redact(file))
             except ArchiveError:
-                self._files.drop(number, file)  # the cached copy is damaged
+                self._files.discard_damaged_copy(number, file)  # the cached copy is damaged
                 raise
             return 1
 
@@ -278,14 +280,17 @@ class Uploader:
             self._replicas = await self._threads.run(_read_replicas, self._disk)
         return self._replicas
 
-    async def _note_replica(self, number: int, copy_id: str) -> None:
-        """Durably record that a replica may have remote objects. Call it before the replica's first upload."""
+    async def _record_replica(self, number: int, copy_id: str) -> None:
+        """Durably record that a replica may have remote objects.
+
+        Call it before the replica's first upload.
+        """
         known = await self._known_replicas()
         if (number, copy_id) not in known:
             await self._threads.run(_write_replicas, self._disk, {*known, (number, copy_id)})
             known.add((number, copy_id))
 
-    async def _forget_replicas(self) -> None:
+    async def _purge_discarded_replicas(self) -> None:
         """Remove the remote objects and cached files of this store's discarded replicas."""
         known = await self._known_replicas()
         for number, copy_id in sorted(known):
@@ -294,27 +299,27 @@ class Uploader:
             disk = self._archives.folder(number)
             if not await self._threads.run(_is_discarded, disk, copy_id):
                 continue
-            objects = objects_of(number, copy_id)
-            for file in self._files.cache.of(objects):
+            objects = remote_folder(number, copy_id)
+            for file in self._files.cache.files_in_folder(objects):
                 await self._files.evict(number, file)
             if number not in self._archives:
-                await self._threads.run(_remove_cached, disk)  # nothing else would remove them
+                await self._threads.run(_remove_cached_files, disk)  # nothing else would remove them
             for name in await self._threads.run(self._remote.names, objects):
                 await self._threads.run(self._remote.delete, objects, name)
             known.discard((number, copy_id))
             await self._threads.run(_write_replicas, self._disk, set(known))
 
 
-def has_had_objects(disk: Disk, number: int) -> bool:
+def has_uploaded_files(disk: Disk, number: int) -> bool:
     """Return whether any replica of a partition has uploaded files. `disk` is the folder of all archives."""
     return any(partition == number for partition, _ in _read_replicas(disk))
 
 
-def _to_send(manifest: Manifest) -> list[ArchiveFile]:
+def _files_to_upload(manifest: Manifest) -> list[ArchiveFile]:
     return merge_policy.final_files(manifest.files, manifest.gaps)
 
 
-def _remove_cached(disk: Disk) -> None:
+def _remove_cached_files(disk: Disk) -> None:
     for name in disk.list():
         if name.startswith(CACHED):
             disk.remove(name)

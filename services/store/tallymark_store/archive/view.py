@@ -12,7 +12,7 @@ from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.reader import ArchiveReader, OpenedFiles, RowGroups
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.archived_rows import Columns, Wanted
-from tallymark_store.queries.scan.bucket_plan import are_timed_in
+from tallymark_store.queries.scan.bucket_plan import overlap_intervals
 
 _BOUNDS_MAX: Final = 4_096  # the most cached results of `time_bounds`
 
@@ -32,24 +32,24 @@ class ArchiveView:
         self._time_bounds = reader.time_bounds_of(manifest)
 
     def time_bounds(self, first: int, last: int) -> tuple[int, int] | None:
-        """Return a half-open range that has all event times at offsets [first, last); None if no file does."""
+        """Return half-open bounds of the event times at offsets [first, last); None if no file has them."""
         key, known = (first, min(last, self.end_offset)), self._time_bounds
         if key not in known:
-            if not (files := self._between(*key)):
+            if not (files := self._files_at_offsets(*key)):
                 return None
             if len(known) >= _BOUNDS_MAX:
                 known.clear()
             known[key] = min(file.min_time_ns for file in files), max(file.max_time_ns for file in files) + 1
         return known[key]
 
-    def _between(self, first: int, last: int) -> list[ArchiveFile]:
+    def _files_at_offsets(self, first: int, last: int) -> list[ArchiveFile]:
         return [file for file in self._files if file.start_offset < last and file.end_offset > first]
 
-    def _timed(self, wanted: Wanted) -> OpenedFiles:
-        files = self._between(wanted.first, wanted.last)
+    def _matching_files(self, wanted: Wanted) -> OpenedFiles:
+        files = self._files_at_offsets(wanted.first, wanted.last)
         low = np.array([file.min_time_ns for file in files], np.int64)
         high = np.array([file.max_time_ns for file in files], np.int64)
-        timed = are_timed_in(low, high, wanted.starts, wanted.ends).tolist()
+        timed = overlap_intervals(low, high, wanted.starts, wanted.ends).tolist()
         chosen = [file for file, is_timed in zip(files, timed, strict=True) if is_timed]
         return OpenedFiles(self._reader, self._generation, chosen)
 
@@ -64,11 +64,11 @@ class ArchiveView:
             names += ["value_kind", "value_text", "operation"]
         if has_sets:
             names.append("dimensions")
-        return RowsCursor(self._timed(wanted), wanted, names, appends_from)
+        return RowsCursor(self._matching_files(wanted), wanted, names, appends_from)
 
     def events(self, wanted: Wanted, count: int, event_ids: Sequence[bytes] = ()) -> EventsCursor:
         """See `Archived.events`."""
-        return EventsCursor(self._timed(wanted), wanted, count, event_ids)
+        return EventsCursor(self._matching_files(wanted), wanted, count, event_ids)
 
 
 class RowsCursor:
@@ -101,7 +101,7 @@ class RowsCursor:
         elif self._next_file < len(self._files):
             self._file = self._files.open(self._next_file)
             self._next_file += 1
-            self._groups = self._file.index.groups(*self._wanted)[::-1]
+            self._groups = self._file.index.matching_row_groups(*self._wanted)[::-1]
         else:
             self._file = None
         return self._file is not None

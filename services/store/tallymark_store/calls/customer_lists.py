@@ -18,7 +18,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.rules.customers import REFUSAL_DAYS
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
-from tallymark_store.queries.account_slices import Accounts, accounts_from
+from tallymark_store.queries.account_slices import Accounts, next_accounts
 from tallymark_store.queries.customers import CustomerSelection
 from tallymark_store.queries.entitlements import entitlement_result
 
@@ -59,12 +59,12 @@ class CustomerLists:
                     np.array(rowless[first : first + _ROWS_PER_ITERATION], np.uint64),
                 )
         while cursor >= 0 and (cursor == asked.cursor or loop.time() < until_s):
-            accounts, cursor = accounts_from(partition, feature_index, cursor)
+            accounts, cursor = next_accounts(partition, feature_index, cursor)
             await self._add_to_selection(partition, epoch, feature_index, selection, accounts)
         rows, positions = [], iter(selection.first_positions())
         while some := list(islice(positions, _ROWS_PER_ITERATION)):
             now_ns = self._now_ns(partition, epoch)
-            rows += [selection.row_of(one, now_ns) for one in some]
+            rows += [selection.result_row(one, now_ns) for one in some]
             await self._yield_loop()
         return StoreCustomersResult(rows, selection.total, cursor)
 
@@ -77,7 +77,7 @@ class CustomerLists:
         accounts: Accounts,
     ) -> None:
         estimates = self._store.estimates
-        accounts = selection.wanted(accounts, self._now_ns(partition, epoch))
+        accounts = selection.prefilter_accounts(accounts, self._now_ns(partition, epoch))
         await self._yield_loop()
         while len(accounts):
             if selection.needs_pace:
@@ -97,7 +97,7 @@ class CustomerLists:
                 estimator = estimates.of(partition, feature_index) if selection.needs_pace else None
                 for one in some:
                     found = entitlement_result(partition, one.account, feature_index, now_ns, estimator)
-                    selection.complete(rows, one, found)
+                    selection.fill_from_entitlement(rows, one, found)
             selection.add(rows, now_ns)
             await self._yield_loop()
 

@@ -44,8 +44,8 @@ from tallymark_store.fold.reads.active_accounts import Accounts, active_accounts
 from tallymark_store.partition.named_records import with_names
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.all_accounts import NO_DAYS, AllAccountsRead, IntArray
-from tallymark_store.queries.reads import Reads, with_cells_read
-from tallymark_store.queries.scan.archived_rows import Archived, ArchiveDamagedError, FileAwayError
+from tallymark_store.queries.reads import Reads, plan_and_read_cells
+from tallymark_store.queries.scan.archived_rows import Archived, ArchiveDamagedError, FileNotLocalError
 from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.queries.stepped_reads import STEP_EVENTS, SteppedRead, empty_stats
 from tallymark_store.wal.errors import WouldWaitError
@@ -136,7 +136,7 @@ class PartitionReads:
                 return own
         if isinstance(call, StoreEvents) and call.latest:  # includes the events of unknown metrics
             check_event_ids(call.event_ids)
-            return await self._run_in_steps(partition, self.of(partition).plan_latest(call))
+            return await self._run_in_steps(partition, self.of(partition).plan_latest_events(call))
         if call.metric_code is not None and not self.knows_metric(partition, call.metric_code):
             nothing = await self._empty_result(partition, call, call.metric_code)
             if not (isinstance(call, StoreEvents) and call.refused):
@@ -145,7 +145,7 @@ class PartitionReads:
         match call:
             case StoreRealtime():
                 now_ns = self.now_ns(partition)
-                answer = reads.realtime_now(call, now_ns)
+                answer = reads.realtime_from_cells(call, now_ns)
                 if answer is not None:
                     return answer
                 return await self.run(partition, lambda: reads.plan_realtime(call, now_ns))
@@ -155,7 +155,7 @@ class PartitionReads:
                 return await self.run(partition, lambda: reads.plan_totals(call, self.now_ns(partition)))
             case StoreEvents() if call.refused:
                 since_ns = partition.index.start_append_ns
-                return await self._run_in_steps(partition, reads.plan_refused(call, since_ns))
+                return await self._run_in_steps(partition, reads.plan_verdict_counts(call, since_ns))
             case StoreEvents():
                 return await self.run(partition, lambda: reads.plan_events(narrow_by_ids(partition, call)))
             case StoreAlerts():
@@ -294,7 +294,7 @@ class PartitionReads:
                 if not len(more):
                     break
                 lacking = sorted_distinct(lacking, more)
-        return await self.run(partition, lambda: with_cells_read(begin), read)
+        return await self.run(partition, lambda: plan_and_read_cells(begin), read)
 
     async def run(
         self,
@@ -310,7 +310,7 @@ class PartitionReads:
             except ArchiveDamagedError as error:
                 self._store.folding.check_kept(partition)  # raises if the replica was discarded meanwhile
                 assert self._archiving.archiver is not None, "the archive is the archiver's"
-                is_present = self._archiving.archiver.files.damaged(
+                is_present = self._archiving.archiver.files.handle_damage(
                     partition.partition, error.message, error.reader, error.file
                 )
                 if is_present and partition.index.log_start > 0:
@@ -338,7 +338,7 @@ class PartitionReads:
             return read.step(events_max)
         try:
             is_done: bool = await self.offload(read.step)
-        except FileAwayError as error:
+        except FileNotLocalError as error:
             # The step made no progress. Fetch the file without blocking a thread, and repeat the step.
             assert self._archiving.archiver is not None, "the file is of an archive"
             async with self._archiving.archiver.files.local_copy(partition.partition, error.file):

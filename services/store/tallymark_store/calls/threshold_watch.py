@@ -33,7 +33,7 @@ from tallymark_store.fold.billing.correction_steps import packed
 from tallymark_store.fold.tables.cells import signed
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.all_accounts import AllAccountsRead, IntArray
-from tallymark_store.queries.due_thresholds import TOTAL_MAX, Due, due_totals, next_value
+from tallymark_store.queries.due_thresholds import TOTAL_MAX, Due, check_thresholds, next_threshold_value
 
 _log = logging.getLogger(__name__)
 
@@ -202,9 +202,13 @@ class ThresholdWatch:
         )
         total = min(dividend // divisor, TOTAL_MAX) if divisor else 0
         if (now_ns := self._reads.now_ns(partition)) < month.end_ns:
-            wait_ns = _ns_until_threshold(record, held, next_value(record.schema.thresholds, total), now_ns)
+            wait_ns = _ns_until_threshold(
+                record, held, next_threshold_value(record.schema.thresholds, total), now_ns
+            )
             state.own_next_ns = min(state.own_next_ns, month.end_ns, now_ns + wait_ns)
-        if total < next_value(record.schema.thresholds, state.own.get((account, month.start_ns), 0)):
+        if total < next_threshold_value(
+            record.schema.thresholds, state.own.get((account, month.start_ns), 0)
+        ):
             return
         leading = self._store.leading(partition.partition)
         slot = leading.judged.schemas.slot_of(record.schema.code)
@@ -232,7 +236,7 @@ class ThresholdWatch:
             return account in erased or (bool(has_own) and months_of(account).cell_month(last_ns) is not None)
 
         answer = partial(
-            due_totals,
+            check_thresholds,
             thresholds=schema.thresholds,
             written=state.written,
             is_apart=is_apart if has_own or erased else None,
@@ -240,4 +244,4 @@ class ThresholdWatch:
             now_ns=now_ns,
         )
         request = StoreTotals(partition.partition, schema.code, None, [period])
-        return self._reads.of(partition).begin_all_amounts(request, now_ns, answer, lacking)
+        return self._reads.of(partition).begin_time_weighted(request, now_ns, answer, lacking)

@@ -123,7 +123,9 @@ class Purger:
         if names or (offset >= 0 and (manifest is None or manifest.offset <= offset)):
             locations.append("checkpoints")
         archiver = self._archiving.archiver
-        return locations + (["archive"] if archiver is None else await archiver.left_of(number, offset))
+        return locations + (
+            ["archive"] if archiver is None else await archiver.locations_awaiting_erasure(number, offset)
+        )
 
     def _has_segment(self, segment: int) -> bool:
         """Return whether the log still has this segment or an older segment."""
@@ -199,7 +201,7 @@ class Purger:
         locations = {location for found in left.values() for location in found}
         if "log" in locations:
             await self._leave_segment(max(self._due.values(), default=-1))
-            await archiver.take_all()
+            await archiver.archive_all()
         if locations & {"log", "checkpoints"}:
             await self._checkpointer.take()
         for number, found in left.items():

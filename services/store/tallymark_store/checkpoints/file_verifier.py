@@ -79,7 +79,10 @@ class FileVerifier:
             for name in self._listed(partition.partition)
         ]
         archiver = self._archiving.archiver
-        if archiver is not None and (archive := archiver.archives.settled(partition.partition)) is not None:
+        if (
+            archiver is not None
+            and (archive := archiver.archives.stable_archive(partition.partition)) is not None
+        ):
             files = [file for file in archive.manifest.files if not file.is_remote]
             checks += [partial(self._verify_archived, archiver, partition.partition, file) for file in files]
         return checks
@@ -115,20 +118,23 @@ class FileVerifier:
 
     async def _verify_archived(self, archiver: Archiver, number: int, file: ArchiveFile) -> int:
         """Verify an archive file, unless it was removed meanwhile. Return its size."""
-        from tallymark_store.archive.merge import verify
+        from tallymark_store.archive.merge import verify_checksum
 
-        partition, archive = self._served(number), archiver.archives.settled(number)
+        partition, archive = self._served(number), archiver.archives.stable_archive(number)
         if partition is None or archive is None or file not in archive.manifest.files:
             return 0
         try:
-            await self._offload(verify, archiver.archives.folder(number), file)
+            await self._offload(verify_checksum, archiver.archives.folder(number), file)
         except ArchiveError as error:
             async with archiver.archives.lock:
-                if archiver.archives.settled(number) is not archive or file not in archive.manifest.files:
+                if (
+                    archiver.archives.stable_archive(number) is not archive
+                    or file not in archive.manifest.files
+                ):
                     return 0
                 message = f"partition {number}: {error}"
                 if partition.index.log_start == 0:
-                    archiver.archives.damaged(number, str(error))
+                    archiver.archives.mark_damaged(number, str(error))
                 elif self._store.can_restore(partition):
                     self._store.report_damage(partition, DamagedError(message, partition=number))
                 else:

@@ -308,11 +308,11 @@ def _finish_archive(root: Disk, number: int, start: int, report: Callable[[str],
     """
     disk = root.at("archive").at(folder(number))
     try:
-        incoming_archive.finish(disk, number, start)
+        incoming_archive.activate(disk, number, start)
     except ArchiveError as error:
         # The totals don't need the archive. An archive that ends below the log's start is never extended.
         report(f"partition {number}: the archive received with the snapshot is skipped: {error}")
-        incoming_archive.clear(disk)
+        incoming_archive.remove_incoming(disk)
 
 
 def _remove_unlisted(disk: Disk, manifest: checkpoint.Manifest | None) -> None:

@@ -18,7 +18,7 @@ from tallymark_store.corrections.plans import UNSTORED_OFFSET, CorrectionPlan, O
 from tallymark_store.fold.billing.correction_steps import SealedValue
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.queries.stepped_reads import row_stats
-from tallymark_store.queries.totals_with_parts import CountedTotals
+from tallymark_store.queries.totals_with_parts import NetTotals
 
 Bounds = tuple[int, int]
 Totals = dict[tuple[int, Bounds], Stats]  # by account and period
@@ -96,7 +96,7 @@ async def counted_totals(
 ) -> Totals:
     """Count a metric and its parts from raw events under an overlay, for the given accounts and periods."""
     metrics = reader.metrics
-    totals = {key: CountedTotals(rules) for key in keys}
+    totals = {key: NetTotals(rules) for key in keys}
     accounts, periods = sorted({account for account, _ in keys}), sorted({period for _, period in keys})
     only = accounts[0] if len(accounts) == 1 else None
     parts = metrics.schemas.parts_for(slot, metrics.months_of(accounts[0]))
@@ -126,7 +126,7 @@ async def counted_totals(
 
 
 def _add_amended_values(
-    metrics: AffectedMetrics, slot: int, overlay: Overlay, totals: dict[tuple[int, Bounds], CountedTotals]
+    metrics: AffectedMetrics, slot: int, overlay: Overlay, totals: dict[tuple[int, Bounds], NetTotals]
 ) -> None:
     """Add the overlay's amended values to the totals."""
     by_account: defaultdict[int, list[Bounds]] = defaultdict(list)

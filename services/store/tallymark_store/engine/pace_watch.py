@@ -22,7 +22,7 @@ from tallymark_store.fold.rules import V13_PACE_ALERTS
 from tallymark_store.ledger.records import PaceAlert, PaceAlerts
 from tallymark_store.ledger.updates.pace_alerts import is_pace_alert_due
 from tallymark_store.partition.partition import Partition
-from tallymark_store.queries.account_slices import accounts_from
+from tallymark_store.queries.account_slices import next_accounts
 
 _log = logging.getLogger(__name__)
 
@@ -102,7 +102,7 @@ class PaceWatch:
     async def _check_feature(self, partition: Partition, feature_index: int) -> None:
         cursor, epoch = 0, partition.epoch
         while cursor >= 0 and partition.epoch == epoch:
-            accounts, cursor = accounts_from(partition, feature_index, cursor)
+            accounts, cursor = next_accounts(partition, feature_index, cursor)
             while len(accounts):
                 await self._estimates.wait_readable(partition, feature_index, accounts.tolist())
                 if partition.epoch != epoch or (partition, feature_index) not in self._watched():

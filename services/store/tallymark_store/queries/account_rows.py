@@ -20,7 +20,7 @@ from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.messages import GroupValue, Row, Stats, StoreTotals
 from tallymark_protocol.model import AggType
 from tallymark_store.fold.rules import LogRules
-from tallymark_store.queries.row_order import in_order
+from tallymark_store.queries.row_order import in_result_order
 from tallymark_store.queries.row_sums import REDUCED, Sums
 from tallymark_store.queries.scan.scanned_metric import GroupKey
 from tallymark_store.queries.stepped_reads import row_stats
@@ -32,7 +32,7 @@ _LOW_WORD: Final = np.uint64(0xFFFFFFFF)
 _HALF: Final = np.uint64(32)
 
 
-def _shown(agg_type: AggType, row: list[int]) -> Stats:
+def _result_stats(agg_type: AggType, row: list[int]) -> Stats:
     stats = row_stats(aggregation_of(agg_type), row)
     return Stats(stats.count, stats.sum) if row[ScanRow.LAST_OFFSET] == REDUCED else stats
 
@@ -46,7 +46,7 @@ def is_after_cursor(request: StoreTotals, rows: IntArray) -> npt.NDArray[np.bool
     return found
 
 
-def without(request: StoreTotals, rows: IntArray) -> IntArray:
+def omit_excluded(request: StoreTotals, rows: IntArray) -> IntArray:
     """Return the rows, except those of the accounts that `request.without` excludes."""
     if not request.without:
         return rows
@@ -56,7 +56,7 @@ def without(request: StoreTotals, rows: IntArray) -> IntArray:
     return found
 
 
-def listed(request: StoreTotals, agg_type: AggType, rows: IntArray, group_of: GroupOf) -> list[Row]:
+def list_accounts(request: StoreTotals, agg_type: AggType, rows: IntArray, group_of: GroupOf) -> list[Row]:
     """Return the next page of a list of accounts, sorted by account id."""
     rows = rows[is_after_cursor(request, rows) & (rows[:, ScanRow.COUNT] > 0)]
     rows = rows[np.argsort(rows[:, ScanRow.ACCOUNT].view(np.uint64), kind="stable")]
@@ -67,7 +67,7 @@ def listed(request: StoreTotals, agg_type: AggType, rows: IntArray, group_of: Gr
         rows = rows[: ends[max(int(ends.searchsorted(limits.QUERY_ROWS_MAX, side="right")) - 1, 0)]]
     return [
         Row(
-            stats=_shown(agg_type, row),
+            stats=_result_stats(agg_type, row),
             account_id=row[ScanRow.ACCOUNT] & (2**64 - 1),
             group=[GroupValue(kind, value) for kind, value in group_of(row[ScanRow.GROUP])],
         )
@@ -75,17 +75,17 @@ def listed(request: StoreTotals, agg_type: AggType, rows: IntArray, group_of: Gr
     ]
 
 
-def ranked(request: StoreTotals, agg_type: AggType, rows: IntArray) -> list[Row]:
+def top_accounts(request: StoreTotals, agg_type: AggType, rows: IntArray) -> list[Row]:
     """Return the accounts with the largest totals, the largest first."""
     heap = np.empty(min(request.top, len(rows)), np.int64)
     count = core.rank_rows(rows, len(rows), int(agg_type), heap, len(heap))
     return [
-        Row(stats=_shown(agg_type, row), account_id=row[ScanRow.ACCOUNT] & (2**64 - 1))
+        Row(stats=_result_stats(agg_type, row), account_id=row[ScanRow.ACCOUNT] & (2**64 - 1))
         for row in rows[heap[:count]].tolist()
     ]
 
 
-def summed(sums: Sums, group_of: GroupOf, *, counts_accounts: bool) -> list[Row]:
+def sums_as_rows(sums: Sums, group_of: GroupOf, *, counts_accounts: bool) -> list[Row]:
     """Return the sums over all accounts as result rows, sorted by bucket and group."""
     found: dict[tuple[int, GroupKey], Row] = {}
     for (bucket, number), row in sums.rows.items():
@@ -95,13 +95,13 @@ def summed(sums: Sums, group_of: GroupOf, *, counts_accounts: bool) -> list[Row]
             group=[GroupValue(kind, value) for kind, value in group],
             accounts=row.accounts if counts_accounts else -1,
         )
-    return [row for _, row in in_order(found)]
+    return [row for _, row in in_result_order(found)]
 
 
 # ---------------------------------------------------------------- rows of a metric's parts
 
 
-def negated(rows: IntArray) -> IntArray:
+def negate_rows(rows: IntArray) -> IntArray:
     """Return negated copies of scan rows, so that merging them subtracts their counts and sums."""
     found: IntArray = rows.copy()
     found[:, ScanRow.COUNT] = -rows[:, ScanRow.COUNT]
@@ -111,7 +111,7 @@ def negated(rows: IntArray) -> IntArray:
     return found
 
 
-def joined(pieces: Sequence[IntArray], rules: LogRules) -> IntArray:
+def merge_scan_rows(pieces: Sequence[IntArray], rules: LogRules) -> IntArray:
     """Merge several arrays of scan rows into one row for each bucket, group and account."""
     rows: IntArray = np.concatenate(pieces)
     rows = rows[rows[:, ScanRow.COUNT] != 0]

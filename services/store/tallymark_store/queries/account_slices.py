@@ -19,7 +19,7 @@ _ACCOUNTS_MAX: Final = 256  # per call, which then takes about a millisecond on 
 _ROWS_MAX: Final = 16_384  # grant rows searched per call
 
 
-def accounts_from(partition: Partition, feature_index: int, cursor: int) -> tuple[Accounts, int]:
+def next_accounts(partition: Partition, feature_index: int, cursor: int) -> tuple[Accounts, int]:
     """Return the next accounts that aren't erased, and the next cursor, which is -1 at the end."""
     tables, accounts = partition.judged.ledger.tables, np.empty(_ACCOUNTS_MAX, np.uint64)
     row = np.array([cursor], np.int64)

@@ -17,12 +17,12 @@ from tallymark_store.fold.metrics.schemas import DAY_NS, SlotPart
 from tallymark_store.fold.reads.account_totals import day_rows, month_stats, period_stats
 from tallymark_store.fold.rules import NEVER
 from tallymark_store.queries.bound_queries import BoundQuery, QueryBinder, filters_of_part
-from tallymark_store.queries.deleted_months import check_plan, periods_kept_ns, plan_error
+from tallymark_store.queries.deleted_months import check_plan_retained, deleted_data_error, period_horizon_ns
 from tallymark_store.queries.scan import bucket_plan
 from tallymark_store.queries.scan.raw_totals import too_many_rows
 from tallymark_store.queries.shared_scans import SharedScans
 from tallymark_store.queries.stepped_reads import AccountSums, RowsScan, SteppedRead, TotalsByGroup
-from tallymark_store.queries.totals_with_parts import CountedPart, joined_rows, rows_by_part
+from tallymark_store.queries.totals_with_parts import PartTotals, merge_with_parts, rows_by_part
 
 IntArray = npt.NDArray[np.int64]
 
@@ -60,8 +60,8 @@ class AccountTotals:
             if request.by_part:
                 rows = rows_by_part(rows, found, uid)
             elif parts:
-                rows = joined_rows(rows, found, rules)
-                if not _is_single(request):
+                rows = merge_with_parts(rows, found, rules)
+                if not _asks_for_one_total(request):
                     rows = [row for row in rows if row.stats.count or any(row.stats.sum)]
                 if len(rows) > limits.QUERY_ROWS_MAX:
                     raise too_many_rows(limits.QUERY_ROWS_MAX)
@@ -81,13 +81,13 @@ class AccountTotals:
 
     def _plan_parts(
         self, request: StoreTotals, account: int, slot: int, counted: tuple[SlotPart, ...]
-    ) -> list[CountedPart]:
+    ) -> list[PartTotals]:
         parts = []
         plan = (
-            self._binder.whole_plan(request, slot)
+            self._binder.plan_for_all_time(request, slot)
             if counted
             and not self._fold.billings.rows_of(account)
-            and self._binder.are_in_cells(request, slot, counted)
+            and self._binder.can_use_cells_only(request, slot, counted)
             else None
         )
         for part_slot, part in counted:
@@ -96,21 +96,21 @@ class AccountTotals:
                 filters = filters_of_part(self._fold.schemas, part_slot, request.filters)
                 asked = msgspec.structs.replace(request, filters=filters)
             if plan is not None:
-                cells = self._cells_of(asked, account, part_slot, plan)
+                cells = self._totals_from_cells(asked, account, part_slot, plan)
                 if cells is not None:
                     aggregation = self._binder.metric(part_slot).aggregation
                     everything = range(len(request.buckets))
-                    parts.append(CountedPart(AccountSums(aggregation, cells), everything, part))
+                    parts.append(PartTotals(AccountSums(aggregation, cells), everything, part))
                     continue
             pieces, numbers = clipped(request.buckets, part.spans)
             if pieces:
                 asked = msgspec.structs.replace(asked, buckets=pieces)
                 parts.append(
-                    CountedPart(self.plan_slot(self._binder.bind(asked, part_slot), account), numbers, part)
+                    PartTotals(self.plan_slot(self._binder.bind(asked, part_slot), account), numbers, part)
                 )
         return parts
 
-    def _cells_of(
+    def _totals_from_cells(
         self, request: StoreTotals, account: int, slot: int, plan: IntArray
     ) -> TotalsByGroup | None:
         """Return an account's totals from cells alone, for a bucket plan that needs no raw events.
@@ -118,28 +118,28 @@ class AccountTotals:
         Return None if the cells of some day are incomplete, or may have been deleted.
         """
         fold = self._fold
-        plan = self._without_empty_years(slot, plan)
-        if plan_error(fold, slot, plan) is not None:
+        plan = self._clip_to_event_times(slot, plan)
+        if deleted_data_error(fold, slot, plan) is not None:
             return None
         cells = TotalsByGroup(fold.rules)
         named = [(item.key, item.values) for item in request.filters]
         selection = fold.dimensions.selection(fold.schemas, slot, named)
         group_by = [fold.dimensions.dimension(fold.schemas, slot, key) for key in request.group_by]
-        series = self._day_series(cells, account, slot, plan, selection, group_by)
+        series = self._add_day_series(cells, account, slot, plan, selection, group_by)
         if series:
             return None
         for bucket, plan_row in enumerate(plan.tolist()):
             if plan_row[BucketPlan.IS_PERIOD]:
-                self._add_period(
+                self._add_period_cell(
                     cells, bucket, account, slot, plan_row[BucketPlan.PERIOD_START], request.buckets[bucket]
                 )
-            elif series is None and self._add_days(
+            elif series is None and self._add_day_cells(
                 cells, bucket, account, slot, plan_row, selection, group_by
             ):
                 return None
         return cells
 
-    def _without_empty_years(self, slot: int, plan: IntArray) -> IntArray:
+    def _clip_to_event_times(self, slot: int, plan: IntArray) -> IntArray:
         """Clip a plan's long ranges of days to the time in which the metric has events.
 
         Every day in a range costs a lookup, even if it is empty.
@@ -147,7 +147,7 @@ class AccountTotals:
         days = plan[:, [BucketPlan.DAYS_START, BucketPlan.DAYS_END]]
         if (days[:, 1] // DAY_NS - days[:, 0] // DAY_NS).max() <= _LONG_DAYS:
             return plan
-        low, high = self._binder.bounds(slot)
+        low, high = self._binder.event_time_bounds(slot)
         start = end = 0
         if low < high:
             start, end = self._fold.schemas.day_of(slot, low)[0], self._fold.schemas.day_of(slot, high - 1)[1]
@@ -162,29 +162,31 @@ class AccountTotals:
         selection, group_by = query.selection, query.group_by
         cells = TotalsByGroup(self._fold.rules)
         if self._fold.billings.count and not query.filters and not group_by:
-            plan = self._add_months(cells, query, account)
-        check_plan(self._fold, slot, plan)
-        intervals, in_cells = _without_cells(plan) if len(plan) >= _SERIES_MIN else ([], range(len(plan)))
-        series = self._day_series(cells, account, slot, plan, selection, group_by)
+            plan = self._add_billing_months(cells, query, account)
+        check_plan_retained(self._fold, slot, plan)
+        intervals, in_cells = (
+            _split_off_raw_buckets(plan) if len(plan) >= _SERIES_MIN else ([], range(len(plan)))
+        )
+        series = self._add_day_series(cells, account, slot, plan, selection, group_by)
         for bucket in in_cells:
             plan_row = plan[bucket].tolist()
             if plan_row[BucketPlan.IS_PERIOD]:
                 exact = request.buckets[bucket]
-                self._add_period(cells, bucket, account, slot, plan_row[BucketPlan.PERIOD_START], exact)
+                self._add_period_cell(cells, bucket, account, slot, plan_row[BucketPlan.PERIOD_START], exact)
                 continue
             if series is None:
-                days = self._add_days(cells, bucket, account, slot, plan_row, selection, group_by)
+                days = self._add_day_cells(cells, bucket, account, slot, plan_row, selection, group_by)
             else:
                 days = series.get(bucket, [])
             whole = [(day, self._fold.schemas.day_of(slot, max(day, 0))[1]) for day in days]
             intervals += bucket_plan.raw_intervals(bucket, request.buckets[bucket], plan_row, whole)
-        scan = self._scan(query, account, sorted(intervals)) if intervals else None
+        scan = self._prepare_scan(query, account, sorted(intervals)) if intervals else None
         flags = None
         if self._fold.schemas.has_moved(slot) and not query.filters and not group_by:
-            flags = self._moved_flags(account, slot, query.starts, query.ends)
-        return AccountSums(metric.aggregation, cells, scan, flags, is_single=_is_single(request))
+            flags = self._shifted_period_flags(account, slot, query.starts, query.ends)
+        return AccountSums(metric.aggregation, cells, scan, flags, is_single=_asks_for_one_total(request))
 
-    def _add_months(self, cells: TotalsByGroup, query: BoundQuery, account: int) -> IntArray:
+    def _add_billing_months(self, cells: TotalsByGroup, query: BoundQuery, account: int) -> IntArray:
         """Read the cells of the buckets that are billing months of the account.
 
         Return the plan for the remaining buckets.
@@ -193,7 +195,7 @@ class AccountTotals:
         months = fold.billings.months_of(account)
         if not months.billings or not fold.schemas.counts_months(query.slot):
             return plan
-        plan, kept_ns = plan.copy(), periods_kept_ns(fold, query.slot)
+        plan, kept_ns = plan.copy(), period_horizon_ns(fold, query.slot)
         lengths = query.ends - query.starts
         is_first = np.isin(query.starts, [billing.from_ns for billing in months.billings])
         for bucket in np.flatnonzero(is_first | (lengths > _MONTH_NS_MIN)).tolist():
@@ -204,12 +206,19 @@ class AccountTotals:
                     cells.add(bucket, (), stats)
         return plan
 
-    def _scan(self, query: BoundQuery, account: int, intervals: list[bucket_plan.Interval]) -> RowsScan:
-        if self._shared is not None and (part := self._shared.part(query, account, intervals)) is not None:
+    def _prepare_scan(
+        self, query: BoundQuery, account: int, intervals: list[bucket_plan.Interval]
+    ) -> RowsScan:
+        if (
+            self._shared is not None
+            and (part := self._shared.add_query(query, account, intervals)) is not None
+        ):
             return part
         return self._binder.scan(query, account, intervals)
 
-    def _moved_flags(self, account: int, slot: int, starts: IntArray, ends: IntArray) -> dict[int, int]:
+    def _shifted_period_flags(
+        self, account: int, slot: int, starts: IntArray, ends: IntArray
+    ) -> dict[int, int]:
         """Return the fired thresholds by bucket, for billing periods whose bounds differ from their cells'.
 
         Thresholds are checked on cells. Such a period reports the thresholds of the cell that covers most of
@@ -223,7 +232,7 @@ class AccountTotals:
                 flags[bucket] = stats.alert_flags
         return flags
 
-    def _add_period(
+    def _add_period_cell(
         self,
         cells: TotalsByGroup,
         bucket: int,
@@ -241,7 +250,7 @@ class AccountTotals:
             stats = msgspec.structs.replace(stats, alert_flags=0)
         cells.add(bucket, (), stats)
 
-    def _day_series(
+    def _add_day_series(
         self,
         cells: TotalsByGroup,
         account: int,
@@ -280,7 +289,7 @@ class AccountTotals:
             overflowed.setdefault(bucket_of(day), []).append(day)
         return overflowed
 
-    def _add_days(
+    def _add_day_cells(
         self,
         cells: TotalsByGroup,
         bucket: int,
@@ -302,7 +311,7 @@ class AccountTotals:
         return found.overflowed
 
 
-def _without_cells(plan: IntArray) -> tuple[list[bucket_plan.Interval], Sequence[int]]:
+def _split_off_raw_buckets(plan: IntArray) -> tuple[list[bucket_plan.Interval], Sequence[int]]:
     """Return the intervals of the buckets that use no cells, and the indexes of the other buckets.
 
     This is vectorized, because a series of hours may have very many buckets.
@@ -316,5 +325,5 @@ def _without_cells(plan: IntArray) -> tuple[list[bucket_plan.Interval], Sequence
     return list(intervals), np.flatnonzero(in_cells).tolist()
 
 
-def _is_single(request: StoreTotals) -> bool:
+def _asks_for_one_total(request: StoreTotals) -> bool:
     return len(request.buckets) == 1 and not request.group_by

@@ -15,8 +15,16 @@ from tallymark_protocol import limits
 from tallymark_protocol.messages import Row, StoreTotals, TotalsResult
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.fold import Fold
-from tallymark_store.queries.account_rows import IntArray, joined, listed, negated, ranked, summed, without
-from tallymark_store.queries.all_accounts import AccountsRead, AllAccountsRead, needs_accounts
+from tallymark_store.queries.account_rows import (
+    IntArray,
+    list_accounts,
+    merge_scan_rows,
+    negate_rows,
+    omit_excluded,
+    sums_as_rows,
+    top_accounts,
+)
+from tallymark_store.queries.all_accounts import AccountsRead, AllAccountsRead, needs_row_per_account
 from tallymark_store.queries.row_sums import Sums
 from tallymark_store.queries.scan.raw_totals import too_many_rows
 from tallymark_store.queries.scan.scanned_metric import GroupKey, ScanMetric
@@ -48,7 +56,9 @@ class AccountsWithPartsRead(AllAccountsRead[TotalsResult]):
         self._uid = metric.uid
         self._as_of = fold.applied
         scans = [scan for component in components for scan in component.read.scans]
-        super().__init__(scans, self._join, lambda: sum(component.read.size for component in components))
+        super().__init__(
+            scans, self._merge_components, lambda: sum(component.read.size for component in components)
+        )
 
     def read_cells(self) -> IntArray:
         """Read the cells, and return the days whose cells are incomplete.
@@ -57,10 +67,10 @@ class AccountsWithPartsRead(AllAccountsRead[TotalsResult]):
         """
         return sorted_distinct(*[component.read.read_cells() for component in self._components])
 
-    def _join(self) -> TotalsResult:
+    def _merge_components(self) -> TotalsResult:
         groups: dict[GroupKey, int] = {}
         pieces = []
-        keeps_accounts = needs_accounts(self._request, self._agg_type)
+        keeps_accounts = needs_row_per_account(self._request, self._agg_type)
         for component in self._components:
             found = component.read.rows
             if not len(found):
@@ -73,9 +83,9 @@ class AccountsWithPartsRead(AllAccountsRead[TotalsResult]):
                 groups.setdefault(component.read.group(number), len(groups)) for number in numbers.tolist()
             ]
             found[:, ScanRow.GROUP] = np.array(own, np.int64)[indexes.reshape(-1)]
-            pieces.append(negated(found) if component.subtracts else found)
-        rows = joined(pieces, self._rules) if pieces else np.zeros((0, ScanRow.WORDS), np.int64)
-        answer = self._answer(rows, list(groups))
+            pieces.append(negate_rows(found) if component.subtracts else found)
+        rows = merge_scan_rows(pieces, self._rules) if pieces else np.zeros((0, ScanRow.WORDS), np.int64)
+        answer = self._result_rows(rows, list(groups))
         if len(answer) > limits.QUERY_ROWS_MAX:
             raise too_many_rows(limits.QUERY_ROWS_MAX)
         return TotalsResult(
@@ -87,12 +97,14 @@ class AccountsWithPartsRead(AllAccountsRead[TotalsResult]):
             loads=sorted({component.name for component in self._components if component.name}),
         )
 
-    def _answer(self, rows: IntArray, groups: list[GroupKey]) -> list[Row]:
+    def _result_rows(self, rows: IntArray, groups: list[GroupKey]) -> list[Row]:
         request, group_of = self._request, groups.__getitem__
         if request.after is not None:
-            return listed(request, self._agg_type, rows, group_of)
+            return list_accounts(request, self._agg_type, rows, group_of)
         if request.top:
-            return ranked(request, self._agg_type, rows)
+            return top_accounts(request, self._agg_type, rows)
         sums = Sums(self._agg_type)
-        sums.add(without(request, rows))
-        return summed(sums, group_of, counts_accounts=len(request.buckets) == 1 and not request.group_by)
+        sums.add(omit_excluded(request, rows))
+        return sums_as_rows(
+            sums, group_of, counts_accounts=len(request.buckets) == 1 and not request.group_by
+        )

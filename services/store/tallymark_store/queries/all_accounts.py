@@ -28,10 +28,17 @@ from tallymark_store.fold.reads.day_cells import NO_SELECTION, memory_and_spille
 from tallymark_store.fold.reads.rankings import top_period
 from tallymark_store.fold.spilled_copies import spilled_copies
 from tallymark_store.fold.tables.state_arrays import StateArrays
-from tallymark_store.queries.account_rows import is_after_cursor, joined, listed, ranked, summed, without
+from tallymark_store.queries.account_rows import (
+    is_after_cursor,
+    list_accounts,
+    merge_scan_rows,
+    omit_excluded,
+    sums_as_rows,
+    top_accounts,
+)
 from tallymark_store.queries.bound_queries import BoundQuery, QueryBinder, filters_of_part
-from tallymark_store.queries.deleted_months import check_plan
-from tallymark_store.queries.row_sums import Sums, rows_of_cells
+from tallymark_store.queries.deleted_months import check_plan_retained
+from tallymark_store.queries.row_sums import Sums, cells_to_scan_rows
 from tallymark_store.queries.scan import bucket_plan
 from tallymark_store.queries.scan.raw_totals import TotalsScan, too_many_rows
 from tallymark_store.queries.scan.scanned_metric import GroupKey
@@ -45,7 +52,7 @@ _BATCH_CELLS: Final = 65_536  # cells processed at a time
 _SHORTEST_DAY_NS: Final = 20 * 3_600 * 10**9  # no time zone transition shortens a day by more
 
 
-class _Slot(NamedTuple):
+class _SignedSlot(NamedTuple):
     """A metric slot whose cells are added to the result, or subtracted from it."""
 
     number: int
@@ -87,7 +94,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         cell_parts: Sequence[SlotPart] = (),
     ) -> None:
         self._fold = fold = binder.fold
-        check_plan(fold, query.slot, query.plan)
+        check_plan_retained(fold, query.slot, query.plan)
         self._query = query
         self._cell_parts = cell_parts
         self._keeps_rows = joins or query.request.after is not None
@@ -99,26 +106,26 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         self._ranks_cells = is_in_period and request.top > 0 and not self._keeps_rows and not cell_parts
         self._events: TotalsScan | None = None
         if not self._ranks_cells:
-            keeps_accounts = needs_accounts(request, agg_type)
+            keeps_accounts = needs_row_per_account(request, agg_type)
             # Without a row for each account, every scan row becomes a result row.
             rows_max = None if keeps_accounts else limits.QUERY_ROWS_MAX
             self._events = binder.scan(
-                query, None, self._intervals(), keeps_accounts=keeps_accounts, rows_max=rows_max
+                query, None, self._raw_intervals(), keeps_accounts=keeps_accounts, rows_max=rows_max
             )
         self._periods = Sums(agg_type)
         self._kept: list[IntArray] = []  # scan rows made from period cells, if the caller needs rows
         self._ranked: list[Row] = []  # the result of a ranking by period cells
-        super().__init__([] if self._events is None else [self._events], self._answer, self._count)
+        super().__init__([] if self._events is None else [self._events], self._build_result, self._row_count)
 
     @property
     def _scan(self) -> TotalsScan:
         assert self._events is not None, "a ranking by period cells needs no scan"
         return self._events
 
-    def _intervals(self) -> list[bucket_plan.Interval]:
+    def _raw_intervals(self) -> list[bucket_plan.Interval]:
         """Return the time ranges that are computed from raw events, each with its bucket."""
         if not len(self._incomplete_days):
-            return bucket_plan.edges(self._query.plan)
+            return bucket_plan.raw_edge_intervals(self._query.plan)
         request, found = self._query.request, []
         schemas = self._fold.schemas
         for bucket, plan_row in enumerate(self._query.plan.tolist()):
@@ -147,20 +154,20 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         if self._cell_parts:
             self._add_periods_with_parts(periods, plan[periods, BucketPlan.PERIOD_START])
             slot, query = self._query.slot, self._query
-            slots = [_Slot(slot, query.selection)]
+            slots = [_SignedSlot(slot, query.selection)]
             for part_slot, part in self._cell_parts:
                 filters = filters_of_part(self._fold.schemas, part_slot, query.request.filters)
                 named = [(item.key, item.values) for item in filters]
                 selection = self._fold.dimensions.selection(self._fold.schemas, part_slot, named)
-                slots.append(_Slot(part_slot, selection, -1 if part.subtracts else 1))
-            return self._add_days(days, slots)
+                slots.append(_SignedSlot(part_slot, selection, -1 if part.subtracts else 1))
+            return self._add_day_cells(days, slots)
         if self._ranks_cells:
-            self._rank_period(int(plan[0, BucketPlan.PERIOD_START]))
+            self._rank_by_period_cells(int(plan[0, BucketPlan.PERIOD_START]))
             return NO_DAYS
-        self._add_periods(periods, plan[periods, BucketPlan.PERIOD_START])
-        return self._add_days(days, [_Slot(self._query.slot, self._query.selection)])
+        self._add_period_cells(periods, plan[periods, BucketPlan.PERIOD_START])
+        return self._add_day_cells(days, [_SignedSlot(self._query.slot, self._query.selection)])
 
-    def _rank_period(self, start: int) -> None:
+    def _rank_by_period_cells(self, start: int) -> None:
         request, slot = self._query.request, self._query.slot
         is_exact = tuple(request.buckets[0]) == self._fold.schemas.period_of(slot, max(start, 0))
         self._ranked = []
@@ -170,7 +177,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
             shown = stats if is_exact else msgspec.structs.replace(stats, alert_flags=0)
             self._ranked.append(Row(shown, account_id=account))
 
-    def _add_periods(self, buckets: IntArray, starts: IntArray) -> None:
+    def _add_period_cells(self, buckets: IntArray, starts: IntArray) -> None:
         """Add the period cells of all accounts.
 
         A bucket that is planned as a period needs no other source, and each account has one cell for it.
@@ -182,13 +189,13 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
                 piece = cells[found[at : at + _BATCH_CELLS]]
                 index = starts.searchsorted(piece[:, Cell.START])
                 is_asked = starts[np.minimum(index, len(starts) - 1)] == piece[:, Cell.START]
-                rows = rows_of_cells(piece[is_asked], buckets[index[is_asked]])
+                rows = cells_to_scan_rows(piece[is_asked], buckets[index[is_asked]])
                 if self._is_list:
                     self._kept.append(rows[is_after_cursor(self._query.request, rows)])
                 elif self._keeps_rows:
-                    self._keep(rows)
+                    self._keep_scan_rows(rows)
                 else:
-                    self._periods.add(without(self._query.request, rows))
+                    self._periods.add(omit_excluded(self._query.request, rows))
 
     def _add_periods_with_parts(self, buckets: IntArray, starts: IntArray) -> None:
         """Add each account's period cells of the metric and its parts; subtract those of voided events."""
@@ -223,13 +230,13 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
                 for copy in spilled_copies(self._fold, 2 * slot + kind, first, end):
                     yield copy, alone
 
-    def _keep(self, rows: IntArray) -> None:
-        if not needs_accounts(self._query.request, self._query.metric.agg_type):
+    def _keep_scan_rows(self, rows: IntArray) -> None:
+        if not needs_row_per_account(self._query.request, self._query.metric.agg_type):
             rows[:, ScanRow.ACCOUNT] = 0
-            rows = joined([rows], self._fold.rules)
+            rows = merge_scan_rows([rows], self._fold.rules)
         self._kept.append(rows)
 
-    def _add_days(self, buckets: IntArray, slots: Sequence[_Slot]) -> IntArray:
+    def _add_day_cells(self, buckets: IntArray, slots: Sequence[_SignedSlot]) -> IntArray:
         """Add the day cells of the metric and its parts, and return the days whose cells are incomplete."""
         if not len(buckets):
             return NO_DAYS
@@ -249,7 +256,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         # The group number of each combination; all metrics without dimensions have the same combination.
         groups = np.zeros(fold.dimensions.combo_count, np.int64)
         for slot in slots:
-            self._set_groups(groups, slot, int(starts[0]), int(ends[-1]))
+            self._assign_group_numbers(groups, slot, int(starts[0]), int(ends[-1]))
         # Divide each bound separately: the length of an unbounded range may overflow an int64.
         days = ends // _SHORTEST_DAY_NS - starts // _SHORTEST_DAY_NS + 1
         incomplete_days = np.zeros(int(days.sum()) * len(slots) + 1, np.int64)
@@ -258,7 +265,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
             self._scan.add_days(state, ranges, signs, groups, incomplete_days)
         return sorted_distinct(incomplete_days[1 : 1 + incomplete_days[0]])
 
-    def _set_groups(self, groups: IntArray, slot: _Slot, first: int, end: int) -> None:
+    def _assign_group_numbers(self, groups: IntArray, slot: _SignedSlot, first: int, end: int) -> None:
         """Map each of a slot's combinations of dimension values to a scan group, or to -1 if it is filtered.
 
         Raises:
@@ -277,7 +284,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         indexes = np.flatnonzero(own)
         # Resolving every combination that ever occurred would pause the fold for too long.
         if len(indexes) > _MANY_COMBINATIONS:
-            indexes = np.intersect1d(indexes, self._combinations(slot.number, first, end))
+            indexes = np.intersect1d(indexes, self._combinations_in_days(slot.number, first, end))
         columns = [C_CODES + dimension for dimension in self._query.group_by]
         codes, index = np.unique(combos[indexes][:, columns], axis=0, return_inverse=True)
         if len(codes) > limits.QUERY_ROWS_MAX:
@@ -285,7 +292,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         found = [tuple((v.kind, v.value) for v in map(dimensions.group_value, row)) for row in codes.tolist()]
         groups[indexes] = np.array(self._scan.tables.add_groups(found), np.int64)[index.reshape(-1)]
 
-    def _combinations(self, slot: int, first: int, end: int) -> IntArray:
+    def _combinations_in_days(self, slot: int, first: int, end: int) -> IntArray:
         """Return the combinations of dimension values in a slot's cells for the days in [first, end)."""
         found = [np.zeros(0, np.int64)]
         for state in memory_and_spilled(self._fold, 2 * slot, first, end):
@@ -295,25 +302,25 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
 
     # ------------------------------------------------------------ the answer
 
-    def _count(self) -> int:
+    def _row_count(self) -> int:
         if self._events is None:
             return len(self._ranked)
         return sum(map(len, self._kept)) + len(self._events.rows) + len(self._periods.rows)
 
-    def _answer(self) -> TotalsResult:
+    def _build_result(self) -> TotalsResult:
         request, agg_type = self._query.request, self._query.metric.agg_type
         if self._events is None:
             rows = self._ranked
         elif self._is_list:
-            rows = listed(request, agg_type, self.rows, self._scan.tables.group)
+            rows = list_accounts(request, agg_type, self.rows, self._scan.tables.group)
         elif request.top:
             found = self._scan.rows
             if any(part.subtracts for _, part in self._cell_parts):
                 found = found[found[:, ScanRow.COUNT] > 0]
-            rows = ranked(request, agg_type, found)
+            rows = top_accounts(request, agg_type, found)
         else:
-            self._periods.add(without(request, self._scan.rows))
-            rows = summed(self._periods, self._scan.tables.group, counts_accounts=self._is_single)
+            self._periods.add(omit_excluded(request, self._scan.rows))
+            rows = sums_as_rows(self._periods, self._scan.tables.group, counts_accounts=self._is_single)
         if len(rows) > limits.QUERY_ROWS_MAX:
             raise too_many_rows(limits.QUERY_ROWS_MAX)
         return TotalsResult(
@@ -339,7 +346,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         return self._scan.tables.group(number)
 
 
-def needs_accounts(request: StoreTotals, agg_type: AggType) -> bool:
+def needs_row_per_account(request: StoreTotals, agg_type: AggType) -> bool:
     """Return whether a query needs a scan row for each account.
 
     If not, the counts and sums of all accounts are added up in one row.

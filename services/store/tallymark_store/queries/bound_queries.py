@@ -19,7 +19,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
 from tallymark_store.fold.metrics.schemas import SchemaTable, SlotPart
 from tallymark_store.queries.scan import bucket_plan
-from tallymark_store.queries.scan.archived_rows import Archived, is_covered, usable
+from tallymark_store.queries.scan.archived_rows import Archived, archive_if_contiguous, are_offsets_available
 from tallymark_store.queries.scan.raw_totals import TotalsScan, offsets_in_log
 from tallymark_store.queries.scan.record_source import RecordRows, RecordSource, rows_between
 from tallymark_store.queries.scan.scanned_metric import ScanDimension, ScanMetric
@@ -113,7 +113,7 @@ class QueryBinder:
             check_account(request.account_id)
         if pieces is not None:
             request = msgspec.structs.replace(request, buckets=pieces, top=0)
-            starts, ends = _bounds_of(pieces)
+            starts, ends = _starts_and_ends(pieces)
         # These calls refuse dimensions that aren't declared, or are named twice.
         selection = self.fold.dimensions.selection(
             self.fold.schemas, slot, [(item.key, item.values) for item in request.filters]
@@ -125,7 +125,7 @@ class QueryBinder:
 
         # The archive and the log are read in the same iteration of the event loop, so no event is missed
         # while it moves from the log to the archive.
-        archived = usable(self.archive(), self.source.log_start)
+        archived = archive_if_contiguous(self.archive(), self.source.log_start)
         rows = rows_between(self.source, *offsets_in_log(metric, archived, self.fold.applied))
         times = self._time_bounds(metric, rows, archived)
         use_period, use_days = (
@@ -167,13 +167,13 @@ class QueryBinder:
             erased=self.fold.erased,
         )
 
-    def bounds(self, slot: int) -> tuple[int, int]:
+    def event_time_bounds(self, slot: int) -> tuple[int, int]:
         """Return a half-open range that contains all event times of a metric slot."""
-        metric, archived = self.metric(slot), usable(self.archive(), self.source.log_start)
+        metric, archived = self.metric(slot), archive_if_contiguous(self.archive(), self.source.log_start)
         rows = rows_between(self.source, *offsets_in_log(metric, archived, self.fold.applied))
         return self._time_bounds(metric, rows, archived)
 
-    def whole_plan(self, request: StoreTotals, slot: int) -> IntArray:
+    def plan_for_all_time(self, request: StoreTotals, slot: int) -> IntArray:
         """Return a request's bucket plan, assuming that the metric may have events at any time."""
         starts, ends = check_buckets(request.buckets)
         arrays, use_period = self.fold.schemas.arrays, not request.filters and not request.group_by
@@ -181,7 +181,7 @@ class QueryBinder:
             arrays, slot, starts, ends, (0, TIME_END_NS), use_period=use_period, use_days=True
         )
 
-    def are_in_cells(self, request: StoreTotals, slot: int, parts: tuple[SlotPart, ...]) -> bool:
+    def can_use_cells_only(self, request: StoreTotals, slot: int, parts: tuple[SlotPart, ...]) -> bool:
         """Return whether cells alone can answer a request for a metric and its parts.
 
         That requires that the parts count at all times, that their cells have the same days and periods as
@@ -189,7 +189,7 @@ class QueryBinder:
         """
         if any(part.spans != _ALWAYS for _, part in parts) or not self.fold.schemas.has_cells_of_parts(slot):
             return False
-        plan = self.whole_plan(request, slot)
+        plan = self.plan_for_all_time(request, slot)
         has_raw = (plan[:, BucketPlan.HEAD_START] < plan[:, BucketPlan.HEAD_END]) | (
             plan[:, BucketPlan.TAIL_START] < plan[:, BucketPlan.TAIL_END]
         )
@@ -199,7 +199,7 @@ class QueryBinder:
         self, metric: ScanMetric, rows: RecordRows, archived: Archived | None
     ) -> tuple[int, int]:
         """Return a half-open range that contains all event times of the metric."""
-        if not is_covered(self.source, archived, metric.first_offset, metric.end_offset):
+        if not are_offsets_available(self.source, archived, metric.first_offset, metric.end_offset):
             return 0, TIME_END_NS
         bounds = []
         if archived is not None:
@@ -240,12 +240,12 @@ def check_buckets(buckets: list[tuple[int, int]]) -> tuple[IntArray, IntArray]:
     """Validate that buckets are sorted and disjoint, and return their starts and ends."""
     if not 1 <= len(buckets) <= limits.QUERY_BUCKETS_MAX:
         raise InvalidRequestError(f"a query has 1 to {limits.QUERY_BUCKETS_MAX} buckets")
-    return _bounds_of(buckets)
+    return _starts_and_ends(buckets)
 
 
-def _bounds_of(buckets: list[tuple[int, int]]) -> tuple[IntArray, IntArray]:
+def _starts_and_ends(buckets: list[tuple[int, int]]) -> tuple[IntArray, IntArray]:
     try:
-        starts, ends = bucket_plan.columns_of(buckets, 2)
+        starts, ends = bucket_plan.to_columns(buckets, 2)
     except OverflowError as error:
         raise InvalidRequestError("a bucket boundary is outside the supported time range") from error
     bounds = list(itertools.chain.from_iterable(buckets))

@@ -33,7 +33,7 @@ Terms = tuple[tuple[str, int, int], ...]  # plan, version and quantity of each s
 
 _KNOWN_USAGE, _KNOWN_ALL = 1, 2  # values of `AccountRow.KNOWN`, as in the core
 _NO_REFUSAL: Final = RefusalCount(0, 0)
-_FIGURES: Final = [  # the columns that `complete` fills from an entitlement
+_FIGURES: Final = [  # the columns that `fill_from_entitlement` fills from an entitlement
     AccountRow.AMOUNT,
     AccountRow.LEFT,
     AccountRow.USED,
@@ -49,13 +49,16 @@ class IncompleteRow(NamedTuple):
 
     at: int
     account: int
-    terms: Terms | None  # only for an account without usage: all such accounts with equal terms have equal rows
+    terms: (
+        Terms | None
+    )  # only for an account without usage: all such accounts with equal terms have equal rows
 
 
 class CustomerSelection:
     """Selects one partition's rows for a page of the list of customers.
 
-    Pass each slice of accounts to `wanted`, then its rows to `incomplete_rows`, and then to `add`.
+    Pass each slice of accounts to `prefilter_accounts`, then its rows to `incomplete_rows`, and then to
+    `add`.
 
     Attributes:
         needs_pace: whether the order or the filter uses the run-out date.
@@ -90,19 +93,22 @@ class CustomerSelection:
         ) != (None, None)
         self.total = 0
 
-    def wanted(self, accounts: Accounts, now_ns: int) -> Accounts:
+    def prefilter_accounts(self, accounts: Accounts, now_ns: int) -> Accounts:
         """Return the accounts that meet the conditions on refusals, name and plan."""
         where, found = self._where, accounts.tolist()
         if where.was_refused is not None:
             found = [one for one in found if (one in self._refused) == where.was_refused]
         if where.search:
-            found = [one for one in found if self._has_name(self._name_of(one))]
+            found = [one for one in found if self._has_name(self._account_name(one))]
         if where.plan:
-            found = [one for one in found if self._plan_of(one, now_ns) == where.plan]
+            found = [one for one in found if self._base_plan_code(one, now_ns) == where.plan]
         return accounts if len(found) == len(accounts) else np.array(found, np.uint64)
 
     def incomplete_rows(self, rows: Ints, now_ns: int) -> list[IncompleteRow]:
-        """Return the rows that lack a figure which the call needs. The caller passes each to `complete`."""
+        """Return the rows that lack a figure which the call needs.
+
+        The caller passes each to `fill_from_entitlement`.
+        """
         where, order, ledger = self._where, self._order, self._partition.judged.ledger
         known = rows[:, AccountRow.KNOWN]
         is_active = (rows[:, AccountRow.USED] > 0) | (rows[:, AccountRow.HAS_PACE] != 0)
@@ -129,7 +135,7 @@ class CustomerSelection:
         )
         found = zip(np.flatnonzero(lacks).tolist(), accounts_of(rows)[lacks].tolist(), strict=True)
         return [
-            IncompleteRow(at, one, self._idle_terms(one, now_ns) if is_idle[at] else None)
+            IncompleteRow(at, one, self._terms_of_idle_account(one, now_ns) if is_idle[at] else None)
             for at, one in found
         ]
 
@@ -140,7 +146,7 @@ class CustomerSelection:
                 rows[one.at, _FIGURES] = self._idle_figures[one.terms]
         return [one for one in incomplete if one.terms not in self._idle_figures]
 
-    def _idle_terms(self, account: int, now_ns: int) -> Terms | None:
+    def _terms_of_idle_account(self, account: int, now_ns: int) -> Terms | None:
         """Return an idle account's subscriptions if they alone determine its amount, else None."""
         subscriptions = self._partition.judged.ledger.subscriptions
         uid, found = self._partition.judged.ledger.features[self._feature_index].uid, []
@@ -155,7 +161,7 @@ class CustomerSelection:
                 found.append((running.plan, running.version, running.quantity))
         return tuple(found)
 
-    def complete(self, rows: Ints, row: IncompleteRow, found: EntitlementResult) -> None:
+    def fill_from_entitlement(self, rows: Ints, row: IncompleteRow, found: EntitlementResult) -> None:
         """Write the figures of an account's entitlement into its row."""
         sums, runs_out_ns = sums_of(found), 0 if found.estimate is None else found.estimate.runs_out_ns
         amounts = sums.amount, sums.left, sums.used + sums.overage, sums.overage, sums.is_allowed
@@ -170,7 +176,7 @@ class CustomerSelection:
         """Count the rows that match the filter, and keep those that may be on the page."""
         rows = rows[self._meets_filter(rows, now_ns)]
         self.total += len(rows)
-        accounts, (keys, seconds) = accounts_of(rows), self._keys(rows, now_ns)
+        accounts, (keys, seconds) = accounts_of(rows), self._sort_keys(rows, now_ns)
         is_near = np.full(len(rows), self._call.limit > 0)
         if self._after is not None:
             is_near &= keys >= self._after[0]
@@ -180,30 +186,30 @@ class CustomerSelection:
         found = zip(
             keys[is_near].tolist(),
             seconds[is_near].tolist(),
-            map(self._name_of, numbers),
+            map(self._account_name, numbers),
             numbers,
             strict=True,
         )
         low, high = (self._last, self._after) if is_reversed(self._call.order) else (self._after, self._last)
         self._first += [one for one in found if (low is None or low < one) and (high is None or one < high)]
         if len(self._first) > 2 * self._call.limit + 1:
-            self._trim()
+            self._trim_to_page()
             self._last = self._first[-1]
 
-    def _trim(self) -> None:
+    def _trim_to_page(self) -> None:
         self._first.sort(reverse=is_reversed(self._call.order))
         del self._first[self._call.limit + 1 :]
 
     def first_positions(self) -> list[Position]:
         """Return the sort positions of the page's accounts so far, plus one more if there is a next page."""
-        self._trim()
+        self._trim_to_page()
         return self._first
 
-    def row_of(self, position: Position, now_ns: int) -> CustomerRow:
+    def result_row(self, position: Position, now_ns: int) -> CustomerRow:
         """Return the result row of the account at a sort position."""
         account = position[-1]
         refused = self._refused.get(account, _NO_REFUSAL)
-        return CustomerRow(CustomerPosition(*position), self._plan_of(account, now_ns), *refused)
+        return CustomerRow(CustomerPosition(*position), self._base_plan_code(account, now_ns), *refused)
 
     def _meets_filter(self, rows: Ints, now_ns: int) -> Mask:
         where, found = self._where, np.ones(len(rows), np.bool_)
@@ -225,7 +231,7 @@ class CustomerSelection:
             found &= rows[:, AccountRow.USED_UNTIL_NS] > where.used_since_ns
         return found
 
-    def _keys(self, rows: Ints, now_ns: int) -> tuple[Keys, Keys]:
+    def _sort_keys(self, rows: Ints, now_ns: int) -> tuple[Keys, Keys]:
         """Return the primary and secondary sort keys of some rows.
 
         Accounts without a plan or a run-out date come last in both directions.
@@ -234,7 +240,7 @@ class CustomerSelection:
         seconds: Keys = np.zeros(len(rows))
         match self._order:
             case "plan":
-                plans = (self._plan_of(one, now_ns) for one in accounts_of(rows).tolist())
+                plans = (self._base_plan_code(one, now_ns) for one in accounts_of(rows).tolist())
                 keys = np.array([self._ranks.get(plan, np.nan) for plan in plans], np.float64)
             case "share":
                 keys = _used_fractions(rows)
@@ -257,10 +263,10 @@ class CustomerSelection:
         sign = -1.0 if self._call.order.startswith("-") else 1.0
         return np.where(np.isnan(keys), np.inf, sign * keys), sign * seconds
 
-    def _name_of(self, account: int) -> str:
+    def _account_name(self, account: int) -> str:
         return self._partition.judged.names.name_of(account) or str(account)
 
-    def _plan_of(self, account: int, now_ns: int) -> str:
+    def _base_plan_code(self, account: int, now_ns: int) -> str:
         """Return the code of an account's base plan, or else of the default plan.
 
         If the account has several, a plan that includes the feature is preferred.

@@ -45,7 +45,7 @@ class Costs(NamedTuple):
         return self.by_value.get("", {})
 
 
-class _Slot(NamedTuple):
+class _RatedSlot(NamedTuple):
     number: int
     usage: UsageSlot
     sign: int  # -1 for the internal metric of voided events
@@ -76,7 +76,7 @@ class DailyCosts:
         ]
         versions = ledger.versions
         self._slots = [
-            _Slot(
+            _RatedSlot(
                 slot,
                 usage,
                 sign,
@@ -94,11 +94,11 @@ class DailyCosts:
         return all(any(dimension.key == key for dimension in some) for some in filters)
 
     def wanted_groups(self, accounts: Sequence[int], times: Period) -> WantedGroups:
-        """Return the spilled cells that `of` reads for some accounts, for a thread to load in advance."""
+        """Return the spilled cells that `account_costs` would read, so that a thread can load them first."""
         days = 0, times.start_ns - _DAY_NS_MAX, times.end_ns
         return groups_between(self._fold.state.spilled, [one.number for one in self._slots], accounts, [days])
 
-    def of(self, account: int, times: Period, per: str | None = None) -> Costs:
+    def account_costs(self, account: int, times: Period, per: str | None = None) -> Costs:
         """Return an account's costs on the days that overlap a range, split by the dimension `per` if given.
 
         Raises:
@@ -118,8 +118,8 @@ class DailyCosts:
             dimensions = [fold.dimensions.dimension(fold.schemas, slot.number, key) for key in keys]
             starts = fold.schemas.day_of(slot.number, times.start_ns)[0], times.end_ns
             merged = merged_days(fold, account, slot.number, starts, None, dimensions, per_day=True)
-            is_exact &= self._has_all_costs(slot, merged, starts[0])
-            rows, last = self._rows(slot, merged, dimensions), slot.rates[-1]
+            is_exact &= self._are_costs_exact(slot, merged, starts[0])
+            rows, last = self._daily_amounts(slot, merged, dimensions), slot.rates[-1]
             if (
                 not (keys or spans or by_value)
                 and last.since_ns <= starts[0]
@@ -131,21 +131,21 @@ class DailyCosts:
             for group, day_ns, amount in rows:
                 if spans is not None and not bisect_right(spans, day_ns) % 2:
                     continue
-                draw = self._draw_at(slot, day_ns)
+                draw = self._draw_rates_on_day(slot, day_ns)
                 if draw is None:
                     continue
                 value, rate = "", draw.rate
                 if keys:
                     values = dict(zip(keys, group, strict=True))
                     rate = draw.rate_of({key: one.value for key, one in values.items() if not one.kind})
-                    is_exact &= not self._hides_values(slot, draw, values, per)
+                    is_exact &= not self._mixes_needed_values(slot, draw, values, per)
                     value = "" if per is None else values[per].value
                 days = by_value[value]
                 days[day_ns] = days.get(day_ns, 0) + slot.sign * rate * amount
         return Costs(by_value, is_exact)
 
-    def _rows(
-        self, slot: _Slot, merged: Ints, dimensions: list[int]
+    def _daily_amounts(
+        self, slot: _RatedSlot, merged: Ints, dimensions: list[int]
     ) -> Iterator[tuple[Sequence[GroupValue], int, int]]:
         """Yield each merged cell's dimension values, the start of its day, and its sum or event count."""
         merged = merged[merged[:, Merged.COMBINATION] >= 0]
@@ -161,13 +161,13 @@ class DailyCosts:
         )
         return zip(groups or [()] * len(days), days, amounts, strict=True)
 
-    def _draw_at(self, slot: _Slot, day_ns: int) -> Draw | None:
+    def _draw_rates_on_day(self, slot: _RatedSlot, day_ns: int) -> Draw | None:
         rate = slot.rates[-1]
         if day_ns < rate.since_ns:
             rate = self._ledger.versions.rate_at(slot.usage.metric_uid, day_ns)
         return rate.draw if rate.feature_index == self._feature_index else None
 
-    def _has_all_costs(self, slot: _Slot, merged: Ints, first_ns: int) -> bool:
+    def _are_costs_exact(self, slot: _RatedSlot, merged: Ints, first_ns: int) -> bool:
         floors = self._fold.state.floors
         if slot.number < len(floors) and first_ns < floors.item(slot.number, Floors.DAYS):
             return False
@@ -181,7 +181,9 @@ class DailyCosts:
         days = ((one, self._fold.schemas.day_of(slot.number, one)[0]) for one in changes)
         return not any(day_ns < change_ns and day_ns in merged[:, Merged.DAY] for change_ns, day_ns in days)
 
-    def _hides_values(self, slot: _Slot, draw: Draw, values: dict[str, GroupValue], per: str | None) -> bool:
+    def _mixes_needed_values(
+        self, slot: _RatedSlot, draw: Draw, values: dict[str, GroupValue], per: str | None
+    ) -> bool:
         """Return whether a cell of undeclared values mixes values that `per` or the rates must tell apart."""
         if per is not None and values[per].kind == _UNDECLARED:
             return True

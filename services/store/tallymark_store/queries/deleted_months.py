@@ -24,24 +24,24 @@ _DAYS: Final = (BucketPlan.DAYS_START, BucketPlan.DAYS_END)
 _EDGES: Final = ((BucketPlan.HEAD_START, BucketPlan.HEAD_END), (BucketPlan.TAIL_START, BucketPlan.TAIL_END))
 
 
-def periods_kept_ns(fold: Fold, slot: int) -> int:
+def period_horizon_ns(fold: Fold, slot: int) -> int:
     """Return a time such that the metric's periods that end by then are deleted; 0 if none is deleted."""
     return fold.rules.horizons.periods_ns(fold.schemas.record(slot).schema)
 
 
-def check_period(fold: Fold, slot: int, end_ns: int) -> None:
+def check_period_retained(fold: Fold, slot: int, end_ns: int) -> None:
     """Refuse to read the cell of a deleted period, given its end. Raises InvalidRequestError."""
-    if end_ns <= periods_kept_ns(fold, slot):
+    if end_ns <= period_horizon_ns(fold, slot):
         raise fold.rules.horizons.deleted_error()
 
 
-def check_plan(fold: Fold, slot: int, plan: IntArray) -> None:
+def check_plan_retained(fold: Fold, slot: int, plan: IntArray) -> None:
     """Refuse a bucket plan that needs deleted cells or events. Raises InvalidRequestError."""
-    if (error := plan_error(fold, slot, plan)) is not None:
+    if (error := deleted_data_error(fold, slot, plan)) is not None:
         raise error
 
 
-def plan_error(fold: Fold, slot: int, plan: IntArray) -> InvalidRequestError | None:
+def deleted_data_error(fold: Fold, slot: int, plan: IntArray) -> InvalidRequestError | None:
     """Return the error for a bucket plan that needs deleted cells or events, or None."""
     horizons, schemas = fold.rules.horizons, fold.schemas
     if not horizons.daily_month:
@@ -55,18 +55,18 @@ def plan_error(fold: Fold, slot: int, plan: IntArray) -> InvalidRequestError | N
     periods, others = plan[is_period, BucketPlan.PERIOD_START], plan[~is_period]
     if periods_ns and (
         (periods < schemas.period_of(slot, periods_ns)[0]).any()
-        or any(_begins_before(others, *edge, periods_ns) for edge in _EDGES)
+        or any(_any_range_starts_before(others, *edge, periods_ns) for edge in _EDGES)
     ):
         return horizons.deleted_error(kept_ns)
-    if periods_ns and _begins_before(others, *_DAYS, schemas.day_of(slot, periods_ns)[0]):
+    if periods_ns and _any_range_starts_before(others, *_DAYS, schemas.day_of(slot, periods_ns)[0]):
         return horizons.deleted_error(kept_ns)
-    if _begins_before(others, *_DAYS, kept_ns):
+    if _any_range_starts_before(others, *_DAYS, kept_ns):
         return horizons.days_deleted_error(kept_ns)
     return None
 
 
 @contextlib.contextmanager
-def naming_horizon(fold: Fold) -> Iterator[None]:
+def explaining_retention(fold: Fold) -> Iterator[None]:
     """Replace the archive's error for dropped events by the error of retention, if their months are deleted.
 
     The archive doesn't know why it has dropped events, and its error says that their totals are kept.
@@ -80,6 +80,6 @@ def naming_horizon(fold: Fold) -> Iterator[None]:
         raise
 
 
-def _begins_before(plan: IntArray, start: int, end: int, time_ns: int) -> bool:
+def _any_range_starts_before(plan: IntArray, start: int, end: int, time_ns: int) -> bool:
     """Return whether any non-empty range in the plan's columns `start` and `end` starts before a time."""
     return bool(((plan[:, start] < plan[:, end]) & (plan[:, start] < time_ns)).any())

@@ -12,7 +12,7 @@ import numpy as np
 
 from tallymark_protocol.model import AlertThreshold
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.queries.time_weighted_accounts import AllChanges
+from tallymark_store.queries.time_weighted_accounts import AllLevelChanges
 
 TOTAL_MAX: Final = 2**126 - 1  # the largest total that the core compares with thresholds
 
@@ -24,7 +24,7 @@ class Due(NamedTuple):
     next_ns: int  # no threshold is reached before this time, unless a level changes
 
 
-def next_value(thresholds: Sequence[AlertThreshold], total: int) -> int:
+def next_threshold_value(thresholds: Sequence[AlertThreshold], total: int) -> int:
     """Return the lowest total above `total` that raises an alert, or TOTAL_MAX + 1 if there is none."""
     values = [
         (max(total, 0) // one.value + 1) * one.value if one.recurring else one.value
@@ -34,8 +34,8 @@ def next_value(thresholds: Sequence[AlertThreshold], total: int) -> int:
     return min((value for value in values if value > total), default=TOTAL_MAX + 1)
 
 
-def due_totals(
-    changes: AllChanges,
+def check_thresholds(
+    changes: AllLevelChanges,
     thresholds: Sequence[AlertThreshold],
     written: Mapping[int, int],
     is_apart: Callable[[int], bool] | None,
@@ -53,7 +53,7 @@ def due_totals(
         unit_ns: the shortest length of the metric's time unit in the period; None: totals are averages.
         now_ns: the time up to which the totals count.
     """
-    totals, lowest = {}, next_value(thresholds, 0)
+    totals, lowest = {}, next_threshold_value(thresholds, 0)
     written_accounts = np.fromiter(written, np.uint64, len(written))
     # A change with a future event time may take effect at any moment, so the next check is due at once.
     next_ns = now_ns if changes.last_ns > now_ns else TIME_END_NS
@@ -76,9 +76,9 @@ def due_totals(
             (dividends >= lowest * divisor) | np.isin(accounts, written_accounts)
         ).tolist():
             account, total = int(accounts[index]), min(dividends[index] // divisor, TOTAL_MAX)
-            values[index] = next_value(thresholds, written.get(account, 0))
+            values[index] = next_threshold_value(thresholds, written.get(account, 0))
             if total >= values[index]:
-                totals[account], values[index] = total, next_value(thresholds, total)
+                totals[account], values[index] = total, next_threshold_value(thresholds, total)
         # The rate, per nanosecond, at which each total approaches its next threshold value.
         speeds = amounts - values if unit_ns is None else amounts
         rises = speeds > 0

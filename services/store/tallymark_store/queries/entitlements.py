@@ -35,7 +35,7 @@ def entitlement_result(
                 one.expires_ns,
                 one.window.start_ns,
                 one.window.end_ns,
-                _every_for_clients(one, in_force, ledger.features[feature_index].default),
+                _wire_reset_interval(one, in_force, ledger.features[feature_index].default),
                 one.offset,
                 one.overage_max,
                 bool(one.every & EVERY_PLAN),
@@ -54,7 +54,7 @@ def entitlement_result(
     )
 
 
-def _every_for_clients(balance: Balance, in_force: list[Balance], default: Allowance | None) -> int:
+def _wire_reset_interval(balance: Balance, in_force: list[Balance], default: Allowance | None) -> int:
     """Return a grant's reset interval, encoded so that clients of every release sum the right grants.
 
     Clients assume that any grant in force replaces the default allowance. A default allowance that is in

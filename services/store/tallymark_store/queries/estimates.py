@@ -52,7 +52,7 @@ class Estimator:
 
     def __init__(self, partition: Partition, feature_index: int) -> None:
         self._partition, self.feature_index = partition, feature_index
-        self._state = self._state_of(partition)
+        self._state = self._definitions_version(partition)
         ledger, schemas = partition.judged.ledger, partition.judged.schemas
         ledger.sync_metrics(schemas)
         rows = []
@@ -75,13 +75,13 @@ class Estimator:
         self._cached: dict[int, tuple[int, bytes]] = {}
 
     @staticmethod
-    def _state_of(partition: Partition) -> tuple[object, ...]:
+    def _definitions_version(partition: Partition) -> tuple[object, ...]:
         judged = partition.judged
         return judged.ledger.versions, judged.schemas, judged.schemas.changes, partition.fold.schemas.count
 
     def is_current(self, partition: Partition) -> bool:
         """Return whether a partition has the features and metrics with which this object was made."""
-        return partition is self._partition and self._state == self._state_of(partition)
+        return partition is self._partition and self._state == self._definitions_version(partition)
 
     def wanted_groups(self, accounts: list[int], now_ns: int) -> WantedGroups:
         """Return the spilled cells of some accounts' recent days, so that a thread can load them first."""
@@ -125,9 +125,9 @@ class Estimator:
         )
         if count < 0:
             raise fold.state.spilled.damaged(-1)
-        return self._with_dates(rows[:count], now_ns)
+        return self._fill_run_out_dates(rows[:count], now_ns)
 
-    def _with_dates(self, rows: Ints, now_ns: int) -> Ints:
+    def _fill_run_out_dates(self, rows: Ints, now_ns: int) -> Ints:
         """Recompute the run-out dates that the core can't determine from grant rows alone.
 
         Return the prefix of `rows` that is finished within the work limit.
@@ -139,7 +139,9 @@ class Estimator:
                 continue
             if done == _DATES_PER_CALL:
                 return rows[:at]
-            self._forecast_of(account, ledger.grant_balances(account, self.feature_index, now_ns), now_ns, 0)
+            self._compute_forecast(
+                account, ledger.grant_balances(account, self.feature_index, now_ns), now_ns, 0
+            )
             rows[at, layouts.AccountRow.RUNS_OUT_NS] = self._forecast.words[layouts.Forecast.RUNS_OUT_NS]
             done += 1
         return rows
@@ -157,7 +159,9 @@ class Estimator:
                 return False
         return True
 
-    def _forecast_of(self, account: int, balances: list[Balance], now_ns: int, month_end_ns: int) -> None:
+    def _compute_forecast(
+        self, account: int, balances: list[Balance], now_ns: int, month_end_ns: int
+    ) -> None:
         """Compute an account's `layouts.Forecast` into `self._forecast`."""
         ledger = self._partition.judged.ledger
         plans = (
@@ -166,7 +170,7 @@ class Estimator:
         default = ledger.features[self.feature_index].default
         default_every = EVERY.index(default.every) + 1 if default and default.every else 0
         packed = [
-            _packed(one, plans.get(one.offset), default_every)
+            _pack_balance(one, plans.get(one.offset), default_every)
             for one in balances
             if max(now_ns, one.starts_ns) < one.expires_ns
         ]
@@ -186,8 +190,8 @@ class Estimator:
         """Return an account's estimate, or None if it has too little recent usage. Raises DamagedError."""
         if not self._sources[1]:
             return None
-        end_ns, included, over = self._month(account, now_ns)
-        self._forecast_of(account, balances, now_ns, end_ns)
+        end_ns, included, over = self._running_month_usage(account, now_ns)
+        self._compute_forecast(account, balances, now_ns, end_ns)
         cost, days, runs_out_ns, has_run_out, wanted, allowed, _, _ = self._forecast.words
         if not days:
             return None
@@ -221,7 +225,7 @@ class Estimator:
             self._cached[account] = now_ns + _CACHED_NS, self._recent.array.tobytes()
         return self._recent.address
 
-    def _month(self, account: int, now_ns: int) -> tuple[int, int, int]:
+    def _running_month_usage(self, account: int, now_ns: int) -> tuple[int, int, int]:
         """Return the end of an account's running month, and the month's included usage and overage."""
         ledger = self._partition.judged.ledger
         first = core.first_grant(ledger.tables.native, account, self.feature_index)
@@ -232,7 +236,7 @@ class Estimator:
         return end_ns, int128.from_bytes(included), int128.from_bytes(over)
 
 
-def _packed(balance: Balance, plan: PlanGrant | None, default_every: int) -> bytes:
+def _pack_balance(balance: Balance, plan: PlanGrant | None, default_every: int) -> bytes:
     """Return a balance as the core's `tm_balance`.
 
     Without `plan`, later windows have the running window's amount.

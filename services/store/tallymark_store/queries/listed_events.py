@@ -33,7 +33,7 @@ class ListedEvents:
                 for part_slot, part in schemas.parts_of(slot):
                     self._parts[schemas.record(part_slot).schema.code] = record.schema.code, part
 
-    def shown(self, event: EventRecord) -> EventRecord | None:
+    def listed_form(self, event: EventRecord) -> EventRecord | None:
         """Return an event labelled with the metric and the load that it counts for.
 
         Return None if the event doesn't count, or counts for another metric than the requested one.
@@ -46,7 +46,9 @@ class ListedEvents:
         return event if self._code in {None, event.metric_code} else None
 
 
-def as_corrected(events: list[EventRecord], corrections: Corrections, *, keeps: bool) -> list[EventRecord]:
+def apply_corrections(
+    events: list[EventRecord], corrections: Corrections, *, keeps: bool
+) -> list[EventRecord]:
     """Remove the events that corrections have excluded.
 
     With `keeps`, such events stay in the list, and name their correction.

@@ -59,12 +59,12 @@ from tallymark_store.queries.account_totals import AccountTotals
 from tallymark_store.queries.accounts_with_parts import AccountsWithPartsRead, Component
 from tallymark_store.queries.all_accounts import NO_DAYS, AccountsRead, AllAccountsRead
 from tallymark_store.queries.bound_queries import QueryBinder, check_account, filters_of_part
-from tallymark_store.queries.deleted_months import check_period, naming_horizon
-from tallymark_store.queries.listed_events import ListedEvents, as_corrected
+from tallymark_store.queries.deleted_months import check_period_retained, explaining_retention
+from tallymark_store.queries.listed_events import ListedEvents, apply_corrections
 from tallymark_store.queries.raw_reads import RawReads
 from tallymark_store.queries.scan.archived_rows import Archived
 from tallymark_store.queries.scan.erased_events import (
-    as_members,
+    anonymize_set_events,
     check_listable,
     check_not_erased,
     without_erased,
@@ -76,9 +76,13 @@ from tallymark_store.queries.scan.record_source import RecordSource
 from tallymark_store.queries.scan.refused_events import RefusedScan
 from tallymark_store.queries.shared_scans import SharedScans
 from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
-from tallymark_store.queries.time_weighted_accounts import AllChanges, TimeWeightedAccountsRead, rows_for
-from tallymark_store.queries.time_weighted_totals import TimeWeightedTotals, components_of
-from tallymark_store.queries.totals_with_parts import CountedTotals
+from tallymark_store.queries.time_weighted_accounts import (
+    AllLevelChanges,
+    TimeWeightedAccountsRead,
+    result_rows,
+)
+from tallymark_store.queries.time_weighted_totals import TimeWeightedTotals, plan_components
+from tallymark_store.queries.totals_with_parts import NetTotals
 
 IntArray = npt.NDArray[np.int64]
 
@@ -91,7 +95,7 @@ FILED_ALERTS_SCANNED_MAX: Final = 1 << 16
 Answer = TypeVar("Answer")
 
 
-def with_cells_read(begin: Callable[[IntArray], AllAccountsRead[Answer]]) -> SteppedRead[Answer]:
+def plan_and_read_cells(begin: Callable[[IntArray], AllAccountsRead[Answer]]) -> SteppedRead[Answer]:
     """Start a read of all accounts and read its cells, planning it again while days are incomplete.
 
     `begin` plans the read, given the days whose cells are known to be incomplete.
@@ -110,7 +114,7 @@ class Reads:
         source: the log that was folded.
         uniques_max: the most set members that a scan may keep in memory.
         archive: returns a current view of the log's archive, or None if there is no archive.
-        shared: collects the scans of queries for single accounts; see `sharing`.
+        shared: collects the scans of queries for single accounts; see `with_shared_scans`.
 
     Attributes:
         raw: reads of raw events, for corrections.
@@ -131,10 +135,10 @@ class Reads:
         self._binder = QueryBinder(fold, source, archive, uniques_max)
         self.raw = RawReads(self._binder)
         self._accounts = AccountTotals(self._binder, shared)
-        self._amounts = TimeWeightedTotals(self._binder, self._accounts)
+        self._time_weighted = TimeWeightedTotals(self._binder, self._accounts)
 
-    def sharing(self) -> tuple[Reads, SharedScans]:
-        """Return a `Reads` whose single-account queries pool their scans, and the `SharedScans` that runs them."""
+    def with_shared_scans(self) -> tuple[Reads, SharedScans]:
+        """Return a `Reads` whose single-account queries pool their scans, and that pool of scans."""
         shared, uniques_max = SharedScans(self._binder), self._binder.uniques_max
         reads = Reads(self._fold, self._source, uniques_max=uniques_max, archive=self._archive, shared=shared)
         return reads, shared
@@ -155,17 +159,17 @@ class Reads:
             InvalidRequestError: a dimension isn't declared, or the request makes no sense.
         """
         if request.account_id is not None:
-            if self._is_over_time(self._binder.slot(request.metric_code)):
-                return self._amounts.plan(request, request.account_id, now_ns)
+            if self._is_time_weighted(self._binder.slot(request.metric_code)):
+                return self._time_weighted.plan(request, request.account_id, now_ns)
             return self._accounts.plan(request, request.account_id)
-        return with_cells_read(partial(self.begin_all_accounts, request, now_ns=now_ns))
+        return plan_and_read_cells(partial(self.begin_all_accounts, request, now_ns=now_ns))
 
     def first_event_ns(self) -> int:
         """Return a lower bound of all event times, or TIME_END_NS if there are no events."""
-        bounds = map(self._binder.bounds, range(self._fold.schemas.count))
+        bounds = map(self._binder.event_time_bounds, range(self._fold.schemas.count))
         return min((low for low, high in bounds if low < high), default=TIME_END_NS)
 
-    def _is_over_time(self, slot: int) -> bool:
+    def _is_time_weighted(self, slot: int) -> bool:
         return aggregation(self._fold.schemas, slot).is_over_time
 
     def begin_all_accounts(
@@ -174,7 +178,7 @@ class Reads:
         """Plan a query over all accounts; see `AccountsRead`. Raises the errors of `plan_totals`."""
         slot = self._binder.slot(request.metric_code)
         counted = self._fold.schemas.parts_of(slot)
-        if self._is_over_time(slot):
+        if self._is_time_weighted(slot):
             names = sorted(
                 {part.name for _, part in counted if part.name and clipped(request.buckets, part.spans)[0]}
             )
@@ -182,34 +186,34 @@ class Reads:
             empty = TotalsResult(
                 [], self._fold.applied, request.partition, uid, is_listed=is_listed, loads=names
             )
-            return self.begin_all_amounts(
+            return self.begin_time_weighted(
                 request,
                 now_ns,
-                lambda found: msgspec.structs.replace(empty, rows=rows_for(request, found)),
+                lambda found: msgspec.structs.replace(empty, rows=result_rows(request, found)),
                 incomplete_days,
             )
         if not counted:
-            return self._begin_slot(request, slot, incomplete_days, joins=False)
-        if not len(incomplete_days) and self._binder.are_in_cells(request, slot, counted):
-            return self._begin_slot(request, slot, incomplete_days, joins=False, cell_parts=counted)
-        own = self._begin_slot(request, slot, self._days_of(slot, incomplete_days), joins=True)
+            return self._begin_slot_read(request, slot, incomplete_days, joins=False)
+        if not len(incomplete_days) and self._binder.can_use_cells_only(request, slot, counted):
+            return self._begin_slot_read(request, slot, incomplete_days, joins=False, cell_parts=counted)
+        own = self._begin_slot_read(request, slot, self._filter_day_starts(slot, incomplete_days), joins=True)
         components = [Component(own, range(len(request.buckets)))]
         for part_slot, part in counted:
             pieces, numbers = clipped(request.buckets, part.spans)
             if pieces:
                 filters = filters_of_part(self._fold.schemas, part_slot, request.filters)
                 asked = msgspec.structs.replace(request, buckets=pieces, filters=filters)
-                read = self._begin_slot(
-                    asked, part_slot, self._days_of(part_slot, incomplete_days), joins=True
+                read = self._begin_slot_read(
+                    asked, part_slot, self._filter_day_starts(part_slot, incomplete_days), joins=True
                 )
                 components.append(Component(read, numbers, part.subtracts, part.name))
         return AccountsWithPartsRead(self._fold, request, self._binder.metric(slot), components)
 
-    def begin_all_amounts(
+    def begin_time_weighted(
         self,
         request: StoreTotals,
         now_ns: int,
-        answer: Callable[[AllChanges], Answer],
+        answer: Callable[[AllLevelChanges], Answer],
         incomplete_days: IntArray = NO_DAYS,
     ) -> AllAccountsRead[Answer]:
         """Plan a read of a time-weighted metric for all accounts. `answer` builds the result."""
@@ -217,19 +221,19 @@ class Reads:
             LEVEL_START not in incomplete_days,
             incomplete_days[incomplete_days != LEVEL_START],
         )
-        timeline, components = components_of(self._binder, request, now_ns, uses_levels=uses_levels)
+        timeline, components = plan_components(self._binder, request, now_ns, uses_levels=uses_levels)
         reads = [
             AccountsRead(
                 self._binder,
                 component.query,
-                incomplete_days=self._days_of(component.query.slot, incomplete_days),
+                incomplete_days=self._filter_day_starts(component.query.slot, incomplete_days),
                 joins=True,
             )
             for component in components
         ]
         return TimeWeightedAccountsRead(self._fold, request, timeline, components, reads, answer)
 
-    def _days_of(self, slot: int, days: IntArray) -> IntArray:
+    def _filter_day_starts(self, slot: int, days: IntArray) -> IntArray:
         """Return those of `days` that are day starts of a metric slot.
 
         A part may use other time zone rules than its metric.
@@ -239,7 +243,7 @@ class Reads:
             [day for day in days.tolist() if schemas.day_of(slot, max(day, 0))[0] == day], np.int64
         )
 
-    def _begin_slot(
+    def _begin_slot_read(
         self,
         request: StoreTotals,
         slot: int,
@@ -250,7 +254,7 @@ class Reads:
     ) -> AccountsRead:
         query = self._binder.bind(request, slot)
         if cell_parts:
-            query = query._replace(plan=self._binder.whole_plan(request, slot))
+            query = query._replace(plan=self._binder.plan_for_all_time(request, slot))
         return AccountsRead(
             self._binder, query, incomplete_days=incomplete_days, joins=joins, cell_parts=cell_parts
         )
@@ -260,14 +264,14 @@ class Reads:
     def realtime(self, request: StoreRealtime, now_ns: int) -> RealtimeResult:
         """Return the running total of a billing period, scanning raw events if necessary.
 
-        Raises the errors of `realtime_now`, `plan_realtime` and `SteppedRead.step`.
+        Raises the errors of `realtime_from_cells`, `plan_realtime` and `SteppedRead.step`.
         """
-        found = self.realtime_now(request, now_ns)
+        found = self.realtime_from_cells(request, now_ns)
         if found is not None:
             return found
         return self.plan_realtime(request, now_ns).run()
 
-    def realtime_now(self, request: StoreRealtime, now_ns: int) -> RealtimeResult | None:
+    def realtime_from_cells(self, request: StoreRealtime, now_ns: int) -> RealtimeResult | None:
         """Return the running total of a billing period from its cell, or None if cells don't suffice.
 
         Raises:
@@ -276,10 +280,14 @@ class Reads:
         """
         slot = self._binder.slot(request.metric_code)
         check_account(request.account_id)
-        at_ns = _instant_of(request, now_ns)
+        at_ns = _requested_instant(request, now_ns)
         schemas = self._fold.schemas
-        if self._is_over_time(slot):
-            running = self._amounts.running(request.account_id, slot, now_ns) if at_ns == now_ns else None
+        if self._is_time_weighted(slot):
+            running = (
+                self._time_weighted.running_period_total(request.account_id, slot, now_ns)
+                if at_ns == now_ns
+                else None
+            )
             if running is None:
                 return None
             total, start, end, loads = running
@@ -294,12 +302,12 @@ class Reads:
             return None
         stats, start, end = period_stats(self._fold, request.account_id, slot, at_ns)
         if request.at_ns is not None:
-            check_period(self._fold, slot, end)
+            check_period_retained(self._fold, slot, end)
         if stats is None:
             stats = empty_stats(aggregation(schemas, slot))
         names = set()
         if counted:
-            whole = CountedTotals(self._fold.rules)
+            whole = NetTotals(self._fold.rules)
             whole.add(stats, subtracts=False)
             for part_slot, part in counted:
                 pieces, _ = clipped([(start, end)], part.spans)
@@ -323,7 +331,7 @@ class Reads:
     def plan_realtime(self, request: StoreRealtime, now_ns: int) -> SteppedRead[RealtimeResult]:
         """Plan the result of `realtime`, for any billing period. Raises the errors of `plan_totals`."""
         slot = self._binder.slot(request.metric_code)
-        period = self._fold.schemas.billing_period_of(slot, _instant_of(request, now_ns))
+        period = self._fold.schemas.billing_period_of(slot, _requested_instant(request, now_ns))
         totals = StoreTotals(request.partition, request.metric_code, request.account_id, [period])
         read = self.plan_totals(totals, now_ns)
 
@@ -371,7 +379,7 @@ class Reads:
         if slot is not None and parts:
             listed = [slot, *(part_slot for part_slot, part in parts if not part.subtracts)]
             wanted = [schemas.record(one).uid for one in listed]
-        with naming_horizon(self._fold):
+        with explaining_retention(self._fold):
             scan = EventsScan(
                 self._source,
                 account=request.account_id,
@@ -385,21 +393,27 @@ class Reads:
                 wanted=wanted,
                 event_ids=request.event_ids,
             )
-        shown = None if metric is not None else ListedEvents(self._fold.schemas, request.metric_code).shown
+        shown = (
+            None if metric is not None else ListedEvents(self._fold.schemas, request.metric_code).listed_form
+        )
         as_of, corrections = self._fold.applied, self._fold.corrections.fixed_copy()
         if request.unsealed:
             corrections.excluded = excluded_offsets(corrections)
 
         def answer() -> EventsResult:
-            found = as_members(scan.events) if request.as_members else without_erased(erased, scan.events)
-            events = as_corrected(found, corrections, keeps=request.corrected)
+            found = (
+                anonymize_set_events(scan.events)
+                if request.as_members
+                else without_erased(erased, scan.events)
+            )
+            events = apply_corrections(found, corrections, keeps=request.corrected)
             if shown is not None:
                 events = [event for event in map(shown, events) if event is not None]
             return EventsResult(events=events, next_offset=scan.next_offset, as_of=as_of)
 
         return SteppedRead([scan], answer, lambda: len(scan.events))
 
-    def plan_latest(self, request: StoreEvents) -> SteppedRead[EventsResult]:
+    def plan_latest_events(self, request: StoreEvents) -> SteppedRead[EventsResult]:
         """Plan a list of the newest events, without those of internal metrics.
 
         Raises InvalidRequestError.
@@ -424,7 +438,7 @@ class Reads:
                 return None
             if event.metric_code == code and event.verdict == Reason.PERIOD_SEALED:  # even in a staged load
                 return event
-            found = counted.shown(event)
+            found = counted.listed_form(event)
             if found is None or is_internal(found.metric_code):
                 return None
             is_deleted = found.verdict == Reason.ACCEPTED and found.offset < first_offset(event.metric_code)
@@ -442,7 +456,7 @@ class Reads:
             [scan], lambda: EventsResult(scan.events, None, as_of, are_latest=True), lambda: len(scan.events)
         )
 
-    def plan_refused(self, request: StoreEvents, since_ns: int) -> SteppedRead[EventsResult]:
+    def plan_verdict_counts(self, request: StoreEvents, since_ns: int) -> SteppedRead[EventsResult]:
         """Plan a count of duplicates, conflicts and rejected events.
 
         `since_ns` is the append time of the last record that was dropped from the log.
@@ -521,7 +535,7 @@ class Reads:
         )
 
 
-def _instant_of(request: StoreRealtime, now_ns: int) -> int:
+def _requested_instant(request: StoreRealtime, now_ns: int) -> int:
     """Return the instant whose billing period is requested.
 
     Raises InvalidRequestError if it is out of range.

@@ -16,12 +16,12 @@ T = TypeVar("T")
 _SORT_BATCH: Final = 5_000  # items sorted at a time: one long sort would hold the GIL and block other threads
 
 
-def in_order(totals: Mapping[tuple[int, GroupKey], T]) -> Iterator[tuple[tuple[int, GroupKey], T]]:
+def in_result_order(totals: Mapping[tuple[int, GroupKey], T]) -> Iterator[tuple[tuple[int, GroupKey], T]]:
     """Yield totals by bucket and combination of dimension values, in the order of an answer's rows."""
     items = list(totals.items())
-    pieces = [sorted(items[at : at + _SORT_BATCH], key=_key) for at in range(0, len(items), _SORT_BATCH)]
-    return heapq.merge(*pieces, key=_key)
+    pieces = [sorted(items[at : at + _SORT_BATCH], key=_sort_key) for at in range(0, len(items), _SORT_BATCH)]
+    return heapq.merge(*pieces, key=_sort_key)
 
 
-def _key(item: tuple[tuple[int, GroupKey], Any]) -> tuple[int, GroupKey]:
+def _sort_key(item: tuple[tuple[int, GroupKey], Any]) -> tuple[int, GroupKey]:
     return item[0]

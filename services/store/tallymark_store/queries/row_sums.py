@@ -21,7 +21,7 @@ IntArray = npt.NDArray[np.int64]
 REDUCED: Final = -2  # the `LAST_OFFSET` of a scan row from which events were subtracted
 
 
-def rows_of_cells(cells: IntArray, buckets: IntArray) -> IntArray:
+def cells_to_scan_rows(cells: IntArray, buckets: IntArray) -> IntArray:
     """Convert period cells to scan rows."""
     rows = np.zeros((len(cells), ScanRow.WORDS), np.int64)
     rows[:, ScanRow.BUCKET] = buckets
@@ -37,7 +37,9 @@ def rows_of_cells(cells: IntArray, buckets: IntArray) -> IntArray:
         Cell.LAST_OFFSET,
         Cell.LO,
     ]
-    rows[:, ScanRow.COUNT :] = cells[:, columns]  # a COUNT_UNIQUE cell has its number of distinct values in `LO`
+    rows[:, ScanRow.COUNT :] = cells[
+        :, columns
+    ]  # a COUNT_UNIQUE cell has its number of distinct values in `LO`
     return rows
 
 
@@ -66,9 +68,9 @@ class Sums:
         lows = np.minimum.reduceat(rows[:, ScanRow.MIN], firsts).tolist()
         highs = np.maximum.reduceat(rows[:, ScanRow.MAX], firsts).tolist()
         uniques = np.add.reduceat(rows[:, ScanRow.UNIQUES], firsts).tolist()
-        sums = _sums_at(rows[:, ScanRow.LO].view(np.uint64), rows[:, ScanRow.HI], firsts)
+        sums = _sum_int128_ranges(rows[:, ScanRow.LO].view(np.uint64), rows[:, ScanRow.HI], firsts)
         aggregation = aggregation_of(self._agg_type)
-        totals = self._totals(rows, firsts, counts, sums, uniques)
+        totals = self._sum_account_totals(rows, firsts, counts, sums, uniques)
         is_reduced = (np.minimum.reduceat(rows[:, ScanRow.LAST_OFFSET], firsts) == REDUCED).tolist()
         accounts = np.diff(firsts, append=len(rows)).tolist()
         for at, (bucket, group) in enumerate(keys[firsts].tolist()):
@@ -85,7 +87,7 @@ class Sums:
             known = self.rows.get((bucket, group))
             self.rows[bucket, group] = row if known is None else add_rows(known, row)
 
-    def _totals(
+    def _sum_account_totals(
         self, rows: IntArray, firsts: IntArray, counts: list[int], sums: list[int], uniques: list[int]
     ) -> list[int]:
         """Return the sum of the accounts' totals for each range of rows. `firsts` are the ranges' starts."""
@@ -97,21 +99,21 @@ class Sums:
             case AggType.COUNT_UNIQUE:
                 return uniques
             case AggType.MAX:
-                return _values_at(rows[:, ScanRow.MAX], firsts)
+                return _sum_int64_ranges(rows[:, ScanRow.MAX], firsts)
             case AggType.LATEST:
-                return _values_at(rows[:, ScanRow.LAST_VALUE], firsts)
+                return _sum_int64_ranges(rows[:, ScanRow.LAST_VALUE], firsts)
             case AggType.MIN:
-                return _values_at(rows[:, ScanRow.MIN], firsts)
+                return _sum_int64_ranges(rows[:, ScanRow.MIN], firsts)
             case AggType.AVERAGE | AggType.TIME_SUM | AggType.TIME_AVERAGE:
                 # An average over all accounts is computed from the summed statistics.
                 return [0] * len(firsts)
 
 
-def _values_at(values: IntArray, firsts: IntArray) -> list[int]:
-    return _sums_at(values.astype(np.uint64), values >> 63, firsts)
+def _sum_int64_ranges(values: IntArray, firsts: IntArray) -> list[int]:
+    return _sum_int128_ranges(values.astype(np.uint64), values >> 63, firsts)
 
 
-def _sums_at(low: npt.NDArray[np.uint64], high: IntArray, firsts: IntArray) -> list[int]:
+def _sum_int128_ranges(low: npt.NDArray[np.uint64], high: IntArray, firsts: IntArray) -> list[int]:
     """Return the sum of 128-bit numbers for each range of rows. `firsts` are the ranges' starts."""
     parts = [
         np.add.reduceat(part, firsts).tolist() for part in (low & 0xFFFFFFFF, low >> np.uint64(32), high)

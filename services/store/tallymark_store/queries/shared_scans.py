@@ -15,8 +15,8 @@ import numpy as np
 from tallymark_core.layouts import ScanRow, ScanSpan
 from tallymark_protocol import limits
 from tallymark_store.queries.bound_queries import BoundQuery, QueryBinder
-from tallymark_store.queries.scan.bucket_plan import Interval, columns_of
-from tallymark_store.queries.scan.raw_totals import IntArray, TotalsScan, bits_of
+from tallymark_store.queries.scan.bucket_plan import Interval, to_columns
+from tallymark_store.queries.scan.raw_totals import IntArray, TotalsScan, as_signed_int64
 from tallymark_store.queries.scan.scanned_metric import DimensionTables
 from tallymark_store.queries.stepped_reads import SteppedRead
 
@@ -57,7 +57,7 @@ class SharedScans:
         self._fold = fold = binder.fold
         self._skipped, self._erased, self._rules = fold.corrections.excluded, fold.erased, fold.rules
         self._queries: dict[object, BoundQuery] = {}  # by scan key, like the next field
-        self._parts: defaultdict[object, list[ScanPortion]] = defaultdict(list)
+        self._portions: defaultdict[object, list[ScanPortion]] = defaultdict(list)
         self._counts: Counter[object] = Counter()  # how often each account has made each query
 
     @property
@@ -70,27 +70,29 @@ class SharedScans:
             and fold.rules is self._rules
         )
 
-    def part(self, query: BoundQuery, account: int, intervals: Sequence[Interval]) -> ScanPortion | None:
+    def add_query(self, query: BoundQuery, account: int, intervals: Sequence[Interval]) -> ScanPortion | None:
         """Add an account's query to a shared scan, and return its portion.
 
         Return None if the query needs its own scan, which may then refuse it.
         """
-        if not self.is_current or self._erased.offset_of(account) >= 0 or _may_be_dropped(query, intervals):
+        if not self.is_current or self._erased.offset_of(account) >= 0 or _may_need_dropped(query, intervals):
             return None
         asked = query.slot, tuple(query.filters), tuple(query.group_by)
         # A repeated query goes to another scan, because an account's spans must not overlap.
         key = asked, self._counts[asked, account]
         self._counts[asked, account] += 1
         self._queries[key] = query
-        self._parts[key].append(part := ScanPortion(account, intervals, self._fold.applied))
+        self._portions[key].append(part := ScanPortion(account, intervals, self._fold.applied))
         return part
 
     def read(self) -> SteppedRead[None]:
         """Return the read that runs all shared scans. Raises the errors of `TotalsScan`."""
         # An erasure rewrites the archive, which then no longer matches the cells that the queries have read.
-        keys = list(self._parts) if self._fold.erased is self._erased else []
-        scans = [_SharedScan(self._parts[key]) for key in keys]
-        made = [self._scan(self._queries[key], one.spans) for key, one in zip(keys, scans, strict=True)]
+        keys = list(self._portions) if self._fold.erased is self._erased else []
+        scans = [_SharedScan(self._portions[key]) for key in keys]
+        made = [
+            self._prepare_scan(self._queries[key], one.spans) for key, one in zip(keys, scans, strict=True)
+        ]
 
         def distribute() -> None:
             for one, scan in zip(scans, made, strict=True):
@@ -98,13 +100,13 @@ class SharedScans:
 
         return SteppedRead(made, distribute, lambda: sum(len(scan.rows) for scan in made))
 
-    def _scan(self, query: BoundQuery, spans: IntArray) -> TotalsScan:
+    def _prepare_scan(self, query: BoundQuery, spans: IntArray) -> TotalsScan:
         return TotalsScan(
             self._binder.source,
             query.metric,
             account=None,
             keeps_accounts=False,
-            intervals=_covering(spans),
+            intervals=_union_of_spans(spans),
             applied=int(spans[:, ScanSpan.END_OFFSET].max()),
             filters=query.filters,
             group_by=query.group_by,
@@ -121,24 +123,24 @@ class _SharedScan:
     """The portions of one shared scan. Its bucket `n * _BUCKETS + b` is bucket b of portion n."""
 
     def __init__(self, parts: Sequence[ScanPortion]) -> None:
-        self._parts = sorted(parts, key=lambda part: part.account)
+        self._portions = sorted(parts, key=lambda part: part.account)
         spans = [
-            (bits_of(part.account), start, end, part.end_offset, number * _BUCKETS + bucket)
-            for number, part in enumerate(self._parts)
+            (as_signed_int64(part.account), start, end, part.end_offset, number * _BUCKETS + bucket)
+            for number, part in enumerate(self._portions)
             for start, end, bucket in part.intervals
         ]
-        self.spans = np.ascontiguousarray(columns_of(spans, ScanSpan.WORDS).T)
+        self.spans = np.ascontiguousarray(to_columns(spans, ScanSpan.WORDS).T)
 
     def distribute(self, scan: TotalsScan) -> None:
         """Give each portion its rows of the finished scan."""
         rows = scan.rows[scan.rows[:, ScanRow.BUCKET].argsort()]
         numbers, rows[:, ScanRow.BUCKET] = np.divmod(rows[:, ScanRow.BUCKET], _BUCKETS)
-        bounds = numbers.searchsorted(np.arange(len(self._parts) + 1)).tolist()
-        for part, first, end in zip(self._parts, bounds, bounds[1:], strict=False):
+        bounds = numbers.searchsorted(np.arange(len(self._portions) + 1)).tolist()
+        for part, first, end in zip(self._portions, bounds, bounds[1:], strict=False):
             part.rows, part.tables, part.done = rows[first:end], scan.tables, True
 
 
-def _may_be_dropped(query: BoundQuery, intervals: Sequence[Interval]) -> bool:
+def _may_need_dropped(query: BoundQuery, intervals: Sequence[Interval]) -> bool:
     return query.archived is not None and any(
         item.metric_uid == query.metric.uid and start < item.end_ns and item.start_ns < end
         for item in query.archived.dropped
@@ -146,7 +148,7 @@ def _may_be_dropped(query: BoundQuery, intervals: Sequence[Interval]) -> bool:
     )
 
 
-def _covering(spans: IntArray) -> list[Interval]:
+def _union_of_spans(spans: IntArray) -> list[Interval]:
     """Return the union of the spans' time ranges, as sorted, disjoint intervals."""
     spans = spans[spans[:, ScanSpan.START].argsort()]
     starts, ends = spans[:, ScanSpan.START], np.maximum.accumulate(spans[:, ScanSpan.END])

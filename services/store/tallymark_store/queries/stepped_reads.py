@@ -20,7 +20,7 @@ from tallymark_protocol.messages import GroupValue, Row, Stats
 from tallymark_store.fold.reads.cell_stats import ChangeStats, stats_of
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.fold.tables.event_order import is_later
-from tallymark_store.queries.row_order import in_order
+from tallymark_store.queries.row_order import in_result_order
 from tallymark_store.queries.scan.raw_totals import RUN_EVENTS, IntArray, too_many_rows
 from tallymark_store.queries.scan.scanned_metric import DimensionTables, GroupKey
 
@@ -30,7 +30,7 @@ STEP_EVENTS: Final = 250_000  # a step over this many events takes far less than
 Answer_co = TypeVar("Answer_co", covariant=True)
 
 
-class GrowingTotals(msgspec.Struct):
+class StatsAccumulator(msgspec.Struct):
     """Accumulates statistics. The log's rules determine which event is the latest."""
 
     rules: LogRules
@@ -90,7 +90,7 @@ class GrowingTotals(msgspec.Struct):
         )
 
 
-class TotalsByGroup(dict[tuple[int, GroupKey], GrowingTotals]):
+class TotalsByGroup(dict[tuple[int, GroupKey], StatsAccumulator]):
     """Totals by bucket and group."""
 
     def __init__(self, rules: LogRules) -> None:
@@ -101,7 +101,7 @@ class TotalsByGroup(dict[tuple[int, GroupKey], GrowingTotals]):
         """Add statistics to those of a bucket and group."""
         totals = self.get((bucket, group))
         if totals is None:
-            totals = self[bucket, group] = GrowingTotals(self.rules)
+            totals = self[bucket, group] = StatsAccumulator(self.rules)
         totals.add(stats)
 
 
@@ -166,7 +166,7 @@ class SteppedRead(Generic[Answer_co]):
     ) -> None:
         self.scans = scans
         self.answer = answer
-        self._found = found
+        self._count_rows = found
 
     @property
     def done(self) -> bool:
@@ -176,7 +176,7 @@ class SteppedRead(Generic[Answer_co]):
     @property
     def size(self) -> int:
         """The number of rows or events from which `result` builds the result."""
-        return self._found()
+        return self._count_rows()
 
     @property
     def reads_files(self) -> bool:
@@ -270,5 +270,5 @@ class AccountSums:
             totals.alert_flags |= self._alert_flags.get(bucket, 0)
         return [
             Row(totals.stats(), bucket, [GroupValue(kind, value) for kind, value in group])
-            for (bucket, group), totals in in_order(merged)
+            for (bucket, group), totals in in_result_order(merged)
         ]

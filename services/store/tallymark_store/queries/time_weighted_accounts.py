@@ -26,10 +26,10 @@ from tallymark_store.fold import Fold
 from tallymark_store.fold.files.cell_groups import combos_of
 from tallymark_store.fold.level_cells import LEVEL_START, all_levels
 from tallymark_store.fold.metrics.dimensions import C_CODES
-from tallymark_store.queries.account_rows import IntArray, is_after_cursor, without
+from tallymark_store.queries.account_rows import IntArray, is_after_cursor, omit_excluded
 from tallymark_store.queries.all_accounts import AccountsRead, AllAccountsRead
 from tallymark_store.queries.bound_queries import BoundQuery
-from tallymark_store.queries.row_sums import rows_of_cells
+from tallymark_store.queries.row_sums import cells_to_scan_rows
 from tallymark_store.queries.scan.scanned_metric import GroupKey
 from tallymark_store.queries.time_weighted_totals import Component, GroupTotals, stats_of_total
 
@@ -73,7 +73,7 @@ class Levels(NamedTuple):
     groups: Sequence[GroupKey]  # indexed by the group numbers in `rows`
 
 
-class AllChanges:
+class AllLevelChanges:
     """The level changes of all accounts, by piece of the timeline and by group.
 
     Args:
@@ -101,7 +101,7 @@ class AllChanges:
         groups: dict[GroupKey, int] = {}
 
         def wanted(rows: IntArray, component: int, group_of: Callable[[int], GroupKey]) -> IntArray:
-            rows = without(request, rows)
+            rows = omit_excluded(request, rows)
             rows = rows[rows[:, ScanRow.COUNT] > 0]
             if request.after is not None:
                 rows = rows[is_after_cursor(request, rows)]
@@ -115,7 +115,7 @@ class AllChanges:
         for number, level in enumerate(levels):
             # The timeline's first piece equals the level cells minus all changes that were read.
             rows = tables[number]
-            first = np.concatenate([wanted(level.rows, number, level.groups.__getitem__), _negated(rows)])
+            first = np.concatenate([wanted(level.rows, number, level.groups.__getitem__), _negate_rows(rows)])
             first[:, [ScanRow.BUCKET, ScanRow.LAST_TIME]] = 0
             tables[number] = np.concatenate([first, rows[rows[:, ScanRow.BUCKET] < len(timeline.pieces)]])
         self.groups = list(groups)
@@ -137,16 +137,20 @@ class AllChanges:
         starts = accounts.searchsorted(np.concatenate([accounts[::_ROWS_AT_ONCE], ended]))
         cuts = sorted_distinct(starts, accounts.searchsorted(ended, side="right"), [len(rows)])
         for start, end in zip(cuts[:-1].tolist(), cuts[1:].tolist(), strict=True):
-            found = self._totals_of(rows[start:end], self._amounts_end.get(int(accounts[start]), TIME_END_NS))
+            found = self._account_totals(
+                rows[start:end], self._amounts_end.get(int(accounts[start]), TIME_END_NS)
+            )
             if len(found.accounts):
                 yield found
 
-    def _totals_of(self, rows: IntArray, ends_ns: int) -> AccountsTotals:
-        is_first = _starts_run(rows[:, [ScanRow.ACCOUNT, ScanRow.GROUP]])
+    def _account_totals(self, rows: IntArray, ends_ns: int) -> AccountsTotals:
+        is_first = _starts_new_key(rows[:, [ScanRow.ACCOUNT, ScanRow.GROUP]])
         indexes, count = is_first.cumsum() - 1, int(is_first.sum())
         changes: defaultdict[int, dict[int, Changes]] = defaultdict(dict)
-        keys, sums = _summed(rows, np.column_stack([rows[:, _COMPONENT], rows[:, ScanRow.BUCKET], indexes]))
-        firsts = np.flatnonzero(_starts_run(keys[:, :2])).tolist()
+        keys, sums = _sum_changes_by_key(
+            rows, np.column_stack([rows[:, _COMPONENT], rows[:, ScanRow.BUCKET], indexes])
+        )
+        firsts = np.flatnonzero(_starts_new_key(keys[:, :2])).tolist()
         for start, end in zip(firsts, [*firsts[1:], len(keys)], strict=True):
             spread = np.zeros((len(sums), count), object)
             spread[:, keys[start:end, 2]] = [column[start:end] for column in sums]
@@ -177,14 +181,14 @@ class AllChanges:
             held.divisor,
         )
 
-    def together(self) -> GroupTotals:
+    def sum_over_accounts(self) -> GroupTotals:
         """Return the sums of all accounts. Raises InvalidRequestError if there are too many rows."""
         rows, totals = self._rows, GroupTotals()
         ends = np.full(len(rows), TIME_END_NS, np.int64)
         accounts = rows[:, ScanRow.ACCOUNT].view(np.uint64)
         ended = np.flatnonzero(np.isin(accounts, np.array(list(self._amounts_end), np.uint64)))
         ends[ended] = [self._amounts_end[account] for account in accounts[ended].tolist()]
-        keys, sums = _summed(
+        keys, sums = _sum_changes_by_key(
             rows, np.column_stack([ends, rows[:, [_COMPONENT, ScanRow.GROUP, ScanRow.BUCKET]]])
         )
         changes: defaultdict[tuple[int, int], defaultdict[GroupKey, dict[int, Changes]]]
@@ -221,14 +225,14 @@ class TimeWeightedAccountsRead(AllAccountsRead[Answer]):
         timeline: Timeline,
         components: Sequence[Component],
         reads: Sequence[AccountsRead],
-        answer: Callable[[AllChanges], Answer],
+        answer: Callable[[AllLevelChanges], Answer],
     ) -> None:
         self._fold, self._timeline, self._components, self._reads = fold, timeline, components, reads
         self._levels: list[Levels] = []
         ends = fold.amounts_end
         super().__init__(
             [scan for read in reads for scan in read.scans],
-            lambda: answer(AllChanges(request, timeline, components, reads, self._levels, ends)),
+            lambda: answer(AllLevelChanges(request, timeline, components, reads, self._levels, ends)),
             lambda: (
                 len(timeline.pieces)
                 + sum(read.size for read in reads)
@@ -244,14 +248,16 @@ class TimeWeightedAccountsRead(AllAccountsRead[Answer]):
         """
         for component in self._components:
             if component.is_backward:
-                levels = _levels_of(self._fold, component.query, keeps_zero=self._timeline.counts_first)
+                levels = _read_level_cells(
+                    self._fold, component.query, keeps_zero=self._timeline.counts_first
+                )
                 if levels is None:
                     return np.array([LEVEL_START], np.int64)
                 self._levels.append(levels)
         return sorted_distinct(*[read.read_cells() for read in self._reads])
 
 
-def _levels_of(fold: Fold, query: BoundQuery, *, keeps_zero: bool) -> Levels | None:
+def _read_level_cells(fold: Fold, query: BoundQuery, *, keeps_zero: bool) -> Levels | None:
     """Return the level cells that a query selects, or None if they are incomplete."""
     by_combination, dimensions = bool(query.filters or query.group_by), fold.dimensions
     cells = all_levels(fold, query.slot, by_combination=by_combination, keeps_zero=keeps_zero)
@@ -259,7 +265,7 @@ def _levels_of(fold: Fold, query: BoundQuery, *, keeps_zero: bool) -> Levels | N
         return None
     if query.filters:
         cells = cells[dimensions.mask(query.selection)[combos_of(cells)]]
-    rows = rows_of_cells(cells, np.zeros(len(cells), np.int64))
+    rows = cells_to_scan_rows(cells, np.zeros(len(cells), np.int64))
     if not query.group_by:
         return Levels(rows, [()])
     columns = [C_CODES + dimension for dimension in query.group_by]
@@ -273,7 +279,7 @@ def _levels_of(fold: Fold, query: BoundQuery, *, keeps_zero: bool) -> Levels | N
     )
 
 
-def _negated(rows: IntArray) -> IntArray:
+def _negate_rows(rows: IntArray) -> IntArray:
     """Return copies of scan rows with their counts, sums and moments negated."""
     found = rows.copy()
     for first, words in _SUMS:
@@ -284,13 +290,13 @@ def _negated(rows: IntArray) -> IntArray:
     return found
 
 
-def rows_for(request: StoreTotals, changes: AllChanges) -> list[Row]:
+def result_rows(request: StoreTotals, changes: AllLevelChanges) -> list[Row]:
     """Return the rows of a list of accounts, of a ranking, or of the sums of all accounts."""
     if request.after is not None:
-        return _listed(request, changes)
+        return _list_accounts(request, changes)
     if request.top:
-        return _ranked(request, changes)
-    rows, accounts = changes.together().rows(), -1
+        return _top_accounts(request, changes)
+    rows, accounts = changes.sum_over_accounts().rows(), -1
     if len(request.buckets) == 1 and not request.group_by:
         accounts = sum(len(found.accounts) for found in changes.by_account())
         # The levels of several accounts may sum to zero.
@@ -298,21 +304,21 @@ def rows_for(request: StoreTotals, changes: AllChanges) -> list[Row]:
     return [msgspec.structs.replace(row, total=int128.ZERO, accounts=accounts) for row in rows]
 
 
-def _listed(request: StoreTotals, changes: AllChanges) -> list[Row]:
+def _list_accounts(request: StoreTotals, changes: AllLevelChanges) -> list[Row]:
     """Return a page of whole accounts: up to `top` that fit the row limit, but at least one."""
     rows: list[Row] = []
     accounts = 0
     for found in changes.by_account():
-        firsts = np.flatnonzero(_starts_run(found.accounts.reshape(-1, 1))).tolist()
+        firsts = np.flatnonzero(_starts_new_key(found.accounts.reshape(-1, 1))).tolist()
         for start, end in zip(firsts, [*firsts[1:], len(found.accounts)], strict=True):
             if accounts == request.top or (rows and len(rows) + end - start > limits.QUERY_ROWS_MAX):
                 return rows
-            rows += [_row(changes, found, index) for index in range(start, end)]
+            rows += [_result_row(changes, found, index) for index in range(start, end)]
             accounts += 1
     return rows
 
 
-def _ranked(request: StoreTotals, changes: AllChanges) -> list[Row]:
+def _top_accounts(request: StoreTotals, changes: AllLevelChanges) -> list[Row]:
     best: list[tuple[int, int, AccountsTotals, int]] = []
     for found in changes.by_account():
         totals = found.dividends if found.divisor > 1 else found.amounts_ns
@@ -322,31 +328,33 @@ def _ranked(request: StoreTotals, changes: AllChanges) -> list[Row]:
         )
         own = [(-totals[index], int(found.accounts[index]), found, index) for index in indexes.tolist()]
         best = sorted(best + own)[: request.top]
-    return [_row(changes, found, index) for *_, found, index in best]
+    return [_result_row(changes, found, index) for *_, found, index in best]
 
 
-def _row(changes: AllChanges, found: AccountsTotals, index: int) -> Row:
+def _result_row(changes: AllLevelChanges, found: AccountsTotals, index: int) -> Row:
     group = [GroupValue(kind, value) for kind, value in changes.groups[int(found.groups[index])]]
     return Row(stats_of_total(found.at(index)), group=group, account_id=int(found.accounts[index]))
 
 
-def _starts_run(keys: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
+def _starts_new_key(keys: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
     """Return a mask of the rows whose key differs from the previous row's. `keys` must be sorted."""
     found = np.ones(len(keys), np.bool_)
     found[1:] = (keys[1:] != keys[:-1]).any(axis=1)
     return found
 
 
-def _summed(rows: IntArray, keys: IntArray) -> tuple[IntArray, tuple[Objects, Objects, Objects]]:
+def _sum_changes_by_key(rows: IntArray, keys: IntArray) -> tuple[IntArray, tuple[Objects, Objects, Objects]]:
     """Group rows by key. Return the sorted distinct keys, and for each the summed fields of `Changes`."""
     order = np.lexsort(keys.T[::-1])
     rows, keys = rows[order], keys[order]
-    firsts = np.flatnonzero(_starts_run(keys))
-    events, sums, moments = (_wide_sums(rows[:, first : first + words], firsts) for first, words in _SUMS)
+    firsts = np.flatnonzero(_starts_new_key(keys))
+    events, sums, moments = (
+        _sum_wide_integers(rows[:, first : first + words], firsts) for first, words in _SUMS
+    )
     return keys[firsts], (events, sums, moments)
 
 
-def _wide_sums(words: IntArray, firsts: IntArray) -> Objects:
+def _sum_wide_integers(words: IntArray, firsts: IntArray) -> Objects:
     """Sum signed multi-word integers, lowest word first, over the row ranges that start at `firsts`."""
     if len(firsts) == len(words):  # nothing to add up
         found: Objects = words[:, -1].astype(object)

@@ -53,14 +53,16 @@ from tallymark_store.fold.reads.account_totals import (
 from tallymark_store.fold.reads.cell_stats import ChangeStats
 from tallymark_store.queries.account_totals import AccountTotals
 from tallymark_store.queries.bound_queries import BoundQuery, QueryBinder, check_buckets, filters_of_part
-from tallymark_store.queries.row_order import in_order
+from tallymark_store.queries.row_order import in_result_order
 from tallymark_store.queries.scan.raw_totals import too_many_rows
 from tallymark_store.queries.scan.scanned_metric import GroupKey
 from tallymark_store.queries.stepped_reads import SteppedRead
 from tallymark_store.wal import DamagedError
 
 _YEAR_NS: Final = 367 * DAY_S * SECOND_NS  # the longest finite billing period
-_STEPS_MAX: Final = 20 * limits.QUERY_ROWS_MAX  # the limit for timeline pieces multiplied by groups, per query
+_STEPS_MAX: Final = (
+    20 * limits.QUERY_ROWS_MAX
+)  # the limit for timeline pieces multiplied by groups, per query
 
 
 class _IncompleteLevelsError(Exception):
@@ -83,7 +85,7 @@ class Component(NamedTuple):
         return -1 if self.part is not None and self.part.subtracts else 1
 
 
-def components_of(
+def plan_components(
     binder: QueryBinder, request: StoreTotals, now_ns: int, *, uses_levels: bool
 ) -> tuple[Timeline, list[Component]]:
     """Return a request's timeline and its components. Raises the errors of `QueryBinder.bind`.
@@ -108,7 +110,9 @@ def components_of(
         ]
         for _, part in components
     ]
-    bounds = [one for one in (binder.bounds(own) for own, _ in components) if one[0] < one[1]] or [(0, 0)]
+    bounds = [one for one in (binder.event_time_bounds(own) for own, _ in components) if one[0] < one[1]] or [
+        (0, 0)
+    ]
     first_ns = max(min(low for low, _ in bounds), fold.changes_from_ns)
     is_backward = (
         uses_levels
@@ -135,14 +139,14 @@ def components_of(
         filters = request.filters if part is None else filters_of_part(fold.schemas, own, request.filters)
         pieces = timeline.pieces
         if is_backward:
-            later = _later_pieces(fold, own, request.account_id, pieces[-1][1], by_period=by_period)
+            later = _ranges_after_timeline(fold, own, request.account_id, pieces[-1][1], by_period=by_period)
             pieces = [(pieces[0][1], pieces[0][1]), *pieces[1:], *later]
         query = binder.bind(msgspec.structs.replace(request, filters=filters), own, pieces)
         found.append(Component(query, own_spans, part, is_backward))
     return timeline, found
 
 
-def _later_pieces(
+def _ranges_after_timeline(
     fold: Fold, slot: int, account: int | None, start_ns: int, *, by_period: bool
 ) -> list[tuple[int, int]]:
     """Return ranges that cover all changes from `start_ns` on, aligned so that they need the fewest cells."""
@@ -191,7 +195,7 @@ class GroupTotals(dict[tuple[int, GroupKey], Total]):
         """Return the totals with usage as result rows, sorted by bucket and group."""
         return [
             Row(stats_of_total(total), bucket, [GroupValue(kind, value) for kind, value in group])
-            for (bucket, group), total in in_order(self)
+            for (bucket, group), total in in_result_order(self)
             if has_usage(total)
         ]
 
@@ -214,7 +218,7 @@ class TimeWeightedTotals:
         self._fold = binder.fold
         self._accounts = accounts
         self._cached_unit: Callable[[int, int, int, int], tuple[int, int]] = functools.lru_cache(1_024)(
-            self._unit_at
+            self._time_unit_length
         )
 
     def plan(self, request: StoreTotals, account: int, now_ns: int) -> SteppedRead[TotalsResult]:
@@ -235,9 +239,9 @@ class TimeWeightedTotals:
         self, request: StoreTotals, account: int, now_ns: int, *, uses_levels: bool
     ) -> SteppedRead[TotalsResult]:
         fold = self._fold
-        timeline, components = components_of(self._binder, request, now_ns, uses_levels=uses_levels)
+        timeline, components = plan_components(self._binder, request, now_ns, uses_levels=uses_levels)
         levels = [
-            self._levels(component.query, account) if component.is_backward else {}
+            self._read_level_cells(component.query, account) if component.is_backward else {}
             for component in components
         ]
         sums = [self._accounts.plan_slot(component.query, account) for component in components]
@@ -248,14 +252,14 @@ class TimeWeightedTotals:
         def answer() -> TotalsResult:
             whole, rows, names = GroupTotals(), [], set()
             for component, own, level in zip(components, sums, levels, strict=True):
-                changes, part, alone = _by_group(own.rows()), component.part, GroupTotals()
+                changes, part, alone = _changes_by_group(own.rows()), component.part, GroupTotals()
                 if component.is_backward:
                     changes = _with_first_piece(timeline, changes, level)
                 alone.add(timeline, changes, component.spans, ends_ns, 1)
                 if part is not None and alone:  # an account sees only the loads that have its usage
                     names.add(part.name)
                 if request.by_part:
-                    rows += [_of_part(row, part, uid) for row in alone.rows()]
+                    rows += [_label_with_part(row, part, uid) for row in alone.rows()]
                 for key, total in alone.items():
                     whole[key] = plus(whole.get(key, NO_TOTAL), total, component.sign)
             rows = rows if request.by_part else whole.rows()
@@ -266,7 +270,7 @@ class TimeWeightedTotals:
             ):
                 rows.insert(0, Row(Stats(), metric_uid=uid if request.by_part else 0))
             return TotalsResult(
-                [_with_flags(row, flags) if row.metric_uid in {0, uid} else row for row in rows],
+                [_with_alert_flags(row, flags) if row.metric_uid in {0, uid} else row for row in rows],
                 as_of,
                 request.partition,
                 uid,
@@ -278,7 +282,7 @@ class TimeWeightedTotals:
             scans, answer, lambda: len(timeline.pieces) * max(sum(one.size for one in sums), 1)
         )
 
-    def _levels(self, query: BoundQuery, account: int) -> dict[GroupKey, Changes]:
+    def _read_level_cells(self, query: BoundQuery, account: int) -> dict[GroupKey, Changes]:
         """Return the sums of all changes that a query selects, by group. Raises _IncompleteLevelsError."""
         fold, slot = self._fold, query.slot
         if not query.filters and not query.group_by:
@@ -288,7 +292,7 @@ class TimeWeightedTotals:
             if found.overflowed:
                 raise _IncompleteLevelsError
             rows = [Row(row.stats, 0, row.group) for row in found.rows]
-        return {group: by_piece[0] for group, by_piece in _by_group(rows).items()}
+        return {group: by_piece[0] for group, by_piece in _changes_by_group(rows).items()}
 
     def _alert_flags(self, request: StoreTotals, account: int, slot: int) -> dict[int, int]:
         """Return the flags of the reached thresholds, for each bucket that is a billing period."""
@@ -308,7 +312,9 @@ class TimeWeightedTotals:
                     flags[bucket] = 0 if stats is None else stats.alert_flags
         return flags
 
-    def running(self, account: int, slot: int, now_ns: int) -> tuple[Stats, int, int, list[str]] | None:
+    def running_period_total(
+        self, account: int, slot: int, now_ns: int
+    ) -> tuple[Stats, int, int, list[str]] | None:
         """Return the total of the running billing period, its bounds and its loads, from period cells alone.
 
         Return None if the period needs a timeline with several pieces: a change has a future event time, a
@@ -342,7 +348,7 @@ class TimeWeightedTotals:
         stats = Stats(events, int128.to_bytes(total), alert_flags=flags, held=held.text)
         return stats, start_ns, end_ns, sorted(names)
 
-    def _unit_at(self, slot: int, _version: int, start_ns: int, end_ns: int) -> tuple[int, int]:
+    def _time_unit_length(self, slot: int, _version: int, start_ns: int, end_ns: int) -> tuple[int, int]:
         """Return the length of a metric's time unit at a period's start, and until when that length holds.
 
         The length is 0 for a metric without a time unit.
@@ -354,7 +360,7 @@ class TimeWeightedTotals:
         return 0 if unit is None else unit_ns, TIME_END_NS if is_fixed else later[0][0] if later else end_ns
 
 
-def _by_group(rows: Iterable[Row]) -> dict[GroupKey, dict[int, Changes]]:
+def _changes_by_group(rows: Iterable[Row]) -> dict[GroupKey, dict[int, Changes]]:
     found: defaultdict[GroupKey, dict[int, Changes]] = defaultdict(dict)
     for row in rows:
         if isinstance(row.stats, ChangeStats):  # a plain `Stats` has no changes
@@ -380,7 +386,7 @@ def _with_first_piece(
     return found
 
 
-def _of_part(row: Row, part: Part | None, uid: int) -> Row:
+def _label_with_part(row: Row, part: Part | None, uid: int) -> Row:
     if part is None:
         return msgspec.structs.replace(row, metric_uid=uid)
     return msgspec.structs.replace(
@@ -388,7 +394,7 @@ def _of_part(row: Row, part: Part | None, uid: int) -> Row:
     )
 
 
-def _with_flags(row: Row, flags: Mapping[int, int]) -> Row:
+def _with_alert_flags(row: Row, flags: Mapping[int, int]) -> Row:
     if not flags.get(row.bucket):
         return row
     return msgspec.structs.replace(

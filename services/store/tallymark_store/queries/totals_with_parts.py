@@ -16,12 +16,12 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.metrics import Part
 from tallymark_protocol.messages import GroupValue, Row, Stats
 from tallymark_store.fold.rules import LogRules
-from tallymark_store.queries.row_order import in_order
+from tallymark_store.queries.row_order import in_result_order
 from tallymark_store.queries.scan.scanned_metric import GroupKey
-from tallymark_store.queries.stepped_reads import AccountSums, GrowingTotals
+from tallymark_store.queries.stepped_reads import AccountSums, StatsAccumulator
 
 
-class CountedPart(NamedTuple):
+class PartTotals(NamedTuple):
     """One part's contribution to the totals of its metric."""
 
     sums: AccountSums
@@ -29,11 +29,11 @@ class CountedPart(NamedTuple):
     part: Part
 
 
-class CountedTotals:
+class NetTotals:
     """Accumulates a metric's statistics, adding or subtracting those of its parts."""
 
     def __init__(self, rules: LogRules) -> None:
-        self._added = GrowingTotals(rules)
+        self._added = StatsAccumulator(rules)
         self._count = 0  # this field and the next sum up the subtracted events
         self._total = 0
 
@@ -57,16 +57,16 @@ class CountedTotals:
         )
 
 
-def joined_rows(
-    own: Sequence[Row], parts: Sequence[tuple[CountedPart, Sequence[Row]]], rules: LogRules
+def merge_with_parts(
+    own: Sequence[Row], parts: Sequence[tuple[PartTotals, Sequence[Row]]], rules: LogRules
 ) -> list[Row]:
     """Return the sum of a metric's own rows and those of its parts, by bucket and group."""
-    totals: dict[tuple[int, GroupKey], CountedTotals] = {}
+    totals: dict[tuple[int, GroupKey], NetTotals] = {}
 
     def add(row: Row, bucket: int, *, subtracts: bool) -> None:
         key = bucket, tuple((value.kind, value.value) for value in row.group)
         if key not in totals:
-            totals[key] = CountedTotals(rules)
+            totals[key] = NetTotals(rules)
         totals[key].add(row.stats, subtracts=subtracts)
 
     for row in own:
@@ -76,12 +76,12 @@ def joined_rows(
             add(row, counted.buckets[row.bucket], subtracts=counted.part.subtracts)
     return [
         Row(total.stats(), bucket, [GroupValue(kind, value) for kind, value in group])
-        for (bucket, group), total in in_order(totals)
+        for (bucket, group), total in in_result_order(totals)
     ]
 
 
 def rows_by_part(
-    own: Sequence[Row], parts: Sequence[tuple[CountedPart, Sequence[Row]]], uid: int
+    own: Sequence[Row], parts: Sequence[tuple[PartTotals, Sequence[Row]]], uid: int
 ) -> list[Row]:
     """Return the rows of the metric `uid` and of its parts unmerged, each labelled with its origin."""
     return [msgspec.structs.replace(row, metric_uid=uid) for row in own] + [

@@ -99,7 +99,7 @@ class Backups:
             )
             problem = "" if archive is not None else await self._archive_problem(number, start)
             if archive is not None:
-                archive = archives.all_local(archive)  # the backup includes files in remote storage
+                archive = archives.as_all_local(archive)  # the backup includes files in remote storage
                 pin_set.files += archived(archive.files)
             # The receipt of an ASYNC append may have been sent before its record was committed.
             await self._store.wait_committed(partition, partition.log_end)
@@ -119,7 +119,7 @@ class Backups:
             log_start=start,
             log_end=pin_set.log_end,
             checkpoint=b"" if manifest is None else msgspec.msgpack.encode(manifest),
-            archive=b"" if archive is None else msgspec.json.encode(archives.versioned(archive)),
+            archive=b"" if archive is None else msgspec.json.encode(archives.with_lowest_version(archive)),
             files=_as_backup_files(pin_set.files),
             digest=digest,
             archive_problem=problem,

@@ -63,7 +63,7 @@ class Fetcher:
         if archiver is None:
             return
         if offer.archive is None:
-            await archiver.snapshots.receive_none(number, offer.offset)
+            await archiver.snapshots.prepare_without_archive(number, offer.offset)
             return
         disk = archiver.archives.folder(number)
         size, crc = offer.archive
@@ -172,4 +172,4 @@ def _read_offered_manifest(disk: Disk, size: int, crc: int, number: int, offset:
         data = file.read(0, size).tobytes()
     if google_crc32c.value(data) != crc:
         raise archives.ArchiveError("the archive's manifest doesn't match the offer")
-    return incoming_archive.offered(data, number, offset)
+    return incoming_archive.decode_offered_manifest(data, number, offset)

@@ -74,7 +74,9 @@ class Installer:
     async def clear_archive(self, number: int) -> None:
         """Remove the partly fetched archive files, from which a retry would otherwise resume."""
         if self._archiving.archiver is not None:
-            await self._offload(incoming_archive.clear, self._archiving.archiver.archives.folder(number))
+            await self._offload(
+                incoming_archive.remove_incoming, self._archiving.archiver.archives.folder(number)
+            )
 
     # ------------------------------------------------------------ installing
 

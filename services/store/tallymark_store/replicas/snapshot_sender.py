@@ -104,7 +104,7 @@ class SnapshotSender:
                 manifest = await self._archiving.archiver.snapshots.pin_up_to(pin_set, pin_set.number, offset)
                 if manifest is not None:
                     pin_set.files.append(
-                        in_memory_file(archives.NAME, archives.encode(archives.all_local(manifest)))
+                        in_memory_file(archives.NAME, archives.encode(archives.as_all_local(manifest)))
                     )
                     pin_set.files += archived(manifest.files)
             self._pin_sets.open(pin_set)

@@ -150,7 +150,7 @@ class Snapshots:
             self._drop(transfer)
         self._pin_sets.forget(number)
         if self._archiving.archiver is not None:
-            self._archiving.archiver.snapshots.copy_discarded(number)
+            self._archiving.archiver.snapshots.on_replica_discarded(number)
 
     def _drop(self, transfer: Transfer) -> None:
         transfer.is_dropped = True

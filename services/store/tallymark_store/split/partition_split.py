@@ -25,7 +25,7 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_runtime.disk import Disk
 from tallymark_store.archive import manifest as archives
 from tallymark_store.archive.metric_names import MetricNames
-from tallymark_store.archive.name_column import AccountTexts
+from tallymark_store.archive.name_column import AccountNameLookup
 from tallymark_store.archive.slices import SLICE_EVENTS, plan_slice, write_slice
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.checkpoint_contents import judge_parts, totals_parts
@@ -141,7 +141,7 @@ class PartitionSplit:
             self._wal.reset(number, start, epoch=log_start.epoch, append_ns=log_start.append_ns)
         self._archive = archive or archives.Manifest(number, "", end_offset=start, start_offset=start)
         if self._archive.end_offset < start:
-            self._archive = archives.extended(self._archive, start)
+            self._archive = archives.extend_with_gap(self._archive, start)
         if manifest is not None:
             restore(self.partition, self.checkpoint_folder, manifest, id_bytes=0)
             self.partition.judged.dedup.spill(
@@ -215,7 +215,7 @@ class PartitionSplit:
         partition = self.partition
         source, metrics = WalSource(self._wal, partition.partition), MetricNames(partition.fold.schemas)
         names = partition.judged.names.table()
-        accounts = AccountTexts(names) if len(names.numbers) else None
+        accounts = AccountNameLookup(names) if len(names.numbers) else None
         while self._archive.end_offset < partition.applied:
             planned = plan_slice(source, self._archive.end_offset, partition.applied)
             assert planned is not None, "the log has the records that the archive lacks"

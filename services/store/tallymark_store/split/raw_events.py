@@ -10,8 +10,8 @@ import numpy as np
 
 from tallymark_runtime.disk import Disk
 from tallymark_store.archive import manifest as manifests
-from tallymark_store.archive.cut import PartWriter, row_groups
-from tallymark_store.archive.parquet_files import compacted, offsets_metadata, open_file
+from tallymark_store.archive.cut import RowCopyWriter, row_groups
+from tallymark_store.archive.parquet_files import compact_dictionaries, offsets_metadata, open_file
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.split.successors import UNKNOWN, Owners, Successors
 
@@ -37,7 +37,9 @@ class ArchiveSplit:
         owners = np.full(end - start, UNKNOWN, np.int16)
         with contextlib.ExitStack() as stack:
             writers = [
-                stack.enter_context(PartWriter(disk, file, file.name, offsets_metadata(number, start, end)))
+                stack.enter_context(
+                    RowCopyWriter(disk, file, file.name, offsets_metadata(number, start, end))
+                )
                 for number, disk in zip(self._successors.numbers, self._disks, strict=True)
             ]
             for group in row_groups(open_file(source, file.name)):
@@ -47,7 +49,7 @@ class ArchiveSplit:
                     if len(rows):
                         # Compact the dictionaries: an erasure clears only the files of the account's own
                         # partition, so no text of another successor's account may remain.
-                        writer.add(compacted(group.take(rows), also_small=True))
+                        writer.add(compact_dictionaries(group.take(rows), also_small=True))
             for files, writer in zip(self._files, writers, strict=True):
                 if (made := writer.finish()) is not None:
                     files.append(made)

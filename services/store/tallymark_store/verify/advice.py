@@ -42,7 +42,7 @@ OTHER: Final = (
 )
 
 
-def cluster_file(path: str, cluster_id: str) -> str:
+def for_damaged_cluster_file(path: str, cluster_id: str) -> str:
     """Return advice for a damaged CLUSTER file. It holds only the cluster id, which the coordinator has."""
     return (
         f"no server starts without {path}: write {cluster_id} into it, without a trailing newline; "
@@ -50,7 +50,7 @@ def cluster_file(path: str, cluster_id: str) -> str:
     )
 
 
-def refused(partition: int) -> str:
+def for_refused_partition(partition: int) -> str:
     """Return advice for a damaged log, or for a damaged checkpoint whose earlier log was dropped."""
     return (
         f"partition {partition} is refused, from the next start on or as soon as the damage is read, and "
@@ -59,7 +59,7 @@ def refused(partition: int) -> str:
     )
 
 
-def counted_again(partition: int) -> str:
+def for_rebuildable_checkpoint(partition: int) -> str:
     """Return advice for a damaged checkpoint when the log is complete."""
     return (
         f"partition {partition}: nothing is lost, as its log is complete. Move its folder "
@@ -68,7 +68,7 @@ def counted_again(partition: int) -> str:
     )
 
 
-def checkpoint_file_lost(partition: int) -> str:
+def for_lost_checkpoint_file(partition: int) -> str:
     """Return advice for a damaged month, cell or alert file when the start of the log was dropped."""
     return (
         f"partition {partition}: a backup may have each damaged file, as "
@@ -78,7 +78,7 @@ def checkpoint_file_lost(partition: int) -> str:
     )
 
 
-def archived_again(partition: int) -> str:
+def for_rebuildable_archive(partition: int) -> str:
     """Return advice for a damaged archive when the log is complete."""
     return (
         f"partition {partition}: nothing is lost, as its log is complete. Move its folder "
@@ -87,7 +87,7 @@ def archived_again(partition: int) -> str:
     )
 
 
-def _archive_given_up(partition: int) -> str:
+def _how_to_abandon_archive(partition: int) -> str:
     return (
         f"move the folder archive/p-{partition:04d} out of this directory, and keep it: any Parquet reader "
         "can read what is left. The next start creates a new archive from the start of the log. If "
@@ -96,19 +96,19 @@ def _archive_given_up(partition: int) -> str:
     )
 
 
-def archive_file_lost(partition: int) -> str:
+def for_lost_archive_file(partition: int) -> str:
     """Return advice for a damaged archive file that is the only copy of its raw events."""
     return (
         f"partition {partition}: its totals are correct, but old raw events can't be read. A backup may "
         f"have the file, as objects/archive-{partition:04d}/<checksum>-<length>-<name>: copy it here under "
         "its name while the server is stopped, and verify again. Without a backup, "
-        f"{_archive_given_up(partition)}"
+        f"{_how_to_abandon_archive(partition)}"
     )
 
 
-def archive_lost(partition: int) -> str:
+def for_lost_archive(partition: int) -> str:
     """Return advice for an archive without a readable manifest."""
     return (
         f"partition {partition}: its totals are correct, but old raw events can't be read: "
-        f"{_archive_given_up(partition)}"
+        f"{_how_to_abandon_archive(partition)}"
     )

@@ -26,7 +26,7 @@ from tallymark_store.archive.metric_names import MetricNames
 from tallymark_store.archive.name_column import NAME_COLUMN
 from tallymark_store.archive.parquet_files import open_file
 from tallymark_store.archive.redaction import Redactor
-from tallymark_store.archive.retention import old_rows
+from tallymark_store.archive.retention import expired_row_mask
 from tallymark_store.archive.slices import RUN_EVENTS, plan_slice
 from tallymark_store.fold.erased_accounts import NOBODY, Erased
 from tallymark_store.fold.rules import FIRST, LogRules
@@ -40,7 +40,7 @@ from tallymark_store.whole_files import checksum, read_file
 NAMED_MAX: Final = 5  # the most differing offsets that one finding lists
 
 
-class _SliceSums(NamedTuple):
+class _SliceHashes(NamedTuple):
     """For each slice of the log within a file's range: the number of events and the sum of their hashes."""
 
     starts: npt.NDArray[np.int64]  # the first offset of each slice, ascending
@@ -48,7 +48,7 @@ class _SliceSums(NamedTuple):
     sums: npt.NDArray[np.uint64]
 
 
-class ArchiveFiles:
+class ArchiveCheck:
     """Verifies one partition's archive.
 
     Args:
@@ -90,10 +90,10 @@ class ArchiveFiles:
         try:
             self.manifest = manifests.decode(read_file(disk, manifests.NAME))
         except ArchiveError as error:
-            self._find_damage(manifests.NAME, str(error))
+            self._report_damage(manifests.NAME, str(error))
             return
         if self.manifest.partition != number:
-            self._find(
+            self._add_finding(
                 manifests.NAME,
                 "the archive belongs to another partition",
                 expected=number,
@@ -117,8 +117,8 @@ class ArchiveFiles:
         """Whether the verification has had no finding about this archive so far."""
         return self._report.count == self._found_before
 
-    def _find(self, name: str, sentence: str, *, expected: object = "", found: object = "") -> None:
-        self._report.find(
+    def _add_finding(self, name: str, sentence: str, *, expected: object = "", found: object = "") -> None:
+        self._report.add_finding(
             sentence,
             file=f"{self._folder}/{name}",
             partition=self._number,
@@ -126,10 +126,10 @@ class ArchiveFiles:
             found=found,
         )
 
-    def _find_damage(self, name: str, sentence: str, *, expected: object = "", found: object = "") -> None:
+    def _report_damage(self, name: str, sentence: str, *, expected: object = "", found: object = "") -> None:
         """Add a finding about a missing or damaged file."""
         self.is_damaged = True
-        self._find(name, sentence, expected=expected, found=found)
+        self._add_finding(name, sentence, expected=expected, found=found)
 
     # ------------------------------------------------------------ each file on its own
 
@@ -146,48 +146,48 @@ class ArchiveFiles:
             try:
                 self._check_file(file)
             except FileMissingError:
-                self._find_damage(file.name, "the file is missing")
+                self._report_damage(file.name, "the file is missing")
             except DiskError as error:
-                self._find_damage(file.name, f"the file cannot be read: {error}")
+                self._report_damage(file.name, f"the file cannot be read: {error}")
             except (pa.ArrowException, OSError, ValueError) as error:
-                self._find(file.name, f"the file cannot be decoded: {error}")
-            self._report.looked_at("archive files")
+                self._add_finding(file.name, f"the file cannot be decoded: {error}")
+            self._report.count_verified("archive files")
 
     def _check_file(self, file: ArchiveFile) -> None:
         size, crc = checksum(self._disk, file.local_name)
         if size != file.bytes:
-            self._find_damage(file.name, "the file has the wrong length", expected=file.bytes, found=size)
+            self._report_damage(file.name, "the file has the wrong length", expected=file.bytes, found=size)
             return
         if crc != file.crc32c:
-            self._find_damage(
+            self._report_damage(
                 file.name, "the file's checksum is wrong", expected=f"{file.crc32c:08x}", found=f"{crc:08x}"
             )
             return
         offsets: list[npt.NDArray[np.int64]] = []
         before: tuple[int, ...] | None = None
         low, high = 2**63 - 1, -(2**63)
-        for table in tables_of(open_file(self._disk, file.local_name)):
+        for table in row_group_tables(open_file(self._disk, file.local_name)):
             if not table.schema.equals(file_schema()):
-                self._find(file.name, "the file has the wrong columns")
+                self._add_finding(file.name, "the file has the wrong columns")
                 return
             keys = [table.column(name).to_numpy() for name in SORT_KEY]
             if not _is_sorted(keys, before):
-                self._find(file.name, "rows are not in the order of metric, account, time and offset")
+                self._add_finding(file.name, "rows are not in the order of metric, account, time and offset")
             before = tuple(int(key[-1]) for key in keys)
             partitions = table.column("partition").to_numpy()
             if self._rules is not None and (partitions != self._rules.origins(self._number, keys[3])).any():
-                self._find(file.name, "rows belong to another partition")
+                self._add_finding(file.name, "rows belong to another partition")
             low, high = min(low, int(keys[2].min())), max(high, int(keys[2].max()))
             offsets.append(keys[3])
         found = np.concatenate(offsets) if offsets else np.empty(0, np.int64)
         if len(found) != file.rows:
-            self._find(
+            self._add_finding(
                 file.name, "the file has the wrong number of rows", expected=file.rows, found=len(found)
             )
             return
         found.sort()
         if found[0] < file.start_offset or found[-1] >= file.end_offset:
-            self._find(
+            self._add_finding(
                 file.name,
                 "rows lie outside of the file's offsets",
                 expected=f"[{file.start_offset}, {file.end_offset})",
@@ -195,17 +195,17 @@ class ArchiveFiles:
             )
         twice = np.flatnonzero(np.diff(found) == 0)
         if len(twice):
-            self._find(
+            self._add_finding(
                 file.name, f"{len(twice)} events are in the file twice, the first at offset {found[twice[0]]}"
             )
         if (low, high) != (file.min_time_ns, file.max_time_ns):
-            self._find(
+            self._add_finding(
                 file.name,
                 "event times don't match the manifest",
                 expected=f"{file.min_time_ns} to {file.max_time_ns}",
                 found=f"{low} to {high}",
             )
-        self._report.looked_at("archived events", len(found))
+        self._report.count_verified("archived events", len(found))
 
     # ------------------------------------------------------------ against the log
 
@@ -222,7 +222,7 @@ class ArchiveFiles:
         if manifest is None:
             return
         if manifest.end_offset > log_end:
-            self._find(
+            self._add_finding(
                 manifests.NAME,
                 "the archive holds more than the log",
                 expected=f"at most {log_end}",
@@ -231,20 +231,20 @@ class ArchiveFiles:
             return
         at = manifest.start_offset
         for file in manifest.files:
-            self._check_empty(source, names, max(at, source.log_start), file.start_offset)
+            self._check_no_events_in_log(source, names, max(at, source.log_start), file.start_offset)
             start = max(file.start_offset, source.log_start)
             if start < file.end_offset and file.name not in self.remote_only:
                 self._report.progress(f"partition {self._number}: archive against log from offset {start} on")
-                self._compare(file, source, names, start)
+                self._compare_file_with_log(file, source, names, start)
             at = file.end_offset
-        self._check_empty(source, names, max(at, source.log_start), manifest.end_offset)
+        self._check_no_events_in_log(source, names, max(at, source.log_start), manifest.end_offset)
         for item in manifest.dropped:
             gone = self._gone[item.metric_uid]
             # The manifest's count must match exactly if all offsets were compared. Otherwise it is an upper
             # bound.
             is_all = source.log_start <= item.start_offset and not item.is_at_most and not self.remote_only
             if gone > item.events or (is_all and gone < item.events):
-                self._find(
+                self._add_finding(
                     manifests.NAME,
                     f"the number of missing events of metric {item.metric!r} differs from the number "
                     "recorded as dropped",
@@ -258,47 +258,49 @@ class ArchiveFiles:
         Those events are counted in `_gone` with `sign`: 1 for the log, -1 for the archive, 0 to not count
         them.
         """
-        if self._redactor.rows_of(table).any():
+        if self._redactor.erased_row_mask(table).any():
             table = self._redactor.redacted(table)
         if not self._cutoffs:
             return table
-        old = old_rows(table, self._cutoffs)
+        old = expired_row_mask(table, self._cutoffs)
         for uid, count in zip(
             *np.unique(table.column("metric_uid").to_numpy()[old], return_counts=True), strict=True
         ):
             self._gone[int(uid)] += sign * int(count)
         return table.filter(pa.array(~old))
 
-    def _check_empty(self, source: RecordSource, names: MetricNames, start: int, end: int) -> None:
+    def _check_no_events_in_log(self, source: RecordSource, names: MetricNames, start: int, end: int) -> None:
         """Verify that the log accepted no event in a range of offsets that no file covers."""
         for first, tables in log_tables(source, names, self._number, start, end):
             rows = sum(self._without_expired(table, 1).num_rows for table in tables)
             if rows:
-                self._find(
+                self._add_finding(
                     manifests.NAME,
                     f"no file has the {rows} events that the log accepted from offset {first} on",
                 )
 
-    def _compare(self, file: ArchiveFile, source: RecordSource, names: MetricNames, start: int) -> None:
-        logged_sums = self._sums_in_log(source, names, start, file.end_offset)
+    def _compare_file_with_log(
+        self, file: ArchiveFile, source: RecordSource, names: MetricNames, start: int
+    ) -> None:
+        logged_sums = self._hash_log_slices(source, names, start, file.end_offset)
         rows: npt.NDArray[np.int64] = np.zeros(len(logged_sums.starts), np.int64)
         sums: npt.NDArray[np.uint64] = np.zeros(len(logged_sums.starts), np.uint64)
-        for whole in tables_of(open_file(self._disk, file.local_name)):
+        for whole in row_group_tables(open_file(self._disk, file.local_name)):
             known_here = whole.filter(pa.array(whole.column("offset").to_numpy() >= start))
             table = self._without_expired(known_here, -1)
             offsets = table.column("offset").to_numpy()
             index = np.searchsorted(logged_sums.starts, offsets, side="right") - 1
             rows += np.bincount(index, minlength=len(rows))
             np.add.at(sums, index, row_hashes(table))
-        self._report.looked_at("archived events compared with the log", int(logged_sums.rows.sum()))
+        self._report.count_verified("archived events compared with the log", int(logged_sums.rows.sum()))
         different = np.flatnonzero((rows != logged_sums.rows) | (sums != logged_sums.sums))
         if not len(different):
             return
         first = int(logged_sums.starts[different[0]])
         more = len(logged_sums.starts) > different[0] + 1
         end = int(logged_sums.starts[different[0] + 1]) if more else file.end_offset
-        named = self._differences(file, source, names, first, end)
-        self._find(
+        named = self._differing_offsets(file, source, names, first, end)
+        self._add_finding(
             file.name,
             f"its events from offset {first} up to {end} differ from those that the log accepted: offsets "
             f"{', '.join(map(str, named[:NAMED_MAX])) or 'unknown'}",
@@ -306,21 +308,23 @@ class ArchiveFiles:
             found=f"{int(rows[different[0]])} events",
         )
 
-    def _sums_in_log(self, source: RecordSource, names: MetricNames, start: int, end: int) -> _SliceSums:
+    def _hash_log_slices(
+        self, source: RecordSource, names: MetricNames, start: int, end: int
+    ) -> _SliceHashes:
         starts, rows, sums = [], [], []
         for first, tables in log_tables(source, names, self._number, start, end):
             hashes = [row_hashes(self._without_expired(table, 1)) for table in tables]
             starts.append(first)
             rows.append(sum(map(len, hashes)))
             sums.append(np.concatenate([np.zeros(1, np.uint64), *hashes]).sum(dtype=np.uint64))
-        return _SliceSums(np.array(starts, np.int64), np.array(rows, np.int64), np.array(sums, np.uint64))
+        return _SliceHashes(np.array(starts, np.int64), np.array(rows, np.int64), np.array(sums, np.uint64))
 
-    def _differences(
+    def _differing_offsets(
         self, file: ArchiveFile, source: RecordSource, names: MetricNames, start: int, end: int
     ) -> list[int]:
         """Return the offsets of [start, end) whose events differ."""
         held: dict[int, int] = {}
-        for whole in tables_of(open_file(self._disk, file.local_name)):
+        for whole in row_group_tables(open_file(self._disk, file.local_name)):
             table = self._without_expired(whole, 0)
             offsets = table.column("offset").to_numpy()
             chosen = (offsets >= start) & (offsets < end)
@@ -353,7 +357,7 @@ def log_tables(
         taken = Slice(number, names, planned.events)
         while (run := planned.cursor.next_run(RUN_EVENTS)) is not None:
             try:
-                taken.take(*run)
+                taken.add_records(*run)
             except MalformedError as error:
                 raise DamagedError(
                     f"partition {number}: a record from offset {start} on is malformed: {error}",
@@ -363,7 +367,7 @@ def log_tables(
         start = planned.end_offset
 
 
-def tables_of(file: pq.ParquetFile) -> Iterator[pa.Table]:
+def row_group_tables(file: pq.ParquetFile) -> Iterator[pa.Table]:
     """Yield a file's row groups as tables, without account names, which the log's events don't have."""
     for group in range(file.num_row_groups):
         table = file.read_row_group(group, use_threads=False)

@@ -39,7 +39,7 @@ from tallymark_store.whole_files import read_file
 
 _CLUSTER_FILE = "CLUSTER"
 _CLUSTER_ID = re.compile(rb"[0-9a-f]{32}")
-_OWN = frozenset(
+_STORE_FILES = frozenset(
     {REPLICAS, RESTORED, _CLUSTER_FILE, "LOCK", "COORDINATOR", reserved.NAME, "CAPACITY", "CAPACITY.new"}
 )
 # Opening a log may create a segment, which the overlay keeps in memory.
@@ -85,12 +85,12 @@ class StoreDirectory:
         """
         report = self.report
         for name in self.disk.list():
-            if name not in _OWN:
+            if name not in _STORE_FILES:
                 report.note(f"{self.prefix}{name} is not one of the store's files, and is ignored")
         self._check_cluster_file()
         self._check_replicas()
         count = report.count
-        start = self._wal_start()
+        start = self._read_wal_start()
         is_start_sound = report.count == count
         count = report.count
         files = LogFiles(self.disk.at("wal"), f"{self.prefix}wal", report)
@@ -101,18 +101,18 @@ class StoreDirectory:
                 OverlayDisk(self.disk.at("wal")), new_log_id=bytes(16), config=_SCRATCH_LOG, start=start
             )
         except (LogVersionError, MixedLogError) as error:
-            report.find(error.message, file=f"{self.prefix}wal")
+            report.add_finding(error.message, file=f"{self.prefix}wal")
             report.advise(advice.VERSION if isinstance(error, LogVersionError) else advice.MIXED)
             return
         try:
-            self._check_recovery(found)
+            self._report_recovery_damage(found)
             is_log_sound = report.count == count
-            numbers = self._numbers(wal)
+            numbers = self._partition_numbers(wal)
             store = CheckedStore(
                 self.disk, report, self.prefix, self.window_ns, self.scratch, self._replica_ids, numbers
             )
             for number in numbers:
-                report.looked_at_partition(number)
+                report.count_partition(number)
                 check = PartitionCheck(store, wal, found, number)
                 check.run()
                 self._has_refused |= check.is_refused
@@ -123,18 +123,18 @@ class StoreDirectory:
         if not is_start_sound:
             report.advise(advice.WAL_START)
         if not is_log_sound:
-            report.advise(advice.TAIL if files.has_open_end else advice.UNNEEDED)
+            report.advise(advice.TAIL if files.has_unreadable_tail else advice.UNNEEDED)
 
     # ------------------------------------------------------------ small files
 
-    def _read(self, name: str) -> bytes | None:
+    def _read_if_present(self, name: str) -> bytes | None:
         try:
             return read_file(self.disk, name)
         except FileMissingError:
             return None
 
     def _check_cluster_file(self) -> None:
-        found = self._read(_CLUSTER_FILE)
+        found = self._read_if_present(_CLUSTER_FILE)
         path = f"{self.prefix}{_CLUSTER_FILE}"
         count = self.report.count
         self._compare_cluster_file(found, path)
@@ -143,31 +143,31 @@ class StoreDirectory:
         if self._cluster is None or _CLUSTER_ID.fullmatch(found or b""):
             self.report.advise(advice.DIRECTORY)
         else:
-            self.report.advise(advice.cluster_file(path, self._cluster.cluster_id))
+            self.report.advise(advice.for_damaged_cluster_file(path, self._cluster.cluster_id))
 
     def _compare_cluster_file(self, found: bytes | None, path: str) -> None:
         if found is None:
-            self.report.find("the file is missing", file=path)
+            self.report.add_finding("the file is missing", file=path)
         elif self._cluster is not None:
             if found != self._cluster.cluster_id.encode():
-                self.report.find(
+                self.report.add_finding(
                     "the store's data and the coordinator's state belong to different clusters",
                     file=path,
                     expected=self._cluster.cluster_id,
                     found=found.decode(errors="replace"),
                 )
         elif not _CLUSTER_ID.fullmatch(found):
-            self.report.find("the file holds no cluster id", file=path)
+            self.report.add_finding("the file holds no cluster id", file=path)
 
     def _check_replicas(self) -> None:
         path = f"{self.prefix}{REPLICAS}"
-        data = self._read(REPLICAS)
+        data = self._read_if_present(REPLICAS)
         if data is None:
-            self.report.find("the file is missing", file=path)
+            self.report.add_finding("the file is missing", file=path)
             self.report.advise(advice.DIRECTORY)
             return
         if len(data) < 2 * SLOT_BYTES:
-            self.report.find(
+            self.report.add_finding(
                 "the file is truncated",
                 file=path,
                 expected=f"{2 * SLOT_BYTES} bytes",
@@ -176,7 +176,7 @@ class StoreDirectory:
         slots = [_parse(data[at : at + SLOT_BYTES]) for at in (0, SLOT_BYTES)]
         for index, slot in enumerate(slots):
             if slot is None:
-                self.report.find(
+                self.report.add_finding(
                     f"slot {index} of 2 is damaged; startup uses the other slot, if that slot is intact",
                     file=path,
                     position=index * SLOT_BYTES,
@@ -195,35 +195,37 @@ class StoreDirectory:
         self._replica_ids = {entry.partition: entry.state.copy_id for entry in body.entries}
         for entry in body.entries:
             if entry.state.is_damaged:
-                self.report.find("this replica is recorded as damaged", file=path, partition=entry.partition)
-                self.report.advise(advice.refused(entry.partition))
+                self.report.add_finding(
+                    "this replica is recorded as damaged", file=path, partition=entry.partition
+                )
+                self.report.advise(advice.for_refused_partition(entry.partition))
                 self._has_refused = True
 
-    def _wal_start(self) -> WalStart | None:
+    def _read_wal_start(self) -> WalStart | None:
         found: list[WalStart] = []
         for name in wal_start.WAL_STARTS:
             try:
                 start = wal_start.read_wal_start(self.disk.at("checkpoints"), name)
             except (checkpoint.CheckpointError, DiskError) as error:
-                self.report.find(str(error), file=f"{self.prefix}checkpoints/{name}")
+                self.report.add_finding(str(error), file=f"{self.prefix}checkpoints/{name}")
             else:
                 found += [] if start is None else [start]
         return found[0] if found else None
 
-    def _check_recovery(self, found: Recovery) -> None:
+    def _report_recovery_damage(self, found: Recovery) -> None:
         for damage in (*found.damages.values(), *found.findings):
-            self.report.find(
+            self.report.add_finding(
                 damage.sentence,
                 file=f"{self.prefix}wal/{damage.file}" if damage.file else "",
                 position=damage.position,
                 partition=-1 if damage.partition is None else damage.partition,
             )
         if found.unproven:
-            self.report.find(
+            self.report.add_finding(
                 "the log may have held partitions of which no trace is left", file=f"{self.prefix}wal"
             )
 
-    def _numbers(self, wal: Wal) -> list[int]:
+    def _partition_numbers(self, wal: Wal) -> list[int]:
         """Return the partitions known from the log, the file REPLICAS or the cluster."""
         known = {*wal.partitions, *self._replica_ids}
         if self._cluster is not None:

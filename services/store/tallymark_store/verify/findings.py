@@ -47,7 +47,7 @@ class Report:
         self.progress = progress
         self._partitions: set[int] = set()
 
-    def find(
+    def add_finding(
         self,
         sentence: str,
         *,
@@ -72,11 +72,11 @@ class Report:
         if sentence not in self.advice:
             self.advice.append(sentence)
 
-    def looked_at(self, what: str, count: int = 1) -> None:
+    def count_verified(self, what: str, count: int = 1) -> None:
         """Add to the count of verified items of one kind."""
         self.counted[what] = self.counted.get(what, 0) + count
 
-    def looked_at_partition(self, number: int) -> None:
+    def count_partition(self, number: int) -> None:
         """Count a partition as verified, once even if several stores have it."""
         self._partitions.add(number)
         self.counted["partitions"] = len(self._partitions)

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from tallymark_runtime.disk import ByteArray, BytesLike, Disk, File, FileMissingError, MemoryDisk
 
 
-class _Frozen:
+class _WriteIgnoringFile:
     """A file of the real disk. Writes to it are ignored."""
 
     def __init__(self, file: File) -> None:
@@ -72,7 +72,7 @@ class OverlayDisk:
     def open(self, name: str) -> File:
         """Open a file."""
         if name in self._names:
-            return _Frozen(self._base.open(self._names[name]))
+            return _WriteIgnoringFile(self._base.open(self._names[name]))
         return self._memory.open(name)
 
     def rename(self, old: str, new: str) -> None:

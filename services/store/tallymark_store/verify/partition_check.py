@@ -26,7 +26,7 @@ from tallymark_store.wal import DamagedError, Wal
 from tallymark_store.wal.recovery import Recovery
 
 if TYPE_CHECKING:
-    from tallymark_store.verify.archived_files import ArchiveFiles
+    from tallymark_store.verify.archived_files import ArchiveCheck
 
 _OTHER_INDEX = "the saved start state (wal-start) disagrees with a record in the log"
 _PASS_CELLS = 4_000_000  # totals that are recounted in one pass over the archive
@@ -61,11 +61,11 @@ class PartitionCheck:
         self._archive = f"{store.prefix}archive/{folder(number)}"
         self._log = f"{store.prefix}wal"
 
-    def _refuse(self) -> None:
+    def _report_replica_refused(self) -> None:
         self.is_refused = True
-        self._report.advise(advice.refused(self._number))
+        self._report.advise(advice.for_refused_partition(self._number))
 
-    def _partition(self) -> Partition:
+    def _empty_partition(self) -> Partition:
         return Partition(
             self._number,
             dedup_window_ns=self._store.window_ns,
@@ -75,7 +75,7 @@ class PartitionCheck:
     def run(self) -> None:
         """Check the partition, and add the findings to the report."""
         count = self._report.count
-        running = self._restored()
+        running = self._load_checkpoint()
         index = self._wal.partitions.get(self._number)
         is_sound = self._report.count == count
         is_repairable = not self._is_damaged and 0 < self._corrupt_blocks == self._report.count - count
@@ -84,9 +84,9 @@ class PartitionCheck:
             if index is not None:
                 self._report.note(f"partition {self._number} was not recounted: its log is damaged")
         elif index.log_start == 0:
-            recounted = self._recounted(running)
+            recounted = self._recount_whole_log(running)
         elif running is None and not is_repairable:
-            self._report.find(
+            self._report.add_finding(
                 f"the log begins at offset {index.log_start}, and no usable checkpoint holds the earlier "
                 "state",
                 file=self._checkpoints,
@@ -94,37 +94,37 @@ class PartitionCheck:
             )
         if running is None and recounted is not None:
             if not is_sound:
-                self._report.advise(advice.counted_again(self._number))
+                self._report.advise(advice.for_rebuildable_checkpoint(self._number))
         elif is_repairable and index is not None and index.log_start > 0:
-            self._report.advise(advice.checkpoint_file_lost(self._number))
+            self._report.advise(advice.for_lost_checkpoint_file(self._number))
         elif self._is_damaged or not is_sound or (running is None and index is not None):
             # The checkpoint and the log don't give a complete state, so startup would refuse the replica.
-            self._refuse()
+            self._report_replica_refused()
         newest = recounted
         if newest is None and running is not None and not self._is_damaged and index is not None:
-            newest = self._replayed(running)
+            newest = self._replay_after_checkpoint(running)
         names = set(self._disk.at("archive").at(folder(self._number)).list())
         if names:
             has_log = not self._is_damaged and index is not None
             self._check_archive(newest, running, has_log=has_log, is_log_whole=recounted is not None)
         if index is None or index.log_start == 0 or manifests.NAME in names:
             return
-        lost = self._lost_archive(names)
+        lost = self._lost_archive_evidence(names)
         if lost:
-            self._report.find(
+            self._report.add_finding(
                 f"the log begins at offset {index.log_start}, and the archive of the earlier events is "
                 f"gone: {lost}",
                 file=self._archive,
                 partition=self._number,
             )
-            self._report.advise(advice.archive_lost(self._number))
+            self._report.advise(advice.for_lost_archive(self._number))
         else:
             self._report.note(
                 f"partition {self._number} was not recounted: its log begins at offset {index.log_start}, "
                 "and there is no archive"
             )
 
-    def _lost_archive(self, names: set[str]) -> str:
+    def _lost_archive_evidence(self, names: set[str]) -> str:
         """Return the evidence that a partition without an archive manifest had an archive, or "".
 
         A log also begins late if its replica started from a snapshot. With archiving on, a manifest then says
@@ -145,7 +145,7 @@ class PartitionCheck:
 
     # ------------------------------------------------------------ checkpoint
 
-    def _restored(self) -> Partition | None:
+    def _load_checkpoint(self) -> Partition | None:
         """Verify and load the newest checkpoint. Return None if it is missing or damaged."""
         disk = self._disk.at("checkpoints").at(folder(self._number))
         report, number = self._report, self._number
@@ -164,30 +164,30 @@ class PartitionCheck:
                     )
             if manifest is None:
                 return None
-            report.looked_at("checkpoints")
+            report.count_verified("checkpoints")
             index = self._wal.partitions.get(number)
             if manifest.partition != number:
                 raise checkpoint.CheckpointError(f"the manifest belongs to partition {manifest.partition}")
             log_end = 0 if index is None else index.log_end
             if manifest.offset > log_end and not self._is_damaged:
-                report.find(
+                report.add_finding(
                     "the log ends below the checkpoint: acknowledged records are missing",
                     file=self._log,
                     partition=number,
                     expected=f"at least {manifest.offset}",
                     found=log_end,
                 )
-            partition = self._partition()
+            partition = self._empty_partition()
             restore(partition, disk, manifest)
-            if not self._are_files_sound(partition):
+            if not self._verify_checkpoint_files(partition):
                 return None
         except (checkpoint.CheckpointError, RemoteProtocolError) as error:
-            report.find(str(error), file=self._checkpoints, partition=number)
+            report.add_finding(str(error), file=self._checkpoints, partition=number)
             return None
         except (DiskError, MemoryError):
             raise
         except Exception as error:  # damaged bytes can cause any exception
-            report.find(
+            report.add_finding(
                 f"the checkpoint cannot be read: {type(error).__name__} {error}",
                 file=self._checkpoints,
                 partition=number,
@@ -195,7 +195,7 @@ class PartitionCheck:
             return None
         return partition
 
-    def _are_files_sound(self, partition: Partition) -> bool:
+    def _verify_checkpoint_files(self, partition: Partition) -> bool:
         """Verify every byte of the files of cells, alerts and month records; damage is a finding."""
         count = self._report.count
         fold = partition.fold
@@ -208,13 +208,13 @@ class PartitionCheck:
             for position in file.damage():
                 self._report.progress(f"partition {self._number}: {file.name}")
                 if position >= 0:
-                    self._report.find(
+                    self._report.add_finding(
                         "a block of this file is corrupt",
                         file=f"{self._checkpoints}/{file.name}",
                         position=position,
                         partition=self._number,
                     )
-            self._report.looked_at(
+            self._report.count_verified(
                 "month files" if isinstance(file, MonthFile) else "files of cells and alerts"
             )
         self._corrupt_blocks = self._report.count - count
@@ -222,7 +222,7 @@ class PartitionCheck:
 
     # ------------------------------------------------------------ the log from its first record
 
-    def _fold(self, partition: Partition, upto: int) -> bool:
+    def _fold_log(self, partition: Partition, upto: int) -> bool:
         """Fold the log up to an offset. If a record can't be folded, add a finding and return False."""
         columns = np.zeros(COLUMNS, dtype=np.int64)
         index = partition.index
@@ -232,7 +232,7 @@ class PartitionCheck:
             try:
                 meta, body = self._wal.read_record(self._number, row)
                 if meta != index.meta(row):
-                    self._report.find(
+                    self._report.add_finding(
                         _OTHER_INDEX,
                         file=f"{self._log}/wal-{entry.segment:016d}.seg",
                         position=entry.position,
@@ -244,13 +244,13 @@ class PartitionCheck:
                 if self._scratch is not None:
                     self._scratch.enforce_budget(partition)
             except (DamagedError, RemoteProtocolError) as error:
-                self._report.find(
+                self._report.add_finding(
                     error.message,
                     file=f"{self._log}/wal-{entry.segment:016d}.seg",
                     position=entry.position,
                     partition=self._number,
                 )
-                self._refuse()
+                self._report_replica_refused()
                 return False
             if row % 1_000 == 0:
                 self._report.progress(
@@ -258,39 +258,39 @@ class PartitionCheck:
                 )
         return True
 
-    def _recounted(self, running: Partition | None) -> Partition | None:
+    def _recount_whole_log(self, running: Partition | None) -> Partition | None:
         """Fold the whole log and return the state. At the checkpoint's offset, compare the two states."""
-        partition = self._partition()
+        partition = self._empty_partition()
         end = partition.index.log_end
         stop = end if running is None else min(running.applied, end)
-        if not self._fold(partition, stop):
+        if not self._fold_log(partition, stop):
             return None
         if running is not None and running.applied == partition.applied:
-            self._compare(running, partition)
-        if not self._fold(partition, end):
+            self._compare_with_recount(running, partition)
+        if not self._fold_log(partition, end):
             return None
-        self._report.looked_at("offsets folded again", end)
+        self._report.count_verified("offsets folded again", end)
         return partition
 
-    def _compare(self, running: Partition, recounted: Partition) -> None:
+    def _compare_with_recount(self, running: Partition, recounted: Partition) -> None:
         from tallymark_store.verify.differences import report_differences
 
         if running.digest() != recounted.digest():
             report_differences(running, recounted, self._checkpoints, self._report)
             self._report.advise(advice.DEFECT)
-        self._report.looked_at("totals compared", recounted.fold.state.cell_count)
+        self._report.count_verified("totals compared", recounted.fold.state.cell_count)
 
-    def _replayed(self, running: Partition) -> Partition | None:
+    def _replay_after_checkpoint(self, running: Partition) -> Partition | None:
         """Return the checkpoint's state with the later log applied. `running` is unchanged."""
         disk = self._disk.at("checkpoints").at(folder(self._number))
         manifest = checkpoint.load_manifest(disk)
         assert manifest is not None, "it was restored a moment ago"
-        partition = self._partition()
+        partition = self._empty_partition()
         restore(partition, disk, manifest)
-        self._check_rows(partition.index.log_start, running.applied)
-        return partition if self._fold(partition, partition.index.log_end) else None
+        self._check_log_index(partition.index.log_start, running.applied)
+        return partition if self._fold_log(partition, partition.index.log_end) else None
 
-    def _check_rows(self, start: int, end: int) -> None:
+    def _check_log_index(self, start: int, end: int) -> None:
         """Compare the records that the recount doesn't fold with the log's index."""
         index = self._wal.partitions[self._number]
         first, last = index.rows_of(start, end)
@@ -302,13 +302,13 @@ class PartitionCheck:
             except DamagedError as error:
                 problem = error.message
             if problem:
-                self._report.find(
+                self._report.add_finding(
                     problem,
                     file=f"{self._log}/wal-{entry.segment:016d}.seg",
                     position=entry.position,
                     partition=self._number,
                 )
-                self._refuse()
+                self._report_replica_refused()
 
     # ------------------------------------------------------------ the archive
 
@@ -316,19 +316,21 @@ class PartitionCheck:
         self, newest: Partition | None, running: Partition | None, *, has_log: bool, is_log_whole: bool
     ) -> None:
         # This imports pyarrow, which a store without an archive needn't have.
-        from tallymark_store.verify.archived_files import ArchiveFiles
+        from tallymark_store.verify.archived_files import ArchiveCheck
 
         report, number = self._report, self._number
         disk = self._disk.at("archive").at(folder(number))
         count, state = report.count, newest or running
-        files = ArchiveFiles(disk, self._archive, number, report, None if state is None else state.fold.rules)
+        files = ArchiveCheck(disk, self._archive, number, report, None if state is None else state.fold.rules)
         files.check_files()
         if files.is_damaged:
             if is_log_whole:
-                report.advise(advice.archived_again(number))
+                report.advise(advice.for_rebuildable_archive(number))
             else:
                 report.advise(
-                    (advice.archive_lost if files.manifest is None else advice.archive_file_lost)(number)
+                    (advice.for_lost_archive if files.manifest is None else advice.for_lost_archive_file)(
+                        number
+                    )
                 )
         elif report.count > count:
             report.advise(advice.DEFECT)
@@ -341,10 +343,10 @@ class PartitionCheck:
             return
         if not files.is_sound or newest is None or not has_log:
             return
-        self._count_archive(files, manifest, newest, running)
+        self._compare_and_recount(files, manifest, newest, running)
 
-    def _count_archive(
-        self, files: ArchiveFiles, manifest: manifests.Manifest, newest: Partition, running: Partition | None
+    def _compare_and_recount(
+        self, files: ArchiveCheck, manifest: manifests.Manifest, newest: Partition, running: Partition | None
     ) -> None:
         """Compare an intact archive with the log.
 
@@ -352,15 +354,15 @@ class PartitionCheck:
         """
         from tallymark_store.archive.metric_names import MetricNames
         from tallymark_store.archive.parquet_files import open_file
-        from tallymark_store.verify.archived_files import log_tables, tables_of
+        from tallymark_store.verify.archived_files import log_tables, row_group_tables
         from tallymark_store.verify.recount import (
             PeriodTotals,
-            Unrecountable,
-            compare,
-            dropped_of_kept,
+            UnrecountableTotals,
+            adjust_for_deleted_periods,
+            diff_totals,
             period_cell_count,
             running_totals,
-            without_deleted,
+            without_deleted_periods,
             zero_erased_sets,
         )
 
@@ -379,16 +381,16 @@ class PartitionCheck:
             if index.log_start == 0 or running is None or not files.is_sound:
                 return
             if manifest.end_offset < index.log_start:
-                report.find(
+                report.add_finding(
                     "the archive lacks some events that were dropped from the log",
                     file=f"{self._archive}/MANIFEST.json",
                     partition=number,
                     expected=f"at least {index.log_start}",
                     found=manifest.end_offset,
                 )
-                report.advise(advice.archive_lost(number))
+                report.advise(advice.for_lost_archive(number))
                 return
-            if manifest.covered(index.log_start) != [(0, index.log_start)]:
+            if manifest.covered_ranges(index.log_start) != [(0, index.log_start)]:
                 report.note(
                     f"partition {number} was not recounted: its archive begins at offset "
                     f"{manifest.start_offset}, or has gaps"
@@ -399,8 +401,8 @@ class PartitionCheck:
                     f"partition {number} was not recounted: files of its archive are in remote storage"
                 )
                 return
-            dropped = dropped_of_kept(manifest.dropped, running.fold)
-            unrecountable = Unrecountable(
+            dropped = adjust_for_deleted_periods(manifest.dropped, running.fold)
+            unrecountable = UnrecountableTotals(
                 running.fold.schemas, dropped, running.applied, len(running.fold.corrections.excluded)
             )
             passes = max(1, -(-period_cell_count(running.fold) // _PASS_CELLS))
@@ -415,27 +417,29 @@ class PartitionCheck:
                 )
                 for file in manifest.files:
                     if file.start_offset < running.applied:
-                        for table in tables_of(open_file(disk, file.local_name)):
-                            counted.take(table)
+                        for table in row_group_tables(open_file(disk, file.local_name)):
+                            counted.add_events(table)
                 for _, tables in log_tables(source, names, number, manifest.end_offset, running.applied):
                     for table in tables:
-                        counted.take(table)
+                        counted.add_events(table)
                 for uid in sorted(counted.unknown):
-                    report.find(
+                    report.add_finding(
                         f"archived events belong to a metric with uid {uid}, which is not in the checkpoint",
                         file=self._archive,
                         partition=number,
                     )
-                recounted = without_deleted(counted.result(), running.fold)
+                recounted = without_deleted_periods(counted.result(), running.fold)
                 stored = running_totals(running.fold, (part, passes))
                 for totals in (stored, recounted):
                     zero_erased_sets(totals, running.fold.schemas, newest.fold.erased)
-                unrecountable.count(stored, recounted)
+                unrecountable.count_missing_events(stored, recounted)
                 unrecountable.unseen -= counted.taken_out
-                for total in compare(
-                    running.fold.schemas, unrecountable.without(stored), unrecountable.without(recounted)
+                for total in diff_totals(
+                    running.fold.schemas,
+                    unrecountable.only_recountable(stored),
+                    unrecountable.only_recountable(recounted),
                 ):
-                    report.find(
+                    report.add_finding(
                         f"the running total of account {total.account}, metric {total.code!r}, in the "
                         f"period from {total.start_ns} ns doesn't match the archive and the log",
                         file=self._checkpoints,
@@ -443,9 +447,9 @@ class PartitionCheck:
                         expected=total.recounted,
                         found=total.running,
                     )
-                report.looked_at("totals compared", len(recounted))
-            for item, missing in unrecountable.differences():
-                report.find(
+                report.count_verified("totals compared", len(recounted))
+            for item, missing in unrecountable.count_mismatches():
+                report.add_finding(
                     f"the number of missing events of metric {item.metric!r} differs from the number "
                     "recorded as dropped",
                     file=f"{self._archive}/MANIFEST.json",
@@ -462,5 +466,5 @@ class PartitionCheck:
                     f"{', '.join(item.metric for item in manifest.dropped)} were dropped"
                 )
         except DamagedError as error:
-            report.find(error.message, file=self._log, partition=number)
-            self._refuse()
+            report.add_finding(error.message, file=self._log, partition=number)
+            self._report_replica_refused()

@@ -101,7 +101,7 @@ class PeriodTotals:
         self._moments: Counter[tuple[int, int, int]] = Counter()
         self.unknown: set[int] = set()  # uids of metrics that are not among the schemas
 
-    def take(self, table: pa.Table) -> None:
+    def add_events(self, table: pa.Table) -> None:
         """Count the events of a table, which is sorted like an archive file."""
         offsets = table.column("offset").to_numpy()
         accounts = table.column("account").to_numpy()
@@ -126,9 +126,9 @@ class PeriodTotals:
                 is_early = offsets[first:last] < self._rules.uncounted_from
                 own = own.filter(pa.array(is_early | (own.column("value").to_numpy() != UNCOUNTED)))
             if len(own):
-                self._take_metric(slot, own)
+                self._add_metric_events(slot, own)
 
-    def _take_metric(self, slot: int, table: pa.Table) -> None:
+    def _add_metric_events(self, slot: int, table: pa.Table) -> None:
         accounts, offsets = table.column("account").to_numpy(), table.column("offset").to_numpy()
         times = table.column("time_ns").to_numpy()
         starts = period_starts(self._schemas, slot, times)
@@ -142,7 +142,7 @@ class PeriodTotals:
             np.minimum(times, table.column("append_time_ns").to_numpy()),
             times,
         )
-        last = self._latest(times, offsets, is_first)
+        last = self._latest_event_rows(times, offsets, is_first)
         totals = np.zeros(len(first), TOTAL)
         totals["slot"] = slot
         totals["account"] = accounts[first]
@@ -152,12 +152,12 @@ class PeriodTotals:
         if agg == AggType.COUNT_UNIQUE:
             members = np.zeros(len(times), MEMBER)
             members["slot"], members["account"], members["start"] = slot, accounts, starts
-            members["lo"], members["hi"] = _members_of(table, int(self._schemas.uids[slot]))
+            members["lo"], members["hi"] = _set_value_keys(table, int(self._schemas.uids[slot]))
             members["time"], members["offset"] = times, offsets
             removed = table.column("operation").combine_chunks()
             words = removed.cast(pa.string()) if pa.types.is_dictionary(removed.type) else removed
             members["removed"] = pc.equal(words, "remove").to_numpy(zero_copy_only=False)
-            self._members.append(self._newest(members))
+            self._members.append(self._latest_operations(members))
         elif agg != AggType.COUNT:
             values = table.column("value").to_numpy()
             totals["low"] = np.add.reduceat(values & 0xFFFFFFFF, first)
@@ -175,7 +175,7 @@ class PeriodTotals:
 
     def _merge_pending(self) -> None:
         """Merge the pending rows once there are as many of them as rows that are already merged."""
-        for parts, merge in ((self._totals, self._merged), (self._members, self._newest)):
+        for parts, merge in ((self._totals, self._merge_totals), (self._members, self._latest_operations)):
             waiting = sum(len(part) for part in parts[1:])
             if len(parts) > 1 and waiting >= max(len(parts[0]), _MERGE_FROM):
                 parts[:] = [merge(np.concatenate(parts))]
@@ -185,7 +185,7 @@ class PeriodTotals:
 
         `low` and `high` are now the two 64-bit words of the sum, or of a set's size.
         """
-        totals = self._merged(np.concatenate([np.zeros(0, TOTAL), *self._totals]))
+        totals = self._merge_totals(np.concatenate([np.zeros(0, TOTAL), *self._totals]))
         low, high = totals["low"].copy(), totals["high"].copy()
         wide = (high.view(np.uint64) << np.uint64(32)) + low.view(np.uint64)
         # `low` is a sum of 32-bit halves: carry its upper half into `high`.
@@ -195,7 +195,7 @@ class PeriodTotals:
             if key in self._moments:  # a cell stores the moment in place of min, max and last value
                 words = np.frombuffer(self._moments[key].to_bytes(24, "little", signed=True), "<i8")
                 totals["min"][row], totals["max"][row], totals["value"][row] = words
-        members = self._newest(np.concatenate([np.zeros(0, MEMBER), *self._members]))
+        members = self._latest_operations(np.concatenate([np.zeros(0, MEMBER), *self._members]))
         present = members[members["removed"] == 0]
         if len(members):
             keys, counts = np.unique(present[["slot", "account", "start"]], return_counts=True)
@@ -207,7 +207,7 @@ class PeriodTotals:
                 totals["low"][row] = sizes.get(key, 0)
         return totals
 
-    def _in_order(self, times: Ints, offsets: Ints) -> tuple[npt.NDArray[Any], ...]:
+    def _event_order_keys(self, times: Ints, offsets: Ints) -> tuple[npt.NDArray[Any], ...]:
         """Return `np.lexsort` keys that put the latest event last.
 
         `times` are order times (`event_order`).
@@ -216,18 +216,18 @@ class PeriodTotals:
         bounded = np.where(is_early, np.minimum(times, self._rules.ordered_since), times)
         return offsets, times, ~is_early, bounded
 
-    def _latest(self, times: Ints, offsets: Ints, is_first: npt.NDArray[np.bool_]) -> Ints:
+    def _latest_event_rows(self, times: Ints, offsets: Ints, is_first: npt.NDArray[np.bool_]) -> Ints:
         """Return the row of the latest event in each range of rows. `is_first` marks the ranges' starts."""
-        order = np.lexsort((*self._in_order(times, offsets), is_first.cumsum()))
+        order = np.lexsort((*self._event_order_keys(times, offsets), is_first.cumsum()))
         found: Ints = order[np.append(np.flatnonzero(is_first)[1:], len(times)) - 1]
         return found
 
-    def _merged(self, totals: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    def _merge_totals(self, totals: npt.NDArray[Any]) -> npt.NDArray[Any]:
         if not len(totals):
             return totals
-        keys = self._in_order(totals["time"], totals["offset"])
+        keys = self._event_order_keys(totals["time"], totals["offset"])
         totals = totals[np.lexsort((*keys, totals["start"], totals["account"], totals["slot"]))]
-        first = np.flatnonzero(_groups(totals, ("slot", "account", "start")))
+        first = np.flatnonzero(_starts_new_key(totals, ("slot", "account", "start")))
         # The last row has the latest event.
         merged: npt.NDArray[Any] = totals[np.append(first[1:], len(totals)) - 1].copy()
         for name, reduce in (
@@ -239,19 +239,19 @@ class PeriodTotals:
         merged["low"] &= 0xFFFFFFFF
         return merged
 
-    def _newest(self, members: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    def _latest_operations(self, members: npt.NDArray[Any]) -> npt.NDArray[Any]:
         """Return the latest operation (add or remove) for each value of each set."""
         if not len(members):
             return members
-        keys = self._in_order(members["time"], members["offset"])
+        keys = self._event_order_keys(members["time"], members["offset"])
         names = ("slot", "account", "start", "lo", "hi")
         members = members[np.lexsort((*keys, *(members[name] for name in reversed(names))))]
-        first = np.flatnonzero(_groups(members, names))
+        first = np.flatnonzero(_starts_new_key(members, names))
         newest: npt.NDArray[Any] = members[np.append(first[1:], len(members)) - 1]
         return newest
 
 
-class Unrecountable:
+class UnrecountableTotals:
     """Tracks the totals that can't be recounted, because retention may have dropped their raw events.
 
     Attributes:
@@ -278,24 +278,24 @@ class Unrecountable:
                 self._periods[slot] = item, first, last
                 self._missing[slot] = 0
 
-    def _is_gone(self, totals: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
+    def _is_unrecountable(self, totals: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
         gone = np.zeros(len(totals), np.bool_)
         for slot, (_, first, last) in self._periods.items():
             gone |= (totals["slot"] == slot) & (totals["start"] >= first) & (totals["start"] <= last)
         return gone
 
-    def count(self, running: npt.NDArray[Any], recounted: npt.NDArray[Any]) -> None:
+    def count_missing_events(self, running: npt.NDArray[Any], recounted: npt.NDArray[Any]) -> None:
         """Add up by how many events the recounted totals fall short of the running totals."""
         for slot in self._missing:
             for sign, totals in ((1, running), (-1, recounted)):
                 self._missing[slot] += sign * int(totals["count"][totals["slot"] == slot].sum())
-        self.skipped += int(self._is_gone(running).sum())
+        self.skipped += int(self._is_unrecountable(running).sum())
 
-    def without(self, totals: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    def only_recountable(self, totals: npt.NDArray[Any]) -> npt.NDArray[Any]:
         """Return the totals that can be recounted."""
-        return totals[~self._is_gone(totals)]
+        return totals[~self._is_unrecountable(totals)]
 
-    def differences(self) -> list[tuple[Dropped, int]]:
+    def count_mismatches(self) -> list[tuple[Dropped, int]]:
         """Return each metric whose missing events disagree with the manifest, with the number missing.
 
         More missing events than the manifest lists as dropped are always a difference. Fewer are acceptable
@@ -310,7 +310,7 @@ class Unrecountable:
         return found
 
 
-def without_deleted(totals: npt.NDArray[Any], fold: Fold) -> npt.NDArray[Any]:
+def without_deleted_periods(totals: npt.NDArray[Any], fold: Fold) -> npt.NDArray[Any]:
     """Return totals without the periods that retention has deleted.
 
     The archive may still have events of these periods.
@@ -323,7 +323,7 @@ def without_deleted(totals: npt.NDArray[Any], fold: Fold) -> npt.NDArray[Any]:
     return kept
 
 
-def dropped_of_kept(dropped: Sequence[Dropped], fold: Fold) -> list[Dropped]:
+def adjust_for_deleted_periods(dropped: Sequence[Dropped], fold: Fold) -> list[Dropped]:
     """Return the manifest's `Dropped` entries, adjusted for periods whose totals retention has deleted.
 
     The events of those periods aren't missing from any total, so the affected counts become upper bounds.
@@ -363,7 +363,7 @@ def running_totals(fold: Fold, shard: tuple[int, int] = (0, 1)) -> npt.NDArray[A
         DamagedError: a file is damaged.
     """
     parts = [
-        cells[_are_of_periods(cells) & is_in_shard(cells[:, Cell.ACCOUNT].view(np.uint64), shard)]
+        cells[_are_period_cells(cells) & is_in_shard(cells[:, Cell.ACCOUNT].view(np.uint64), shard)]
         for cells in all_cells(fold)
     ]
     cells = np.concatenate(parts)
@@ -379,15 +379,15 @@ def running_totals(fold: Fold, shard: tuple[int, int] = (0, 1)) -> npt.NDArray[A
     for agg, ignored in _UNUSED_FIELDS.items():
         for name in ignored:
             totals[name][aggs == agg] = 0
-    return _ordered(totals)
+    return _sort_totals(totals)
 
 
 def period_cell_count(fold: Fold) -> int:
     """Return the number of a fold's period cells, in memory and in files. Raises DamagedError."""
-    return sum(int(np.count_nonzero(_are_of_periods(cells))) for cells in all_cells(fold))
+    return sum(int(np.count_nonzero(_are_period_cells(cells))) for cells in all_cells(fold))
 
 
-def _are_of_periods(cells: Ints) -> npt.NDArray[np.bool_]:
+def _are_period_cells(cells: Ints) -> npt.NDArray[np.bool_]:
     found: npt.NDArray[np.bool_] = (cells[:, Cell.KEY] >> 32) & 0xFFFFFFFF == c.PERIOD
     # Omit the cells of accounts' billing months and the level cells: only a complete log can verify them.
     found &= (cells[:, Cell.START] > OWN_MONTH // 2) & (cells[:, Cell.START] != LEVEL_START)
@@ -416,7 +416,9 @@ _UNUSED_FIELDS: Final = {
 }
 
 
-def compare(schemas: SchemaTable, running: npt.NDArray[Any], recounted: npt.NDArray[Any]) -> list[Difference]:
+def diff_totals(
+    schemas: SchemaTable, running: npt.NDArray[Any], recounted: npt.NDArray[Any]
+) -> list[Difference]:
     """Return the totals that differ."""
     aggs = schemas.agg_types[recounted["slot"]]
     for name in _UNUSED_FIELDS[AggType.COUNT_UNIQUE]:
@@ -428,7 +430,7 @@ def compare(schemas: SchemaTable, running: npt.NDArray[Any], recounted: npt.NDAr
     for side, totals in enumerate((running, recounted)):
         other = recounted if side == 0 else running
         for row in totals[~np.isin(totals, other)].tolist():
-            sides.setdefault(row[:3], ["none", "none"])[side] = _described(
+            sides.setdefault(row[:3], ["none", "none"])[side] = _describe_total(
                 AggType(int(schemas.agg_types[row[0]])), row
             )
     return [
@@ -437,7 +439,7 @@ def compare(schemas: SchemaTable, running: npt.NDArray[Any], recounted: npt.NDAr
     ]
 
 
-def _described(agg: AggType, row: tuple[int, ...]) -> str:
+def _describe_total(agg: AggType, row: tuple[int, ...]) -> str:
     _, _, _, count, low, high, least, most, value, time, offset = row
     if agg == AggType.COUNT:
         return f"count {count}, last event at {time} ns, offset {offset}"
@@ -460,12 +462,12 @@ def is_in_shard(accounts: Words, shard: tuple[int, int]) -> npt.NDArray[np.bool_
     return chosen
 
 
-def _ordered(totals: npt.NDArray[Any]) -> npt.NDArray[Any]:
+def _sort_totals(totals: npt.NDArray[Any]) -> npt.NDArray[Any]:
     ordered: npt.NDArray[Any] = totals[np.lexsort((totals["start"], totals["account"], totals["slot"]))]
     return ordered
 
 
-def _groups(rows: npt.NDArray[Any], names: tuple[str, ...]) -> npt.NDArray[np.bool_]:
+def _starts_new_key(rows: npt.NDArray[Any], names: tuple[str, ...]) -> npt.NDArray[np.bool_]:
     """Return a mask of the sorted rows that start a new key."""
     is_first = np.ones(len(rows), np.bool_)
     is_first[1:] = False
@@ -474,7 +476,7 @@ def _groups(rows: npt.NDArray[Any], names: tuple[str, ...]) -> npt.NDArray[np.bo
     return is_first
 
 
-def _members_of(table: pa.Table, uid: int) -> tuple[Ints, Ints]:
+def _set_value_keys(table: pa.Table, uid: int) -> tuple[Ints, Ints]:
     """Return the two 64-bit words that represent each row's value in a COUNT_UNIQUE set of the fold."""
     plain = table.column("value").fill_null(0).to_numpy()
     lo, hi = plain.copy(), np.zeros(len(plain), np.int64)

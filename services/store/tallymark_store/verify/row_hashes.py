@@ -23,17 +23,17 @@ def row_hashes(table: pa.Table) -> Words:
     """Return the hashes of a table's rows."""
     total: Words = np.zeros(table.num_rows, np.uint64)
     for field in table.schema:
-        for_column = [_hashes(chunk) for chunk in table.column(field.name).chunks]
+        for_column = [_value_hashes(chunk) for chunk in table.column(field.name).chunks]
         words = np.concatenate(for_column) if for_column else np.zeros(0, np.uint64)
         total = mixed(total ^ words) + _STEP
     return total
 
 
-def _hashes(array: pa.Array) -> Words:
+def _value_hashes(array: pa.Array) -> Words:
     if pa.types.is_dictionary(array.type):
         if not len(array.dictionary):
             return np.full(len(array), _NULL)
-        of_words = _hashes(array.dictionary)
+        of_words = _value_hashes(array.dictionary)
         hashes = of_words[array.indices.fill_null(0).to_numpy(zero_copy_only=False)]
     elif pa.types.is_string(array.type):
         hashes = _text_hashes(array)

@@ -33,7 +33,7 @@ class Scratch:
         self._cell_bytes = cell_bytes
         self._alert_bytes = alert_bytes
         self._partition_count = 0  # counts the partitions, to make their file names unique
-        self._counted: _Counted | None = None
+        self._counted: _PartitionSpiller | None = None
 
     def enforce_budget(self, partition: Partition) -> None:
         """Spill the coldest cells and oldest alert records if the partition exceeds a budget.
@@ -44,17 +44,17 @@ class Scratch:
         """
         if self._counted is None or self._counted.partition is not partition:
             self._partition_count += 1
-            self._counted = _Counted(partition, self)
+            self._counted = _PartitionSpiller(partition, self)
         fold = partition.fold
         if (
             fold.state.cell_bytes() + fold.state.set_bytes() > self._cell_bytes
             or fold.alerts.record_bytes() > self._alert_bytes
         ):
-            _finish(self._counted.enforce_budget())
+            _run_without_loop(self._counted.enforce_budget())
 
     def manifests(self, partitions: dict[int, Partition], pins: Pins) -> Manifests:
         """Return a `Manifests` that removes a recounted partition's files once they are unused."""
-        return Manifests(self._disk, partitions, {}, pins, _inline)
+        return Manifests(self._disk, partitions, {}, pins, _call_inline)
 
     def spilling(self, partitions: dict[int, Partition], pins: Pins) -> Spilling:
         """Return a `Spilling` that moves a recounted partition's cells to files."""
@@ -65,12 +65,12 @@ class Scratch:
             budget_bytes=self._cell_bytes,
             alert_budget_bytes=self._alert_bytes,
             token=self._partition_count,
-            offload=_inline,
-            on_damage=_refuse,
+            offload=_call_inline,
+            on_damage=_raise_damage,
         )
 
 
-class _Counted:
+class _PartitionSpiller:
     """A recounted partition, with the store components that spilling needs."""
 
     def __init__(self, partition: Partition, scratch: Scratch) -> None:
@@ -89,19 +89,19 @@ class _Counted:
 def spill_ended_time(partition: Partition, disk: Disk) -> None:
     """Spill all ended periods and days to the partition's folder under `disk`. Raises DiskError."""
     spilling = Scratch(disk, cell_bytes=0, alert_bytes=0).spilling({partition.partition: partition}, Pins())
-    _finish(spilling.spill_below(partition, cutoff_for_ended(partition.judged.last_append_ns)))
+    _run_without_loop(spilling.spill_below(partition, cutoff_for_ended(partition.judged.last_append_ns)))
 
 
-def _finish(work: Coroutine[Any, Any, None]) -> None:
+def _run_without_loop(work: Coroutine[Any, Any, None]) -> None:
     """Run a coroutine to completion without an event loop. It may yield, but must never really wait."""
     with contextlib.suppress(StopIteration):
         while True:
             work.send(None)
 
 
-async def _inline(function: Any, *args: Any) -> Any:
+async def _call_inline(function: Any, *args: Any) -> Any:
     return function(*args)
 
 
-def _refuse(_: Partition, error: DamagedError) -> NoReturn:
+def _raise_damage(_: Partition, error: DamagedError) -> NoReturn:
     raise error

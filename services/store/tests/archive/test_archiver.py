@@ -141,28 +141,28 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_partition_is_archived_when_it_is_due() -> None:
     """A partition is due with enough offsets, or after the interval; nothing is written before."""
     world = World()
-    await world.archiver.take_due()
+    await world.archiver.archive_due()
     world.send(5)
-    await world.archiver.take_due()
+    await world.archiver.archive_due()
     assert world.manifest() is None
     world.send(5, repeat=True)
-    await world.archiver.take_due()
+    await world.archiver.archive_due()
     assert world.manifest().end_offset == world.end  # type: ignore[union-attr]
     assert len(world.in_archive()) == 9
     world.check()
     world.send(1)
     world.clock.advance(59 * SECOND)
-    await world.archiver.take_due()
+    await world.archiver.archive_due()
     assert len(world.in_archive()) == 9
     world.clock.advance(SECOND)
-    await world.archiver.take_due()
+    await world.archiver.archive_due()
     assert len(world.in_archive()) == 10
     world.check()
     assert world.archiver.counters.events_archived == 10
     assert sum(world.archiver.counters.took_ns.counts) == 2
     before = world.folder().list()
     world.clock.advance(1_000 * SECOND)
-    await world.archiver.take_due()
+    await world.archiver.archive_due()
     assert world.folder().list() == before
 
 
@@ -189,23 +189,23 @@ async def test_a_busy_store_is_archived_later_and_within_bounds(monkeypatch: pyt
     pass_second(merge_policy.BUSY_EVENTS)
     while lag(0) < 2 * segment:
         world.send(400)
-        await world.archiver.take_due()
+        await world.archiver.archive_due()
     assert world.manifest() is world.manifest(1) is None
     for _ in range(8):
         world.send(400)
         pass_second(merge_policy.BUSY_EVENTS)
-        await world.archiver.take_due()
+        await world.archiver.archive_due()
         assert lag(0) <= 2 * segment
         assert lag(0) > 0, "no more than has to be"
     assert world.in_archive(1) == world.in_log(1), "it held the log of the other"
     free = world.driver.disk.free_bytes()
     monkeypatch.setattr(MemoryDisk, "free_bytes", lambda _: segment)
-    await world.archiver.take_due()
+    await world.archiver.archive_due()
     assert lag(0) <= segment
     monkeypatch.setattr(MemoryDisk, "free_bytes", lambda _: free)
     world.send(400)
     pass_second(merge_policy.BUSY_EVENTS - 1)
-    await world.archiver.take_due()
+    await world.archiver.archive_due()
     assert world.manifest().end_offset == world.end  # type: ignore[union-attr]
     world.check()
 
@@ -216,9 +216,9 @@ async def test_a_forced_round_archives_everything() -> None:
     world.send(20)
     world.clock.advance(SECOND)
     world.store.events_folded = merge_policy.BUSY_EVENTS
-    await world.archiver.take_due()
+    await world.archiver.archive_due()
     assert world.manifest() is None
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     assert world.manifest().end_offset == world.end  # type: ignore[union-attr]
 
 
@@ -228,12 +228,12 @@ async def test_only_folded_and_durable_events_are_archived() -> None:
     world.send(6)
     world.send(6)
     world.store.replicas[0].durable_end = 7
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     assert world.manifest().end_offset == 7  # type: ignore[union-attr]
     world.store.replicas[0].durable_end = 2**62
     events = [event(1, "sum") for _ in range(3)]
     world.driver.append(0, events, [(9, 0, BASE, 3, 1)], BASE + 100 * SECOND)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     archived = world.manifest().end_offset  # type: ignore[union-attr]
     assert archived == world.end - 3 == world.driver.partitions[0].applied
     world.check()
@@ -248,7 +248,7 @@ async def lives_through_power_cut(step: int, *, lose_all: bool) -> bool:
     world = World()
     for n in (6, 5, 4, 3):
         world.send(n, repeat=n < 6)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     world.check()
     for n in (4, 7, 2):
         world.send(n)
@@ -256,7 +256,7 @@ async def lives_through_power_cut(step: int, *, lose_all: bool) -> bool:
     has_crashed = False
     try:
         for _ in range(3):
-            await world.archiver.take_all()
+            await world.archiver.archive_all()
     except CrashAt:
         has_crashed = True
     else:
@@ -267,7 +267,7 @@ async def lives_through_power_cut(step: int, *, lose_all: bool) -> bool:
         world.check()  # whatever is archived at that moment
         world.send(2)
         for _ in range(3):
-            await world.archiver.take_all()
+            await world.archiver.archive_all()
         assert world.manifest().end_offset == world.end  # type: ignore[union-attr]
     world.check()
     assert world.reports == []
@@ -297,10 +297,10 @@ async def test_small_files_become_larger_ones(small: None) -> None:
     world = World()
     for _ in range(30):
         world.send(3)
-        await world.archiver.take_due()
+        await world.archiver.archive_due()
         world.clock.advance(60 * SECOND)
     for _ in range(9):
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     world.check()
     assert len(world.manifest().files) <= 4  # type: ignore[union-attr]
     assert max(file.rows for file in world.manifest().files) > 40  # type: ignore[union-attr]
@@ -311,20 +311,20 @@ async def test_a_copy_that_begins_anew_discards_its_archive() -> None:
     """The archive also goes if the store restarts in between, or if the copy is removed."""
     world = World()
     world.send(12)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     before = world.manifest()
     world.copies[0] = "second"
     world.store.replicas[0].copy_id = "second"
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     assert world.manifest().copy_id == "second"  # type: ignore[union-attr]
     assert world.manifest().files == before.files  # type: ignore[union-attr]
     world.copies[0] = "third"
     world.start()
-    await world.archiver.take_due()
+    await world.archiver.archive_due()
     assert world.manifest().copy_id == "third"  # type: ignore[union-attr]
     world.check()
     del world.store.replicas[0]
-    await world.archiver.take_due()
+    await world.archiver.archive_due()
     assert world.folder().list() == []
     assert world.archiver.archives == {}
 
@@ -335,24 +335,24 @@ async def test_a_copy_that_was_removed_leaves_no_archive() -> None:
     for number in range(3):
         world.send(12, number)
     world.driver.partitions[2].index.log_start = 1
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     del world.copies[1]
     world.start()
     world.store.replicating.file.is_new = True  # nobody knows whether it was removed
     await world.archiver.archives.open_all()
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     assert world.manifest(1) is not None
     world.folder(2).flip_bit("MANIFEST.json", 20)
     world.start()
     await world.archiver.archives.open_all()
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     assert world.folder(1).list() == []
     assert "left untouched" in world.reports[0]
     assert world.folder(2).list()
     world.folder(2).create("in-MANIFEST.json")
     del world.store.replicas[2]
-    world.archiver.snapshots.copy_discarded(2)
-    await world.archiver.take_due()
+    world.archiver.snapshots.on_replica_discarded(2)
+    await world.archiver.archive_due()
     assert world.folder(2).list() == []
     world.check(0)
 
@@ -377,9 +377,9 @@ async def test_a_copy_may_begin_anew_while_it_is_archived() -> None:
         world.others["offload"] = offload
         world.start()
         calls = 0
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
         for _ in range(2):
-            await world.archiver.take_all()
+            await world.archiver.archive_all()
         world.check()
         assert world.manifest().end_offset == world.end  # type: ignore[union-attr]
 
@@ -392,7 +392,7 @@ async def test_a_damaged_archive_is_made_anew_from_the_log(small: None, kind: st
     world = World()
     world.send(9)
     world.send(9)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     name = world.manifest().files[0].name  # type: ignore[union-attr]
     disk = world.folder()
     if kind == "flip manifest":
@@ -411,9 +411,9 @@ async def test_a_damaged_archive_is_made_anew_from_the_log(small: None, kind: st
     world.start()
     if kind == "unreadable when merged":
         with pytest.raises(DiskError):
-            await world.archiver.take_all()
+            await world.archiver.archive_all()
     for _ in range(3):
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     world.check()
     assert world.manifest().end_offset == world.end  # type: ignore[union-attr]
     assert len(world.reports) == 1
@@ -426,13 +426,13 @@ async def test_an_archive_that_the_log_cannot_replace_is_left_alone() -> None:
     """
     world = World()
     world.send(12)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     world.folder().flip_bit("MANIFEST.json", 30)
     world.driver.partitions[0].index.log_start = 1
     before = world.folder().list()
     world.start()
     for _ in range(3):
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     assert world.folder().list() == before
     assert len(world.reports) == 1
     assert "left untouched" in world.reports[0]
@@ -440,14 +440,14 @@ async def test_an_archive_that_the_log_cannot_replace_is_left_alone() -> None:
 
     world = World()
     world.send(12)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     longer = world.manifest()
     assert longer is not None
     manifests.publish(world.folder(), Manifest(0, "first", longer.end_offset + 5, longer.files))
     before = world.folder().list()
     world.start()
     for _ in range(3):
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     assert world.folder().list() == before
     assert len(world.reports) == 1
     assert "holds more than the log" in world.reports[0]
@@ -461,11 +461,11 @@ async def test_damage_in_the_log_refuses_the_copy() -> None:
     row = world.driver.wal.partitions[0].row(1)
     wal = world.driver.disk.at("wal")
     wal.flip_bit(wal.list()[0], row.position + 100)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     assert [number for number, _ in world.refused] == [0]
     assert "damaged" in world.refused[0][1]
     world.driver.partitions[0].error = object()  # type: ignore[assignment]
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     assert len(world.refused) == 1
     world.check(1)
     assert world.manifest(0) is None
@@ -476,7 +476,7 @@ async def test_a_damaged_copy_is_not_archived() -> None:
     world = World()
     world.send(12)
     world.store.replicas[0].role = Role.DAMAGED
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     assert world.manifest() is None
 
 
@@ -486,18 +486,18 @@ async def test_archiving_goes_on_after_the_disk_refused(small: None, operation: 
     world = World()
     for n in (6, 6, 6, 6):
         world.send(n)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     world.send(9)
     world.folder().fail_next(operation, number=28)
 
     async def take_thrice() -> None:
         for _ in range(3):
-            await world.archiver.take_all()
+            await world.archiver.archive_all()
 
     with pytest.raises(DiskFullError):
         await take_thrice()
     for _ in range(3):
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     world.check()
     assert world.manifest().end_offset == world.end  # type: ignore[union-attr]
 
@@ -513,16 +513,16 @@ async def test_merges_wait_for_space_and_hold_up_nothing(
         world.send(6, 0)
         world.send(1, 1)
         if index < 2:
-            await world.archiver.take_all()
+            await world.archiver.archive_all()
         else:
             with pytest.raises(DiskFullError):
-                await world.archiver.take_all()
+                await world.archiver.archive_all()
         for number in (0, 1):
             assert world.archiver.archives.end_offset(number) == world.driver.partitions[number].log_end
             world.check(number)
     assert world.archiver.counters.merges == 0
     monkeypatch.setattr(MemoryDisk, "free_bytes", lambda _: free)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     assert world.archiver.counters.merges == 2
     world.check()
 
@@ -535,15 +535,15 @@ async def test_a_file_that_does_not_fit_on_the_disk_is_removed(small: None, oper
     world.send(6, 1)
     world.folder().fail_next(operation, name="events-", number=28)
     with pytest.raises(DiskFullError):
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     assert world.folder().list() == []
     assert world.archiver.archives.end_offset(1) == world.driver.partitions[1].log_end
     for _ in range(2):
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
         world.send(6, 0)
     world.folder().fail_next(operation, name=manifests.file_name(0, world.end), number=28)
     with pytest.raises(DiskFullError):
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     assert world.archiver.archives.end_offset(0) == world.end
     world.check()
 
@@ -553,22 +553,22 @@ async def test_an_unreadable_file_holds_up_no_other_partition(small: None) -> No
     world = World(2)
     for _ in range(2):
         world.send(6, 0)
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     world.driver.partitions[0].index.log_start = 1
     for _ in range(2):
         world.folder().fail_next("read", name=world.manifest().files[1].name)  # type: ignore[union-attr]
     world.send(6, 0)
     world.send(6, 1)
     with pytest.raises(DiskError):
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     assert world.archiver.archives.problem(0) == ""  # it may have been a failure that passes
     assert world.archiver.archives.end_offset(1) == world.driver.partitions[1].log_end
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     assert "can't be read" in world.archiver.archives.problem(0)
     assert len(world.reports) == 1
     assert world.archiver.archives.end_offset(1) == world.driver.partitions[1].log_end
     world.send(6, 1)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     assert world.archiver.archives.end_offset(1) == world.driver.partitions[1].log_end
 
 
@@ -625,7 +625,7 @@ async def test_a_closing_store_waits_for_the_archivers_thread() -> None:
 
     world.others["offload"] = offload
     world.start()
-    task = asyncio.get_running_loop().create_task(world.archiver.take_all())
+    task = asyncio.get_running_loop().create_task(world.archiver.archive_all())
     await begun.wait()
     task.cancel()
     await asyncio.sleep(0)
@@ -639,7 +639,7 @@ async def test_a_closing_store_waits_for_the_archivers_thread() -> None:
     assert world.manifest() is None
     world.others["offload"] = inline
     world.start()
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     world.check()
 
 
@@ -647,12 +647,12 @@ async def test_metrics_that_are_made_again_keep_their_events_apart() -> None:
     """A code may get another uid between two slices, or within one."""
     world = World()
     world.send(4)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     world.driver.schema(0, metric(9, code="sum", agg_type=AggType.SUM), BASE + 50 * SECOND)
     world.driver.sync()
     world.sequence = 60
     world.send(4)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     world.check()
     uids = [
         open_file(world.folder(), file.name).read(columns=["metric_uid"]).column(0).to_pylist()
@@ -661,7 +661,7 @@ async def test_metrics_that_are_made_again_keep_their_events_apart() -> None:
     assert uids == [[5] * 4, [9] * 4]
     manifests.discard(world.folder())
     world.start()
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     (file,) = world.manifest().files  # type: ignore[union-attr]
     table = open_file(world.folder(), file.name).read()
     assert table.column("metric_uid").to_pylist() == [5] * 4 + [9] * 4
@@ -676,18 +676,18 @@ async def test_the_log_is_needed_for_events_that_no_manifest_lists() -> None:
     world = World()
     assert (world.archiver.archives.end_offset(0), world.archiver.archives.view(0)) == (0, None)
     world.send(12)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     first = world.end
     assert world.archiver.archives.end_offset(0) == first
     world.send(5)
     world.folder().fail_next("rename")
     with pytest.raises(DiskError):
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     assert world.archiver.archives.end_offset(0) == first  # and reads still have what was there before
     view = world.archiver.archives.view(0)
     assert view is not None
     assert view.end_offset == first
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     assert world.archiver.archives.end_offset(0) == world.end
     world.store.replicas[0].copy_id = "second"
     assert (world.archiver.archives.end_offset(0), world.archiver.archives.view(0)) == (0, None)
@@ -697,7 +697,7 @@ async def test_archives_are_open_from_the_start() -> None:
     """Queries read the archive before anything is due."""
     world = World()
     world.send(12)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     world.start()
     assert world.archiver.archives.view(0) is None
     await world.archiver.archives.open_all()
@@ -711,19 +711,19 @@ async def test_a_damaged_archive_keeps_the_log() -> None:
     """
     world = World()
     world.send(12)
-    await world.archiver.take_all()
-    world.archiver.files.damaged(0, "a read has found it")
+    await world.archiver.archive_all()
+    world.archiver.files.handle_damage(0, "a read has found it")
     assert (world.archiver.archives.end_offset(0), world.archiver.archives.view(0)) == (0, None)
-    await world.archiver.take_all()
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
+    await world.archiver.archive_all()
     assert world.archiver.archives.end_offset(0) == world.end
     assert "archiving from the beginning: a read has found it" in world.reports[0]
     world.driver.partitions[0].index.log_start = 1
     before = world.folder().list()
-    world.archiver.files.damaged(0, "again")
+    world.archiver.files.handle_damage(0, "again")
     for _ in range(2):
         world.send(12)
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     assert (world.archiver.archives.end_offset(0), world.folder().list()) == (0, before)
     assert "left untouched" in world.reports[1]
 
@@ -733,18 +733,18 @@ async def test_the_archive_of_a_copy_from_a_snapshot_begins_where_its_log_does()
     world = World()
     world.send(12)
     world.driver.partitions[0].index.log_start = 1
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     manifest = world.manifest()
     assert manifest is not None
     assert (manifest.start_offset, manifest.end_offset) == (1, world.end)
     world.driver.partitions[0].index.log_start = world.end + 3
     world.send(12)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     assert world.manifest() == manifest
     assert (world.archiver.archives.end_offset(0), world.archiver.archives.view(0)) == (0, None)
     assert "it ends at offset" in world.reports[0]
     world.start()
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     assert world.manifest() == manifest
     assert world.archiver.archives == {}
 
@@ -765,7 +765,7 @@ async def test_a_snapshot_may_come_in_while_a_slice_is_written(small: None) -> N
     world.others["offload"] = offload
     world.start()
     for _ in range(3):
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     manifest = world.manifest()
     assert manifest is not None
     assert manifest.end_offset <= 9
@@ -794,7 +794,7 @@ async def test_views_can_read_merged_files(small: None) -> None:
     world.start()
     for _ in range(12):
         world.send(9)
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     assert world.archiver.counters.merges > 3
     everything = world.in_archive()
     sizes = set()
@@ -812,6 +812,6 @@ async def test_archived_segments_are_unmapped() -> None:
     world = World()
     while len(world.driver.wal.segments.numbers()) < 4:
         world.send(500)
-    await world.archiver.take_due()
+    await world.archiver.archive_due()
     assert list(world.driver.wal.segments._resident) == [world.driver.wal.synced_end.segment]
     world.check()

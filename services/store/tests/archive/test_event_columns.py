@@ -17,7 +17,7 @@ from tallymark_protocol.values.identifiers import encode_event_id, encode_text
 from tallymark_runtime.disk import MemoryDisk, MemoryFile
 from tallymark_store.archive import event_columns, parquet_files, slices
 from tallymark_store.archive import merge as merging
-from tallymark_store.archive.event_columns import sorted_rows
+from tallymark_store.archive.event_columns import sort_order
 from tallymark_store.archive.manifest import ArchiveError
 from tallymark_store.archive.merge import merge, merge_files
 from tallymark_store.archive.metric_names import MetricNames
@@ -309,7 +309,7 @@ def test_rows_are_ordered_by_all_keys(data: Any, rows: int) -> None:
         for _ in range(3)
     ]
     expected = sorted(range(rows), key=lambda row: tuple(int(key[row]) for key in keys))
-    assert sorted_rows(*keys).tolist() == expected
+    assert sort_order(*keys).tolist() == expected
 
 
 def test_a_file_is_the_same_whenever_it_is_written() -> None:
@@ -377,7 +377,7 @@ def test_row_groups_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(parquet_files, "_COMPACT_FROM", 0)
     monkeypatch.setattr(parquet_files, "ROW_GROUP_BYTES", 20_000)
     monkeypatch.setattr(merging, "ROW_GROUP_BYTES", 20_000)
-    inner = merging.joined
+    inner = merging.concat_tables
 
     def watched(tables: list[Any]) -> Any:
         table = inner(tables)
@@ -386,7 +386,7 @@ def test_row_groups_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> Non
         assert words.nbytes <= 2 * 20_000
         return table
 
-    monkeypatch.setattr(merging, "joined", watched)
+    monkeypatch.setattr(merging, "concat_tables", watched)
     listed = [file for start, end in files for file in log.archived(disk, start, end)]
     merge(disk, listed, "m", {})
     for name in ("m", *(file.name for file in listed)):

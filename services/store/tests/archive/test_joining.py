@@ -151,7 +151,7 @@ async def test_a_gap_between_two_archives_is_reported(late: Cluster, monkeypatch
     # Merging never reaches across, and the gap stays through restarts.
     monkeypatch.setattr(merge_policy, "FAN_IN", 2)
     for _ in range(8):
-        await archiver(cluster, name).take_all()
+        await archiver(cluster, name).archive_all()
     cluster.kill(name)
     await cluster.start(name)
     await caught_up(cluster)
@@ -239,21 +239,21 @@ def test_own_files_fill_the_holes_of_an_offered_archive() -> None:
     """Holes are before the offered archive's beginning, and in its gaps."""
     own = archive_of((0, 10), (12, 40), (40, 60), start=0, end=70)
     offered = archive_of((20, 30), (50, 90), start=20, end=100, gaps=((30, 50),))
-    parts = incoming_archive.own_parts(own, offered, 80)
+    parts = incoming_archive.local_ranges_to_keep(own, offered, 80)
     assert [(p.file.start_offset, p.first, p.last) for p in parts] == [
         (0, 0, 10), (12, 12, 20), (12, 30, 40), (40, 40, 50),
     ]  # fmt: skip
-    made = incoming_archive.joined(offered, own, (), 80)
+    made = incoming_archive.combine_coverage(offered, own, (), 80)
     assert (made.start_offset, made.end_offset, made.gaps) == (0, 80, ())
-    made = incoming_archive.joined(offered, own, parts[:1], 80)
+    made = incoming_archive.combine_coverage(offered, own, parts[:1], 80)
     assert (made.start_offset, made.gaps) == (10, ())
-    made = incoming_archive.joined(offered, own, parts[2:3], 80)
+    made = incoming_archive.combine_coverage(offered, own, parts[2:3], 80)
     assert made.gaps == ((30, 40),)
-    made = incoming_archive.joined(offered, archive_of((0, 5), end=8), (), 80)
+    made = incoming_archive.combine_coverage(offered, archive_of((0, 5), end=8), (), 80)
     assert (made.start_offset, made.gaps) == (0, ((8, 20), (30, 50)))
-    made = incoming_archive.joined(offered, None, (), 40)
+    made = incoming_archive.combine_coverage(offered, None, (), 40)
     assert (made.start_offset, made.end_offset, made.gaps) == (20, 40, ((30, 40),))
-    made = incoming_archive.joined(archive_of(start=40, end=40), None, (), 40)
+    made = incoming_archive.combine_coverage(archive_of(start=40, end=40), None, (), 40)
     assert (made.start_offset, made.gaps) == (40, ())
 
 
@@ -298,13 +298,13 @@ async def test_a_late_readers_error_does_not_condemn_a_new_archive() -> None:
     """A query that finds damage in a replaced archive begins again with the present one."""
     world = World()
     world.send(12)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     earlier = world.archiver.archives[0].reader
     world.archiver.archives.close(0)
     await world.archiver.archives.open_all()
-    error = earlier.damaged(world.manifest().files[0], "it is missing")  # type: ignore[union-attr]
+    error = earlier.damage_error(world.manifest().files[0], "it is missing")  # type: ignore[union-attr]
     assert error.reader is earlier
-    assert not world.archiver.files.damaged(0, error.message, error.reader)
+    assert not world.archiver.files.handle_damage(0, error.message, error.reader)
     assert world.archiver.archives.end_offset(0) == world.end
     unused: Any = None
     store: Any = SimpleNamespace(folding=SimpleNamespace(check_kept=lambda _: None), offload=unused)
@@ -321,7 +321,7 @@ async def test_a_late_readers_error_does_not_condemn_a_new_archive() -> None:
     partition: Any = SimpleNamespace(partition=0, index=SimpleNamespace(log_start=7))
     assert await reading.run(partition, lambda: None) == "answer"
     first = world.manifest().files[0]  # type: ignore[union-attr]
-    present = world.archiver.archives[0].reader.damaged(first, "it is missing")
+    present = world.archiver.archives[0].reader.damage_error(first, "it is missing")
     reads = iter([present])
     with pytest.raises(ArchiveDamagedError):
         await reading.run(partition, lambda: None)

@@ -193,9 +193,9 @@ def test_a_manifest_that_makes_no_sense_is_refused(manifest: Manifest, message: 
 def test_a_manifest_of_a_later_version_is_refused() -> None:
     """This software might misunderstand it."""
     body = manifests.encode(Manifest(3, "c", 9)).replace(b'"format_version":1', b'"format_version":3')
-    body = body[: -len(manifests._check_of(b""))]
+    body = body[: -len(manifests._checksum_suffix(b""))]
     with pytest.raises(ArchiveError, match="version 3; this software reads versions up to 2"):
-        manifests.decode(body + manifests._check_of(body))
+        manifests.decode(body + manifests._checksum_suffix(body))
 
 
 # ------------------------------------------------------------ which files are merged
@@ -232,7 +232,7 @@ def test_a_loaded_store_writes_each_event_twice() -> None:
             rewritten += files[-1].rows
     assert rewritten == sum(file.rows for file in files[:6]) == 96 * slice_rows
     assert [file.rows for file in files] == 6 * [merge_policy.FAN_IN * slice_rows] + 4 * [slice_rows]
-    assert all(merge_policy.is_full(file) for file in files[:6])
+    assert all(merge_policy.is_full_size(file) for file in files[:6])
 
 
 @settings(deadline=None, max_examples=60)
@@ -262,7 +262,7 @@ def test_files_stay_few_and_are_seldom_written_again(rows: list[int]) -> None:
     for tier in range(tiers):
         run = 0
         for file in files:
-            run = run + 1 if merge_policy.tier_of(file) <= tier and not merge_policy.is_full(file) else 0
+            run = run + 1 if merge_policy.tier_of(file) <= tier and not merge_policy.is_full_size(file) else 0
             assert run < merge_policy.FAN_IN
     assert written <= 2 * tiers * sum(rows)
 

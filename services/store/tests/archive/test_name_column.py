@@ -11,11 +11,11 @@ import pytest
 
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import parquet_files
-from tallymark_store.archive.cut import cut
+from tallymark_store.archive.cut import write_offset_range
 from tallymark_store.archive.manifest import file_name
 from tallymark_store.archive.merge import merge_files
 from tallymark_store.archive.metric_names import MetricNames
-from tallymark_store.archive.name_column import AccountTexts
+from tallymark_store.archive.name_column import AccountNameLookup
 from tallymark_store.archive.parquet_files import offsets_metadata, open_file
 from tallymark_store.archive.slices import plan_slice, write_slice
 from tallymark_store.partition.account_names import AccountNames, NamesChange
@@ -50,9 +50,9 @@ def test_rows_have_the_names_of_their_accounts(seed: int) -> None:
     names = known({number: f"acc-ø-{number}" for number in numbers}, tuple(numbers[:20]))
     accounts = [rng.choice([rng.randrange(NAMED, NAMED + 301), 5, 0, 2**64 - 1]) for _ in range(500)]
     rows = np.sort(np.array(accounts, np.uint64))
-    found = AccountTexts(names.table()).of(rows).to_pylist()
+    found = AccountNameLookup(names.table()).names_column(rows).to_pylist()
     assert found == [names.name_of(int(number)) or None for number in rows]
-    assert AccountTexts(names.table()).of(rows[:0]).to_pylist() == []
+    assert AccountNameLookup(names.table()).names_column(rows[:0]).to_pylist() == []
 
 
 def test_names_are_looked_up_again_when_files_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -64,7 +64,7 @@ def test_names_are_looked_up_again_when_files_are_replaced(monkeypatch: pytest.M
     log.metric(6, "m")
     files = []
     registered = {ACME: "acme", ZOO: "zoo"}
-    for texts in (None, AccountTexts(known(registered).table())):
+    for texts in (None, AccountNameLookup(known(registered).table())):
         start = log.end
         for _ in range(2):
             log.batch([{"account": account, "code": "m", "value": 1} for account in (LONG, 42, ZOO, ACME)])
@@ -79,11 +79,11 @@ def test_names_are_looked_up_again_when_files_are_replaced(monkeypatch: pytest.M
 
     metadata = offsets_metadata(PARTITION, new.start_offset, new.end_offset - 1)
     name = file_name(new.start_offset, new.end_offset - 1)
-    part = cut(disk, new.name, new, new.end_offset - 1, name, metadata)
+    part = write_offset_range(disk, new.name, new, new.end_offset - 1, name, metadata)
     assert part is not None
     assert columns_of(disk, part) == {(42, None), (ACME, "acme"), (ZOO, "zoo"), (LONG, None)}
 
-    later = AccountTexts(known({**registered, LONG: "x" * 256}, (ACME,)).table())
+    later = AccountNameLookup(known({**registered, LONG: "x" * 256}, (ACME,)).table())
     merged = merge_files(disk, PARTITION, files, accounts=later)
     assert merged.rows == 16
     assert columns_of(disk, merged) == {(42, None), (ACME, None), (ZOO, "zoo"), (LONG, "x" * 256)}

@@ -26,7 +26,7 @@ from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.merge import merge_files
 from tallymark_store.archive.reader import ArchiveReader
 from tallymark_store.archive.view import ArchiveView
-from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, FileAwayError
+from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, FileNotLocalError
 from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.raw_totals import TotalsScan
 from tallymark_store.queries.scan.record_source import MemorySource
@@ -315,11 +315,11 @@ def test_a_view_outlives_its_files() -> None:
     page = log.reads.plan_events(StoreEvents(PARTITION, 7, None, 0, END))
     reads[0].step()
     files = log.manifest.files
-    log.reader.keep(files)
+    log.reader.map_before_removal(files)
     for file in files:
         disk.remove(file.name)
     early = log.reads.plan_events(StoreEvents(PARTITION, 7, None, 0, END))  # while the manifest is switched
-    log.reader.switch(Manifest(PARTITION, ""))
+    log.reader.switch_manifest(Manifest(PARTITION, ""))
     for read in reads:
         assert read.run() == expected
     assert page.run() == early.run()
@@ -369,13 +369,13 @@ def test_only_files_and_row_groups_with_possible_answers_are_read(monkeypatch: p
     log.archive(rng, log.fold.applied)
     assert len(log.manifest.files) == 6
     read: list[tuple[str, int]] = []
-    original = ArchiveReader.read
+    original = ArchiveReader.read_row_group
 
     def noted(self: Any, groups: Any, group: int, names: Any, *, keeps: bool) -> Any:
         read.append((groups.file.listed.name, group))
         return original(self, groups, group, names, keeps=keeps)
 
-    monkeypatch.setattr(ArchiveReader, "read", noted)
+    monkeypatch.setattr(ArchiveReader, "read_row_group", noted)
     request = StoreTotals(PARTITION, "count", 33, [(BASE + 2 * DAY, BASE + 2 * DAY + 34)])
     assert log.reads.totals(request).rows[0].stats.count == 1
     assert read == [(log.manifest.files[2].name, 1)]
@@ -400,7 +400,7 @@ def test_the_memory_of_a_reader_is_bounded(monkeypatch: pytest.MonkeyPatch) -> N
     assert len(log.manifest.files) > 3
     assert (len(reader._mapped), len(reader._indexes), len(reader._footers)) == (3, 1, 1)
     assert log.reads.totals(request) == expected
-    reader.switch(Manifest(PARTITION, ""))
+    reader.switch_manifest(Manifest(PARTITION, ""))
     assert not len(reader._mapped) + len(reader._indexes) + len(reader._footers)
 
 
@@ -413,9 +413,9 @@ def test_small_row_groups_are_decoded_once(monkeypatch: pytest.MonkeyPatch) -> N
     assert expected.rows[0].stats.count
     assert log.reader is not None
     monkeypatch.setattr(ArchiveReader, "open", None)
-    log.reader.switch(log.manifest)
+    log.reader.switch_manifest(log.manifest)
     assert log.reads.totals(request) == expected
-    log.reader.switch(Manifest(PARTITION, ""))
+    log.reader.switch_manifest(Manifest(PARTITION, ""))
     assert not len(log.reader._decoded)
 
 
@@ -433,7 +433,7 @@ def test_a_step_asks_for_one_remote_file(monkeypatch: pytest.MonkeyPatch) -> Non
 
     def map_fetched(self: Any, listed: Any, generation: Any) -> Any:
         if listed.name not in fetched[-1:]:
-            raise FileAwayError("away", listed)
+            raise FileNotLocalError("away", listed)
         return original(self, listed, generation)
 
     monkeypatch.setattr(ArchiveReader, "map", map_fetched)
@@ -441,7 +441,7 @@ def test_a_step_asks_for_one_remote_file(monkeypatch: pytest.MonkeyPatch) -> Non
     while not read.done:
         try:
             read.step()
-        except FileAwayError as error:
+        except FileNotLocalError as error:
             fetched.append(error.file.name)
             read.step()
     assert len(fetched) == len(set(fetched)) > 1
@@ -475,9 +475,9 @@ def test_removed_files_push_no_others_out_of_the_cache(monkeypatch: pytest.Monke
     reader = ArchiveReader(disk, PARTITION)
     view = ArchiveView(reader, log.manifest)
     held = reader.map(used, view._generation)
-    reader.keep(others)
+    reader.map_before_removal(others)
     assert reader.map(used, view._generation) is held
-    reader.switch(Manifest(PARTITION, "", files=(used,)))
+    reader.switch_manifest(Manifest(PARTITION, "", files=(used,)))
     for file in others:
         disk.remove(file.name)
     assert [reader.map(file, view._generation).listed for file in others] == others

@@ -73,7 +73,7 @@ async def archive(cluster: Cluster, name: str = "a") -> None:
     """Archive all committed events."""
     store = cluster.nodes[name].store
     await store.wait_applied(store.partitions[0])
-    await archiver(cluster, name).take_all()
+    await archiver(cluster, name).archive_all()
 
 
 async def checkpoint(cluster: Cluster, name: str = "a") -> int:

@@ -24,17 +24,17 @@ def test_the_least_recently_used_file_goes_first() -> None:
     for size in SIZES:
         cache.add(key(size), cached(size))
     assert cache.bytes == 150
-    cache.use(key(10))
-    assert [found for found, _ in cache.surplus()] == [key(20), key(30)]
+    cache.mark_used(key(10))
+    assert [found for found, _ in cache.files_to_evict()] == [key(20), key(30)]
     cache.pin(key(20))
-    assert [found for found, _ in cache.surplus()] == [key(30), key(40)]
+    assert [found for found, _ in cache.files_to_evict()] == [key(30), key(40)]
     cache.unpin(key(20))
-    for found, _ in cache.surplus():
+    for found, _ in cache.files_to_evict():
         cache.forget(found)
     assert cache.bytes == 100
-    assert cache.surplus() == []
-    assert [file.bytes for file in cache.of("there")] == [40, 50, 10]
-    assert cache.of("elsewhere") == []
+    assert cache.files_to_evict() == []
+    assert [file.bytes for file in cache.files_in_folder("there")] == [40, 50, 10]
+    assert cache.files_in_folder("elsewhere") == []
 
 
 def test_the_cache_counts_the_bytes_of_its_files() -> None:
@@ -52,8 +52,8 @@ def test_the_cache_counts_the_bytes_of_its_files() -> None:
                 cache.forget(key(size))
                 there.discard(size)
             case 2:
-                cache.use(key(size))
+                cache.mark_used(key(size))
         assert cache.bytes == sum(there)
         assert {size for size in SIZES if key(size) in cache} == there
-        left = cache.bytes - sum(found.file.bytes for _, found in cache.surplus())
+        left = cache.bytes - sum(found.file.bytes for _, found in cache.files_to_evict())
         assert left <= 60

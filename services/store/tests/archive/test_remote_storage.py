@@ -26,7 +26,7 @@ from tallymark_store.archive.partition_archive import PartitionArchive
 from tallymark_store.archive.remote_storage import RemoteStorage
 from tallymark_store.archive.uploader import Uploader
 from tallymark_store.queries.reads import Reads
-from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, FileAwayError
+from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, FileNotLocalError
 from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.wal import WalConfig
 
@@ -95,7 +95,7 @@ def uploader(world: World) -> Uploader:
 
 async def settle(world: World) -> None:
     for _ in range(8):
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     while await uploader(world).run_round():
         pass
 
@@ -134,11 +134,11 @@ async def events(world: World) -> list[tuple[int, int, int]]:
             while not read.done:
                 try:
                     read.step()
-                except FileAwayError as error:
+                except FileNotLocalError as error:
                     async with world.archiver.files.local_copy(0, error.file):
                         read.step()
         except ArchiveDamagedError as error:
-            if world.archiver.files.damaged(0, error.message, error.reader, error.file):
+            if world.archiver.files.handle_damage(0, error.message, error.reader, error.file):
                 raise
             continue
         return [(event.offset, event.account_id, int(event.value)) for event in read.result().events]
@@ -153,7 +153,7 @@ async def test_final_files_are_uploaded_and_are_read_from_there() -> None:
     await filled(world, 12)
     files = away(world)
     assert len(files) >= 3
-    assert all(merge_policy.is_full(file) == file.is_remote for file in own_manifest(world).files)
+    assert all(merge_policy.is_full_size(file) == file.is_remote for file in own_manifest(world).files)
     assert cached(world) == []
     assert not {file.name for file in files} & set(world.folder().list())
     assert target.names(FOLDER) == [file.object_name for file in files]
@@ -255,8 +255,8 @@ async def with_final_files(world: World) -> list[manifests.ArchiveFile]:
     for _ in range(12):
         world.send(9)
         for _ in range(8):
-            await world.archiver.take_all()
-    files = [file for file in own_manifest(world).files if merge_policy.is_full(file)]
+            await world.archiver.archive_all()
+    files = [file for file in own_manifest(world).files if merge_policy.is_full_size(file)]
     assert len(files) >= 3
     return files
 
@@ -366,15 +366,15 @@ async def test_a_manifest_whose_fate_is_unknown_stays(monkeypatch: pytest.Monkey
     uploaded(world, target, 10**9)
     for _ in range(3):
         world.send(9)
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     for _ in range(4):
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     with monkeypatch.context() as patch:
         patch.setattr(PartitionArchive, "merge_next", lambda _: asyncio.sleep(0))
         for _ in range(3):
             world.send(9)
-            await world.archiver.take_all()
-    assert any(merge_policy.is_full(file) for file in own_manifest(world).files)
+            await world.archiver.archive_all()
+    assert any(merge_policy.is_full_size(file) for file in own_manifest(world).files)
     removed: list[str] = []
     inner = MemoryDisk.remove
 
@@ -388,7 +388,7 @@ async def test_a_manifest_whose_fate_is_unknown_stays(monkeypatch: pytest.Monkey
     with monkeypatch.context() as patch:
         patch.setattr(MemoryDisk, "remove", remove)
         with pytest.raises(DiskError):
-            await world.archiver.take_all()
+            await world.archiver.archive_all()
     await uploader(world).run_round()
     assert {file.name for file in own_manifest(world).files} <= set(world.folder().list())
     await settle(world)
@@ -404,10 +404,10 @@ async def test_a_remote_storage_that_fails_holds_up_nothing() -> None:
         uploaded(world, Wrong(target, calls))
         for _ in range(6):
             world.send(9)
-            await world.archiver.take_all()
+            await world.archiver.archive_all()
             await uploader(world).run_round()
         for _ in range(4):
-            await world.archiver.take_all()
+            await world.archiver.archive_all()
         assert own_manifest(world).end_offset == world.end
         uploaded(world, target)
         await settle(world)
@@ -442,7 +442,7 @@ async def test_a_crash_during_an_upload(monkeypatch: pytest.MonkeyPatch, before:
         await filled(world, 3 * before + 2)
         world.send(9)
         for _ in range(4):
-            await world.archiver.take_all()
+            await world.archiver.archive_all()
         assert len(away(world)) == before
         of = Wrong(target, steps, Death)
         uploaded(world, of)
@@ -555,7 +555,7 @@ async def test_files_in_remote_storage_are_written_again_when_events_are_dropped
     monkeypatch.setattr(retention, "DAY_NS", DAY_NS)
     uploaded(world, Wrong(target, 0))
     for _ in range(3):
-        await world.archiver.take_all()  # they can't be had now
+        await world.archiver.archive_all()  # they can't be had now
         await uploader(world).run_round()
     assert uploader(world).problem
     assert world.archiver.counters.failures == 0
@@ -596,7 +596,7 @@ async def test_a_snapshot_brings_the_files_in_remote_storage(
         _, name, sequence = await behind(cluster)
         for other in cluster.nodes:
             for _ in range(4):
-                await archiver(cluster, other).take_all()
+                await archiver(cluster, other).archive_all()
             await cluster.until(
                 lambda other=other: any(file.is_remote for file in manifest_of(cluster, other).files)
             )
@@ -614,7 +614,7 @@ async def test_a_snapshot_brings_the_files_in_remote_storage(
             while not read.done:
                 try:
                     read.step()
-                except FileAwayError as error:
+                except FileNotLocalError as error:
                     async with archiver(cluster, name).files.local_copy(0, error.file):
                         read.step()
             page = read.result()

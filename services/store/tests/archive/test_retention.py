@@ -27,13 +27,19 @@ from tallymark_store.archive.manifest import ArchiveError, Manifest
 from tallymark_store.archive.merge import merge_files
 from tallymark_store.archive.metric_names import MetricNames
 from tallymark_store.archive.parquet_files import open_file
-from tallymark_store.archive.retention import Rule, coarsened, cutoff_ns, is_due, sweep
+from tallymark_store.archive.retention import (
+    Rule,
+    coarsen_due_ranges,
+    cutoff_ns,
+    drop_expired_events,
+    may_have_expired_events,
+)
 from tallymark_store.fold.metrics.schemas import DAY_NS
 from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.scan.archived_files import Dropped
 from tallymark_store.queries.scan.archived_rows import check_not_dropped
 from tallymark_store.queries.scan.record_source import WalSource
-from tallymark_store.verify.archived_files import ArchiveFiles
+from tallymark_store.verify.archived_files import ArchiveCheck
 from tallymark_store.verify.findings import Report
 
 from ..archive_helpers import APPEND, events_of, usual_log
@@ -70,7 +76,7 @@ class Kept(World):
 
     async def settle(self) -> None:
         for _ in range(12):
-            await self.archiver.take_all()
+            await self.archiver.archive_all()
 
     def reads(self) -> Reads:
         return Reads(
@@ -129,7 +135,7 @@ def test_a_file_is_rewritten_without_old_events(bound: int, monkeypatch: pytest.
     disk = MemoryDisk()
     (file,) = log.archived(disk)
     cutoff = APPEND + bound
-    swept = sweep(disk, file, {5: Rule("a", cutoff), 77: Rule("none", 2**62)}, {})
+    swept = drop_expired_events(disk, file, {5: Rule("a", cutoff), 77: Rule("none", 2**62)}, {})
     gone = [
         row for row in log.rows
         if row["metric_uid"] == 5 and row["time_ns"] < cutoff and row["append_time_ns"] < cutoff
@@ -152,7 +158,7 @@ def test_a_file_is_rewritten_without_old_events(bound: int, monkeypatch: pytest.
         ),
     )  # fmt: skip
     # And again, by what is left: nothing more goes; all of it, where the other metric goes, too.
-    assert sweep(disk, swept.file, {5: Rule("a", cutoff)}, {})[:2] == (swept.file, ())
+    assert drop_expired_events(disk, swept.file, {5: Rule("a", cutoff)}, {})[:2] == (swept.file, ())
     # Until when nobody needs to look at what is left is known of each metric, and that it has no others.
     assert (
         swept.due
@@ -167,15 +173,15 @@ def test_a_file_is_rewritten_without_old_events(bound: int, monkeypatch: pytest.
         )
     )
     for uid, _, due in swept.due:
-        assert not is_due(swept.file, {uid: Rule("", due), 77: Rule("", 2**62)})
-        assert is_due(swept.file, {uid: Rule("", due + 1)})
+        assert not may_have_expired_events(swept.file, {uid: Rule("", due), 77: Rule("", 2**62)})
+        assert may_have_expired_events(swept.file, {uid: Rule("", due + 1)})
     everything = {5: Rule("a", 2**62), 6: Rule("s", 2**62)}
-    rest = sweep(disk, swept.file, everything, {})
+    rest = drop_expired_events(disk, swept.file, everything, {})
     assert rest.file is None
     assert sum(item.events for item in rest.dropped) == len(left)
     disk.flip_bit(file.name, 30)
     with pytest.raises(ArchiveError):
-        sweep(disk, file, everything, {})
+        drop_expired_events(disk, file, everything, {})
 
 
 @pytest.mark.ci
@@ -209,11 +215,11 @@ def test_many_metrics_of_a_file_share_times_to_look_again(monkeypatch: pytest.Mo
     """A range of metrics has the lowest of their times, so no event is dropped too late."""
     monkeypatch.setattr(retention, "DUE_MAX", 4)
     ranges = [(uid, uid, 1_000 - uid * (-1) ** uid) for uid in range(3, 40)]
-    due = coarsened(ranges)
+    due = coarsen_due_ranges(ranges)
     assert len(due) <= 4
     for uid, _, at in ranges:
         assert [told for first, last, told in due if first <= uid <= last and told <= at]
-    assert coarsened([(3, 5, 9), (3, 5, 7), (1, 1, 8)]) == ((1, 1, 8), (3, 5, 7))
+    assert coarsen_due_ranges([(3, 5, 9), (3, 5, 7), (1, 1, 8)]) == ((1, 1, 8), (3, 5, 7))
 
 
 async def test_a_file_is_not_opened_before_it_is_due(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -226,13 +232,13 @@ async def test_a_file_is_not_opened_before_it_is_due(monkeypatch: pytest.MonkeyP
     world.driver.sync()
     await world.settle()
     opened: list[int] = []
-    inner = retention.sweep
+    inner = retention.drop_expired_events
 
     def counted(disk: Any, file: Any, *args: Any) -> Any:
         opened.append(file.start_offset)
         return inner(disk, file, *args)
 
-    monkeypatch.setattr(retention, "sweep", counted)
+    monkeypatch.setattr(retention, "drop_expired_events", counted)
     days: list[tuple[int, int]] = []  # of each day: how many files were opened, and how many events went
     for day in range(1, 12):
         if day in (7, 10):
@@ -259,17 +265,17 @@ async def test_files_are_written_again_once_there_is_space(monkeypatch: pytest.M
     world = Kept()
     for day in range(2):
         world.send_day(day)
-        await world.archiver.take_all()
+        await world.archiver.archive_all()
     world.send_day(6, 2)
     reads = []
-    monkeypatch.setattr(retention, "verify", lambda _, file: reads.append(file.name))
+    monkeypatch.setattr(retention, "verify_checksum", lambda _, file: reads.append(file.name))
     free = world.driver.disk.free_bytes()
     segment = world.driver.wal.segment_bytes
     largest = max(file.bytes for file in world.manifest().files)  # type: ignore[union-attr]
     monkeypatch.setattr(MemoryDisk, "free_bytes", lambda _: segment + largest // 2)
     for _ in range(5):
         with pytest.raises(DiskFullError):
-            await world.archiver.take_all()
+            await world.archiver.archive_all()
     assert len(reads) == len(set(reads)) == 2
     assert world.archiver.counters.events_dropped == 0
     world.check_all()
@@ -286,10 +292,10 @@ def test_a_file_that_cannot_be_read_is_damaged() -> None:
     (file,) = usual_log().archived(disk)
     disk.fail_next("read", name=file.name)
     with pytest.raises(ArchiveError, match="can't be read"):
-        sweep(disk, file, {5: Rule("a", 2**62)}, {})
+        drop_expired_events(disk, file, {5: Rule("a", 2**62)}, {})
     disk.fail_next("read", name=file.name, number=12)
     with pytest.raises(DiskError):
-        sweep(disk, file, {5: Rule("a", 2**62)}, {})
+        drop_expired_events(disk, file, {5: Rule("a", 2**62)}, {})
 
 
 @pytest.mark.parametrize("kind", [MemoryError, pa.ArrowMemoryError, pa.ArrowCapacityError])
@@ -311,9 +317,9 @@ def test_lack_of_memory_is_no_damage(
     with monkeypatch.context() as full:
         full.setattr(pq.ParquetFile, "read_row_group", refuse)
         with pytest.raises(kind, match="malloc"):
-            sweep(disk, file, ruled, {})
+            drop_expired_events(disk, file, ruled, {})
     assert disk.list() == [file.name]
-    assert sweep(disk, file, ruled, {}).dropped
+    assert drop_expired_events(disk, file, ruled, {}).dropped
 
 
 @pytest.mark.ci
@@ -333,7 +339,7 @@ def test_rows_behind_a_full_row_group_are_kept(size: int, monkeypatch: pytest.Mo
     def all_but_one(number: int, group: pa.Table) -> Any:
         return np.arange(group.num_rows) != (0 if number == last else -1)
 
-    made = cut_module.write_part(disk, file, opened, all_but_one, "new", {})
+    made = cut_module.write_selected_rows(disk, file, opened, all_but_one, "new", {})
     assert made is not None
     left = events_of(open_file(disk, "new").read())
     assert len(left) == made.rows == len(log.rows) - 1
@@ -350,7 +356,7 @@ def test_large_rows_are_written_as_they_come(monkeypatch: pytest.MonkeyPatch) ->
     counts = []
     for size in (1, 2**25):
         monkeypatch.setattr(cut_module, "ROW_GROUP_BYTES", size)
-        swept = sweep(disk, file, {5: Rule("a", APPEND + 25)}, {})
+        swept = drop_expired_events(disk, file, {5: Rule("a", APPEND + 25)}, {})
         assert swept.file is not None
         opened = open_file(disk, swept.file.name)
         assert opened.metadata.num_rows == file.rows - swept.dropped[0].events
@@ -531,7 +537,7 @@ async def test_an_archive_that_is_made_anew_drops_again(small: None) -> None:
         world.send_day(day)
     await world.settle()
     (before,) = world.manifest().dropped  # type: ignore[union-attr]
-    world.archiver.files.damaged(0, "a read has found it")
+    world.archiver.files.handle_damage(0, "a read has found it")
     await world.settle()
     world.check_all()
     assert world.manifest().dropped == (before,)  # type: ignore[union-attr]
@@ -571,7 +577,7 @@ async def test_dropped_events_are_remembered_without_files() -> None:
     # What is archived from there on is added to it, durably.
     world.driver.partitions[0].index.log_start = 0
     world.send_day(9, 2)
-    await world.archiver.take_all()
+    await world.archiver.archive_all()
     after = world.manifest()
     assert after is not None
     assert after.dropped == manifest.dropped
@@ -590,7 +596,7 @@ async def test_verifying_counts_dropped_events() -> None:
 
     def findings() -> list[str]:
         report = Report(lambda _: None)
-        files = ArchiveFiles(world.folder(), "archive", 0, report)
+        files = ArchiveCheck(world.folder(), "archive", 0, report)
         files.check_files()
         fold = world.driver.partitions[0].fold
         files.check_against_log(WalSource(world.driver.wal, 0), MetricNames(fold.schemas), world.end)
@@ -617,7 +623,7 @@ def test_counts_of_dropped_events_are_cut_by_offsets() -> None:
     cut = msgspec.structs.replace(a, end_offset=155, is_at_most=True)
     assert manifests.dropped_within([a], [(0, 155)]) == [cut]
     assert manifests.dropped_within([a], [(0, 120), (150, 155)]) == [cut]
-    assert manifests.added([b], [a, a]) == (
+    assert manifests.merge_dropped([b], [a, a]) == (
         msgspec.structs.replace(a, events=10), b,
     )  # fmt: skip
 
@@ -643,7 +649,7 @@ def test_rewritten_files_are_merged() -> None:
     disk = MemoryDisk()
     half = log.rows[len(log.rows) // 2]["offset"] // 50 * 50 + 2
     files = [*log.archived(disk, 0, half), *log.archived(disk, half)]
-    swept = sweep(disk, files[0], {5: Rule("a", APPEND + 25)}, {})
+    swept = drop_expired_events(disk, files[0], {5: Rule("a", APPEND + 25)}, {})
     assert swept.file is not None
     made = merge_files(disk, 3, (swept.file, files[1]))
     assert made.name == manifests.file_name(files[0].start_offset, files[1].end_offset)
@@ -656,7 +662,9 @@ def test_a_refusal_names_a_time_behind_the_dropped_events_of_all_metrics() -> No
     archived: Any = SimpleNamespace(dropped=dropped)
 
     def check(start_ns: int) -> None:
-        check_not_dropped(archived, None, np.array([start_ns]), np.array([TIME_END_NS]), (0, 10), else_ask="")
+        check_not_dropped(
+            archived, None, np.array([start_ns]), np.array([TIME_END_NS]), (0, 10), error_hint=""
+        )
 
     with pytest.raises(InvalidRequestError) as caught:
         check(0)

@@ -32,7 +32,7 @@ def test_removed_entries_free_the_budget() -> None:
         shelf.put(name, name, 3)
     shelf.put("a", "again", 2)
     assert budget.size == 8
-    shelf.drop_others({"a", "b"})
+    shelf.drop_all_except({"a", "b"})
     assert ("c" in shelf, budget.size) == (False, 5)
     shelf.drop(["a", "never"])
     assert (len(shelf), budget.size, len(budget.order)) == (1, 3, 1)

@@ -94,7 +94,7 @@ async def caught_up(cluster: Cluster, *names: str) -> None:
 
 async def archive_and_recycle(cluster: Cluster, *names: str) -> None:
     for name in names or sorted(cluster.nodes):
-        await archiver(cluster, name).take_all()
+        await archiver(cluster, name).archive_all()
         await cluster.nodes[name].checkpointer.take()  # type: ignore[union-attr]
 
 
@@ -104,7 +104,7 @@ def archived_offsets(cluster: Cluster, name: str) -> list[int]:
     manifest = manifest_of(cluster, name)
     found: list[int] = []
     for file in manifest.files:
-        assert incoming_archive.is_sound(disk, file.name, file)
+        assert incoming_archive.matches_checksum(disk, file.name, file)
         table = open_file(disk, file.name).read()
         offsets = table.column("offset").to_pylist()
         times = table.column("time_ns").to_pylist()
@@ -216,7 +216,7 @@ async def test_an_archive_that_reaches_beyond_the_snapshot_is_cut(
     monkeypatch.setattr(merge_policy, "FAN_IN", 3)
     for other in sorted(cluster.nodes):
         for _ in range(8):
-            await archiver(cluster, other).take_all()  # and no checkpoint
+            await archiver(cluster, other).archive_all()  # and no checkpoint
     newest = checkpoint.load_manifest(cluster.disks[leader].at("checkpoints").at("p-0000"))
     offset = newest.offset  # type: ignore[union-attr]
     files = manifest_of(cluster, leader).files
@@ -225,7 +225,7 @@ async def test_an_archive_that_reaches_beyond_the_snapshot_is_cut(
     await installed(cluster, name)
     assert manifest_of(cluster, name).end_offset == log_start(cluster, name) == offset
     check(cluster, name, sequence)
-    await archiver(cluster, name).take_all()
+    await archiver(cluster, name).archive_all()
     check(cluster, name, sequence)
     assert archived_offsets(cluster, name) == archived_offsets(cluster, leader)
 
@@ -254,15 +254,15 @@ async def test_files_that_are_sent_outlive_a_merge(cluster: Cluster, monkeypatch
     sequence = await fill(cluster, sequence, batches=1)  # merges follow a new file
     await caught_up(cluster)
     for _ in range(8):
-        await archiver(cluster, leader).take_all()
+        await archiver(cluster, leader).archive_all()
     folder = archive_folder(cluster, leader)
     assert len(manifest_of(cluster, leader).files) < len(lent.files)
-    assert all(incoming_archive.is_sound(folder, file.name, file) for file in lent.files)
+    assert all(incoming_archive.matches_checksum(folder, file.name, file) for file in lent.files)
     archiver(cluster, leader).snapshots.unpin("who")
     sequence = await fill(cluster, sequence, batches=1)
     await caught_up(cluster)
     for _ in range(4):
-        await archiver(cluster, leader).take_all()
+        await archiver(cluster, leader).archive_all()
     check(cluster, leader, sequence)
 
 
@@ -427,7 +427,7 @@ async def test_an_archive_that_was_not_put_in_force_is_so_by_the_next_checkpoint
         await cluster.start(name)
         await cluster.until(lambda: cluster.nodes[name].snapshots.installed)  # type: ignore[union-attr]
         assert stop.is_reached
-    await archiver(cluster, name).take_all()
+    await archiver(cluster, name).archive_all()
     assert 0 not in archiver(cluster, name).archives
     await cluster.nodes[name].checkpointer.take()  # type: ignore[union-attr]
     await archive_and_recycle(cluster, name)
@@ -492,7 +492,7 @@ def test_an_offered_manifest_is_checked() -> None:
     """A manifest is refused if it is damaged, of another partition, too short, or has impossible sizes."""
     file = ArchiveFile(manifests.file_name(0, 10), 0, 10, 5, 100, 1, 0, 1)
     good = Manifest(0, "x", 10, (file,))
-    assert incoming_archive.offered(manifests.encode(good), 0, 10) == good
+    assert incoming_archive.decode_offered_manifest(manifests.encode(good), 0, 10) == good
     for data, number, offset in (
         (manifests.encode(good), 1, 10),
         (manifests.encode(good), 0, 11),
@@ -500,7 +500,7 @@ def test_an_offered_manifest_is_checked() -> None:
         (manifests.encode(Manifest(0, "x", 10, (ArchiveFile(file.name, 0, 10, 5, 0, 1, 0, 1),))), 0, 10),
     ):
         with pytest.raises(ArchiveError):
-            incoming_archive.offered(data, number, offset)
+            incoming_archive.decode_offered_manifest(data, number, offset)
 
 
 def test_a_file_that_cannot_be_read_is_fetched() -> None:
@@ -508,9 +508,9 @@ def test_a_file_that_cannot_be_read_is_fetched() -> None:
     disk = MemoryDisk()
     (file,) = usual_log().archived(disk)
     offered = Manifest(0, "x", file.end_offset, (file,))
-    assert incoming_archive.plan(disk, offered, file.end_offset) == []
+    assert incoming_archive.plan_downloads(disk, offered, file.end_offset) == []
     disk.fail_next("read", name=file.name)
-    assert incoming_archive.plan(disk, offered, file.end_offset) == [0]
+    assert incoming_archive.plan_downloads(disk, offered, file.end_offset) == [0]
 
 
 def test_files_of_an_interrupted_try_replace_no_sound_file() -> None:
@@ -520,10 +520,10 @@ def test_files_of_an_interrupted_try_replace_no_sound_file() -> None:
         (file,) = usual_log().archived(disk)
         offered = Manifest(PARTITION, "x", file.end_offset, (file,))
         disk.create(incoming_archive.staged_name(file.name)).write(position % file.bytes, [bytes(length)])
-        assert incoming_archive.plan(disk, offered, file.end_offset) == []
+        assert incoming_archive.plan_downloads(disk, offered, file.end_offset) == []
         incoming_archive.assemble(disk, offered, "y", file.end_offset)
-        incoming_archive.finish(disk, PARTITION, file.end_offset)
-        assert incoming_archive.is_sound(disk, file.name, file)
+        incoming_archive.activate(disk, PARTITION, file.end_offset)
+        assert incoming_archive.matches_checksum(disk, file.name, file)
 
 
 @pytest.mark.parametrize("offset", [1, 49, 120, 333, 399, 401])
@@ -535,7 +535,7 @@ def test_a_file_is_cut_at_any_offset(offset: int, monkeypatch: pytest.MonkeyPatc
     log = usual_log()
     disk = MemoryDisk()
     (file,) = log.archived(disk)
-    found = module.cut(disk, file.name, file, offset, "part", {})
+    found = module.write_offset_range(disk, file.name, file, offset, "part", {})
     expected = [row for row in log.rows if row["offset"] < offset]
     if not expected:
         assert found is None
@@ -544,7 +544,7 @@ def test_a_file_is_cut_at_any_offset(offset: int, monkeypatch: pytest.MonkeyPatc
     assert found is not None
     assert found.name == manifests.file_name(file.start_offset, offset)
     assert (found.start_offset, found.end_offset, found.rows) == (file.start_offset, offset, len(expected))
-    assert incoming_archive.is_sound(disk, "part", found)
+    assert incoming_archive.matches_checksum(disk, "part", found)
     assert events_of(open_file(disk, "part").read()) == expected
     assert found.min_time_ns == min(row["time_ns"] for row in expected)
     assert found.max_time_ns == max(row["time_ns"] for row in expected)

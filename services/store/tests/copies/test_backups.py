@@ -46,7 +46,7 @@ async def fill(cluster: Cluster, first: int, count: int) -> None:
         events = [event(1, "sum", value=1, id=encode_event_id(sequence * 120 + i)) for i in range(120)]
         await cluster.append_anywhere(events, (1, sequence))
         await node.store.wait_applied(node.store.partitions[0])
-        await node.archiver.take_all()
+        await node.archiver.archive_all()
     await node.checkpointer.take()
 
 

@@ -28,8 +28,8 @@ from tallymark_store.fold import Fold
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.fold.tables.event_order import is_later
-from tallymark_store.verify.archived_files import tables_of
-from tallymark_store.verify.recount import PeriodTotals, compare, running_totals
+from tallymark_store.verify.archived_files import row_group_tables
+from tallymark_store.verify.recount import PeriodTotals, diff_totals, running_totals
 
 from ..payload_builder import build_payload, event
 from ..reads_helpers import BASE, DAY, END, HOUR, PARTITION, Log, without_flags
@@ -165,9 +165,9 @@ def test_cells_log_and_archive_agree_on_the_latest_event(seed: int) -> None:
         return
     counted = PeriodTotals(log.fold.schemas, log.fold.applied, rules=log.fold.rules)
     for file in log.manifest.files:
-        for table in tables_of(open_file(disk, file.name)):
-            counted.take(table)
-    assert compare(log.fold.schemas, running_totals(log.fold), counted.result()) == []
+        for table in row_group_tables(open_file(disk, file.name)):
+            counted.add_events(table)
+    assert diff_totals(log.fold.schemas, running_totals(log.fold), counted.result()) == []
 
 
 def fold_in_runs(fold: Fold, entries: list[tuple[Any, ...]], rng: random.Random) -> Fold:

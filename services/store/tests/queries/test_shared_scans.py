@@ -30,7 +30,7 @@ from ..reads_helpers import (
 def test_shared_totals_equal_a_recount_though_events_arrive_meanwhile(seed, is_archived):
     log, rng = random_log(seed), random.Random(seed)
     log.uniques_max = rng.choice((16, 1_024))
-    reads, shared = log.reads.sharing()
+    reads, shared = log.reads.with_shared_scans()
     planned = []
     for schema in SCHEMAS:
         record = log.records[schema.code]
@@ -53,7 +53,7 @@ def test_shared_totals_equal_a_recount_though_events_arrive_meanwhile(seed, is_a
 
 def test_a_query_that_is_planned_after_a_correction_has_a_scan_of_its_own():
     log = random_log(1, records=5)
-    reads, shared = log.reads.sharing()
+    reads, shared = log.reads.with_shared_scans()
     log.fold.corrections.excluded = log.fold.corrections.excluded.copy()
     request = StoreTotals(PARTITION, SCHEMAS[0].code, ACCOUNTS[0], [(BASE + 1, BASE + DAY - 1)])
     assert reads.plan_totals(request).run() == log.reads.totals(request)
@@ -66,7 +66,7 @@ def test_dropped_events_refuse_only_the_queries_that_need_them():
     log.archive(rng, log.fold.applied)
     dropped = Dropped(code, log.records[code].uid, 1, BASE, BASE + 10, 0, log.fold.applied, BASE + 10)
     log.manifest = msgspec.structs.replace(log.manifest, dropped=(dropped,))
-    reads, shared = log.reads.sharing()
+    reads, shared = log.reads.with_shared_scans()
     early, late = (
         StoreTotals(PARTITION, code, ACCOUNTS[0], [(BASE + one, BASE + 9 * DAY)]) for one in (9, 10)
     )

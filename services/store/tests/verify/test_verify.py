@@ -291,9 +291,15 @@ async def test_advice_fits_the_damage(recycled: bool) -> None:
     expected = {
         "REPLICAS": advice.REPLICAS,
         "CLUSTER": advice.DIRECTORY,
-        "checkpoints/p-0001/state-": (advice.refused if recycled else advice.counted_again)(1),
-        "archive/p-0001/events-": (advice.archive_file_lost if recycled else advice.archived_again)(1),
-        "archive/p-0001/MANIFEST.json": (advice.archive_lost if recycled else advice.archived_again)(1),
+        "checkpoints/p-0001/state-": (
+            advice.for_refused_partition if recycled else advice.for_rebuildable_checkpoint
+        )(1),
+        "archive/p-0001/events-": (
+            advice.for_lost_archive_file if recycled else advice.for_rebuildable_archive
+        )(1),
+        "archive/p-0001/MANIFEST.json": (
+            advice.for_lost_archive if recycled else advice.for_rebuildable_archive
+        )(1),
     }
     for beginning, sentence in expected.items():
         path = next(path for path in files_of(directory) if path.startswith(beginning))
@@ -304,7 +310,11 @@ async def test_advice_fits_the_damage(recycled: bool) -> None:
     path = [path for path in files_of(directory) if path.startswith("wal/")][-1]
     directory.disk.flip_bit(path, 140, 1)  # in the first record there, with others behind it
     found = directory.verify()
-    assert found.advice in ([advice.refused(0)], [advice.refused(1)], [advice.refused(0), advice.refused(1)])
+    assert found.advice in (
+        [advice.for_refused_partition(0)],
+        [advice.for_refused_partition(1)],
+        [advice.for_refused_partition(0), advice.for_refused_partition(1)],
+    )
     directory.disk.flip_bit(path, 140, 1)
     directory.disk.flip_bit(path, 20, 1)  # in its header, of which there are two
     assert directory.verify().advice == [advice.UNNEEDED]
@@ -313,7 +323,7 @@ async def test_advice_fits_the_damage(recycled: bool) -> None:
     assert directory.verify().advice == [advice.WAL_START]
     if recycled:
         directory.disk.flip_bit("checkpoints/wal-start-copy", 20, 1)
-        assert directory.verify().advice == [advice.refused(0), advice.refused(1)]
+        assert directory.verify().advice == [advice.for_refused_partition(0), advice.for_refused_partition(1)]
 
 
 @pytest.mark.parametrize("beginning", ["checkpoints/p-0000/state-", "archive/p-0000/events-"])
@@ -327,8 +337,8 @@ async def test_advice_to_count_again_needs_a_whole_log(beginning: str) -> None:
     path = next(path for path in files_of(directory) if path.startswith(beginning))
     directory.disk.flip_bit(path, 20, 1)
     found = directory.verify().advice
-    assert advice.refused(0) in found
-    assert not {advice.counted_again(0), advice.archived_again(0)} & set(found)
+    assert advice.for_refused_partition(0) in found
+    assert not {advice.for_rebuildable_checkpoint(0), advice.for_rebuildable_archive(0)} & set(found)
 
 
 async def test_small_files_have_advice_of_their_own() -> None:
@@ -337,7 +347,7 @@ async def test_small_files_have_advice_of_their_own() -> None:
     file = directory.disk.open("CLUSTER")
     cluster_id = file.read(0, file.size()).tobytes()
     directory.disk.remove("CLUSTER")
-    assert directory.verify().advice == [advice.cluster_file("CLUSTER", cluster_id.decode())]
+    assert directory.verify().advice == [advice.for_damaged_cluster_file("CLUSTER", cluster_id.decode())]
     directory.disk.create("CLUSTER").write(0, [cluster_id])
     directory.disk.create("REPLICAS")
     told = directory.verify().advice
@@ -478,10 +488,10 @@ async def test_an_archive_that_is_gone_is_found(shown_by: str) -> None:
     if shown_by == "another archive":
         manifests.publish(other, manifests.Manifest(1, "copy-1", end_offset=2, start_offset=2))
     if shown_by == "the backup":
-        manifests.write_lacks(disk, manifests.Lacks(7, "it was refused"))
+        manifests.write_lacks_file(disk, manifests.Lacks(7, "it was refused"))
     report = directory.verify()
     sentences = [found.sentence for found in report.findings if found.file == "archive/p-0000"]
-    assert advice.archive_lost(0) in report.advice
+    assert advice.for_lost_archive(0) in report.advice
     expected = {
         "another archive": "archive of partition 1 shows",
         "files": "no manifest",

@@ -139,14 +139,14 @@ def _coordinator(folder: Path, report: Report) -> Cluster | None:
         return None
     try:
         image = read_image(folder)
-        report.looked_at("coordinator states")
+        report.count_verified("coordinator states")
         for item in () if image is None else image.items:
             if item.key == CLUSTER:
                 return decode_value(Cluster, item)
         problem = "the coordinator's state has no cluster"
     except (DamagedStateError, RemoteProtocolError) as error:
         problem = error.message
-    report.find(problem, file="coordinator/coordinator.state")
+    report.add_finding(problem, file="coordinator/coordinator.state")
     report.advise(advice.DIRECTORY)
     return None
 

@@ -22,7 +22,7 @@ from tallymark_store.fold.metrics.billing_days import OWN_MONTH
 from tallymark_store.fold.reads.account_totals import group_rows, level_of, period_cell_stats
 from tallymark_store.fold.reads.cell_stats import ChangeStats
 from tallymark_store.queries.time_weighted_totals import has_usage, stats_of_total
-from tallymark_store.queries.totals_with_parts import CountedTotals
+from tallymark_store.queries.totals_with_parts import NetTotals
 
 Slots = Sequence[tuple[int, bool]]  # the slots of a metric and its parts, each with whether it is subtracted
 
@@ -88,7 +88,7 @@ class LineCells(NamedTuple):
 
 def _combine_stats(fold: Fold, parts: Sequence[tuple[bool, Stats]]) -> Stats:
     """Combine statistics, given as pairs of whether to subtract and the statistics."""
-    total = CountedTotals(fold.rules)
+    total = NetTotals(fold.rules)
     for subtracts, stats in parts:
         total.add(stats, subtracts=subtracts)
     return total.stats()

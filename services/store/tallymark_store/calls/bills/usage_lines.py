@@ -134,7 +134,7 @@ class UsageLines:
         line separately.
         """
         partition, loop = self._partition, asyncio.get_running_loop()
-        reads, shared = self._reads.of(partition).sharing()
+        reads, shared = self._reads.of(partition).with_shared_scans()
         count, size, until_s = 0, 0, loop.time() + _PREPARE_S
         for count, account in enumerate(accounts, 1):
             for spec in self.lines_without_queries(specs_of(account), account):

@@ -100,7 +100,7 @@ class CapReplay:
         key = min(keys, default=None)
         if len(keys) > 1 or (key is not None and not self._costs.has_dimension(key)):
             return None
-        by_value, is_exact = self._costs.of(self._account, self._times, key)
+        by_value, is_exact = self._costs.account_costs(self._account, self._times, key)
         if not is_exact:
             return None
         counts, total, windows, first_days = Counter[tuple[str, int]](), 0, set[int](), []

@@ -53,6 +53,6 @@ class AccountDays:
 
     def _costs_by_day(self, times: Period) -> Days:
         if times not in self._cache:
-            self._cache[times] = self._costs.of(self._account, times)
+            self._cache[times] = self._costs.account_costs(self._account, times)
         self.are_exact &= self._cache[times].is_exact
         return self._cache[times].days

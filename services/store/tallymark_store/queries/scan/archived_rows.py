@@ -45,7 +45,7 @@ class ArchiveDamagedError(DamagedError):
         self.file = file
 
 
-class FileAwayError(UnavailableError):
+class FileNotLocalError(UnavailableError):
     """A file is only in the archive's remote storage.
 
     Once it is fetched, call the cursor's `advance` again.
@@ -87,13 +87,13 @@ class Columns(NamedTuple):
             count=self.rows,
             times=self.time_ns,
             offsets=self.offset,
-            uid=_column(self.uid),
-            account=_column(self.account),
-            append_ns=_column(self.append_ns),
-            number=_column(self.number),
-            operation=_column(self.operation),
-            kind=_column(self.kind),
-            set_of=_column(self.set_of),
+            uid=_with_stride(self.uid),
+            account=_with_stride(self.account),
+            append_ns=_with_stride(self.append_ns),
+            number=_with_stride(self.number),
+            operation=_with_stride(self.operation),
+            kind=_with_stride(self.kind),
+            set_of=_with_stride(self.set_of),
             texts=self.texts,
             text_bounds=self.text_bounds,
             sets=self.sets,
@@ -103,7 +103,7 @@ class Columns(NamedTuple):
         )
 
 
-def _column(values: npt.NDArray[Any]) -> tuple[npt.NDArray[Any], int]:
+def _with_stride(values: npt.NDArray[Any]) -> tuple[npt.NDArray[Any], int]:
     """Return a column and its stride from row to row: 1, or 0 if one entry stands for all rows."""
     return values, int(len(values) > 1)
 
@@ -133,7 +133,7 @@ class ArchivedRows(Protocol):
 
         Raises:
             ArchiveDamagedError: a file is damaged.
-            FileAwayError: a file is in remote storage only.
+            FileNotLocalError: a file is in remote storage only.
         """
         ...
 
@@ -189,14 +189,14 @@ class Archived(Protocol):
         ...
 
 
-def usable(archived: Archived | None, log_start: int) -> Archived | None:
+def archive_if_contiguous(archived: Archived | None, log_start: int) -> Archived | None:
     """Return the archive if it reaches a log that begins at `log_start` without a gap; else None."""
     if archived is None or not archived.start_offset <= log_start <= archived.end_offset:
         return None
     return archived
 
 
-def check_covered(source: RecordSource, archived: Archived | None, first: int, last: int) -> None:
+def check_offsets_available(source: RecordSource, archived: Archived | None, first: int, last: int) -> None:
     """Check that a usable archive and the log together have all events at the offsets [first, last).
 
     Raises:
@@ -225,7 +225,7 @@ def check_not_dropped(
     ends: IntArray,
     offsets: tuple[int, int],
     *,
-    else_ask: str,
+    error_hint: str,
 ) -> None:
     """Check that the archive has dropped no event that a query may need.
 
@@ -235,7 +235,7 @@ def check_not_dropped(
         starts: the starts of sorted, disjoint intervals of event time.
         ends: their exclusive ends.
         offsets: half-open bounds of the offsets that the query reads.
-        else_ask: a hint for the error message, saying which query would work.
+        error_hint: a hint for the error message, saying which query would work.
 
     Raises:
         InvalidRequestError: a needed event may have been dropped.
@@ -253,10 +253,12 @@ def check_not_dropped(
         raise InvalidRequestError(
             f"this needs raw events that were dropped: metric {item.metric!r} keeps them for a limited time, "
             "and "
-            f"{'at most ' if item.is_at_most else ''}{item.events} events timed from {_utc(item.start_ns)} "
+            f"{'at most ' if item.is_at_most else ''}{item.events} events timed from "
+            f"{_format_utc(item.start_ns)} "
             "up to "
-            f"{_utc(item.end_ns)} are gone (retain_raw_days, or the setting retain_months); {else_ask}; "
-            f"a query from that time on (`--from {_utc(item.end_ns)}`), or for "
+            f"{_format_utc(item.end_ns)} are gone (retain_raw_days, or the setting retain_months); "
+            f"{error_hint}; "
+            f"a query from that time on (`--from {_format_utc(item.end_ns)}`), or for "
             f"another metric, doesn't need them",
             code=ErrorCode.EVENTS_DROPPED,
             details={
@@ -268,17 +270,17 @@ def check_not_dropped(
         )
 
 
-def _utc(time_ns: int) -> str:
+def _format_utc(time_ns: int) -> str:
     """Return a time in the form of RFC 3339, exact, without trailing zeros."""
     seconds, ns = divmod(time_ns, 10**9)
     text = (_BEGINNING + dt.timedelta(seconds=seconds)).replace(tzinfo=None).isoformat()
     return f"{text}.{ns:09d}".rstrip("0") + "Z" if ns else f"{text}Z"
 
 
-def is_covered(source: RecordSource, archived: Archived | None, first: int, last: int) -> bool:
+def are_offsets_available(source: RecordSource, archived: Archived | None, first: int, last: int) -> bool:
     """Whether a usable archive and the log have all events at offsets of [first, last)."""
     try:
-        check_covered(source, archived, first, last)
+        check_offsets_available(source, archived, first, last)
     except UnavailableError:
         return False
     return True

@@ -20,13 +20,13 @@ Interval = tuple[int, int, int]
 """Event times [start, end) and the number of the bucket that they count for."""
 
 
-def columns_of(rows: Sequence[tuple[int, ...]], width: int) -> Ints:
+def to_columns(rows: Sequence[tuple[int, ...]], width: int) -> Ints:
     """Transpose rows of numbers into contiguous columns. Raises OverflowError."""
     numbers = np.fromiter(itertools.chain.from_iterable(rows), np.int64, len(rows) * width)
     return np.ascontiguousarray(numbers.reshape(len(rows), width).T)
 
 
-def are_timed_in(low: Ints, high: Ints, starts: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
+def overlap_intervals(low: Ints, high: Ints, starts: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
     """Return which inclusive ranges [low, high] overlap any sorted, disjoint interval [start, end)."""
     # A range overlaps an interval if more intervals start at or before `high` than end at or before `low`.
     return starts.searchsorted(high, side="right") > ends.searchsorted(low, side="right")
@@ -43,7 +43,7 @@ def raw_intervals(
     return [(start, end, bucket) for start, end in edges if start < end]
 
 
-def edges(plan: Ints) -> list[Interval]:
+def raw_edge_intervals(plan: Ints) -> list[Interval]:
     """Return the ranges of all buckets that need raw events, assuming that all day cells are complete."""
     found = []
     for start, end in (

@@ -13,7 +13,9 @@ def are_equal_to(
 ) -> npt.NDArray[np.bool_]:
     """Return for each string `data[start:end]` whether it is the wanted one."""
     rows = np.flatnonzero(ends - starts == len(wanted))
-    for at in reversed(range(len(wanted))):  # backwards, because one client's ids tend to differ at their ends
+    for at in reversed(
+        range(len(wanted))
+    ):  # backwards, because one client's ids tend to differ at their ends
         if not len(rows):
             break
         rows = rows[data[starts[rows] + at] == wanted[at]]

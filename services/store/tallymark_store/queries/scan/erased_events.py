@@ -49,7 +49,7 @@ def without_erased(erased: Erased, events: list[EventRecord]) -> list[EventRecor
     return [event for event, gone in zip(events, is_erased.tolist(), strict=True) if not gone]
 
 
-def as_members(events: list[EventRecord]) -> list[EventRecord]:
+def anonymize_set_events(events: list[EventRecord]) -> list[EventRecord]:
     """Return COUNT_UNIQUE events as an erasure would leave them: without ids, and with strings replaced.
 
     The same value then compares equal, whether or not its account was erased.
@@ -64,7 +64,7 @@ def as_members(events: list[EventRecord]) -> list[EventRecord]:
     ]
 
 
-def check_log(erased: Erased, account: int | None, first_offset: int) -> None:
+def check_log_not_erased(erased: Erased, account: int | None, first_offset: int) -> None:
     """Refuse a scan by a free dimension if the log has erased events at or after `first_offset`.
 
     Raises:
@@ -79,7 +79,7 @@ def check_log(erased: Erased, account: int | None, first_offset: int) -> None:
         )
 
 
-def check_rows(
+def check_rows_not_erased(
     erased: Erased,
     rows: Columns,
     *,

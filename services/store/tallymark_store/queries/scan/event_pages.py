@@ -29,18 +29,18 @@ from tallymark_store.queries.scan.archived_rows import (
     Archived,
     ArchivedEvents,
     Wanted,
-    check_covered,
+    archive_if_contiguous,
     check_not_dropped,
-    usable,
+    check_offsets_available,
 )
 from tallymark_store.queries.scan.equal_bytes import are_equal_to
-from tallymark_store.queries.scan.raw_totals import METRIC_INDEXES, RUN_EVENTS, rows_of_intervals
+from tallymark_store.queries.scan.raw_totals import METRIC_INDEXES, RUN_EVENTS, records_in_intervals
 from tallymark_store.queries.scan.record_source import (
     ByteArray,
     IntArray,
     RecordCursor,
     RecordSource,
-    damaged,
+    damaged_record_error,
     rows_between,
 )
 from tallymark_store.queries.scan.scanned_metric import ScanMetric
@@ -96,9 +96,9 @@ class EventsScan:
         if metric is not None:
             first = max(first, metric.first_offset)
             last = min(last, metric.end_offset)
-        archived = usable(archived, source.log_start)
+        archived = archive_if_contiguous(archived, source.log_start)
         split = 0 if archived is None else min(archived.end_offset, applied)
-        check_covered(source, archived, first, last)
+        check_offsets_available(source, archived, first, last)
         if start_ns < end_ns and first < last:
             check_not_dropped(
                 archived,
@@ -106,7 +106,7 @@ class EventsScan:
                 np.array([start_ns], np.int64),
                 np.array([end_ns], np.int64),
                 (first, last),
-                else_ask="totals are kept",
+                error_hint="totals are kept",
             )
         self._archived: ArchivedEvents | None = None
         self.archived_offsets = first, min(last, split)
@@ -118,7 +118,7 @@ class EventsScan:
         rows = rows_between(source, max(first, split), last)
         self._cursor = RecordCursor(
             source,
-            rows_of_intervals(
+            records_in_intervals(
                 rows, np.array([start_ns], np.int64), np.array([max(start_ns, end_ns)], np.int64)
             ),
         )
@@ -173,8 +173,8 @@ class EventsScan:
         )  # fmt: skip
         if status == scan_fields.MALFORMED:
             body = int(records[self._state[ScanState.RECORD], Record.BODY])
-            raise damaged(self._source.partition, self._cursor.segment, body, "it is malformed")
-        self.done = self._add_hits(data, records, self._hits[: self._state[ScanState.HITS]])
+            raise damaged_record_error(self._source.partition, self._cursor.segment, body, "it is malformed")
+        self.done = self._add_matches(data, records, self._hits[: self._state[ScanState.HITS]])
         if status == scan_fields.DONE:
             self._run = None
         return self.done
@@ -203,17 +203,17 @@ class EventsScan:
         self.events.append(event)
         return True
 
-    def _add_hits(self, data: ByteArray, records: IntArray, hits: IntArray) -> bool:
+    def _add_matches(self, data: ByteArray, records: IntArray, hits: IntArray) -> bool:
         """Decode matches into the page. Return True if the page is full, or the end offset is reached."""
         described = self._described[: len(hits)]
         core.describe_events(data, len(data), records, hits, len(hits), described)
         # A record may extend past the end offset.
         is_below = described[:, EventParts.OFFSET] < self._end_offset
-        is_wanted = is_below & have_id(self._event_ids, data, described)
-        is_full = self._add_described(data, described if is_wanted.all() else described[is_wanted])
+        is_wanted = is_below & match_event_ids(self._event_ids, data, described)
+        is_full = self._add_event_parts(data, described if is_wanted.all() else described[is_wanted])
         return is_full or not is_below.all()
 
-    def _add_described(self, data: ByteArray, described: IntArray) -> bool:
+    def _add_event_parts(self, data: ByteArray, described: IntArray) -> bool:
         """Add events to the page. Return True if one of them doesn't fit, and starts the next page."""
         for fields in described.tolist():
             size = (
@@ -226,11 +226,13 @@ class EventsScan:
                 self.next_offset = fields[EventParts.OFFSET]
                 return True
             self._bytes_left -= size
-            self.events.append(event_at(data, fields, self._source.partition))
+            self.events.append(decode_event(data, fields, self._source.partition))
         return False
 
 
-def have_id(event_ids: Sequence[bytes], data: ByteArray, described: IntArray) -> npt.NDArray[np.bool_]:
+def match_event_ids(
+    event_ids: Sequence[bytes], data: ByteArray, described: IntArray
+) -> npt.NDArray[np.bool_]:
     """Return for each event whether its id is in `event_ids`. If `event_ids` is empty, all events match."""
     found = np.full(len(described), not event_ids)
     for event_id in event_ids:
@@ -240,7 +242,7 @@ def have_id(event_ids: Sequence[bytes], data: ByteArray, described: IntArray) ->
     return found
 
 
-def event_at(data: ByteArray, fields: list[int], partition: int) -> EventRecord:
+def decode_event(data: ByteArray, fields: list[int], partition: int) -> EventRecord:
     """Decode an event from its `EventParts` row, which points into `data`."""
     (
         offset,
@@ -262,7 +264,7 @@ def event_at(data: ByteArray, fields: list[int], partition: int) -> EventRecord:
     return EventRecord(
         account_id=account & (2**64 - 1),
         metric_code=sys.intern(data[code_start:code_end].tobytes().decode("ascii", "replace")),
-        value=text_value(data[text_start:text_end].tobytes()) if text_start < text_end else value,
+        value=decode_text_value(data[text_start:text_end].tobytes()) if text_start < text_end else value,
         event_time_ns=time,
         append_time_ns=append_ns,
         operation=operation,
@@ -274,7 +276,7 @@ def event_at(data: ByteArray, fields: list[int], partition: int) -> EventRecord:
     )
 
 
-def text_value(encoded: bytes) -> int | str:
+def decode_text_value(encoded: bytes) -> int | str:
     """Decode a tagged text value: a string, or an integer of at least 2^63."""
     if encoded[0] == _TAG_U64 and len(encoded) == 1 + _U64.size:
         return int(_U64.unpack_from(encoded, 1)[0])

@@ -20,18 +20,18 @@ from tallymark_protocol.messages import EventRecord, StoreEvents
 from tallymark_protocol.model import OperationType
 from tallymark_protocol.values.identifiers import decode_event_id
 from tallymark_store.queries.scan import scan_fields
-from tallymark_store.queries.scan.event_pages import event_at, have_id
+from tallymark_store.queries.scan.event_pages import decode_event, match_event_ids
 from tallymark_store.queries.scan.raw_totals import METRIC_INDEXES, RUN_EVENTS
 from tallymark_store.queries.scan.record_source import (
     ByteArray,
     IntArray,
     RecordCursor,
     RecordSource,
-    damaged,
+    damaged_record_error,
     rows_between,
 )
 
-_WINDOW: Final = 2_048  # the number of offsets read in one step
+_STEP_OFFSETS: Final = 2_048  # the number of offsets read in one step
 _HIDDEN_MAX: Final = 20_000  # the scan gives up after decoding this many events that aren't listed
 
 
@@ -70,17 +70,17 @@ class LatestScan:
         if self.done:
             return True
         lowest = max(self._first, self._source.log_start)
-        first, count = max(self._end - _WINDOW, lowest), self._request.limit - len(self.events)
+        first, count = max(self._end - _STEP_OFFSETS, lowest), self._request.limit - len(self.events)
         cursor = RecordCursor(self._source, rows_between(self._source, first, self._end))
         found: list[EventRecord] = []
         while (run := cursor.next_run(RUN_EVENTS)) is not None:
-            found = self._newest_of(*run, first, count, cursor.segment) + found
+            found = self._newest_events(*run, first, count, cursor.segment) + found
         self.events += found[:count]
         self._end = first
         self.done = first <= lowest or len(found) >= count or self._hidden > _HIDDEN_MAX
         return self.done
 
-    def _newest_of(
+    def _newest_events(
         self, data: ByteArray, records: IntArray, first: int, count: int, segment: int
     ) -> list[EventRecord]:
         """Return up to `count` of the records' newest unread events, at offsets from `first` on."""
@@ -94,7 +94,7 @@ class LatestScan:
             with_refused=1,
             only_refused=int(self._request.only_refused),
         )
-        hits, state = np.zeros((_WINDOW, 2), np.int64), np.zeros(ScanState.WORDS, np.int64)
+        hits, state = np.zeros((_STEP_OFFSETS, 2), np.int64), np.zeros(ScanState.WORDS, np.int64)
         status = core.select_events(
             data,
             len(data),
@@ -109,7 +109,7 @@ class LatestScan:
             state,
         )
         if status == scan_fields.MALFORMED:
-            raise damaged(
+            raise damaged_record_error(
                 self._source.partition,
                 segment,
                 int(records[state[ScanState.RECORD], Record.BODY]),
@@ -117,10 +117,12 @@ class LatestScan:
             )
         described = np.zeros((int(state[ScanState.HITS]), EventParts.WORDS), np.int64)
         core.describe_events(data, len(data), records, hits, len(described), described)
-        described = described[have_id(self._request.event_ids, data, described)]
+        described = described[match_event_ids(self._request.event_ids, data, described)]
         found = []
         for row in described[described[:, EventParts.OFFSET] < self._end][::-1]:
-            event = self._shown(event_at(data, _readable(data, row.tolist()), self._source.partition))
+            event = self._shown(
+                decode_event(data, _clear_malformed_fields(data, row.tolist()), self._source.partition)
+            )
             if event is None:
                 self._hidden += 1
                 continue
@@ -130,7 +132,7 @@ class LatestScan:
         return found
 
 
-def _readable(data: ByteArray, fields: list[int]) -> list[int]:
+def _clear_malformed_fields(data: ByteArray, fields: list[int]) -> list[int]:
     """Return an event's `EventParts` with malformed fields cleared. Only unaccepted events have any."""
     if fields[EventParts.VERDICT] == Reason.ACCEPTED:
         return fields

@@ -40,18 +40,18 @@ from tallymark_store.queries.scan.archived_rows import (
     Archived,
     ArchivedRows,
     Columns,
-    FileAwayError,
+    FileNotLocalError,
     Wanted,
-    check_covered,
+    archive_if_contiguous,
     check_not_dropped,
-    usable,
+    check_offsets_available,
 )
-from tallymark_store.queries.scan.bucket_plan import Interval, are_timed_in, columns_of
+from tallymark_store.queries.scan.bucket_plan import Interval, overlap_intervals, to_columns
 from tallymark_store.queries.scan.record_source import (
     RecordCursor,
     RecordRows,
     RecordSource,
-    damaged,
+    damaged_record_error,
     rows_between,
 )
 from tallymark_store.queries.scan.scanned_metric import DimensionTables, ScanMetric, doubled, table_size
@@ -69,12 +69,12 @@ _NO_SPANS: Final = np.zeros((0, ScanSpan.WORDS), np.int64)
 METRIC_INDEXES: Final = 65_536  # the number of values that a payload's 16-bit metric column can have
 
 
-def rows_of_intervals(rows: RecordRows, starts: IntArray, ends: IntArray) -> RecordRows:
+def records_in_intervals(rows: RecordRows, starts: IntArray, ends: IntArray) -> RecordRows:
     """Return the log index entries whose event times overlap a sorted, disjoint interval [start, end)."""
-    return rows.take(are_timed_in(rows.min_time_ns, rows.max_time_ns, starts, ends))
+    return rows.take(overlap_intervals(rows.min_time_ns, rows.max_time_ns, starts, ends))
 
 
-_ELSE_ASK: Final = {
+_DROPPED_HINTS: Final = {
     True: "totals of whole billing periods are kept, and ranges that begin later can be queried",
     False: (
         "totals of whole days in the metric's time zone and of whole billing periods are kept, and ranges "
@@ -128,27 +128,27 @@ class TotalsScan:
             spans: `layouts.ScanSpan` rows, for a scan over all accounts. If given, only events in these spans
                 count, and `intervals` have to cover them.
         """
-        self._starts, self._ends, self._buckets = columns_of(intervals, 3)
+        self._starts, self._ends, self._buckets = to_columns(intervals, 3)
         assert (self._ends[:-1] <= self._starts[1:]).all(), "intervals are sorted and disjoint"
         self._source = source
         self._skipped = skipped
         self._spans = spans
         self._applied = applied
-        archived = usable(archived, source.log_start)
+        archived = archive_if_contiguous(archived, source.log_start)
         last = min(metric.end_offset, applied)
         if intervals:
-            check_covered(source, archived, metric.first_offset, metric.end_offset)
+            check_offsets_available(source, archived, metric.first_offset, metric.end_offset)
             check_not_dropped(
                 archived,
                 [metric.uid],
                 self._starts,
                 self._ends,
                 (metric.first_offset, last),
-                else_ask=_ELSE_ASK[metric.aggregation.counts_distinct],
+                error_hint=_DROPPED_HINTS[metric.aggregation.counts_distinct],
             )
         if rows is None:
             rows = rows_between(source, *offsets_in_log(metric, archived, applied))
-        rows = rows_of_intervals(rows, self._starts, self._ends)
+        rows = records_in_intervals(rows, self._starts, self._ends)
         self._cursor = RecordCursor(source, rows)
         self._uniques_max = max(uniques_max, 16)
         self._rows_max = rows_max or (ROWS_MAX if account is None else limits.QUERY_ROWS_MAX)
@@ -156,8 +156,8 @@ class TotalsScan:
         if erased.end:
             is_free = any(metric.dimensions[index].any_value for index in (*dict(filters), *group_by))
             if is_free and len(rows.base_offset):
-                erased_events.check_log(erased, account, int(rows.base_offset[0]))
-            self._check_erased = lambda found: erased_events.check_rows(
+                erased_events.check_log_not_erased(erased, account, int(rows.base_offset[0]))
+            self._check_erased = lambda found: erased_events.check_rows_not_erased(
                 erased,
                 found,
                 uid=metric.uid,
@@ -169,10 +169,10 @@ class TotalsScan:
         self._code = np.frombuffer(metric.code.encode(), np.uint8)
         self._tables = DimensionTables(metric, filters, group_by)
         request = np.zeros(ScanRequest.WORDS, np.int64)
-        request[ScanRequest.ACCOUNT] = bits_of(account or 0)
+        request[ScanRequest.ACCOUNT] = as_signed_int64(account or 0)
         request[ScanRequest.ALL_ACCOUNTS] = int(account is None)
         request[ScanRequest.KEEP_ACCOUNTS] = int(account is None and keeps_accounts)
-        request[ScanRequest.AGGREGATION] = _scanned(metric.aggregation)
+        request[ScanRequest.AGGREGATION] = _scan_mode(metric.aggregation)
         request[ScanRequest.UID] = metric.uid
         request[ScanRequest.PASSES] = 1
         request[ScanRequest.ORDERED_FROM] = rules.ordered_from
@@ -237,7 +237,7 @@ class TotalsScan:
         The log must still have these records.
         """
         assert self.done, "a scan reads one range of offsets at a time"
-        rows = rows_of_intervals(
+        rows = records_in_intervals(
             rows_between(self._source, self._applied, end_offset), self._starts, self._ends
         )
         self._cursor, self._archived, self._applied = RecordCursor(self._source, rows), None, end_offset
@@ -270,11 +270,13 @@ class TotalsScan:
             self._run = run
             self._state[ScanState.RECORD] = self._state[ScanState.EVENT] = 0
         data, records = self._run
-        while (status := self._scan(data, records)) != scan_fields.DONE:
+        while (status := self._scan_records(data, records)) != scan_fields.DONE:
             if status == scan_fields.MALFORMED:
                 body = int(records[self._state[ScanState.RECORD], Record.BODY])
-                raise damaged(self._source.partition, self._cursor.segment, body, "it is malformed")
-            if not self._grow(status):
+                raise damaged_record_error(
+                    self._source.partition, self._cursor.segment, body, "it is malformed"
+                )
+            if not self._grow_full_table(status):
                 return False
         self._run = None
         if self._cursor.is_done:
@@ -297,7 +299,7 @@ class TotalsScan:
         while spent < max(events_max, 1):
             try:
                 self._has_read_archive = not archived.advance()
-            except FileAwayError:
+            except FileNotLocalError:
                 if spent:
                     return  # only a step that has made no progress asks for a remote file
                 raise
@@ -313,30 +315,30 @@ class TotalsScan:
     def _add_columns(self, columns: Columns) -> None:
         if self._check_erased is not None:
             self._check_erased(columns)
-        memo = self._memo_of(columns)
+        memo = self._new_group_cache(columns)
         self._state[ScanState.EVENT] = 0
         while (status := self._scan_columns(columns, memo)) != scan_fields.DONE:
-            if not self._grow(status):
+            if not self._grow_full_table(status):
                 return
 
-    def _memo_of(self, columns: Columns) -> IntArray:
+    def _new_group_cache(self, columns: Columns) -> IntArray:
         sets = len(columns.set_bounds) if len(self._tables.dims) else 0
         return np.full(sets * (len(self._sinces) + 1), scan_fields.UNRESOLVED, np.int64)
 
     def _scan_columns(self, columns: Columns, memo: IntArray) -> int:
-        return self._with_tables(
+        return self._call_core(
             lambda scan: core.scan_archived(scan, columns.native(self._sinces), self._first, self._last, memo)
         )
 
-    def _scan(self, data: npt.NDArray[np.uint8], records: IntArray) -> int:
+    def _scan_records(self, data: npt.NDArray[np.uint8], records: IntArray) -> int:
         code = self._code
-        return self._with_tables(
+        return self._call_core(
             lambda scan: core.scan_totals(
                 scan, data, len(data), records, len(records), code, len(code), self._match, self._memo
             )
         )
 
-    def _with_tables(self, call: Callable[[Structure], int]) -> int:
+    def _call_core(self, call: Callable[[Structure], int]) -> int:
         """Call the core with the scan's tables, and copy back their used lengths.
 
         Return the scan's status.
@@ -346,14 +348,14 @@ class TotalsScan:
         state[ScanState.VALUES] = tables.values_used
         state[ScanState.POOL] = tables.pool_used
         if self._native_scan is None:
-            self._native_scan = self._native()
+            self._native_scan = self._native_struct()
         status = call(self._native_scan)
         tables.groups_used = int(state[ScanState.GROUPS])
         tables.values_used = int(state[ScanState.VALUES])
         tables.pool_used = int(state[ScanState.POOL])
         return status
 
-    def _native(self) -> Structure:
+    def _native_struct(self) -> Structure:
         tables = self._tables
         return core.structures["scan"](
             request=self._request,
@@ -388,7 +390,7 @@ class TotalsScan:
             state=self._state,
         )
 
-    def _grow(self, status: int) -> bool:
+    def _grow_full_table(self, status: int) -> bool:
         """Grow the table that the core found full. Return False if the scan restarted instead."""
         self._native_scan = None
         if status == scan_fields.NEED_ROWS:
@@ -404,7 +406,7 @@ class TotalsScan:
         else:
             assert status == scan_fields.NEED_UNIQUES, "a status of scan_totals"
             if len(self._uniques) >= self._uniques_max:
-                self._more_passes()
+                self._restart_with_more_passes()
                 return False
             grown = np.zeros((2 * len(self._uniques), ScanUnique.WORDS), np.int64)
             core.rehash_scan_uniques(self._uniques, len(self._uniques), grown, len(grown))
@@ -432,7 +434,7 @@ class TotalsScan:
         at = 0
         while True:
             at = core.add_days_to_rows(
-                self._native(), state.native, ranges, signs, len(signs), groups, at, incomplete_days
+                self._native_struct(), state.native, ranges, signs, len(signs), groups, at, incomplete_days
             )
             if at == int(state.counters[Counters.CELLS]):
                 return
@@ -450,7 +452,7 @@ class TotalsScan:
         at = 0
         while True:
             at = core.add_periods_to_rows(
-                self._native(), state.native, signs, len(signs), starts, buckets, len(starts), at
+                self._native_struct(), state.native, signs, len(signs), starts, buckets, len(starts), at
             )
             if at == int(state.counters[Counters.CELLS]):
                 return
@@ -476,7 +478,7 @@ class TotalsScan:
             self._state[ScanState.UNIQUES] = 0
             self._rewind()
 
-    def _more_passes(self) -> None:
+    def _restart_with_more_passes(self) -> None:
         request = self._request
         passes = int(request[ScanRequest.PASSES]) * 2
         if passes > _PASSES_MAX:
@@ -504,7 +506,7 @@ def offsets_in_log(metric: ScanMetric, archived: Archived | None, applied: int) 
     return first, min(metric.end_offset, applied)
 
 
-def _scanned(aggregation: Aggregation) -> int:
+def _scan_mode(aggregation: Aggregation) -> int:
     """Return the core's SCAN_ value for the statistics that an aggregation needs."""
     if aggregation.counts_distinct:
         return scan_fields.SCAN_UNIQUES
@@ -522,6 +524,6 @@ def too_many_rows(rows_max: int) -> InvalidRequestError:
     )
 
 
-def bits_of(account: int) -> int:
+def as_signed_int64(account: int) -> int:
     """Reinterpret an unsigned 64-bit number as a signed one."""
     return account - 2**64 if account >= 2**63 else account

@@ -80,7 +80,10 @@ class RecordSource(Protocol):
         ...
 
     def pin(self, rows: RecordRows) -> Pinned:
-        """Keep the records that `rows` returned readable. Call it in the same event loop iteration as `rows`."""
+        """Keep the records that `rows` returned readable.
+
+        Call it in the same event loop iteration as `rows`.
+        """
         ...
 
     def segment(self, number: int) -> ByteArray:
@@ -134,9 +137,9 @@ class RecordCursor:
         if self.is_done:
             return False
         number = self._segments[self._next]
-        return not self._is_loaded(self._next, bisect.bisect_right(self._segments, number, self._next))
+        return not self._is_in_page_cache(self._next, bisect.bisect_right(self._segments, number, self._next))
 
-    def _is_loaded(self, first: int, last: int) -> bool:
+    def _is_in_page_cache(self, first: int, last: int) -> bool:
         """Return whether records of one segment, and all bytes between them, are in the page cache."""
         end = self._bodies[last - 1] + self._lengths[last - 1]
         return is_loaded(self._views[self._segments[first]][self._bodies[first] : end])
@@ -163,7 +166,7 @@ class RecordCursor:
         )
         last = max(last, first + 1)
         data = self._views[number]
-        if not self._is_loaded(first, last):
+        if not self._is_in_page_cache(first, last):
             # Load the pages first: computing the checksums holds the GIL, and must not wait for the disk.
             pages, bodies = Pages(), np.array(self._bodies[first:last])
             pages.add(data, bodies - RECORD_HEADER_BYTES, bodies + self._lengths[first:last])
@@ -234,7 +237,7 @@ class WalSource:
         try:
             return self._wal.open_segment_map(number)
         except FileMissingError as error:
-            raise damaged(self.partition, number, 0, "its file is missing") from error
+            raise damaged_record_error(self.partition, number, 0, "its file is missing") from error
 
     def check(self, number: int, data: ByteArray, bodies: list[int], lengths: list[int]) -> None:
         """Verify the checksum of each record body. Raises DamagedError."""
@@ -247,7 +250,7 @@ class WalSource:
         for body, length in zip(bodies, lengths, strict=True):
             end = body + length
             if end > size or extend(salt, data[body:end]) != read_crc(view, body - _CRC_BEFORE_BODY)[0]:
-                raise damaged(self.partition, number, body)
+                raise damaged_record_error(self.partition, number, body)
 
 
 _LOG_ID = slice(24, 40)  # position of the log id in a segment's header; see `wal.format`
@@ -303,7 +306,7 @@ class MemorySource:
         """Verify the checksum of each record body. Raises DamagedError."""
         for body, length in zip(bodies, lengths, strict=True):
             if google_crc32c.value(data[body : body + length]) != self._crcs[number, body]:
-                raise damaged(self.partition, number, body)
+                raise damaged_record_error(self.partition, number, body)
 
     def drop(self, offset: int) -> None:
         """Forget the records that end at or below an offset."""
@@ -322,7 +325,7 @@ class MemorySource:
             yield base, bytes(self._segments[number][position : position + length])
 
 
-def damaged(
+def damaged_record_error(
     partition: int, segment: int, position: int, why: str = "its checksum doesn't match"
 ) -> DamagedError:
     """Return the error for a damaged record."""

@@ -19,7 +19,7 @@ from tallymark_store.queries.scan.record_source import (
     IntArray,
     RecordCursor,
     RecordSource,
-    damaged,
+    damaged_record_error,
     rows_between,
 )
 
@@ -59,10 +59,10 @@ class RefusedScan:
         if run is None:
             self.done = True
             return True
-        self._count(*run)
+        self._count_verdicts(*run)
         return False
 
-    def _count(self, data: ByteArray, records: IntArray) -> None:
+    def _count_verdicts(self, data: ByteArray, records: IntArray) -> None:
         bad = core.count_unaccepted_events(
             data,
             len(data),
@@ -76,4 +76,4 @@ class RefusedScan:
         )
         if bad >= 0:
             body = int(records[bad, Record.BODY])
-            raise damaged(self._source.partition, self._cursor.segment, body, "it is malformed")
+            raise damaged_record_error(self._source.partition, self._cursor.segment, body, "it is malformed")

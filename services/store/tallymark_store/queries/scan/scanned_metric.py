@@ -154,7 +154,9 @@ class DimensionTables:
         """
         # This blocks the event loop, and there may be tens of thousands of groups, so each array is written
         # only once.
-        columns = [self._codes(index, values) for index, values in enumerate(zip(*groups, strict=True))]
+        columns = [
+            self._encode_values(index, values) for index, values in enumerate(zip(*groups, strict=True))
+        ]
         numbers = []
         new: list[tuple[int, ...]] = []
         for codes in zip(*columns, strict=True) if columns else [()] * len(groups):
@@ -172,7 +174,7 @@ class DimensionTables:
         self._index_groups()
         return numbers
 
-    def _codes(self, index: int, values: Sequence[tuple[int, str]]) -> list[int]:
+    def _encode_values(self, index: int, values: Sequence[tuple[int, str]]) -> list[int]:
         """Return the codes of values of the `index`-th group-by dimension, adding new values."""
         d = self.dims[:, layouts.ScanDimension.GROUP].tolist().index(index)
         codes = []
@@ -222,9 +224,9 @@ class DimensionTables:
         """Return the dimension values of a group number."""
         if not self.width:
             return ()
-        return tuple(self._value(code) for code in self.groups[number].tolist())
+        return tuple(self._decode_value(code) for code in self.groups[number].tolist())
 
-    def _value(self, code: int) -> tuple[int, str]:
+    def _decode_value(self, code: int) -> tuple[int, str]:
         if code == scan_fields.CODE_MISSING:
             return 1, ""
         if code == scan_fields.CODE_OTHER:

@@ -40,7 +40,7 @@ class Values(NamedTuple):
     choices: IntArray
 
 
-class _Choice:
+class _DimensionMatcher:
     """A dimension, and those of its values that the caller distinguishes."""
 
     def __init__(self, key: str, values: Sequence[str]) -> None:
@@ -52,7 +52,7 @@ class _Choice:
         self._bounds = np.column_stack([ends[:-1], ends[1:]])
         self._positions = np.array([0, *(index + 1 for index in order)], np.int64)
 
-    def of(self, data: ByteArray, sets: IntArray) -> IntArray:
+    def value_indexes(self, data: ByteArray, sets: IntArray) -> IntArray:
         """Return the row of `Values.choices` for some property sets, given their byte ranges in `data`."""
         found = np.empty(len(sets), np.int64)
         core.match_property_values(
@@ -62,7 +62,7 @@ class _Choice:
         return self._positions[found]
 
 
-class _LoggedEvents(EventsScan):
+class _LogCallbackScan(EventsScan):
     """Passes the `EventParts` of the log's events to a callback. The caller reads the archive itself."""
 
     def __init__(
@@ -71,7 +71,7 @@ class _LoggedEvents(EventsScan):
         super().__init__(source, **named, hits=_HITS, reads_archive=False)
         self._take = take
 
-    def _add_described(self, data: ByteArray, described: IntArray) -> bool:
+    def _add_event_parts(self, data: ByteArray, described: IntArray) -> bool:
         self._take(data, described)
         return False
 
@@ -96,11 +96,11 @@ class ValuesScan:
         choices: Mapping[str, Sequence[str]],
     ) -> None:
         self._account, self._uid, self._times, self._limit = account, metric.uid, times, limit
-        self._choices = [_Choice(key, values) for key, values in choices.items()]
+        self._choices = [_DimensionMatcher(key, values) for key, values in choices.items()]
         self._pieces: list[Values] = []
         self._count = 0  # number of events in the pieces
-        self._log = _LoggedEvents(
-            self._add_logged,
+        self._log = _LogCallbackScan(
+            self._add_log_events,
             source,
             account=account,
             metric=metric,
@@ -144,7 +144,7 @@ class ValuesScan:
         elif not self._rows.advance():
             self._rows = None
         elif self._rows.columns is not None:
-            self._add_archived(self._rows.columns)
+            self._add_archived_events(self._rows.columns)
         return self.done
 
     def values(self) -> Values:
@@ -156,20 +156,21 @@ class ValuesScan:
         columns = zip([*nothing[0], nothing[1]], *pieces, strict=True)
         return Values._make(np.concatenate(column, axis=-1) for column in columns)
 
-    def _add(self, columns: Sequence[IntArray], choices: Sequence[IntArray]) -> None:
+    def _add_columns(self, columns: Sequence[IntArray], choices: Sequence[IntArray]) -> None:
         count = len(columns[0])
         self._pieces.append(
             Values._make([*columns, np.array(choices, np.int64).reshape(len(choices), count)])
         )
         self._count += count
 
-    def _add_logged(self, data: ByteArray, described: IntArray) -> None:
+    def _add_log_events(self, data: ByteArray, described: IntArray) -> None:
         sets = described[:, EventParts.PROPERTIES_START : EventParts.PROPERTIES_END + 1]
-        self._add(
-            [described[:, field].copy() for field in _FIELDS], [one.of(data, sets) for one in self._choices]
+        self._add_columns(
+            [described[:, field].copy() for field in _FIELDS],
+            [one.value_indexes(data, sets) for one in self._choices],
         )
 
-    def _add_archived(self, rows: Columns) -> None:
+    def _add_archived_events(self, rows: Columns) -> None:
         first, last = self._log.archived_offsets
         is_wanted = (rows.offset >= first) & (rows.offset < last) & (rows.uid.view(np.uint64) == self._uid)
         is_wanted &= (rows.time_ns >= self._times[0]) & (rows.time_ns < self._times[1])
@@ -180,7 +181,7 @@ class ValuesScan:
         def column(numbers: IntArray) -> IntArray:
             return np.broadcast_to(numbers, rows.rows)[chosen]
 
-        self._add(
+        self._add_columns(
             [column(one) for one in (rows.offset, rows.append_ns, rows.account, rows.number, rows.time_ns)],
-            [column(one.of(rows.sets, rows.set_bounds)[rows.set_of]) for one in self._choices],
+            [column(one.value_indexes(rows.sets, rows.set_bounds)[rows.set_of]) for one in self._choices],
         )
