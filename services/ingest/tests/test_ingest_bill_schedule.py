@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import datetime as dt
 from types import SimpleNamespace
+from unittest import mock
 
+from tallymark import internal
 from tallymark_ingest.billing.bill_schedule import BillSchedule
 from tallymark_protocol.periods.bill_periods import month_name
 from tallymark_runtime.coordinator.local import MemoryCoordinator
@@ -15,14 +17,15 @@ async def closed_on(day: str, coordinator: MemoryCoordinator) -> list[str]:
     """Return the months that a gateway closes if it starts on a day."""
     months = []
 
-    async def run(request, _timeout_s) -> None:
+    async def run(_operations, request, _timeout_s) -> None:
         months.append(month_name(request.month))
 
     async def connected():
-        return SimpleNamespace(operations=SimpleNamespace(_run=run))
+        return SimpleNamespace(operations=None)
 
     clock = ManualClock(int(dt.datetime.fromisoformat(f"{day}T12:00Z").timestamp()) * 10**9)
-    await BillSchedule(clock, coordinator, connected, 3).close_due_bills()
+    with mock.patch.object(internal, "run_operation", run):
+        await BillSchedule(clock, coordinator, connected, 3).close_due_bills()
     return months
 
 

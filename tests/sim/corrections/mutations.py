@@ -58,7 +58,7 @@ def _leave_sets_as_they_are() -> list[Patch]:
 
 
 def _change_sealed_totals() -> list[Patch]:
-    return [(AffectedMetrics, "is_sealed", lambda _self, _slot, _time_ns: False)]
+    return [(AffectedMetrics, "is_sealed", lambda _self, _slot, _account, _time_ns: False)]
 
 
 def _forget_corrections_at_a_checkpoint() -> list[Patch]:

@@ -8,7 +8,7 @@ from ..profile import ROOT
 
 UNDER_LEASES = {b"joining", b"leaders/", b"nodes/", b"webhook_instances/", b"webhook_owners/"}
 NO_KINDS = {b"operation", b"resume", b"tallymark/", b"webhook"}  # parts of keys, and a mark of connections
-_CONSTANT = re.compile(rb'^_?[A-Z_]+(?:: Final)? = b"([a-z_/]+)"', re.MULTILINE)
+_CONSTANT = re.compile(rb'^ *_?[A-Z_]+(?:: Final)? = b"([a-z_/]+)"', re.MULTILINE)
 
 
 def test_each_key_in_the_sources_has_a_kind() -> None:

@@ -40,7 +40,7 @@ from tallymark_store.queries.time_weighted_totals import stats_of_total
 
 Bounds = tuple[int, int]
 Key = tuple[int, Bounds]  # an account and a billing period
-_PERIODS_PER_READ: Final = 500  # when one account has many
+_PERIODS_PER_READ: Final = 500  # for an account with many periods
 
 
 async def amounts_before_and_after(
