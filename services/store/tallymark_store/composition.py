@@ -74,7 +74,7 @@ _REMOTE_THREADS: Final = 4  # upload archive files to remote storage, and downlo
 
 
 class StoreParts(NamedTuple):
-    """The parts of a store."""
+    """The components of a store."""
 
     store: Store
     news: CoordinatorListener
@@ -82,7 +82,7 @@ class StoreParts(NamedTuple):
     lease: LeaseKeeper
     leased_keys: LeasedKeys
     archiving: Archiving
-    remote_threads: DedicatedThreads | None  # None: there is no remote storage, or a port has the threads
+    remote_threads: DedicatedThreads | None  # None without remote storage, or with `dedicated_offload`
     manifests: Manifests
     copies: HostedReplicas
     placement: Placement
@@ -94,7 +94,7 @@ class StoreParts(NamedTuple):
     purger: Purger
     verifier: FileVerifier
     calls: Calls
-    read_threads: DedicatedThreads | None  # build long responses; None: a port has the threads
+    read_threads: DedicatedThreads | None  # build long responses; None with `Ports.dedicated_offload`
     threshold_watch: ThresholdWatch
     recounts: LedgerRecounts
     levels: ShiftedLevels
@@ -106,14 +106,14 @@ class StoreParts(NamedTuple):
 
 
 class Erasures(NamedTuple):
-    """The erasures that the coordinator has."""
+    """The account erasures that are registered at the coordinator."""
 
     catalog: ErasureCatalog
     requested: dict[int, list[int]]  # the erased accounts by partition, in order of arrival
 
 
 class _Base(NamedTuple):
-    """The arguments of `compose`, and the parts that most other parts need."""
+    """The arguments of `compose`, and the components that most other components need."""
 
     config: StoreConfig
     ports: Ports
@@ -136,7 +136,7 @@ def compose(
     on_erasure: Callable[[], None],
     spawn: _Spawn,
 ) -> StoreParts:
-    """Create the parts of a store, without starting any of them.
+    """Create the components of a store, without starting any of them.
 
     Args:
         config: settings.
@@ -211,7 +211,7 @@ def _make_store(
     snapshots: Callable[[], Snapshots],
     failed: asyncio.Event,
 ) -> StoreFiles:
-    """Make the store itself. It gets `snapshots` as a function, because the two need each other."""
+    """Create the `Store`. `snapshots` is a function, because `Store` and `Snapshots` need each other."""
     recovered, partition_count = opened.recovered, opened.cluster.partition_count
     checkpoints, pins = opened.disk.at("checkpoints"), Pins()
     manifests = Manifests(checkpoints, recovered.partitions, recovered.manifests, pins, ports.offload)
@@ -241,7 +241,7 @@ def _must_archive(opened: OpenedData, *, has_erasure: bool) -> bool:
 def _make_coordination(
     base: _Base, requests: KeyRequests, address: str
 ) -> tuple[CoordinatorListener, Coordination, LeaseKeeper, LeasedKeys]:
-    """Make the parts that follow the coordinator, and that hold this store's lease and keys there."""
+    """Create the components that watch the coordinator, and hold this store's lease and keys there."""
     config, ports = base.config, base.ports
     news = CoordinatorListener(base.files.store, requests, node_id=config.node_id)
     coordination = Coordination(
@@ -300,7 +300,7 @@ def _make_snapshots(base: _Base, pin_sets: PinSets, on_erasure: Callable[[], Non
 def _make_checkpointing(
     base: _Base, pin_sets: PinSets, spawn: _Spawn
 ) -> tuple[Checkpointer, Spilling, CapacityWatch]:
-    """Make the parts that write state to files, and the watch that divides memory among them."""
+    """Create the components that write state to files, and the `CapacityWatch` that sets their budgets."""
     config, ports, opened, files = base.config, base.ports, base.opened, base.files
     id_budget = IdBudget(memory_budget.ids_of(config.memory_bytes))
     checkpointer = Checkpointer(
@@ -371,7 +371,7 @@ def _make_calls(
     capacity: CapacityWatch,
     purger: Purger,
 ) -> tuple[Calls, DedicatedThreads | None, ThresholdWatch, LedgerRecounts, ShiftedLevels]:
-    """Make the handlers of calls, and the background work that reads partitions as they do."""
+    """Create the call handlers, and the background tasks that also read the partitions."""
     config, ports, definitions, store = base.config, base.ports, base.definitions, base.files.store
     partition_count = base.partition_count
     names_max = -(-config.account_names_max // partition_count)
@@ -406,7 +406,7 @@ def _make_calls(
 
 
 def _divide_memory(spilling: Spilling, id_budget: IdBudget, archiving: Archiving, size_bytes: int) -> None:
-    """Give each kind of spillable state its portion of some memory."""
+    """Divide `size_bytes` of memory among the kinds of spillable state."""
     spilling.use_budgets(memory_budget.cells_of(size_bytes) or 0, memory_budget.alerts_of(size_bytes) or 0)
     id_budget.limit_bytes = memory_budget.ids_of(size_bytes)
     if archiving.archiver is not None:

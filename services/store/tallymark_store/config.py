@@ -23,7 +23,7 @@ class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     dedup_window_ns: int = limits.DEDUP_WINDOW_NS
     is_dedup_window_set: bool = True
     replication_factor: int = 1
-    zone: str = ""  # a partition's replicas are spread over zones, because a whole zone may fail
+    zone: str = ""  # the availability zone; a partition's replicas are spread over zones
     listen: str = "127.0.0.1:0"
     advertise: str = ""  # the address by which others reach this store; empty: the address that it listens on
     wal: WalConfig = WalConfig()

@@ -1,4 +1,4 @@
-"""Finds the cgroup files that may limit this process's memory, in its own group and all ancestors.
+"""Finds the files that may limit this process's memory, in its own cgroup and all ancestors.
 
 A service manager or container engine gives each service its own group, somewhere below the root of a
 hierarchy. A limit on any ancestor applies to the process. A machine may use both cgroup versions: version 2
@@ -17,13 +17,13 @@ _V1_FILES = ("memory.limit_in_bytes",)
 
 
 def memory_limit_files(groups: str, mountinfo: str) -> list[str]:
-    """Return the files that may limit a process's memory, from its own group up to the root that it sees.
+    """Return the files that may limit a process's memory, from its cgroup up to the visible root.
 
     Args:
         groups: the content of `/proc/self/cgroup`.
         mountinfo: the content of `/proc/self/mountinfo`.
     """
-    paths: dict[str, str] = {}  # the process's group in each cgroup version
+    paths: dict[str, str] = {}  # the path of the process's cgroup, by cgroup version
     for line in groups.splitlines():
         _, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
@@ -51,7 +51,7 @@ def memory_limit_files(groups: str, mountinfo: str) -> list[str]:
 
 
 def _below(group: PurePosixPath, root: PurePosixPath) -> PurePosixPath:
-    """Return a group's path relative to a mount's root; an empty path if the group is outside the mount."""
+    """Return a cgroup's path relative to a mount's root; an empty path if it is outside the mount."""
     if ".." in group.parts or not group.is_relative_to(root):
         return PurePosixPath()
     return group.relative_to(root)

@@ -47,8 +47,8 @@ class CoordinatorListener:
         if holder == self._node_id:
             call(partition, replica.tick)  # a key from before a restart is deleted at once
         if not holder and replica.is_only_and_damaged:
-            # A damaged sole replica doesn't run for leader. It gets the key anyway, because clients send
-            # their requests to the leader, and must receive the error.
+            # A damaged sole replica doesn't run for leader, so its leader key is created here: clients
+            # send their requests only to a leader, and they must receive the error.
             self._requests.create(partition)
 
     def _give_up(self, partition: int, epoch: int) -> None:
@@ -63,7 +63,7 @@ class CoordinatorListener:
     def on_created(self, partition: int, epoch: int, seen: int) -> None:
         """Handle the result of creating a leader key. `epoch` is 0 if no key was created.
 
-        `seen` is the result of `seen` when the key was requested.
+        `seen` is the highest epoch or metric uid that the log had when the key was requested.
         """
         replica = self._replica(partition)
         if replica is None:

@@ -1,4 +1,4 @@
-"""Thread pools that serve one purpose, and waiting for a thread despite a cancellation."""
+"""Dedicated thread pools, and a helper that waits for a thread even if the caller is cancelled."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class DedicatedThreads:
 
 
 async def wait_despite_cancel(running: Awaitable[T], on_cancel: Callable[[], None] = lambda: None) -> T:
-    """Wait for a thread's work. A cancellation takes effect only afterwards, as a thread can't be stopped."""
+    """Await work that runs in a thread. Threads can't be stopped, so a cancellation waits for the work."""
     task: asyncio.Future[T] = asyncio.ensure_future(running)
     try:
         return await shield(task)

@@ -34,7 +34,7 @@ async def catch_up(parts: StoreParts) -> int:
 
 
 def bill_end_after(parts: StoreParts, time_ns: int) -> int:
-    """Return the first end of any account's bill after an instant."""
+    """Return the earliest instant after `time_ns` at which some account's billing period ends."""
     ends = [month_of(time_ns, UTC).end_ns]
     for partition in parts.store.partitions.values():
         billings = partition.judged.ledger.billings

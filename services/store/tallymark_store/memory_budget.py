@@ -39,14 +39,14 @@ _SPILLABLE_MIN_DIVISOR = 8
 
 
 def memory_of(setting: int) -> int | None:
-    """Return the limit for a setting: half of the available memory for 0, and None for `UNBOUNDED`."""
+    """Return the memory limit for a setting: half of the available memory for 0; None for `UNBOUNDED`."""
     if setting < 0:
         return None
     return setting or available(own_memory_limit_files()) // 2
 
 
 def available(limits: Sequence[str]) -> int:
-    """Return the machine's memory, or the lowest limit that one of the files `limits` sets."""
+    """Return the machine's memory in bytes, or the lowest limit in the cgroup files `limits`."""
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     for name in limits:
         try:

@@ -76,7 +76,7 @@ class StoreNode:
         self._derived_metrics.use(self.sources.of_metrics())
 
     def _on_features(self) -> None:
-        if self.parts is not None:  # a new leader writes the earlier changes to its partitions
+        if self.parts is not None:  # earlier changes are written when a leadership begins
             self.parts.store.on_features()
 
     def _on_erasure(self, account: int, _: Erasure) -> None:
@@ -95,7 +95,7 @@ class StoreNode:
 
     @property
     def erasures(self) -> ErasureCatalog:
-        """The erasures that the coordinator has."""
+        """The account erasures that are registered at the coordinator."""
         return self._erasures.catalog
 
     # ------------------------------------------------------------ start and end

@@ -1,7 +1,7 @@
 """Detects a data directory that is older than what the store recorded at the coordinator.
 
-Each start of the store increments its life number, first on disk and then at the coordinator.
-`HostedReplicas.save_watermarks` also increments it periodically. A disk with a lower number than the
+Each start of the store increments its disk version, first on disk and then at the coordinator.
+`HostedReplicas.save_watermarks` also increments it periodically. A disk with a lower version than the
 coordinator's was therefore restored from a backup, or is an old disk that was attached again. It lacks
 records that its replicas acknowledged later, and other stores may rely on those records. Such replicas are
 discarded and rebuilt. A partition's only replica continues as it is, with a new history.
@@ -35,7 +35,7 @@ async def begin_disk_version(
     histories: Histories,
     report: Callable[[str], None],
 ) -> frozenset[int]:
-    """Increment this store's life number. Return the partitions whose replicas lack acknowledged records.
+    """Increment this store's disk version. Return the partitions whose replicas lack acknowledged records.
 
     Raises:
         UnavailableError: the coordinator can't be reached.
@@ -63,7 +63,7 @@ async def begin_disk_version(
             else:
                 outdated.add(number)
     if restored:
-        histories.note_restored(restored)  # first, because the new life number hides the restore
+        histories.note_restored(restored)  # first, because the new disk version hides the restore
     states = {
         number: msgspec.structs.replace(state, is_damaged=True) if number in outdated else state
         for number, state in file.states.items()

@@ -113,7 +113,7 @@ class StoreService(HandlerBase):
     async def start(self) -> None:
         """Listen, then start the node."""
         if self._config.archive:
-            # the import is slow, so it precedes listening
+            # The import is slow, so it is done before the store listens.
             importlib.import_module("tallymark_store.archive.archiver")
         bound = await self._server.start(self._config.listen)
         self.address = self._config.advertise or bound

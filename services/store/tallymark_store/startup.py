@@ -1,6 +1,6 @@
 """The first phase of startup: locks the data directory, checks it against the coordinator, and recovers it.
 
-During this phase the store answers no requests, and writes only its own files and its life number
+During this phase the store answers no requests, and writes only its own files and its disk version
 (`restore_detection`). If the coordinator is being recovered, the phase lasts until that is done
 (`coordinator_copy.recovery`).
 """
@@ -64,7 +64,7 @@ class OpenedData(NamedTuple):
 
     @property
     def token(self) -> int:
-        """A number for this process's file names. It is a hash, because the salt must stay secret."""
+        """A number that makes this process's file names unique. It is a hash, as the salt is secret."""
         return int.from_bytes(hashlib.blake2b(self.salt.to_bytes(8), digest_size=8).digest())
 
 
@@ -139,7 +139,7 @@ async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
 
 
 async def _due_recovery(config: StoreConfig, ports: Ports, disk: Disk) -> StoreRecovery | None:
-    """Return the store's part in an unfinished recovery, if any. Raises as `StoreRecovery.is_due`."""
+    """Return a `StoreRecovery` if a recovery of the coordinator is unfinished. Raises as its `is_due`."""
     if not config.copies_coordinator:
         return None
     recovery = StoreRecovery(config.node_id, ports, disk)
@@ -147,7 +147,7 @@ async def _due_recovery(config: StoreConfig, ports: Ports, disk: Disk) -> StoreR
     if await recovery.is_due():
         return recovery
     if has_cluster(disk) and await ports.coordinator.get(CLUSTER) is None:
-        # Creating a new cluster here would let the other roles start without requiring keys.
+        # If this store created a new cluster now, the other roles would start without requiring API keys.
         raise UnavailableError(NO_OWN_COPY if recovery.copy is None else LOST, retriable=False)
     if await ports.coordinator.get(OUTDATED) is not None:
         # The store would copy etcd's outdated records, and a recovery would treat that copy as the newest.

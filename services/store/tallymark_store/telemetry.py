@@ -70,7 +70,7 @@ ARCHIVE_FAILURES = counter(
 REMOTE_BYTES = counter(
     "tallymark_store_archive_home_bytes_total", "Archive bytes copied to and from archive_url.", "change"
 )
-# Only final files count, which are never merged again.
+# Only final files count: those that will never be merged again.
 REMOTE_WAITING = gauge(
     "tallymark_store_archive_home_waiting_bytes", "Archive files awaiting their copy to archive_url."
 )
@@ -80,24 +80,24 @@ REMOTE_FAILURES = counter(
 )
 # The histogram includes merged files, and files that are rewritten without dropped events.
 ARCHIVE_SECONDS = histogram("tallymark_store_archive_seconds", "Time to write an archive file.")
-# Absent where `memory_bytes` sets no bound.
+# Not reported if `memory_bytes` sets no limit.
 MEMORY_BUDGET = gauge("tallymark_store_memory_budget_bytes", "Memory allowed by memory_bytes.")
 MEMORY = gauge("tallymark_store_memory_bytes", "Memory of each kind of state.", "kind")
 UNSPILLABLE = gauge("tallymark_store_unspillable_bytes", "Memory of the state that can't spill.")
 # The store measures its disk once a minute.
 DISK = gauge("tallymark_store_disk_bytes", "Size of each kind of file.", "kind")
 DISK_FREE = gauge("tallymark_store_disk_free_bytes", "Free space on the store's disk.")
-# Absent while the store has measured no growth.
+# Not reported until the store has measured growth.
 FULL_IN = gauge(
     "tallymark_store_full_in_seconds", "Forecast until the memory, or the disk, is full.", "kind", scale=NS
 )
 WARNING = gauge("tallymark_store_capacity_warning", "1 while the status has this warning.", "cause")
 LEASE_SECONDS = gauge("tallymark_store_lease_seconds", "Remaining lease; negative once expired.", scale=NS)
-# Absent while there is no connection to the other store.
+# Not reported while there is no connection to the other store.
 LINK_BYTES = gauge("tallymark_store_link_unsent_bytes", "Bytes waiting for another store.", "peer")
 # The unit is a bundle of messages. A bundle is dropped if there is no connection, or its send buffer is full.
 LINK_DROPS = counter("tallymark_store_link_drops_total", "Dropped messages to stores, resent if needed.")
-# Absent where the other store has sent nothing lately.
+# Not reported if the other store has sent nothing lately.
 CLOCK_DIFFERENCE = gauge(
     "tallymark_store_clock_difference_seconds", "Other store's clock minus this store's.", "peer", scale=NS
 )
@@ -115,7 +115,7 @@ LEADERSHIP = counter(
     "partition",
     "change",
 )
-# Only the leader reports it, as of the follower's last acknowledgement.
+# Only the leader reports the lag, as of the follower's last acknowledgement.
 REPLICA_LAG = gauge(
     "tallymark_partition_replica_lag", "Offsets missing on a follower's disk.", "partition", "follower"
 )
@@ -124,7 +124,7 @@ IDS = gauge("tallymark_partition_remembered_ids", "Remembered event ids, with re
 IDS_ON_DISK = gauge(
     "tallymark_partition_remembered_ids_on_disk", "Remembered event ids in files.", "partition"
 )
-# Includes the producer windows.
+# The figure includes the producer windows.
 ID_BYTES = gauge("tallymark_partition_remembered_bytes", "Memory of event ids and producers.", "partition")
 CELLS = gauge("tallymark_partition_cells", "Period and day cells.", "partition")
 CELLS_ON_DISK = gauge("tallymark_partition_cells_on_disk", "Cells only in files.", "partition")
@@ -137,9 +137,9 @@ ALERTS_ON_DISK = gauge("tallymark_partition_alerts_on_disk", "Alert records only
 RESTORED = gauge("tallymark_partition_restored", "1 while a restore is not ended.", "partition")
 FOLD_BYTES = gauge("tallymark_partition_totals_bytes", "Memory of cells, sets and alerts.", "partition")
 
-# Absent if this replica has no archive.
+# Not reported if this replica has no archive.
 ARCHIVED = gauge("tallymark_partition_archived", "Archived below this offset.", "partition")
-# The store leaves an unusable archive unchanged. Absent while archiving is off.
+# The store leaves an unusable archive unchanged. Not reported while archiving is off.
 ARCHIVE_REFUSED = gauge(
     "tallymark_partition_archive_refused", "1 while this replica's archive is unusable.", "partition"
 )

@@ -9,7 +9,7 @@ import google_crc32c
 
 from tallymark_runtime.disk import Disk
 
-_READ_BYTES: Final = 4 * 1024 * 1024  # per read, for a checksum
+_READ_BYTES: Final = 4 * 1024 * 1024  # the size of each read while computing a checksum
 
 
 def read_file(disk: Disk, name: str) -> bytes:

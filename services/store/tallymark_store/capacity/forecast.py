@@ -34,7 +34,7 @@ def daily_growth(series: Series) -> float | None:
         overall = _monthly_slopes(series, 1)[0] if months == 1 else (last - first) / (last_day - first_day)
         return max(min(recent, overall), 0.0)
     monthly = statistics.median_low(_monthly_slopes(series, months))
-    # Recent growth shows as a last week that is steeper than the same week of the month before.
+    # Add any new growth: the amount by which the last week is steeper than the same week a month earlier.
     usual = max(_weekly_slope(_until(series, last_day - days)) or 0.0 for days in (28, MONTH_DAYS, 35))
     return max(monthly + max(recent - max(usual, monthly), 0.0), 0.0)
 
@@ -61,7 +61,7 @@ def _weekly_slope(series: Series) -> float | None:
 
 
 def _monthly_slopes(series: Series, months: int) -> list[float]:
-    """Return the daily growth between the minimum sizes of consecutive months, newest first."""
+    """Return the daily growth from each month's minimum size to the next month's, the newest first."""
     lows = []
     for back in range(months + 1):
         end = series[-1][0] - back * MONTH_DAYS

@@ -42,9 +42,9 @@ UNSPILLABLE: Final = (
 KINDS: Final = SPILLABLE + TRANSIENT + UNSPILLABLE
 
 _NOTE_BYTES: Final = 320
-_PAGE_BYTES: Final = 200  # a page of closed bills, without its data
+_PAGE_BYTES: Final = 200  # the overhead of one page of closed bills
 _ADJUSTMENT_BYTES: Final = 900
-_CORRECTION_BYTES: Final = 2_000  # without its arrays
+_CORRECTION_BYTES: Final = 2_000  # the overhead of one correction, excluding its arrays
 _ENTRY_BYTES: Final = 250  # a dictionary entry with a small object
 _NUMBER_ENTRY_BYTES: Final = 120  # a dictionary entry with an integer
 _DEFINITION_BYTES: Final = 2_000  # one version of a metric, a feature or a plan
@@ -55,7 +55,7 @@ class MemoryUse(NamedTuple):
     """The memory of a store's state."""
 
     kinds: dict[str, int]  # bytes, for each of KINDS
-    keeps_log: bool  # whether the log is never dropped, so that its index keeps growing
+    keeps_log: bool  # whether the log is never deleted, so that its index keeps growing
 
     @property
     def unspillable_kinds(self) -> tuple[str, ...]:

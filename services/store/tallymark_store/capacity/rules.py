@@ -26,10 +26,10 @@ WARNING_FRACTION: Final = 0.8
 REFUSAL_FRACTION: Final = 0.9
 WARNING_DAYS: Final = 30
 SETS_DAYS: Final = 35  # long enough to include the end of a month
-# The last resorts, which also affect existing accounts and known dimension values: the refusal, the kind of
-# state that it limits, and the fraction of the limit at which it begins.
+# Further refusals, which also affect existing accounts and known dimension values. Each entry has the
+# refusal, the kind of state that it limits, and the fraction of the memory limit at which it begins.
 _LAST_RESORTS: Final = ((Refused.SET_VALUES, "sets", 1.0), (Refused.COMBINATIONS, "dimension_values", 1.2))
-_KIND_FRACTION: Final = 0.1  # a last resort applies only if its kind takes this much of the limit
+_KIND_FRACTION: Final = 0.1  # a last resort applies only if its kind of state uses this part of the limit
 _HYSTERESIS: Final = 0.95  # a refusal ends below this fraction of its threshold, to avoid flapping
 
 CAUSES: Final = (
@@ -63,7 +63,7 @@ class Limits(NamedTuple):
 
 
 def refused_at(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
-    """Return what a store must refuse. `before` is what it has refused so far."""
+    """Return which kinds of new data a store must refuse now. `before` is the previous result."""
 
     def reaches(size: int, bound: float | None, refusal: Refused) -> bool:
         return bound is not None and size >= bound * (_HYSTERESIS if refusal in before else 1)

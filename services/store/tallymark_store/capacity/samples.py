@@ -31,11 +31,11 @@ class Sample(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Samples(msgspec.Struct, frozen=True):
-    """The content of the file."""
+    """The content of the CAPACITY file."""
 
     days: tuple[Sample, ...] = ()  # the oldest first
-    has_fitted: bool = False  # whether the state has ever been well within `memory_bytes`; see `rules`
-    sets_day: int = 0  # from this day (since 1970) on, sets count towards refusals; see `rules`
+    has_fitted: bool = False  # whether unspillable state was ever below 80 % of `memory_bytes`; see `rules`
+    sets_day: int = 0  # the day (since 1970) from which sets count towards the memory limit; see `rules`
 
     def is_due(self, now_ns: int) -> bool:
         """Return whether today has no sample yet."""
@@ -51,7 +51,7 @@ class Samples(msgspec.Struct, frozen=True):
 
 
 def load_samples(disk: Disk) -> Samples:
-    """Read the file, or return no samples if it is missing or damaged. Raises DiskError."""
+    """Read the CAPACITY file; if it is missing or damaged, return no samples. Raises DiskError."""
     try:
         with contextlib.closing(disk.open(NAME)) as file:
             data = file.read(0, _FILE_BYTES_MAX).tobytes()
@@ -63,7 +63,7 @@ def load_samples(disk: Disk) -> Samples:
 
 
 def save_samples(disk: Disk, samples: Samples) -> None:
-    """Replace the file. Raises DiskError."""
+    """Replace the CAPACITY file atomically. Raises DiskError."""
     body = msgspec.msgpack.encode(samples)
     with contextlib.closing(disk.create(NEW_NAME)) as file:
         file.write_sync(0, [_checksum(body), body])

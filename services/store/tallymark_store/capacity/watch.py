@@ -1,4 +1,4 @@
-"""Watches a store's memory and disk, and acts on them by `rules`."""
+"""Measures a store's memory and disk periodically, and applies the warnings and refusals of `rules`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 MEMORY_POLL_S: Final = 0.25
 DISK_POLL_S: Final = 60.0
 _MEASURE_S: Final = 0.5
-_COUNT_NS: Final = 5 * 10**9  # the longest time between two counts of the memory
+_COUNT_NS: Final = 5 * 10**9  # the longest time between two counts of a busy store's memory
 _EVENT_BYTES_MAX: Final = 4_096  # the most unspillable memory that one event can add
 
 
@@ -80,7 +80,7 @@ class CapacityWatch:
         self._files = dict.fromkeys(disk_use.KINDS, 0)
         self.free_bytes = -1
         self._process_bytes = self._machine_bytes = 0
-        self._reported: set[str] = set()  # the causes that were reported since the last sample
+        self._reported: set[str] = set()  # the `rules.CAUSES` of the warnings since the last sample
 
     async def start(self) -> None:
         """Read the saved samples, and the machine's memory size."""
@@ -147,8 +147,8 @@ class CapacityWatch:
         self._free_memory_bytes = max(
             int(rules.WARNING_FRACTION * (self.limit_bytes or 0)) - use.unspillable_bytes, 0
         )
-        # A store that leads nothing may be new and still waiting for its replicas, so its size proves
-        # nothing.
+        # A store that leads no partition may be new and still waiting for its data, so its small size
+        # proves nothing.
         if leading and use.unspillable_bytes < rules.WARNING_FRACTION * (self.limit_bytes or 0):
             self._samples = msgspec.structs.replace(self._samples, has_fitted=True)
         if not self._free_memory_bytes and self._today() < self._samples.sets_day:
@@ -209,7 +209,7 @@ class CapacityWatch:
             await self.check()
 
     async def measured(self) -> Capacity:
-        """Measure again, and return `capacity`. If the disk is slow to respond, its last figures are used."""
+        """Return `capacity` after measuring the disk again. If that is slow, use the previous figures."""
         if self._measuring is None or self._measuring.done():
             self._measuring = asyncio.ensure_future(self._measure_disk())
         with contextlib.suppress(TimeoutError):

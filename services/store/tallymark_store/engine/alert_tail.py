@@ -31,7 +31,7 @@ from tallymark_store.engine.ports import Offload
 from tallymark_store.partition.named_records import named_alerts
 from tallymark_store.partition.partition import Partition
 
-WAITING_MAX: Final = 64  # waiting calls: one per instance of the alerts role, plus abandoned calls
+WAITING_MAX: Final = 64  # the most waiting calls: one per instance of the alerts role, plus abandoned calls
 
 
 class _WaitingCall:
@@ -111,7 +111,7 @@ class AlertTail:
     async def answer(self, call: StoreTail, caller: Hashable = None) -> TailResult:
         """Respond once there is an alert record, a partition has an error, or `call.wait_ms` has passed.
 
-        A `caller` has one call at a time: its next call ends its previous call.
+        A new call of the same `caller` ends that caller's waiting call.
 
         Raises:
             InvalidRequestError: the limit, the wait or a position is out of range.
@@ -240,10 +240,10 @@ def _new_alerts(partition: Partition, position: int) -> _NewAlerts:
 
 
 def divide_limit(counts: list[int], limit: int) -> list[int]:
-    """Divide a limit as evenly as possible among partitions that have `counts` records.
+    """Divide a response's record limit evenly among partitions, which have `counts` records available.
 
-    No quota exceeds its count. The quotas sum to the limit, or to the sum of the counts if that is less. The
-    first partitions get the remainder of the division.
+    No partition gets more than its count. The results sum to the limit, or to the sum of the counts if that
+    is less. The first partitions get the remainder of the division.
     """
     quotas = [0] * len(counts)
     left = limit

@@ -65,7 +65,7 @@ class OwnAppend:
     """An append of a payload that the leader itself has built.
 
     Attributes:
-        is_restricted: whether its events are refused while the store's memory is nearly full. The events of a
+        is_restricted: whether its events are rejected while the store's memory is nearly full. The events of a
             correction never are, because the correction could not finish.
     """
 
@@ -95,7 +95,7 @@ class CheckedPayload(NamedTuple):
     data: Bytes
     columns: Ints
     metrics: PayloadMetrics
-    derived: list[tuple[int, str]]  # the derived metrics that count its events; see `DerivedMetrics.of`
+    derived: list[tuple[int, str]]  # the result of `DerivedMetrics.of` for this payload
 
 
 def may_be_fresh(request: AppendRequest, checked: CheckedPayload) -> bool:
@@ -106,7 +106,7 @@ def may_be_fresh(request: AppendRequest, checked: CheckedPayload) -> bool:
 def refused_for_memory(
     request: AppendRequest, partition: Partition, checked: CheckedPayload, now_ns: int
 ) -> Mask | None:
-    """Return a mask of the events that are refused because memory is nearly full; None if none is."""
+    """Return a mask of the events to reject because memory is nearly full; None if there are none."""
     restrictions, judged = partition.restrictions, partition.judged
     if restrictions is None:
         return None
@@ -125,7 +125,7 @@ def refused_for_memory(
 
 
 def producers_of(request: AppendRequest) -> frozenset[int]:
-    """Return the producer ids of a payload's chunks; none for a malformed payload, which fails later."""
+    """Return the producer ids of a payload's chunks. A malformed payload has none, and fails later."""
     data, columns = as_array(request.payload), np.zeros(COLUMNS, dtype=np.int64)
     if core.validate_payload(data, len(data), 0, len(data), columns) != OK:
         return frozenset()
@@ -133,7 +133,7 @@ def producers_of(request: AppendRequest) -> frozenset[int]:
 
 
 def count_judged(counters: StoreCounters, prepared: Prepared, events: int) -> None:
-    """Add a judged payload to the store's counters, each of its `events` under its verdict."""
+    """Count a judged payload, which has `events` events, in the store's counters by verdict."""
     counters.appends += 1
     counters.stored += prepared.stored
     if prepared.item is None:

@@ -223,16 +223,16 @@ class Appends:
     ) -> bool:
         """Judge a payload, write its record to the log's buffer, and send or queue the response.
 
-        Without `checked`, only the fast path is tried (`judge.prepare_fresh`). If it doesn't apply, nothing
-        changes and the result is False. `at_ns` is the append time from `append_at`, or 0. With `check`, the
-        method raises WouldWaitError instead of blocking on the disk.
+        If `checked` is None, only the fast path is tried (`judge.prepare_fresh`); if that doesn't apply,
+        nothing changes and the result is False. `at_ns` is the append time from `append_at`, or 0. If `check`
+        is given, the method raises WouldWaitError instead of blocking on the disk.
         """
         if checked is None and partition.restrictions is not None:
             return False
         number = partition.partition
         header, payload = request.header, request.payload
-        # The log's space is checked first, because undoing a judgement means scanning the whole index of
-        # event ids.
+        # The log's free space is checked before judging, because undoing the judge's work means scanning the
+        # whole index of event ids.
         n = 0 if checked is None else int(checked.columns[C_EVENTS])  # the fast path stores no verdicts
         record_bytes_max = batch_bytes_max(len(payload), n)
         self._wal.check_room(
@@ -299,8 +299,8 @@ class Appends:
         if may_answer or prepared.commit_offset <= partition.high_watermark:
             request.appended(prepared.answer)
         else:
-            # The queue is first in, first out: a response that only needs an older record also waits for the
-            # responses before it.
+            # Responses are sent in queue order, so this response waits for those before it even if the record
+            # that it depends on is committed earlier.
             self._committer.pending[number].append(
                 PendingResponse(prepared.commit_offset, request, prepared.answer)
             )
@@ -343,9 +343,9 @@ class Appends:
     async def _store_new_usage(
         self, request: AppendRequest, partition: Partition, prepared: Prepared, usage: list[NewUsage]
     ) -> None:
-        """Store the new usage that reuses the ids of voided events (`partition.reused_ids`), then respond.
+        """Store the events that reuse the ids of voided events (`partition.reused_ids`), then respond.
 
-        If the leadership ends meanwhile, a retry of the payload stores the same usage, once.
+        If the leadership ends meanwhile, a retry of the payload stores the same events exactly once.
         """
         try:
             number, answer = partition.partition, prepared.answer
@@ -424,7 +424,7 @@ class Appends:
         self._parked.park(request, producers_of(request), wait, resume)
 
     def _resume(self, request: AppendRequest, check: PageCheck | None) -> None:
-        """Judge or refuse an append without waiting for parked appends. Raises only WouldWaitError."""
+        """Judge an append now, ahead of any parked appends, or fail it. Raises only WouldWaitError."""
         try:
             self._append(request, check)
         except WouldWaitError:
@@ -447,7 +447,7 @@ class Appends:
     async def _append_after_catalogs(
         self, request: AppendRequest, partition: Partition, checked: CheckedPayload
     ) -> None:
-        """Wait for the coordinator's definitions, write those that the partition lacks, then judge."""
+        """Wait for the coordinator's definitions, log those that the partition lacks, then judge."""
         try:
             await self._catalog.wait_revision(request.header.metrics_revision)
             await self._catalog.catch_up()
@@ -476,10 +476,10 @@ class Appends:
     async def _append_after_recounts(
         self, request: AppendRequest, partition: Partition, checked: CheckedPayload
     ) -> None:
-        """Judge takes after the due recounts of their accounts.
+        """Recount the stale chains on which a payload's takes draw, then judge the takes.
 
-        The gateway's other requests queue behind this payload, so the payload is refused if it would have to
-        wait for a cooldown (`LedgerKeeper.wait_exact`).
+        The gateway's other requests queue behind this payload, so the append fails rather than wait for a
+        chain's cooldown (`LedgerKeeper.wait_exact`).
         """
         try:
             ledger, schemas = partition.judged.ledger, partition.judged.schemas

@@ -12,8 +12,8 @@ from tallymark_store.partition.prepared import FoldItem, as_array, as_columns
 from tallymark_store.partition.record_runs import RUN_BODY_BYTES_MAX, RUN_BYTES_MAX, RUN_RECORDS_MAX
 from tallymark_store.wal.pages import PageCheck
 
-_LISTED_AT_ONCE: Final = 16_384  # events whose accounts one `may_change` collects: under a millisecond
-_LISTED_MAX: Final = 131_072  # with more unfolded events, `may_change` returns True without looking
+_LISTED_AT_ONCE: Final = 16_384  # the most events that one `may_change` call scans: under a millisecond
+_LISTED_MAX: Final = 131_072  # with more unfolded events, `may_change` returns True without scanning
 
 
 class Backlog:
@@ -52,10 +52,7 @@ class Backlog:
         return partition.fold_behind and partition.judged.schemas.may_alert
 
     def may_change(self, partition: Partition, account: int) -> bool:
-        """Return whether a committed, unfolded record may change an account's totals.
-
-        It errs towards True.
-        """
+        """Return whether a committed, unfolded record may change an account's totals; True if in doubt."""
         if not self._items or self._items[0].base_offset != partition.applied:
             return True
         events_max = min(self._listed_events + _LISTED_AT_ONCE, _LISTED_MAX)

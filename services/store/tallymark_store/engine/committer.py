@@ -32,7 +32,7 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.replication.driver import Replicating
 from tallymark_store.wal import Group, Position, Wal
 
-MARKER_DELAY_S: Final = 0.05  # an idle log gets a marker within 100 ms of its last sync
+MARKER_DELAY_S: Final = 0.05  # the idle time after a sync before a marker is written; under 100 ms in all
 _DEPOSED = WireError(
     int(ErrorCode.NOT_LEADER),
     True,
@@ -110,7 +110,7 @@ class Committer:
         if not self._halted:
             # Replication starts first, because it takes longer than the local sync.
             self.replicating.flush()
-            self._report_due = True  # `wake` may sync in this thread, and needn't schedule the report then
+            self._report_due = True  # if `wake` syncs in this thread, it must not schedule a second report
             lone = self._turn.lone
             is_alone = lone.read_s >= lone.shared_until_s and not self.reads_in_progress
             self.threads.wake(is_alone=is_alone)
@@ -163,7 +163,7 @@ class Committer:
     # ------------------------------------------------------------ responding
 
     def committed(self, partition: Partition, high_watermark: int) -> None:
-        """Send responses, then schedule the fold: the log below `high_watermark` is on a majority's disks."""
+        """Send the responses, then schedule the fold: the log below `high_watermark` is now committed."""
         number = partition.partition
         assert high_watermark <= self._wal.partitions[number].log_end, (
             "nothing is committed that is not in the log"

@@ -94,7 +94,7 @@ class ControlRecords:
         change: Control | None = None,
         at_ns: int = 0,
     ) -> None:
-        """Append a control record, and apply its change to the judge's state."""
+        """Append a control record to the log, and apply its `change` to the judge's state."""
         number, offset = partition.partition, partition.log_end
         stamp = partition.judged.later_stamp if kind in _STAMPED_LATER else partition.judged.stamp
         append_ns = stamp(at_ns or self._clock.wall_ns(number))
@@ -132,7 +132,7 @@ class ControlRecords:
             self._on_urgent_recounts(partition)
 
     def _with_counting_parts(self, partition: Partition, record: MetricRecord) -> MetricRecord:
-        """Return a metric's record with the ranges of event time in which each of its parts counts.
+        """Return a metric's record with the ranges of event time in which its totals include each part.
 
         Raises:
             UnavailableError: another replica's store runs a release without parts.
@@ -163,10 +163,10 @@ class ControlRecords:
         return partition.judged.rules.sealing_ns(log_ns)
 
     def append_parent_metric(self, partition: Partition, part: MetricRecord) -> None:
-        """Write the metric to which a part belongs, when a partition gets its first events of the part.
+        """Write the schema of a part's parent metric, when a partition gets its first events of the part.
 
-        The part need not count yet. When the part starts to count, a query over all accounts can then detect
-        that this partition still has the metric's older version.
+        The parent's totals need not include the part yet. Once they do, a query over all accounts can detect
+        that this partition still has the parent's older version.
         """
         for record in self._catalog.all():
             counts = any(known.uid == part.uid for known in record.parts)
@@ -241,12 +241,12 @@ class ControlRecords:
         except (BackpressureError, UnavailableError) as error:
             _log.info("partition %d: writing its newer rules is delayed: %s", partition.partition, error)
             return
-        self.try_refresh_schemas(partition)  # the new version may allow definitions that were held back
+        self.try_refresh_schemas(partition)  # the new version may allow definitions that had to wait for it
 
     # ------------------------------------------------------------ metrics
 
     def on_metric_change(self, record: MetricRecord) -> None:
-        """Write a metric's change or deletion to every partition that this store leads and that has it."""
+        """Write a metric's change or deletion to each led partition whose log has the metric."""
         for number in sorted(self._partitions):
             partition = self._partitions[number]
             if partition.error is not None or not partition.epoch:
@@ -273,13 +273,13 @@ class ControlRecords:
         known = partition.judged.schemas.record(slot)
         if known.deleted:
             return
-        # Under rules version 1 the partition may have stored this version without its time zone update.
+        # Under rules version 1, the partition may have logged this metric version without its new time zone.
         is_due = known.version == record.version and _has_zone_update(partition, record)
         if record.deleted or known.version < record.version or is_due:
             self.append_schema(partition, record)
 
     def refresh_schemas(self, partition: Partition) -> None:
-        """Write the changes of metrics and features that a partition missed without a leader or disk space.
+        """Write the metric and feature changes that a partition missed while it had no leader or space.
 
         Raises:
             LogFullError, LogBusyError: the log has no space now.
@@ -336,7 +336,7 @@ class ControlRecords:
 
 
 def _has_zone_update(partition: Partition, record: MetricRecord) -> bool:
-    """Return whether a metric's record has other time zone data than the partition, and may update it."""
+    """Return whether a metric's record has new time zone data that the partition's rules can adopt."""
     slot = partition.judged.schemas.slot_of_uid(record.uid)
     if slot < 0 or record.deleted or not accepts_zone_updates(partition):
         return False

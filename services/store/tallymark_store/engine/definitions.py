@@ -1,4 +1,4 @@
-"""The definitions that a store follows at the coordinator."""
+"""The catalogs of definitions that a store keeps in sync with the coordinator."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ class DerivedMetrics:
         self._found: dict[bytes, list[tuple[int, str]]] = {}  # the cached results of `of`, by metric table
 
     def use(self, sources: Iterable[tuple[str, EventSource]]) -> None:
-        """Replace the known sources. Each is paired with the code of its derived metric."""
+        """Replace all sources, given as pairs of a derived metric's code and that metric's source."""
         self._counting = {}
         self._found = {}
         for code, source in sources:
@@ -33,7 +33,7 @@ class DerivedMetrics:
         return self._counting.get(code, [])
 
     def of(self, payload: Bytes, columns: Ints) -> list[tuple[int, str]]:
-        """Return (index in a validated payload's metric table, code of a metric derived from that entry)."""
+        """Return a pair (index in the payload's metric table, derived metric's code) per derived metric."""
         key = payload[columns[C_METRIC_ENDS] : columns[C_PROPERTY_ENDS]].tobytes()
         found = self._found.get(key)
         if found is None:

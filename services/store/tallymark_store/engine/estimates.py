@@ -1,4 +1,4 @@
-"""Caches a store's estimators, and loads the cells that they read (ADR 57)."""
+"""Caches the `Estimator`s, which compute accounts' pace, and loads the cells that they read (ADR 57)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tallymark_store.queries.estimates import Estimator
 from tallymark_store.wal.errors import WouldWaitError
 from tallymark_store.wal.pages import PageCheck
 
-_UNFOLDED_MAX: Final = 100_000  # the most unfolded events for which an estimate waits: a few milliseconds
+_UNFOLDED_MAX: Final = 100_000  # an estimate waits for the fold of at most this many events: a few ms
 
 
 class Estimates:
@@ -43,7 +43,7 @@ class Estimates:
         self._known = {key: one for key, one in self._known.items() if key[0] != number}
 
     async def wait_readable(self, partition: Partition, feature_index: int, accounts: list[int]) -> None:
-        """Wait until some accounts' recent days are folded, and can be read without waiting for the disk.
+        """Wait until the accounts' cells of recent days are up to date, and readable without disk I/O.
 
         The pace is computed from complete days, so only late events have to be folded. Applications call
         entitlements on their request paths, so the estimate uses older totals instead of waiting for a long

@@ -43,16 +43,16 @@ from tallymark_store.wal import DamagedError, Wal
 from tallymark_store.wal.errors import WouldWaitError
 from tallymark_store.wal.pages import PageCheck, check_loaded
 
-FOLD_SLICE_NS = 3_000_000  # the longest that one slice occupies the event loop
-# The additional time in a slice for the other partitions, after those with waiting alert subscribers.
+FOLD_SLICE_NS = 3_000_000  # the longest that one time slice of folding occupies the event loop
+# After the partitions whose alerts a subscriber awaits, the other partitions get this much additional time.
 OTHERS_SLICE_NS = 2_000_000
-CATCH_UP_NS = 2_000_000  # the time per loop iteration in which reads fold records themselves
+CATCH_UP_NS = 2_000_000  # the time per loop iteration that reads may spend on folding records
 _LATE_NS = 60 * SECOND_NS  # an event this much older than its append time may belong to an earlier day
-FOLD_DELAY_S = 0.1  # from a commit to its fold, so that several records are folded together
-FOLD_EVENTS = 65_536  # this many committed events, in all partitions, end the delay
-BEHIND_EVENTS = 16_384  # this many in one partition end it too, so that a read can catch up quickly
-OWED_EVENTS_MIN = 65_536  # while appends lead the fold by more events, a slice ignores its deadline
-OWED_EVENTS_MAX = 524_288  # the largest such lead that a slice makes up
+FOLD_DELAY_S = 0.1  # the delay from a commit to its fold, so that several records are folded together
+FOLD_EVENTS = 65_536  # this many newly committed events, in all partitions together, end that delay early
+BEHIND_EVENTS = 16_384  # so do this many in one partition, so that a read can catch up quickly
+OWED_EVENTS_MIN = 65_536  # if the fold lags the appends by more events, a time slice ignores its deadline
+OWED_EVENTS_MAX = 524_288  # the most lag that a time slice catches up on past its deadline
 FOLLOWED_COMMITS = 8  # after a read had to fold, this many commits are folded without the delay
 # Above the high limit the store stops reading from gateways, until the backlog is below the low limit. Both
 # limits include the ledger's undo log.
@@ -115,26 +115,26 @@ class Folding:
         self._totals_offload = totals_offload
         self._check_pages: PageCheck | None = check_pages
         self._offload = offload
-        # The partitions whose cells a thread is loading: the task, and an event that is set at its end.
+        # For each partition whose cells a thread is loading: the task, and an event that is set when it ends.
         self._loads: dict[Partition, tuple[asyncio.Task[None], asyncio.Event]] = {}
         self._free_threads = asyncio.Semaphore(LOCKED_PARTITIONS_MAX)
         self._loop = asyncio.get_running_loop()
         self._due = False
         self._timer: asyncio.TimerHandle | None = None  # starts the next slice after FOLD_DELAY_S
         self._awaited_due = False
-        # partitions that the next `_awaited_slice` folds besides the watched ones
+        # Partitions for which an immediate fold was requested.
         self._requested: set[int] = set()
-        # By partition in which a read recently had to fold: how many more commits are folded without the
-        # delay.
+        # For each partition in which a read recently had to fold: the number of further commits that are
+        # folded without the delay.
         self._eager_commits: dict[int, int] = {}
-        self._unfolded = 0  # events committed since the last slice that wait for the delay
+        self._unfolded = 0  # events that were committed since the last time slice, and wait for the delay
         self._owed = 0  # appended events minus folded events, from 0 to OWED_EVENTS_MAX
         self._catch_up_until_ns = 0  # the deadline of `catch_up` in this loop iteration; 0: none yet
         self._closed = False
         self._paused = False
         self._columns: Ints = np.zeros(COLUMNS, dtype=np.int64)
         self._backlogs: defaultdict[int, Backlog] = defaultdict(Backlog)
-        # The partitions whose judge is catching up with the log, each with the callback for when it has.
+        # For each partition whose judge is catching up with the log: the function to call when it is done.
         self._promoting: dict[int, Callable[[], None]] = {}
 
     # ------------------------------------------------------------ new records
@@ -186,7 +186,7 @@ class Folding:
             self._timer = self._loop.call_later(FOLD_DELAY_S, self._slice)
 
     def _folds_eagerly(self, number: int) -> bool:
-        """Return whether a commit is folded at once because of a recent read, and count the commit."""
+        """Use up one of the undelayed folds that follow a read. Return False if there is none."""
         left = self._eager_commits.get(number, 0)
         if left > 1:
             self._eager_commits[number] = left - 1
@@ -204,7 +204,7 @@ class Folding:
     # ------------------------------------------------------------ slices
 
     def soon(self) -> None:
-        """Schedule a slice for all partitions in the next loop iteration."""
+        """Schedule a time slice that folds all partitions, in the next loop iteration."""
         if not self._due and not self._closed:
             self._due = True
             self._loop.call_soon(self._slice)
@@ -216,7 +216,7 @@ class Folding:
             self.awaited_soon()
 
     def awaited_soon(self) -> None:
-        """Schedule a slice in the next loop iteration, for the awaited partitions only."""
+        """Schedule a time slice for the next loop iteration that folds only the urgent partitions."""
         if not self._awaited_due and not self._closed:
             self._awaited_due = True
             self._loop.call_soon(self._awaited_slice)
@@ -248,7 +248,7 @@ class Folding:
     def _awaited_slice(self) -> None:
         self._awaited_due = False
         if self._closed or self._due:
-            # A slice for all partitions is already scheduled, and it folds the awaited partitions first.
+            # A time slice for all partitions is already scheduled, and it folds the urgent ones first.
             return
         deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
         behind = False
@@ -261,7 +261,7 @@ class Folding:
         self._check_backlog()
 
     def _awaited_of(self, partitions: list[Partition]) -> list[Partition]:
-        """Return the partitions whose alerts are awaited, or whose immediate fold was requested."""
+        """Return the partitions whose alerts a subscriber awaits, or whose immediate fold was requested."""
         asked, self._requested = self._requested, set()
         return [p for p in partitions if p.partition in asked or self._is_awaited(p)]
 
@@ -302,7 +302,7 @@ class Folding:
         end, check = partition.high_watermark, self._check_pages
         if partition.fold.applied < partition.loaded_end:
             end, check = partition.loaded_end, None
-        partition.loaded_end = 0  # the load covered only the next run
+        partition.loaded_end = 0  # a finished load of cells covers only the one run that is folded now
         try:
             folded = self._backlogs[partition.partition].fold_next(partition, end, check)
             if folded is not None:
@@ -342,9 +342,9 @@ class Folding:
         self.soon()
 
     def catch_up(self, partition: Partition) -> bool:
-        """Fold up to the high watermark within CATCH_UP_NS; return whether that was enough.
+        """Fold up to the high watermark for a read, within CATCH_UP_NS. Return whether the fold got there.
 
-        All reads of one loop iteration have that time in total.
+        All reads of one loop iteration together have that much time.
         """
         number = partition.partition
         if partition.fold.applied >= partition.high_watermark:
@@ -363,7 +363,7 @@ class Folding:
         return True
 
     def can_skip(self, partition: Partition, account: int) -> bool:
-        """Return whether the fold is paused, but no committed record changes an account's totals."""
+        """Return whether a read may ignore the paused fold: no committed record changes the account."""
         is_paused = partition.fold.state.held or partition.is_loading
         return is_paused and not self._backlogs[partition.partition].may_change(partition, account)
 
@@ -382,7 +382,7 @@ class Folding:
             if partition.fold.state.held or partition.is_loading:
                 await (self._loads[partition][1] if partition.is_loading else partition.totals_lock).wait()
                 self.check_kept(partition)
-                # A new slice begins at once, before another thread can lock the totals.
+                # Continue at once with a new deadline, before another thread can lock the totals.
                 deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
                 continue
             if not self.fold_some(partition):
@@ -483,7 +483,7 @@ class Folding:
         self._promoting.pop(number, None)
 
     def _promote(self, deadline: int) -> bool:
-        """Apply records to the judges of new leaders until the deadline. Return whether any are left."""
+        """Apply records to the judges of new leaders until the deadline. Return whether work remains."""
         for number in sorted(self._promoting):
             partition = self._partitions[number]
             while partition.judged.end < partition.log_end:

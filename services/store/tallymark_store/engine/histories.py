@@ -44,7 +44,7 @@ NAME = "RESTORED"
 class Restored(msgspec.Struct, frozen=True, omit_defaults=True):
     """The content of RESTORED. An empty file means that all partitions were restored."""
 
-    history: int = 0  # the new history's name; 0: the next start chooses a name
+    history: int = 0  # the new history's name; 0: the store chooses a name at its next start
     ends: dict[int, int] = {}  # by partition: the append time of the restored log's last record
 
 
@@ -111,7 +111,7 @@ class Histories:
         self._had_records = frozenset(number for number, index in logs.items() if index.log_end > 0)
         found = read(disk)
         self._restored = found or Restored()
-        self._name = self._restored.history  # of every history that this process begins; 0: not chosen yet
+        self._name = self._restored.history  # the name for new histories; 0: not chosen yet
         self.waiting = set(self._restored.ends)
         if found is not None and not found.history:
             self.note_restored(range(partition_count))
@@ -130,7 +130,7 @@ class Histories:
     def next(
         self, partition: Partition, *, is_only_member: bool, epoch_base: int, now_ns: int
     ) -> BeginHistory | None:
-        """Return the record that a new leader has to write first; None if the present history continues."""
+        """Return the `BeginHistory` record that a new leader must write; None if no history begins."""
         number, known = partition.partition, partition.judged.rules
         if not is_only_member:
             self.waiting.discard(number)  # other replicas have the records that this log lacks

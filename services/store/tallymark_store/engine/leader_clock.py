@@ -23,7 +23,7 @@ class LeaderClock:
         now_ns = self._clock.now_ns()
         peers = self._fitness.peers
         if not peers.low_ns <= now_ns - self._clock.monotonic_ns() <= peers.high_ns:
-            # Some peer's clock is far from this node's, but that peer may be outvoted.
+            # Some peer's clock is far from this node's, but a majority may still agree with this node.
             fault = self._fitness.clock_fault(number, now_ns)
             if fault:
                 raise UnavailableError(fault, code=ErrorCode.NOT_LEADER)

@@ -48,20 +48,20 @@ _log = logging.getLogger(__name__)
 
 POLL_S: Final = 1.0  # the interval of the timer
 _AGAIN_S: Final = 0.02  # the shorter interval after a poll that has written an alert check
-_PENDING_EVENTS_MAX: Final = 16_384  # pending events in one record
+_PENDING_EVENTS_MAX: Final = 16_384  # the most pending events in one record
 RECOUNT_INTERVAL_S: Final = 1.0  # the least time between two recounts of a chain for late events
-_EARLY_MAX: Final = 50  # early recounts (see `_early`) in one such interval
-_EARLY_WORK: Final = 2_000  # their total `Replay.work`, in all partitions together
-_URGENT_MAX: Final = 200  # urgent recounts (`Ledger.urgent`) that directly follow one record
-_URGENT_WORK: Final = 3_000  # their total `Replay.work`: about a tenth of a second
+_EARLY_MAX: Final = 50  # the most early recounts (see `_early`) in RECOUNT_INTERVAL_S
+_EARLY_WORK: Final = 2_000  # the most `Replay.work` of these early recounts, in all partitions together
+_URGENT_MAX: Final = 200  # the most `Ledger.urgent_recounts` that are written directly after one record
+_URGENT_WORK: Final = 3_000  # the most `Replay.work` of these urgent recounts: about a tenth of a second
 _BRIEF_WORK: Final = 300  # the `Replay.work` that a take or a read may do without yielding the event loop
-# That limit for each attempt of `wait_exact`. It rises, because more late events may arrive whenever the
-# caller yields.
+# The limit of `Replay.work` for each attempt of `wait_exact`. It rises, because more late events may arrive
+# whenever the caller yields the event loop.
 _ATTEMPT_WORKS: Final = tuple(_BRIEF_WORK * factor for factor in (1, 2, 4, 16, 64, 256))
 _COOLDOWN_FACTOR: Final = 4  # a chain's cooldown lasts this many times as long as its recount took
 _COOLDOWN_S_MAX: Final = 2.0
 _COOLING_DOWN: Final = "late events keep an account with a long history waiting for its recount: try again"
-_RETRY_MS: Final = 1  # short: the clients' backoff separates other accounts' takes from this account's
+_RETRY_MS: Final = 1  # short, as the clients' backoff already separates this account's takes from others
 
 Chain = tuple[int, int]  # an account, and the index of a feature
 
@@ -69,10 +69,10 @@ Chain = tuple[int, int]  # an account, and the index of a feature
 class Recounted(NamedTuple):
     """The result of `LedgerKeeper.recount`: the work that it did, and the work that remains."""
 
-    unmeasured: dict[Chain, Period]  # the event times whose raw events have to be read
+    unmeasured: dict[Chain, Period]  # by chain: the range of event time whose raw events must be read
     rest: list[Chain]  # the chains that were skipped because the limit of work was reached
     work: int  # the sum of `Replay.work`
-    unread: dict[Chain, range]  # the UTC months whose month records have to be loaded first
+    unread: dict[Chain, range]  # by chain: the UTC months whose month records must be loaded first
 
 
 class LedgerKeeper:
@@ -203,9 +203,9 @@ class LedgerKeeper:
     def _early(self, partition: Partition, offset: int, urgent: Sequence[Chain]) -> list[Chain]:
         """Choose the **early** recounts: short recounts of chains that the record at `offset` has made stale.
 
-        They are written at once, at most one per chain in RECOUNT_INTERVAL_S. The `urgent` chains are left
-        out: they are recounted anyway, for example after a void, and that must not delay the recount for
-        their next late event.
+        They are written at once, at most one per chain in RECOUNT_INTERVAL_S. The `urgent` chains are
+        skipped: they are recounted anyway, for example after a void, and that recount must not use up the
+        early recount for their next late event.
         """
         now_s, recent = asyncio.get_running_loop().time(), self._recounted_s
         while recent and next(iter(recent.values())) <= now_s - RECOUNT_INTERVAL_S:
@@ -228,7 +228,7 @@ class LedgerKeeper:
         return found
 
     def claim_for_background(self, chains: Sequence[Chain]) -> list[Chain]:
-        """Return the chains that the background may recount now, and restart their RECOUNT_INTERVAL_S."""
+        """Return the chains that the background task may recount now; restart their RECOUNT_INTERVAL_S."""
         now_s, recent = asyncio.get_running_loop().time(), self._recounted_s
         found = [
             chain
@@ -258,7 +258,7 @@ class LedgerKeeper:
 
         No further recount begins once the total `Replay.work` has reached `work`. Only the chains in `loaded`
         may read month records. With `last_month`, chains shed their months up to that month even if they
-        aren't stale. `measured` has usage rows by account; it and `gives_up` are passed to `replay`.
+        aren't stale. `measured` (usage rows by account) and `skips_measuring` go to `recount_account`.
         """
         ledger, unmeasured = partition.judged.ledger, dict[Chain, Period]()
         ledger.sync_metrics(partition.judged.schemas)
@@ -308,7 +308,7 @@ class LedgerKeeper:
         return Recounted(unmeasured, rest, done, unread)
 
     def sealed_ns(self, partition: Partition, feature: FeatureRecord) -> int:
-        """Return the instant by which a feature's month must end to be sealed by one of its metrics, or 0."""
+        """Return the time up to which a feature's ended months are sealed; 0 without a grace period."""
         records = (self._catalog.get(draw.metric) for draw in feature.feature.draws)
         graces = [
             one.schema.grace_seconds
@@ -384,10 +384,7 @@ class LedgerKeeper:
         ]
 
     def write_due(self) -> bool:
-        """Write the due records of each partition.
-
-        Return whether there was an alert check: more may be due.
-        """
+        """Write each partition's due records. Return True if there was an alert check: more may be due."""
         # The list keeps `any` from skipping the later partitions.
         return any([self._write_due_in(partition) for partition in self.led()])  # noqa: C419
 

@@ -1,4 +1,4 @@
-"""Reads records from the log for folding: at startup, and on a replica that didn't append them."""
+"""Reads records from the log for folding: at startup, and whenever they aren't in the backlog."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def replay(wal: Wal, partition: Partition, upto: int | None = None) -> int:
 
 
 def read_run(wal: Wal, partition: Partition, end: int) -> list[tuple[RecordMeta, Bytes]]:
-    """Read the record at `applied`, and the following records below `end` that form a run with it.
+    """Read the next run to fold: the record at `partition.applied`, and small later ones below `end`.
 
     Raises:
         DamagedError: the first record is damaged.

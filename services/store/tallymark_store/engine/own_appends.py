@@ -24,9 +24,9 @@ from tallymark_store.partition.partition import Partition
 
 
 class OwnEvents:
-    """Stores small groups of the leader's own events.
+    """Stores a few of the leader's own events at a time.
 
-    All groups have one producer id, so the partition remembers only the most recent of their chunks.
+    All calls use one producer id, so the partition remembers only their most recent chunks.
     """
 
     def __init__(self, appends: Appends, clock: Clock, rng: random.Random) -> None:

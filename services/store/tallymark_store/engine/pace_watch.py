@@ -1,7 +1,7 @@
 """Raises pace alerts: a leader periodically scans the accounts of features with `alert_on_pace` (ADR 57).
 
-A pass reads a limited number of accounts in each event loop iteration. It skips accounts without usage in
-their running window, and accounts whose recount is due. A later pass checks them.
+A scan reads a limited number of accounts in each event loop iteration. It skips accounts without usage in
+their running window, and accounts whose recount is due. A later scan checks them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tallymark_store.queries.account_slices import next_accounts
 
 _log = logging.getLogger(__name__)
 
-_INTERVAL_NS: Final = 60 * SECOND_NS  # from the end of one pass to the start of the next
+_INTERVAL_NS: Final = 60 * SECOND_NS  # from the end of one scan to the start of the next
 _FIELDS: Final = [  # the fields of a `PaceAlert` after its account
     AccountRow.RUNS_OUT_NS,
     AccountRow.RECURRING_USED,
@@ -60,21 +60,21 @@ class PaceWatch:
         self._estimates = estimates
         self._clock = clock
         self._task: asyncio.Task[int] | None = None
-        self._due_ns = 0  # the start of the next pass, on the monotonic clock
+        self._due_ns = 0  # the start of the next scan, on the monotonic clock
 
     def start_if_due(self) -> None:
-        """Start a pass in the background, unless a pass is running or has recently ended."""
+        """Start a scan in the background, unless a scan is running or has recently ended."""
         is_running = self._task is not None and not self._task.done()
         if not is_running and self._clock.monotonic_ns() >= self._due_ns and self._watched():
             self._task = asyncio.create_task(self.check())
 
     def close(self) -> None:
-        """End the running pass."""
+        """Cancel the running scan."""
         if self._task is not None:
             self._task.cancel()
 
     async def check(self) -> int:
-        """Run one pass. Return the next end of a day, at which a pace changes without any event."""
+        """Scan all accounts once. Return the next end of a day, when paces change without any event."""
         next_ns = TIME_END_NS
         for partition, feature_index in self._watched():
             try:

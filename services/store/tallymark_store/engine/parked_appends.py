@@ -115,6 +115,6 @@ class ParkedAppends:
             own.ended.set()
 
     async def _wait_for_iteration(self) -> None:
-        """Return in an iteration of the loop in which no other append is resumed."""
+        """Wait for an event loop iteration in which no other append is resumed."""
         async with self._resuming:
             await asyncio.sleep(0)

@@ -11,8 +11,8 @@ from typing import Final
 
 from tallymark_store.engine.store import Store
 
-PARTITIONS_PER_STEP: Final = 8  # an idle store's interval grows by one step for this many partitions
-BUSY_EVENTS: Final = 1_000  # this many folded events end a long interval; fewer can't fill memory or disk
+PARTITIONS_PER_STEP: Final = 8  # an idle store's interval is the busy interval once per this many partitions
+BUSY_EVENTS: Final = 1_000  # this many folded events end an idle wait; fewer can't fill memory or disk
 
 
 def idle_factor(partition_count: int) -> int:

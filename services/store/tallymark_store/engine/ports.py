@@ -48,7 +48,7 @@ class ThreadsFactory(Protocol):
     def __call__(
         self, wal: Wal, *, on_synced: Callable[[Group], None], on_failed: Callable[[BaseException], None]
     ) -> Threads:
-        """Both callbacks may be called in any thread."""
+        """Create the threads. They may call both callbacks from any thread."""
         ...
 
 
@@ -67,11 +67,11 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     # remote storage. With None the store creates these pools.
     dedicated_offload: Offload | None = None
     check_pages: PageCheck = check_loaded  # raises if reading mapped pages would block the event loop
-    # True pauses reading from gateways; False resumes it
+    # Is called with True to pause reading from gateways, and with False to resume it.
     pause_reading: Callable[[bool], None] = lambda _: None
     # Opens a separate connection on which a thread renews the lease. With None the event loop renews it.
     lease_coordinator: Callable[[], Coordinator] | None = None
-    mark: str = ""  # equal on nodes that have the same credentials (`Node.mark`)
+    mark: str = ""  # a fingerprint that is equal on nodes with the same credentials (`Node.mark`)
     secrets: Callable[[], Sequence[str]] = tuple  # returns the cluster secrets; the first is for encrypting
     open_remote: Callable[[str], Target] = open_target  # reaches the archive's remote storage, by its URL
     histories: Callable[..., Histories] = Histories  # creates the store's `Histories`

@@ -8,7 +8,7 @@ from tallymark_protocol.errors import UnavailableError
 
 
 class Progress:
-    """A condition variable for the state of the log, and the generation of each partition.
+    """A condition variable for the state of the log, and a count of each partition's ended leaderships.
 
     Args:
         stopped: is set when the log has failed.

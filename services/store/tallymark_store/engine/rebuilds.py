@@ -29,7 +29,7 @@ from tallymark_store.wal import DamagedError, Wal
 
 _log = logging.getLogger(__name__)
 
-STEP: Final = 4_000_000  # offsets that a thread folds in one call; a shutdown waits for that call
+STEP: Final = 4_000_000  # the offsets that a thread folds in one call; a shutdown waits for that call
 
 
 class TotalsRebuilds:
@@ -117,7 +117,7 @@ class TotalsRebuilds:
                 await wait_despite_cancel(self._offload(replay, self._wal, counted, upto))
                 continue
             async with partition.totals_lock.exclusive():
-                await partition.totals_lock.wait()  # an erasure's scan reads the totals without `exclusive`
+                await partition.totals_lock.wait()  # an erasure's scan may read the totals without the lock
                 if counted.applied == partition.applied:
                     partition.fold = counted.fold
                     partition.needs_log = True

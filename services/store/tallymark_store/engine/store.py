@@ -171,7 +171,7 @@ class Store:
             clock=leader_clock,
             folding=self.folding,
             committer=committer,
-            # See below.
+            # These are lambdas because `ledger_keeper` is created below.
             on_urgent_recounts=lambda partition: self.ledger_keeper.write_pending(partition),  # noqa: PLW0108
             on_feature=lambda: self.ledger_keeper.watch(),  # noqa: PLW0108
         )
@@ -320,7 +320,7 @@ class Store:
     ) -> None:
         """Handle a full log at the start of an epoch: resign if another member has space, or else retry.
 
-        The retry comes each second. A sole replica also retries with each append.
+        The store retries once a second. A sole replica also retries with each append.
         """
         _log.warning(
             "partition %d: the log has no space to begin epoch %d: %s", partition.partition, epoch, error
@@ -389,7 +389,7 @@ class Store:
         self.progress.notify()
 
     def discarded(self, partition: Partition, copy_id: str) -> None:
-        """Discard a replica's state, and register its empty successor under the replica id `copy_id`."""
+        """Discard a replica's state, and register a new, empty replica under the replica id `copy_id`."""
         number = partition.partition
         self.report(f"partition {number}: this replica restarts empty")
         self.forget(number)

@@ -31,8 +31,8 @@ from tallymark_protocol.values.account_names import numbers_of
 Words = npt.NDArray[np.uint64]
 Ends = npt.NDArray[np.int64]
 
-_RECENT_MIN: Final = 4_096  # the dictionary is merged into the arrays when it has more names than this
-_RECENT_DIVISOR: Final = 8  # and more than the arrays' names divided by this
+_RECENT_MIN: Final = 4_096  # the dictionary is merged into the arrays when its size exceeds both this
+_RECENT_DIVISOR: Final = 8  # and the size of the arrays divided by this
 _ENTRY_BYTES: Final = 200  # the approximate memory of a name in the dictionary
 _TOMBSTONE: Final = b"\0"  # the first byte of a tombstone; no name contains this byte
 _PERSON: Final = b"tallymark.gone"
@@ -86,7 +86,7 @@ _EMPTY: Final = Table(np.zeros(0, np.uint64), np.zeros(0, np.int64), b"")
 
 
 def listed(table: Table, prefix: bytes, after: bytes, limit: int) -> list[tuple[bytes, int]]:
-    """Return the first `limit` names after `after` with a prefix, in byte order, with their numbers."""
+    """Return up to `limit` (name, number) pairs, sorted by name, with `prefix` and above `after`."""
     found = (
         (name, number)
         for number, name in table.names()
@@ -96,7 +96,7 @@ def listed(table: Table, prefix: bytes, after: bytes, limit: int) -> list[tuple[
 
 
 class AccountNames:
-    """The account names of one replica of a partition; see the module's docstring."""
+    """The account names of one replica of a partition: the folded table, plus pending changes."""
 
     def __init__(self, table: Table = _EMPTY) -> None:
         self._table = table

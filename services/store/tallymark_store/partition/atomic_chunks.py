@@ -1,8 +1,8 @@
 """Atomic chunks: if a chunk has `FLAG_TOGETHER`, either all of its events are stored or none is.
 
 One record can therefore hold both the usage of a settled reservation and the settlement, or both an amended
-event and the copy that voids the original. A duplicate of a stored event doesn't cause a refusal: the chunk's
-events may be resent, and are stored once.
+event and the copy that voids the original. A duplicate of a stored event doesn't reject the chunk: the
+chunk's events may be resent, and are stored once.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _STORED: Final = [_ACCEPTED, int(Reason.DUPLICATE), int(Reason.GRANTED_BEFORE)]
 
 
 def flagged(chunks: Words, verdicts: Bytes) -> list[int]:
-    """Return the indexes of the new atomic chunks. `verdicts` are the producer windows' verdicts."""
+    """Return the indexes of the new atomic chunks. `verdicts` has the verdict of each chunk."""
     found = are_together(chunks)
     return np.flatnonzero(found & (verdicts == NEW)).tolist() if found.any() else []
 
@@ -40,13 +40,13 @@ def are_together(chunks: Words) -> npt.NDArray[np.bool_]:
 def refuse_incomplete(
     numbers: list[int], starts: Ints, counts: Ints, verdicts: Bytes, dry_run: Callable[[Bytes], object]
 ) -> None:
-    """Refuse all events of each atomic chunk in which some event can't be stored.
+    """Reject all events of each atomic chunk in which some event can't be stored.
 
     Args:
         numbers: the indexes of the atomic chunks.
         starts: by chunk, the index of its first event in the payload.
         counts: by chunk, how many events it has.
-        verdicts: the events' verdicts so far. The verdicts of the refused events are written here.
+        verdicts: the events' verdicts so far. The verdicts of the rejected events are written here.
         dry_run: judges the events that have no verdict yet, without changing any state.
     """
     ranges = [slice(int(starts[c]), int(starts[c] + counts[c])) for c in numbers]
@@ -59,6 +59,6 @@ def refuse_incomplete(
                 break
         else:
             return
-        # A later event may have been judged a duplicate of an event that is refused here, so the loop judges
+        # A later event may have been judged a duplicate of an event that is rejected here, so the loop judges
         # all events again.
         verdicts[events][found[events] == _ACCEPTED] = _REFUSED

@@ -22,7 +22,7 @@ class BuiltPayload(NamedTuple):
 
 
 def validated(payload: bytes, what: str) -> BuiltPayload:
-    """Locate a payload's columns. Raises RemoteProtocolError, which names `what`, if it is malformed."""
+    """Validate a payload and locate its columns. Raises RemoteProtocolError, naming `error_label`."""
     data, columns = np.frombuffer(payload, np.uint8), np.zeros(COLUMNS, np.int64)
     status = validate_payload(data, 0, len(data), columns)
     if status != OK:
@@ -61,7 +61,7 @@ class PayloadHeader(NamedTuple):
         return self._replace(encodings=self.encodings & ~(0xF << shift) | encoding << shift)
 
     def with_body(self, body: bytes) -> bytes:
-        """Return a payload of this header, with its length corrected, and `body`."""
+        """Return a payload made of this header and `body`, with the header's length field updated."""
         return PAYLOAD_HEADER.pack(*self._replace(length=PAYLOAD_HEADER_BYTES + len(body))) + body
 
 

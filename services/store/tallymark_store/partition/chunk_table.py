@@ -10,7 +10,7 @@ from tallymark_protocol.chunks.layout import CHUNK_ENTRY_BYTES
 from tallymark_protocol.chunks.payload import C_CHUNK_TABLE, C_CHUNKS
 from tallymark_store.partition.prepared import Bytes, Ints, Words
 
-# The words of an entry. The count is the high half of the word that has the checksum.
+# The index of each word in an entry. The high half of the checksum word is the chunk's event count.
 PRODUCER_WORD, SEQUENCE_WORD, FIRST_SENT_WORD, CHECKSUM_WORD, FLAGS_WORD = range(5)
 _ENTRY_WORDS: Final = CHUNK_ENTRY_BYTES // 8
 _COUNT_SHIFT: Final = np.uint64(32)

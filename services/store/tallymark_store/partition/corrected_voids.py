@@ -1,7 +1,7 @@
-"""Refuses the void of an event that a correction has removed, because it would be subtracted twice.
+"""Rejects the void of an event that a correction has removed, because it would be subtracted twice.
 
-This happens when the caller looked the event up before the correction. The void is refused as if another call
-had voided the event, and the caller looks the event up again.
+This happens when the caller looked the event up before the correction. The void is rejected as if another
+call had voided the event, and the caller looks the event up again.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tallymark_store.partition.prepared import Bytes, Ints
 def refuse_corrected(
     partition: Partition, payload: Bytes, columns: Ints, slots: Ints, verdicts: Bytes
 ) -> None:
-    """Write the verdict of each void in a payload whose event a correction has removed."""
+    """Reject each void in a payload whose event a correction has removed, by writing to `verdicts`."""
     if not partition.has_corrections:
         return
     is_copy = np.isin(slots, list(partition.judged.schemas.voids_slots))[metric_numbers(payload, columns)]

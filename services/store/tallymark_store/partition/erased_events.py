@@ -1,6 +1,6 @@
-"""Refuses events that arrive for an account after its erasure, and keeps their content out of the log.
+"""Rejects events that arrive for an account after its erasure, and keeps their content out of the log.
 
-The log stores refused events like any others. The judge therefore works on a payload in which these events
+The log stores rejected events like any others. The judge therefore works on a payload in which these events
 have no id, properties or text. The chunk table is unchanged, and a retried chunk gets its original response.
 
 A sender's report log still accepts events that name no customer, because the sender must record what it
@@ -73,7 +73,7 @@ def redacted(erased: Erased, payload: Bytes, columns: Ints) -> Redacted | None:
 
 
 def _of_report_logs(payload: Bytes, columns: Ints) -> Mask:
-    """Return which events are entries of a sender's report log that name no customer."""
+    """Return a mask of the events that belong to a sender's report log and identify no person or payer."""
     is_report_log = np.array([kind_of(code) is MetricKind.SENT for code in metric_codes(payload, columns)])
     found: Mask = is_report_log[metric_numbers(payload, columns)]
     sets = property_numbers(payload, columns)
@@ -89,7 +89,7 @@ def _without_content(payload: Bytes, columns: Ints, is_erased: Mask) -> bytes:
     sets = np.where(is_erased, 0, property_numbers(payload, columns))
     is_used = np.zeros(1 + int(columns[C_PROPERTY_SETS]), np.bool_)
     is_used[sets] = True
-    is_used[0] = False  # set number 0 means "no properties"
+    is_used[0] = False  # property set 0 means "no properties"
     set_ends, set_bytes = _kept(payload, columns[C_PROPERTY_ENDS], columns[C_PROPERTY_BYTES], is_used[1:])
     id_ends, id_bytes = _kept(payload, columns[C_ID_ENDS], columns[C_ID_BYTES], ~is_erased)
     text_ends, text_bytes = _kept(payload, columns[C_TEXT_ENDS], columns[C_TEXT_BYTES], ~is_erased)
@@ -114,7 +114,7 @@ def _without_content(payload: Bytes, columns: Ints, is_erased: Mask) -> bytes:
 
 
 def _kept(payload: Bytes, ends_at: int, bytes_at: int, is_kept: Mask) -> tuple[npt.NDArray[np.uint32], Bytes]:
-    """Return the ends and bytes of a variable-length section, with the entries outside `is_kept` emptied."""
+    """Return the end positions and the bytes of a variable-length column, emptied where not `is_kept`."""
     ends = payload[ends_at:bytes_at].view("<u4").astype(np.int64)
     if not len(ends):
         return np.zeros(0, "<u4"), payload[:0]

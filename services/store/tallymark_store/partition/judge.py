@@ -3,7 +3,7 @@
 `prepare_fresh` is the fast path. It handles a **fresh** payload, which is small and has only new chunks and
 events, in one call to the core. `prepare` handles all other payloads; read it from top to bottom. Chunks are
 checked first: a chunk that is already in the log gets its original response (`retried_chunks`). Events of
-erased accounts are refused (`erased_events`), and changes of amounts are moved out of sealed periods
+erased accounts are rejected (`erased_events`), and changes of amounts are moved out of sealed periods
 (`sealed_changes`). Each event of a new chunk is then checked against its own fields and its metric's schema,
 then by its event id, and last by whether its period is sealed or the store has no memory for it
 (`restrictions`). A resent event is therefore reported as a duplicate even if its period was sealed in the
@@ -93,9 +93,9 @@ from tallymark_store.wal import PartitionIndex
 from tallymark_store.wal.format import pack_batch_prefix
 from tallymark_store.wal.pages import PageCheck
 
-# Of a payload's header: event count, chunk count, encodings, metric count, and bytes of the metric codes.
+# The fields of a payload's header: event count, chunk count, encodings, metric count, size of metric codes.
 _PAYLOAD_SIZES: Final = struct.Struct("<8xIIIH2xI")
-_METRIC_COUNT: Final = slice(20, 22)  # the bytes of the metric count in that header
+_METRIC_COUNT: Final = slice(20, 22)  # the position of the metric count in a payload's header
 _MOMENT: Final = struct.Struct("<6q")  # the `tm_append_context` that `core.judge_fresh_payload` needs
 
 _ACCEPTED = int(Reason.ACCEPTED)
@@ -106,7 +106,7 @@ _MEMORY_FULL = int(Reason.MEMORY_FULL)
 # The words of a chunk table's entry in the order in which `ProducerWindows.judge` expects them.
 _JUDGED_WORDS = np.array([PRODUCER_WORD, SEQUENCE_WORD, CHECKSUM_WORD, FIRST_SENT_WORD])
 
-# If log time is further ahead of the leader's clock, the age of chunks is judged by that clock.
+# If log time is more than this ahead of the leader's clock, the age of chunks is judged by the clock.
 _AHEAD_NS = 1_000_000_000
 # The most that a chunk's first-sent time may be ahead of the leader's clock; `dedup.producer_windows`
 # explains the bound.
@@ -124,8 +124,8 @@ def prepare_fresh(
     """Judge a small payload whose chunks and events are all new, in one call to the core.
 
     The payload's chunks and event ids are remembered. For any other payload the result is None, nothing
-    changes, and the caller uses `prepare`. `payload` need not be validated. `remaining` is set for a single
-    take that the caller has found to fit. The other arguments are those of `prepare`.
+    changes, and the caller uses `prepare`. `payload` need not be validated. If it is a single take that the
+    caller has allowed, `remaining` is the balance after it. The other arguments are those of `prepare`.
     """
     judged = partition.judged
     schemas = judged.schemas
@@ -214,7 +214,7 @@ def prepare(
         read_verdicts: reads the verdicts of the record at a base offset from the log.
         takes: whether the events are takes, which are stored only if their account has enough left.
         stores: False for a dry run, which remembers nothing and only computes the response.
-        without_memory: a mask of the events to refuse because memory is nearly full, or None.
+        without_memory: a mask of the events to reject because memory is nearly full, or None.
         check: is called with the file blocks of event ids before they are read. If it raises, nothing is
             remembered.
     """
@@ -418,7 +418,7 @@ def _judge_each_event(
     stores: bool,
     check: PageCheck | None,
 ) -> tuple[Ints, int]:
-    """Fill `verdicts`. Return the originals of duplicates and conflicts, and the count of stored events."""
+    """Fill `verdicts`. Return the offsets of the repeated originals, and the number of stored events."""
     schemas = partition.judged.schemas
     stored = core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
     has_ids = columns[C_ID_ENCODING] == PLAIN
@@ -521,7 +521,7 @@ def _judge_takes(
 
 
 def _find_repeats_in_payload(ids: EventIds, verdicts: Bytes, original: Ints, base: int) -> None:
-    """Find the duplicates and conflicts within one payload, for a dry run that leaves the index alone."""
+    """Find the duplicates and conflicts within one payload, for a dry run that adds no ids to the index."""
     rows = np.flatnonzero((ids.wants != 0) & (verdicts == _ACCEPTED))
     _, firsts, numbers = np.unique(ids.keys_lo[rows], return_index=True, return_inverse=True)
     before = rows[firsts[numbers]]
@@ -547,7 +547,7 @@ def _look_up(
     stores: bool = True,
     check: PageCheck | None = None,
 ) -> Ints:
-    """Look up the ids of a record that would begin at `base`. With `stores`, also remember the new ids.
+    """Look up the event ids of a record that would begin at `base`. If `stores`, remember the new ids.
 
     Writes the verdicts of duplicates and conflicts. Returns for each event the offset of the stored event
     with the same id, or -1. A repeated id is remembered for another full window (see `legacy_rules`).

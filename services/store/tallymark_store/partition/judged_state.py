@@ -62,7 +62,7 @@ class JudgedState:
         schemas: the partition's metrics.
         rules: the log's rules.
         names: the account names.
-        erased: the erased accounts, whose events are refused.
+        erased: the erased accounts, whose events are rejected.
         ledger: the grants, subscriptions, reservations and caps.
         dedup: the remembered event ids.
         windows: the remembered chunks.
@@ -93,7 +93,7 @@ class JudgedState:
         self.keeps_chunks = True
         self.refunds: Charges = []
         self.taken_out: dict[int, Ints] = {}
-        self._elapsed = ElapsedTime()  # measured on the folded records
+        self._elapsed = ElapsedTime()  # the time that has passed between the folded records
         # The core's output in `judge.prepare_fresh`: the columns of the last payload, then its earliest and
         # latest event time.
         self.found = OutputBuffer(COLUMNS + 2)
@@ -111,8 +111,8 @@ class JudgedState:
     def later_stamp(self, now_ns: int) -> int:
         """Return the append time for a record that changes grants or rates.
 
-        If any feature tracks usage, the time is later than the last record's, so that no event of an earlier
-        record has the change's instant as its append time.
+        If any feature tracks usage, the time is strictly later than the last record's, so that every event that
+        was appended before the change also has an earlier append time.
         """
         if any(record.tracking_uids for record in self.ledger.features):
             return max(now_ns, self.last_append_ns + 1)
@@ -212,10 +212,7 @@ class JudgedState:
     def apply_usage(
         self, data: Bytes, columns: Ints, verdicts: Bytes | None, base_offset: int, append_ns: int
     ) -> None:
-        """Apply a batch's accepted events to the ledger: grants, usage and refunds.
-
-        There must be a feature.
-        """
+        """Apply a record's accepted events to the ledger, which must have at least one feature."""
         version = self.rules.version
         self.ledger.apply(data, columns, self.schemas, verdicts, base_offset, append_ns, version=version)
 

@@ -1,4 +1,4 @@
-"""What the judge does differently for a log, or a part of it, that follows rules version 1 (`fold.rules`)."""
+"""Where the judge behaves differently for records that follow rules version 1 (`fold.rules`)."""
 
 from __future__ import annotations
 
@@ -16,6 +16,6 @@ def renews_ids(rules: LogRules, offset: int) -> bool:
 def are_in_digest(rules: LogRules) -> bool:
     """Return whether a partition's digest includes its rules.
 
-    A log without RULES records keeps the digest that the releases before these records compute.
+    For a log without RULES records it doesn't, so that the digest matches that of older releases.
     """
     return rules != FIRST

@@ -39,7 +39,7 @@ def named(names: AccountNames, records: Sequence[R]) -> list[R]:
 
 
 def named_alerts(judged: JudgedState, alerts: Sequence[AlertRecord]) -> list[AlertRecord]:
-    """Return the alerts with their accounts' names, and with cap labels replaced by cap and value."""
+    """Return the alerts with their accounts' names, and each `cap_label` resolved to a cap and a value."""
     own = judged.ledger.account_caps
     if not own.has_labels:
         return named(judged.names, alerts)

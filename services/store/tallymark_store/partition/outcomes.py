@@ -54,15 +54,15 @@ class _SavedOutcomes(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Outcomes:
-    """The verdicts of a partition's recent records. Records are noted in log order."""
+    """The verdicts of a partition's recent records. Add the records in log order."""
 
     def __init__(self, *, bytes_max: int = BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        # The verdicts of records below this offset are unknown. Above it, a record without an entry has only
-        # accepted events.
+        # The verdicts of records below this offset are unknown. From this offset on, a record that isn't in
+        # `_entries` has only accepted events.
         self._floor = 0
         self._entries: dict[int, _RecordOutcomes] = {}  # by base offset
-        # In log order: entries of folded records, and of records that may yet be truncated.
+        # The entries of folded records, and those of unfolded records, each in log order.
         self._folded: deque[_RecordOutcomes] = deque()
         self._waiting: deque[_RecordOutcomes] = deque()
         self._folded_bytes = self._waiting_bytes = 0
@@ -73,7 +73,7 @@ class Outcomes:
         return self._folded_bytes + self._waiting_bytes
 
     def note(self, base: int, append_ns: int, verdicts: Bytes | None, originals: Ints | None) -> None:
-        """Keep a record's verdicts; None: all its events are accepted."""
+        """Keep a record's verdicts. If `verdicts` is None, all its events were accepted."""
         if verdicts is None:
             return
         positions = verdicts.nonzero()[0]
@@ -146,14 +146,14 @@ class Outcomes:
             entry = self._waiting.pop()
             self._waiting_bytes -= entry.size
             del self._entries[entry.base]
-        self._floor = min(self._floor, log_end)  # the verdicts of the records that replace them are known
+        self._floor = min(self._floor, log_end)  # new records from `log_end` on will have known verdicts
 
     def encode(self, end: int) -> bytes:
         """Return the outcomes of the records below `end` as bytes, for a checkpoint."""
         return self.encoder(end)()
 
     def encoder(self, end: int) -> Callable[[], bytes]:
-        """Return a function that computes the present result of `encode` later, in any thread."""
+        """Return a function that any thread can call later to get what `encode` would return now."""
         return partial(_encoded, min(self._floor, end), end, [*self._folded, *self._waiting])
 
     def digest(self, end: int) -> int:
@@ -198,6 +198,6 @@ def _encoded(floor: int, end: int, entries: list[_RecordOutcomes]) -> bytes:
     A single call would hold the GIL for up to 60 ms, whereas `join` releases it.
     """
     pieces = [msgspec.msgpack.encode(entry) for entry in entries if entry.base < end]
-    # each None is one byte, which is cut off below
+    # Encode the list's header by using placeholders: each None is one byte, which is cut off below.
     head = msgspec.msgpack.encode((floor, [None] * len(pieces)))
     return b"".join([head[: len(head) - len(pieces)], *pieces])

@@ -86,12 +86,12 @@ class Partition:
         self.is_loading = False
         self.loaded_end = 0  # the end offset of the run whose cells a thread has loaded; else 0
         self.restrictions: Restrictions | None = None  # set while the store's memory is nearly full
-        self.frozen_end = 0  # the end offset of the last record that froze plan lines of bills
+        self.frozen_end = 0  # the end offset of the last record that made bills' plan lines final
         self._led_since_ns = _NEVER  # the wall time at which this leadership began to accept appends
 
         self.judged = JudgedState(dedup_window_ns=dedup_window_ns, salt=salt)
 
-        # The fold's state, as of `applied`.
+        # The totals, as of the offset `applied`.
         self.fold = Fold(partition, hash_seed=salt)
         self.totals_lock = TotalsLock(lambda: self.fold)
         # Whether the newest checkpoint may be damaged. The log is then kept until the next checkpoint.
@@ -136,7 +136,7 @@ class Partition:
         return bool(self.fold.corrections.by_name or self.judged.taken_out)
 
     def dedup_floor(self, append_ns: int) -> int:
-        """Return the first offset whose event ids are remembered at `append_ns`. Only the log decides it."""
+        """Return the lowest offset whose event ids are remembered at `append_ns`, by the log alone."""
         return self.judged.times.floor(self.index, append_ns)
 
     def committed_floor(self) -> int:
@@ -183,9 +183,9 @@ class Partition:
     # ------------------------------------------------------------ folding
 
     def fold_items(self, items: Sequence[FoldItem], check: PageCheck | None = None) -> None:
-        """Fold the next committed record from the leader's backlog, or several event batches as a run.
+        """Fold the next committed record from the leader's backlog, or several event records as a run.
 
-        `check` is as in `Fold.apply`. With it, an erasure may raise `WouldScanError`.
+        `check` is as in `Fold.apply`. If it is given, folding an erasure may raise `WouldScanError`.
         """
         if len(items) > 1:
             self._fold_run(record_runs.of_items(items), check)
@@ -304,5 +304,5 @@ def _decoded(meta: RecordMeta, body: Bytes, columns: Ints) -> BatchView | Contro
 
 
 def joined_digest(totals: int, judge: Mapping[str, int]) -> str:
-    """Return a partition's digest, from the fold's digest and `JudgedState.digests` at the same offset."""
+    """Combine the fold's digest and the `JudgedState.digests` of the same offset into one string."""
     return "-".join(f"{part:032x}" for part in (totals, *judge.values()))

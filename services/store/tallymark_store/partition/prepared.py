@@ -31,7 +31,7 @@ NO_CHUNKS: Words = np.zeros((0, CHUNK_WORDS), dtype=np.uint64)
 _HAS_ORIGINAL = (int(Reason.DUPLICATE), int(Reason.CONFLICT))
 
 
-# The content of control records that change the state.
+# The decoded content of a control record that changes the fold or the judge's state.
 Control = (
     MetricRecord | Change | NamesChange | FeatureRecord | LedgerChange | CorrectionChange | ReachedTotals
 )
@@ -101,7 +101,7 @@ def as_columns(columns: Ints | bytes) -> Ints:
 def exceptions_of(
     verdicts: Bytes | None, originals: Ints, start: int, count: int
 ) -> list[tuple[int, int, int]]:
-    """Return (index, reason, original or -1) for each unstored event in [start, start + count)."""
+    """Return (index, reason, original's offset or -1) for each unstored event in [start, start + count)."""
     if verdicts is None:
         return []
     part = verdicts[start : start + count]

@@ -25,16 +25,16 @@ RUN_BODY_BYTES_MAX: Final = 32 * 1024  # a larger record is folded alone, becaus
 
 
 class Run(NamedTuple):
-    """A run whose payloads' columns are located."""
+    """A run of records in one buffer, with the positions of each payload's columns."""
 
     data: Bytes
     columns: Ints  # the column positions, a row for each batch
-    batches: Ints  # a row for each batch: its positions in `data`, offset and time (`Batch`)
+    batches: Ints  # a `Batch` row for each batch: its positions in `data`, its offset and its append time
     end_offset: int
     append_ns: int  # the append time of the last batch
     events: int
     payload_bytes: int
-    originals: Sequence[Ints] = ()  # for each batch; empty for a run from `of_items`
+    originals: Sequence[Ints] = ()  # each batch's offsets of originals; empty for a run from the backlog
 
     def chunks(self) -> Words:
         """Return the run's chunks as entries for the producer windows.
@@ -109,7 +109,7 @@ def of_items(items: Sequence[FoldItem]) -> Run:
 
 
 def _last_fields(record: RecordMeta | FoldItem) -> tuple[int, int, int, int]:
-    """Return the fields of a `Batch` row that follow its positions."""
+    """Return the last fields of a `Batch` row: the base offset, the append time, and two zeros."""
     return record.base_offset, record.append_ns, 0, 0
 
 

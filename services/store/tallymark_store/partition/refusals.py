@@ -43,16 +43,16 @@ class RefusalCount(NamedTuple):
 
 
 class _Refused(NamedTuple):
-    """The refusals of an account and a feature."""
+    """One account's refused takes and reservations of one feature."""
 
     number: int  # the count of all refusals since `since_ns`
     since_ns: int
     rows: bytes = b""  # packed with `_ROW`, the newest first
     caps: tuple[str, ...] = ()  # for each row, the code of the refusing cap, or ""
     days: bytes = b""  # packed with `_DAY`, one per day and cap; the most recently used first
-    day_caps: tuple[str, ...] = ()  # the same for each entry of `days`
+    day_caps: tuple[str, ...] = ()  # like the field above, for each entry of `days`
     values: tuple[str, ...] = ()  # for each row, the value of the cap's first dimension
-    day_values: tuple[str, ...] = ()  # the same for each entry of `days`
+    day_values: tuple[str, ...] = ()  # like the field above, for each entry of `days`
 
 
 class _Record(NamedTuple):
@@ -130,7 +130,7 @@ class Refusals:
         return RefusalsResult(feature, known.number, known.since_ns, last, days)
 
     def last_short_ns(self, account: int, feature_index: int) -> int:
-        """Return when an account was last refused by its balance rather than a cap; 0 if unknown."""
+        """Return when an account's balance, rather than a cap, last caused a refusal; 0 if unknown."""
         known = self._known.get((account, feature_index))
         if known is None or "" not in known.caps:
             return 0
@@ -138,7 +138,7 @@ class Refusals:
         return time_ns
 
     def counts(self, feature_index: int, since_ns: int = 0) -> dict[int, RefusalCount]:
-        """Count a feature's refusals by account; with `since_ns`, only from the start of that UTC day."""
+        """Count a feature's refusals by account. If `since_ns` is set, count from the start of its UTC day."""
         start_ns, found = since_ns - since_ns % DAY_NS, {}
         for (account, own_index), known in self._known.items():
             if own_index == feature_index and (last_ns := _ROW.unpack_from(known.rows)[0]) >= start_ns:
@@ -151,7 +151,7 @@ class Refusals:
     # ------------------------------------------------------------ checkpoints
 
     def encode(self, keeps: Callable[[int], bool] | None = None) -> bytes:
-        """Encode the refusals for a checkpoint; with `keeps`, only of the accounts that it accepts."""
+        """Encode the refusals for a checkpoint. If `keeps` is given, it selects the accounts to include."""
         items = [item for item in self._known.items() if keeps is None or keeps(item[0][0])]
         return msgspec.msgpack.encode((self.since_ns, items))
 

@@ -1,11 +1,11 @@
 """Tracks the withdrawn calls of each event, to decide when the event has to be voided.
 
-Several calls may use the same event id, for example when another process reruns a job. The event counts as
-long as one of these calls was told that it is stored. Calls that got no response are withdrawn individually,
-each by its own client, so the last withdrawal voids the event.
+A client withdraws a take if it has told its caller "refused" because no response came in time. Several calls
+may use the same event id, for example when another process reruns a job. The event counts as long as one of
+these calls isn't withdrawn, so only the last withdrawal voids the event.
 
-Refused callers are kept only in this leader's memory. Their clients retry until the event is voided or can't
-be voided any more, which is how a new leader learns of them.
+Withdrawals are kept only in this leader's memory. Their clients retry until the event is voided or can't be
+voided any more, which is how a new leader learns of them.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ EVENTS_MAX: Final = 100_000
 
 
 class RefusedCallers:
-    """The refused callers of recent events, the oldest events first."""
+    """For each recent event, the calls that their clients have withdrawn; the oldest events come first."""
 
     def __init__(self) -> None:
         self._callers: dict[tuple[int, int], set[int]] = {}
 
     def covers(self, partition: Partition, event: int, caller: int) -> bool:
-        """Record that a caller was given a refusal. Return whether all callers of the event were.
+        """Record that a call is withdrawn. Return whether all calls that sent the event are withdrawn now.
 
         Args:
             partition: the event's partition.
             event: the offset of the stored event.
-            caller: the offset of the refused caller's own event: `event` itself, or a duplicate of it.
+            caller: the offset of the withdrawn call's own event: `event` itself, or a duplicate of it.
         """
         key = partition.partition, event
         refused = self._callers.pop(key, set())

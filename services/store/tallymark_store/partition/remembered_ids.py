@@ -28,7 +28,7 @@ class RememberedIds:
         self.floor = partition.judged.times.floor(index, partition.judged.last_append_ns)
 
     def offset_of(self, account: int, uid: int, event_id: bytes) -> int:
-        """Return the offset of the event with an encoded id in the metric `uid`; -1 if none is known."""
+        """Return the offset of the account's event with this id in the metric `uid`; -1 if unknown."""
         return int(self.offsets_of(account, [uid], [event_id])[0])
 
     def offsets_of(self, account: int, uids: Sequence[int], event_ids: Sequence[bytes]) -> Ints:
@@ -39,7 +39,7 @@ class RememberedIds:
         return self.offsets_of_keys(keys[:, 0].copy(), keys[:, 1].copy())
 
     def offsets_of_keys(self, lo: Words, hi: Words) -> Ints:
-        """Return the offsets of the events with these keys; -1 where no event has a key."""
+        """Return the offset of the event with each hashed id (`lo`, `hi`); -1 for an unknown id."""
         count = len(lo)
         verdicts, offsets = np.zeros(count, np.uint8), np.full(count, -1, np.int64)
         wants = np.full(count, LOOK_UP_ONLY, np.uint8)

@@ -1,4 +1,4 @@
-"""Finds the events that a leader refuses while memory is nearly full: new accounts and new values.
+"""Finds the events that a leader rejects while memory is nearly full: new accounts and new values.
 
 The store decides when a partition is restricted (`capacity.rules`). The verdicts are in the log like all
 others, so the replicas agree whatever their own memory is. Where the leader can't tell yet whether something
@@ -28,7 +28,7 @@ Mask = npt.NDArray[np.bool_]
 
 
 class Refused(enum.Flag):
-    """The kinds of new things that a store refuses."""
+    """The kinds of new data that a store refuses while its memory is nearly full."""
 
     ACCOUNTS_AND_VALUES = enum.auto()  # new accounts, and new values of dimensions
     COMBINATIONS = enum.auto()  # new combinations of known, undeclared values of dimensions
@@ -40,10 +40,10 @@ _OF_ACCOUNTS: Final = frozenset({MetricKind.USAGE, MetricKind.PART, MetricKind.G
 
 
 class Restrictions:
-    """The restrictions of one leadership.
+    """The memory restrictions that this store applies to one partition while it leads it.
 
     Args:
-        refused: the kinds of new things that are refused.
+        refused: the kinds of new data that are refused.
         since: the log's end when the restrictions began.
     """
 
@@ -51,11 +51,11 @@ class Restrictions:
         self.refused = refused
         self._since = since
         self._accounts: Accounts | None = None  # the known accounts, ascending; None until `use_accounts`
-        self._admitted: list[Accounts] = []  # the accounts that had events before `use_accounts`
+        self._admitted: list[Accounts] = []  # accounts whose events were accepted before `use_accounts`
         self._changes = -1  # the `SchemaTable.changes` from which the next three arrays were computed
         # These arrays are indexed by slot, and their last entry is for unknown metrics. `_has_accounts` says
-        # whether the metric's events can add accounts. `_value_slots` is the slot itself if they can add
-        # values. `_parents` is the slot of the metric to which a load belongs. -1 means none.
+        # whether the metric's events can add accounts. `_value_slots` has the slot if the events can add
+        # values, else -1. `_parents` has, for a load, the slot of the metric that it belongs to, else -1.
         self._has_accounts: Mask = np.zeros(1, np.bool_)
         self._value_slots: Ints = np.full(1, -1)
         self._parents: Ints = np.full(1, -1)
@@ -69,7 +69,7 @@ class Restrictions:
 
     @property
     def knows_accounts(self) -> bool:
-        """Whether the known accounts are loaded. Until then no event is refused for its account."""
+        """Whether the known accounts are loaded. Until then, events of all accounts are accepted."""
         return self._accounts is not None
 
     def use_accounts(self, accounts: Accounts) -> None:
@@ -84,7 +84,7 @@ class Restrictions:
             self._accounts = sorted_distinct(self._accounts, accounts[is_new])
 
     def refuses_account(self, account: int) -> bool:
-        """Return whether an account is refused. If it isn't, it counts as known."""
+        """Return whether an account is refused as new. An account that isn't refused becomes known."""
         return bool(self._refuse_accounts(np.array([account], np.uint64))[0])
 
     def _refuse_accounts(self, accounts: Accounts) -> Mask:
@@ -110,7 +110,7 @@ class Restrictions:
         derived: Sequence[tuple[int, str]],
         append_ns: int,
     ) -> Mask:
-        """Return a mask of the refused events of a validated payload.
+        """Return a mask of a validated payload's events that would add an account or a refused value.
 
         Args:
             fold: the partition's fold, which has the known values.

@@ -48,9 +48,9 @@ def rely_on_earlier(judged: JudgedChunks) -> bool:
 def recognise_inherited(state: JudgedState, chunks: Words, counts: Ints, judged: JudgedChunks) -> Ints:
     """Change the verdict from REUSED to REPEAT for retries of chunks that were stored before a move.
 
-    The producer windows record such a chunk with the events of all successor partitions, while a retry has
-    only this partition's events. The checksum covers the client's whole chunk, so it still tells a retry from
-    different content. Returns for each chunk the number of events with which it was stored.
+    The producer windows have such a chunk's event count from before the partition was split, while a retry
+    has only this partition's events. The checksum covers the client's whole chunk, so it still tells a retry
+    from different content. Returns for each chunk the number of events with which it was stored.
     """
     is_inherited = (judged.verdicts == REUSED) & (judged.record_offsets < state.rules.inherited_end)
     stored_counts = counts.copy()
@@ -72,15 +72,15 @@ def answer(
     own: LoggedVerdicts,
     read_verdicts: Callable[[int], LoggedVerdicts],
 ) -> tuple[list[ChunkOutcome], int]:
-    """Return each chunk's outcome, and the offset below which the earlier chunks must be committed.
+    """Return each chunk's outcome, and the offset that must be committed before they are sent.
 
     `firsts` are the offsets that the payload's chunks get if it is appended, and `own` are its verdicts.
     `stored_counts` is the result of `recognise_inherited`. `kept` has the verdicts of records that the log
     has dropped.
     """
     base = own.base_offset
-    # The windows count offsets without the retried chunks, so their offsets of new chunks are mapped to the
-    # real offsets.
+    # The producer windows number the new chunks as if the payload had no retried chunks. This maps those
+    # offsets to the real offsets.
     own_firsts = {
         int(judged.first_offsets[c]): int(firsts[c]) for c in np.flatnonzero(judged.verdicts == NEW).tolist()
     }

@@ -137,10 +137,10 @@ def _stored_offsets(
 
 
 def _own_repeats(originals: Ints, stored: Ints) -> tuple[Ints, Ints]:
-    """Match the exceptions of a chunk from before a move to this partition's events, by their originals.
+    """Match the unstored events of a chunk from before a move to this partition's events, by original.
 
-    The exceptions cover the events of all successor partitions. Returns the indexes of the matching
-    exceptions, and the indexes of their events among this partition's events of the chunk.
+    The chunk's outcome lists the unstored events of all partitions of the split. Returns the indexes of the
+    matches in that list, and the indexes of the same events among this partition's events of the chunk.
     """
     positions: defaultdict[int, list[int]] = defaultdict(list)
     for position in reversed(np.flatnonzero(stored >= 0).tolist()):
@@ -155,7 +155,7 @@ def _own_repeats(originals: Ints, stored: Ints) -> tuple[Ints, Ints]:
 
 
 def merged(answer: Appended, usage: NewUsage, stored: Appended) -> Appended:
-    """Return a payload's response, with the verdicts of its new usage replaced by those in `stored`."""
+    """Return `answer` with the verdicts of the `usage` events replaced by their verdicts in `stored`."""
     assert answer.chunks is not None, "a payload with repeats has an outcome for each chunk"
     before = answer.chunks[usage.chunk]
     after = ChunkOutcome(stored.base_offset) if stored.chunks is None else stored.chunks[0]
@@ -185,7 +185,7 @@ class _Voided:
         self._ids = ids
 
     def before(self, accounts: Words, uids: Words, offsets: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
-        """Return whether each event was voided before its offset in `ends`. `uids` are the void metrics'."""
+        """Return for each event whether a void below its offset in `ends` exists in the metric in `uids`."""
         origins, copies = self._rules.origins(self._number, offsets), np.empty(len(offsets), np.int64)
         for origin in sorted_distinct(origins).tolist():
             chosen = np.flatnonzero(origins == origin)

@@ -1,8 +1,8 @@
-"""Moves changes of an amount that are timed in a sealed period to the first instant that is still open.
+"""Moves level changes whose event time is in a sealed period to the first instant that is still open.
 
-Refusing a "seat removed" event would leave the seat on every later invoice. If amounts carry over, the judge
-therefore works on a payload in which such changes have the new time. The log, the archive and every scan then
-see an ordinary event. The chunk table is unchanged.
+Rejecting a "seat removed" event would leave the seat on every later invoice. If a level carries over, the
+judge therefore works on a payload in which such changes have the new time. The log, the archive and every
+scan then see an ordinary event. The chunk table is unchanged.
 
 A duplicate has to equal the stored event, whose time is either its original time or the first instant that
 was open when it arrived. A resent event gets whichever time makes it a duplicate.
@@ -37,7 +37,7 @@ def moved(
     sealing_ns: int,
     are_duplicates: Callable[[Bytes, Ints, Mask], Mask],
 ) -> BuiltPayload | None:
-    """Move the changes in sealed periods to the first open instant. Return None if there are none.
+    """Return the payload with sealed level changes at the first open instant; None if it has none.
 
     Args:
         schemas: the partition's schemas.

@@ -51,7 +51,7 @@ def default_subscription(partition: Partition, account: int, now_ns: int) -> lis
 def subscription_in(
     partition: Partition, account: int, timeline: Timeline, now_ns: int
 ) -> SubscriptionInfo | None:
-    """Return a timeline's current subscription, or else its next, or else its last."""
+    """Return a timeline's current subscription. If there is none, return the next one, or else the last."""
     coming = phases_from(timeline, now_ns)
     outer = next((one for one in (*coming, *reversed(timeline)) if one.subscriptions()), None)
     if outer is None:

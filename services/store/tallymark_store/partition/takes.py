@@ -43,8 +43,8 @@ from tallymark_store.partition.prepared import Bytes, Ints
 from tallymark_store.partition.refusals import Refusal
 
 _ACCEPTED: Final = int(Reason.ACCEPTED)
-# `FeatureBalance.draws_on` says whether an event draws on present grants, on ended grants, or on both. For
-# each value, these are the values of the events that compete for the same amounts.
+# `FeatureBalance.draws_on` says whether an event draws on present grants, on ended grants, or on both. This
+# maps each such value to the `draws_on` values of the events that compete for the same grants.
 _COMPETING_DRAWS: Final = {
     PRESENT: (PRESENT, PRESENT | PAST),
     PAST: (PAST, PRESENT | PAST),
@@ -63,7 +63,7 @@ _LIMIT_REACHED: Final = int(Reason.LIMIT_REACHED)
 def takes_answer(
     chunks: list[ChunkOutcome] | None, base_offset: int, remaining_after: list[Remaining]
 ) -> Appended:
-    """Return a payload's response. `remaining_after` has an entry per event of takes, and else none."""
+    """Return the response to a payload. `remaining_after` has an entry per take, and is empty otherwise."""
     overs = {event: over for event, (_, _, over, _) in enumerate(remaining_after) if over}
     caps = {event: cap for event, (_, _, _, cap) in enumerate(remaining_after) if cap is not None}
     return Appended(chunks, base_offset, [remaining[:2] for remaining in remaining_after], overs, caps)
@@ -82,7 +82,7 @@ def judge_grants(
     verdicts: Bytes,
     earliest_ns: int,
 ) -> None:
-    """Refuse a payload's grants that are invalid, that exist already, or that start before `earliest_ns`."""
+    """Reject a payload's grants that are invalid, that exist already, or that start before `earliest_ns`."""
     found = ledger.grant_events(data, columns, slots, verdicts, append_ns)
     ledger.judge_new_grants(data, columns, found, verdicts)
     for number, (feature_index, starts_ns) in enumerate(found.patterns[["feature", "starts_ns"]].tolist()):
@@ -138,7 +138,7 @@ def _judge_grant_change(ledger: Ledger, event: SingleEvent, feature_index: int) 
 def stale_chains(
     ledger: Ledger, schemas: SchemaTable, data: Bytes, columns: Ints, slots: Ints
 ) -> list[tuple[int, int]]:
-    """Return the `chains_of` a payload that need a recount before its takes can be judged."""
+    """Return the chains that need a recount before a payload's takes can be judged."""
     if not ledger.features or not ledger.tables.counters.item(LedgerCounters.HAS_STALE):
         return []
     ledger.sync_metrics(schemas)
@@ -215,7 +215,7 @@ class _CapJudge:
         self._ledger, self._caps, self._append_ns = ledger, caps, append_ns
         self._data, self._columns = data, columns
         self._numbers: list[int] = property_numbers(data, columns).tolist()
-        self._held: set[tuple[int, int]] = set()  # (account, feature index) whose reservations are counted
+        self._held: set[tuple[int, int]] = set()  # the chains whose reservations are already counted
         self._properties = b""  # the properties of the last event that was checked
 
     def refusal(
@@ -256,7 +256,7 @@ class _CapJudge:
         )
 
     def cause(self, cap: CapRefusal) -> tuple[str, int | None, str]:
-        """Return the cap's code, its amount left and the dimension value, for the last checked event."""
+        """Return the refusing cap's code, what is left of it, and the last event's dimension value."""
         value = parse_properties(self._properties).get(cap.dimensions[0], "") if cap.dimensions else ""
         return cap.code, cap.left, value[: limits.REFUSAL_VALUE_CHARACTERS_MAX]
 
@@ -420,7 +420,7 @@ def _judge_takes(
 
 
 def _fits(balance: FeatureBalance, taken: int, cost: int) -> bool:
-    """Return whether a cost fits a balance of which earlier events of the payload have `taken` a part."""
+    """Return whether a balance covers a cost, after the payload's earlier events have `taken` an amount."""
     left, _, over, overage_max, held, _, _ = balance
     if cost <= left - held - taken:
         return True
@@ -465,7 +465,7 @@ def _reserved(
     """
     hold = hold_of(parse_properties(event.properties))
     if hold is None or not event.id:
-        return -1, 0  # a negative cost is refused as out of range
+        return -1, 0  # the caller rejects a negative cost as out of range
     if verdict == _ACCEPTED:
         return hold.amount, append_ns + hold.for_ns
     key = key_of(event.account, ledger.features[feature_index].uid, event.id).tobytes()

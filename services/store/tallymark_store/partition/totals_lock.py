@@ -27,7 +27,7 @@ from tallymark_store.fold import Fold
 
 T = TypeVar("T")
 
-# the most partitions whose totals are read at once; each occupies a processor
+# The most partitions whose totals are read at once. Each read occupies a processor.
 LOCKED_PARTITIONS_MAX: Final = 2
 
 
@@ -42,12 +42,12 @@ class TotalsLock:
 
     @contextlib.asynccontextmanager
     async def exclusive(self) -> AsyncIterator[None]:
-        """Exclude other functions during the block. The fold continues until `run` is called."""
+        """Hold the lock during the block. The fold continues until `run` is called."""
         async with self._lock:
             yield
 
     async def run(self, running: Awaitable[T]) -> T:
-        """Pause the fold until `running` has ended, even if the caller is cancelled.
+        """Pause the fold until the awaitable `running` has ended, even if the caller is cancelled.
 
         Every caller except the fold itself calls this inside `exclusive`.
         """

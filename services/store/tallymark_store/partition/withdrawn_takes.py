@@ -1,7 +1,7 @@
-"""Builds the voids for withdrawn takes, whose callers were given a refusal before the response arrived.
+"""Builds the voids for withdrawn takes: a client has told its caller "refused", as no response came.
 
-Each stored event gets the same copy that `void` would store, with the same id, so that an event is voided
-only once. If a derived metric also counts the event, the derived metric's event is voided with it.
+Each stored event is cancelled by the same copy of it that `void` would store, with the same id, so that an
+event is voided only once. If a derived metric also counts the event, its derived event is voided with it.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def copy_of(
     schemas: SchemaTable,
     code_of: Callable[[str], str],
 ) -> Event:
-    """Return the copy that voids an event of a record. `code_of` maps a metric to its void metric."""
+    """Return the event that voids a record's event. `code_of` maps a metric to the metric of its voids."""
     code = metric_codes(data, columns)[int(metric_numbers(data, columns)[event])]
     stored, time_ns = read_event(data, columns, event), read_time(data, columns, event)
     offset, slot = meta.base_offset + event, schemas.slot_of(code)

@@ -24,7 +24,7 @@ class ElapsedTime:
         self._jumps: deque[tuple[int, int]] = deque()
 
     def note(self, append_ns: int) -> None:
-        """Note the append time of the next record of the log."""
+        """Advance the elapsed time to the append time of the log's next record."""
         step = append_ns - self._last_ns
         if not self._jumps:
             self._jumps.append((append_ns, 0))
@@ -38,7 +38,7 @@ class ElapsedTime:
     def before(self, span_ns: int) -> int:
         """Return the latest log time that is certainly at least `span_ns` old, or 0.
 
-        Older history is dropped, so later calls must not ask about an earlier point in time.
+        Older jumps are forgotten, so later calls must not ask about an earlier point in time.
         """
         then = self.total_ns - span_ns
         while len(self._jumps) > 1 and self._jumps[1][1] <= then:

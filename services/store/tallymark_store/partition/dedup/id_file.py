@@ -42,14 +42,14 @@ from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.wal.pages import Pages
 
 ENTRY_DTYPE = np.dtype([("lo", "<u8"), ("hi", "<u8"), ("fingerprint", "<u8"), ("offset", "<i8")])
-"""One remembered event id, as checkpoints carry it."""
+"""One remembered event id, as checkpoints store it."""
 
 PAGE_BYTES = 4_096
 ENTRY_WORDS = 4
 BLOCK_ENTRIES = 128
 LINE_WORDS = 8  # the words in one cache line of the Bloom filter
 BITS_PER_ID = 16
-MERGE_BLOCKS = 4_096  # blocks of entries that a step of a merge reads
+MERGE_BLOCKS = 4_096  # the blocks of entries that one step of a merge reads
 _ENTRY_BYTES = ENTRY_DTYPE.itemsize
 _MAGIC = b"TMKIDS01"
 _HEAD = struct.Struct("<8sqqQQI")
@@ -112,26 +112,23 @@ class IdFile:
 
     @property
     def memory_bytes(self) -> int:
-        """Bytes of memory that the file takes, without its mapped blocks."""
+        """The memory that the open file uses, excluding its mapped blocks."""
         return self._fences.nbytes + self._checksums.nbytes + self._bits.nbytes + self._verified.nbytes
 
     @property
     def fences(self) -> U64:
-        """The low half of the first key of each block."""
+        """The low 64 bits of the first key of each block, for binary search."""
         return self._fences
 
     def list_pages(self, keys_lo: U64, keys_hi: U64, wants: U8, chosen: I64, pages: Pages) -> bool:
-        """Add the blocks that `judge` would read to `pages`, without reading them.
-
-        Return whether any exist.
-        """
+        """Add to `pages` the blocks that `judge` would read. Return whether there are any."""
         blocks = self._blocks_of(keys_lo, keys_hi, wants, chosen)
         if len(blocks):
             pages.add(self._entries, blocks * PAGE_BYTES, (blocks + 1) * PAGE_BYTES)
         return len(blocks) > 0
 
     def _blocks_of(self, keys_lo: U64, keys_hi: U64, wants: U8, chosen: I64) -> I64:
-        """Fill `chosen` with the wanted keys' indexes that pass the filter. Return each key's first block."""
+        """Put the indexes of wanted keys that pass the Bloom filter in `chosen`. Return their blocks."""
         many = core.pass_id_filter(self._bits, len(self._bits), keys_lo, keys_hi, wants, len(wants), chosen)
         blocks = np.empty(many, dtype=np.int64)
         if many:
@@ -149,7 +146,7 @@ class IdFile:
         original: I64,
         chosen: I64,
     ) -> None:
-        """Judge the events whose ids have an entry here at or above the floor, and clear their `wants`.
+        """Find duplicates and conflicts in this file from `floor_offset` on, and clear their `wants`.
 
         For a conflict, `fingerprints` gets the stored event's fingerprint. `chosen` is scratch space with an
         element per event. The other arguments are those of `DedupIndex.judge`.
@@ -212,7 +209,7 @@ class IdFile:
         return out
 
     def reader(self) -> File:
-        """Open the file itself; the caller closes it.
+        """Open the file for ordinary reads, bypassing the mapping. The caller closes it.
 
         Raises:
             IdFileError: the file is gone.
@@ -223,7 +220,7 @@ class IdFile:
             raise IdFileError(f"checkpoint file {self.name} is missing") from None
 
     def pieces(self) -> Iterator[U64]:
-        """Yield the words of all entries, verified, in pieces. Keys with equal low halves are in one piece.
+        """Yield all entries, verified, as arrays of words. Keys with equal low halves stay together.
 
         Raises IdFileError.
         """
@@ -233,7 +230,7 @@ class IdFile:
                 yield self.between(reader, low, past)
 
     def between(self, reader: File, low: int, past: int) -> U64:
-        """Read and verify the entries with `low <= key lo < past`; return their words.
+        """Read and verify the entries whose key's low half is in [low, past). Return them as words.
 
         Raises:
             IdFileError: a block of these entries is damaged.
@@ -259,7 +256,7 @@ class IdFile:
 
     @property
     def has_renewals(self) -> bool:
-        """Whether some of the entries may be renewals.
+        """Whether some entries may be renewals: entries for repeats of an id (see `id_index`).
 
         Raises:
             IdFileError: the file is damaged.
@@ -453,13 +450,13 @@ class IdMerge:
     def __init__(self, disk: Disk, files: Sequence[IdFile], name: str, floor_offset: int) -> None:
         self._files = files
         self._floor = floor_offset
-        # Each step merges the keys between two of `_lows`, which is a bounded number of blocks however the
-        # keys are distributed.
+        # Each step merges the keys between two neighbouring values of `_lows`. That is a bounded number of
+        # blocks, however the keys are distributed.
         fences = np.sort(np.concatenate([file.fences for file in files]))
         self._lows = sorted_distinct(fences[::MERGE_BLOCKS])
         self._lows[0] = 0
         self._next = 0
-        self._out: U64 = np.zeros(0, dtype=np.uint64)  # reused: new pages cost more than the merge
+        self._out: U64 = np.zeros(0, dtype=np.uint64)  # reused, as page faults cost more than the merge
         self._readers = [file.reader() for file in files]
         self._writer = IdWriter(
             disk,

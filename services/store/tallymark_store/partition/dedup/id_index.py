@@ -46,32 +46,32 @@ from tallymark_store.wal import PartitionIndex
 from tallymark_store.wal.pages import PageCheck, Pages
 
 LOOK_UP_AND_REMEMBER = 1
-"""`wants` of an event in `DedupIndex.judge` that will be stored unless its id is known."""
+"""A value of `wants` in `DedupIndex.judge`: the event will be stored unless its id is known."""
 LOOK_UP_ONLY = 2
-"""`wants` of an event in `DedupIndex.judge` that will not be stored: its id must not be remembered."""
+"""A value of `wants` in `DedupIndex.judge`: the event won't be stored, so its id isn't remembered."""
 
 DUPLICATE = 1
-"""Verdict of `DedupIndex.judge`: the id is remembered, with the same payload."""
+"""Verdict of `DedupIndex.judge`: the id is remembered, and the event has the same content."""
 CONFLICT = 2
-"""Verdict of `DedupIndex.judge`: the id is remembered, with another payload."""
+"""Verdict of `DedupIndex.judge`: the id is remembered, but the event has other content."""
 
 SHARD_COUNT = 64
 IDS_PER_ITERATION = 64  # the most ids that one loop iteration reads from several small shards
 STEPS = 4096  # the number of steps into which the window is divided
 _SLOT_WORDS = 4
-_STAMP_BIAS = 2  # a slot stores its offset plus this bias, as its stamp
-# An origin's key is the key of its renewal with this bit of the high half flipped.
+_STAMP_BIAS = 2  # a table slot stores its event's offset plus this bias; the sum is called its stamp
+# A renewal's origin entry (see above) has the renewal's key, with this bit of the high half flipped.
 _ORIGIN = np.uint64(1 << 63)
 
 _LOAD_MAX = 0.82
 _GROWTH = 1.25
 _REFILL_MAX = 0.92
 _SLOTS_MAX = 2**31  # 64 GiB of address space; it costs nothing until it is used
-_SWEEP_SPENT_MIN = 16  # a shard is swept when one in this many of its entries is spent
-_PAUSED_ENTRIES_MIN = 16_384  # the entries per shard from which `pause_s` pauses
+_SWEEP_SPENT_MIN = 16  # a sweep rebuilds a shard if one in this many of its entries can be dropped
+_PAUSED_ENTRIES_MIN = 16_384  # with fewer entries per shard, `pause_s` returns 0
 _PAUSE_S_PER_ENTRY = 60e-9  # about twice the time that reading an entry takes
-_NEVER = 2**64 - 1  # above every stamp
-_OFFSET_WORD = 3  # the word with the offset, in a slot and in `ENTRY_DTYPE`
+_NEVER = 2**64 - 1  # greater than every stored offset plus `_STAMP_BIAS`
+_OFFSET_WORD = 3  # the index of the word that holds the offset, in a table slot and in `ENTRY_DTYPE`
 
 U64 = npt.NDArray[np.uint64]
 I64 = npt.NDArray[np.int64]
@@ -108,12 +108,12 @@ class DedupIndex:
         self._scratch: U64 = np.empty(0, dtype=np.uint64)  # see `_scratch_for`
         self._sweep_next = 0  # the shard that the next sweep begins with
         self.has_renewals = False
-        # For each shard: below this offset, the older entries of renewed ids are already dropped.
+        # For each shard: the renewals below this offset have had the entries that they replace dropped.
         self._dropped_end: I64 = np.zeros(SHARD_COUNT, dtype=np.int64)
 
     @property
     def keep_offset(self) -> int:
-        """Entries below this offset are spent: they may be gone. It only rises."""
+        """Entries below this offset have expired for good, and may be dropped. It never decreases."""
         return self._keep_offset
 
     @property
@@ -123,7 +123,7 @@ class DedupIndex:
 
     @property
     def table_low(self) -> int:
-        """Entries below this offset are ignored if they are still in the table."""
+        """The lowest offset that counts in the table: entries below it have expired or are in files."""
         return max(self._keep_offset, self.spilled_end)
 
     def shards_per_iteration(self) -> int:
@@ -139,7 +139,7 @@ class DedupIndex:
         return entries * _PAUSE_S_PER_ENTRY if entries >= _PAUSED_ENTRIES_MIN else 0.0
 
     def spill(self, end: int, files: Sequence[IdFile]) -> None:
-        """Look the entries below `end` up in `files` from now on. `sweep` frees their memory.
+        """From now on, look up the entries below the offset `end` in `files`. `sweep` frees their memory.
 
         The files hold every entry of [keep_offset, end), all of them committed; they may hold entries from
         `end` on as well. To exchange files for others with the same entries, call it with the present end.
@@ -250,7 +250,7 @@ class DedupIndex:
             self._rebuild(self._shard(int(keys_lo[done])))
 
     def renew(self, keys_lo: U64, keys_hi: U64, fingerprints: U64, offsets: I64, originals: I64) -> None:
-        """Remember repeated ids for as long as if their events were stored at the repeats' `offsets`.
+        """Remember repeated ids again, as if their events had been stored at the repeats' `offsets`.
 
         `fingerprints` are those of the stored events, whose offsets are `originals`. Renewals that the index
         already has are ignored.
@@ -295,7 +295,7 @@ class DedupIndex:
         return sum(core.truncate_ids(arena.native, shard, lowest) for shard in arena.filled())
 
     def sweep(self, floor_offset: int, max_shards: int, settled_end: int = 0) -> int:
-        """Drop the spent and spilled entries of the next `max_shards` shards. Return how many were dropped.
+        """Drop the expired and spilled entries of the next `max_shards` shards. Return their number.
 
         `floor_offset` becomes the new `keep_offset` if it is higher. It must be the floor of a *committed*
         record, because dropped entries can't come back when an uncommitted record is truncated. An entry is
@@ -341,12 +341,12 @@ class DedupIndex:
         return words.view(ENTRY_DTYPE)
 
     def load(self, entries: npt.NDArray[Any]) -> None:
-        """Remember entries that `entries` has returned, on this replica or another, from any shard.
+        """Add entries that the method `entries` has returned, on any replica and for any shard.
 
         The array comes from a checkpoint whose checksum the caller has verified.
         """
-        # The entries of a file are sorted, and a renewal has the same low half of its key as its origin.
-        # Strictly ascending keys therefore mean that there is no renewal.
+        # A file's entries are sorted by the low half of their key, which a renewal and its origin have in
+        # common. Strictly ascending low halves therefore mean that there is no renewal.
         if not (entries["lo"][1:] > entries["lo"][:-1]).all():
             self.has_renewals = True
             self._dropped_end[:] = 0
@@ -384,7 +384,7 @@ class DedupIndex:
         return (a % 2**64) << 64 | b % 2**64
 
     def _pass_over_renewed(self, later: Sequence[IdFile], past: int, words: U64, wants: U8) -> None:
-        """Clear `wants` for a file's entries that a later file, or the table below `past`, renews."""
+        """Clear `wants` for entries that are renewed in a `later` file, or in the table below `past`."""
         n = len(wants)
         lo, hi, fingerprints = (words[word::_SLOT_WORDS].copy() for word in range(3))
         verdict, original, chosen = np.zeros(n, np.uint8), np.zeros(n, np.int64), np.zeros(n, np.int64)
@@ -396,12 +396,12 @@ class DedupIndex:
 
     @property
     def memory_bytes(self) -> int:
-        """Bytes of memory in use, whole pages, without mapped files."""
+        """The memory in use, rounded up to whole pages, excluding mapped files."""
         return self._arena.memory_bytes + self._scratch.nbytes + self.file_memory_bytes
 
     @property
     def file_memory_bytes(self) -> int:
-        """Bytes of memory that the files take."""
+        """The memory that the open id files use."""
         return sum(file.memory_bytes for file in self._files)
 
     @property
@@ -421,7 +421,7 @@ class DedupIndex:
         return core.count_ids(self._arena.native, shard, _stamp(min_offset), past)
 
     def _rebuild(self, shard: int, spare: int = 1) -> None:
-        """Rebuild a shard without its spent entries, in a size that fits the others and `spare` more."""
+        """Rebuild a shard without its expired and spilled entries, with space for `spare` more entries."""
         arena = self._arena
         kept = self._scratch_for(int(arena.used[shard]))
         count = core.collect_ids(arena.native, shard, _stamp(self.table_low), _NEVER, kept)
@@ -446,7 +446,8 @@ class WindowTimes:
     def __init__(self, window_ns: int, step_starts: I64 | None = None) -> None:
         self._window_ns = window_ns
         self._step_ns = max(window_ns // STEPS, 1)
-        # Rows of (step, first offset appended in that step), ascending. The last rows may overlap the log.
+        # A step is 1/STEPS of the window. Each row is (step number, first offset appended in that step), in
+        # ascending order. The last rows may overlap the log.
         self._step_starts: I64 = np.empty((0, 2), np.int64) if step_starts is None else step_starts
 
     def floor(self, index: PartitionIndex, append_ns: int) -> int:
@@ -463,7 +464,7 @@ class WindowTimes:
         return int(index.column("base_offset")[row]) if row < len(times) else index.log_end
 
     def below(self, index: PartitionIndex, offset: int) -> I64:
-        """Return the step starts that are needed if the log begins at `offset`, a record boundary."""
+        """Return the rows of `_step_starts` that `floor` needs if the log begins at the record `offset`."""
         rows = index.rows_of(index.log_start, offset)[1]
         times, bases = index.column("append_ns", 0, rows), index.column("base_offset", 0, rows)
         steps, first = np.unique(times // self._step_ns, return_index=True)
@@ -476,7 +477,7 @@ class WindowTimes:
         return step_starts[step_starts[:, 0] >= oldest]
 
     def drop(self, index: PartitionIndex, offset: int) -> None:
-        """Save the step starts of the committed records below `offset`, which the log is about to drop."""
+        """Save each time step's first offset, before the log drops the committed records below `offset`."""
         self._step_starts = self.below(index, offset)
 
 
@@ -488,9 +489,9 @@ def stored_offsets(entries: npt.NDArray[Any]) -> I64:
     offsets: I64 = entries["offset"].copy()
     first, second = entries[:-1], entries[1:]
     pairs = np.flatnonzero((first["lo"] == second["lo"]) & (first["hi"] ^ second["hi"] == _ORIGIN))
-    # In each pair the origin holds an earlier offset where the renewal holds a fingerprint. If the
-    # fingerprint is below the pair's offset too, the two can't be told apart, and the pair keeps its own
-    # offset.
+    # In a pair, the origin's fingerprint field holds the stored event's offset, which is below the pair's
+    # offset. If the renewal's real fingerprint is below the pair's offset too, the two entries can't be told
+    # apart, and the pair keeps its own offset.
     low, high = np.sort(entries["fingerprint"][[pairs, pairs + 1]], axis=0)
     is_clear = high >= offsets[pairs].astype(np.uint64)
     offsets[[pairs[is_clear], pairs[is_clear] + 1]] = low[is_clear]

@@ -54,7 +54,7 @@ SHARD_COUNT = 16
 CHUNK_WORDS = 6
 """The number of words in a remembered chunk. `tm_chunk` in the core names them."""
 
-_STAMP_BIAS = 2  # a slot stores its first event's offset plus this bias, as its stamp
+_STAMP_BIAS = 2  # a table slot stores the offset of its chunk's first event plus this bias
 
 ENTRY_DTYPE = np.dtype(
     [
@@ -67,7 +67,7 @@ ENTRY_DTYPE = np.dtype(
         ("append_ns", "<i8"),
     ]
 )
-"""One remembered chunk, as checkpoints carry it."""
+"""One remembered chunk, as checkpoints store it."""
 
 NOTHING_EXPIRED_NS = PRODUCER_RETENTION_NS
 """A value of `now_ns` at which no entry has expired. A chunk with this first-sent time counts as new."""
@@ -77,8 +77,8 @@ _GROWTH = 1.5
 _REFILL_MAX = 0.60
 _SLOTS_MAX = 2**27  # 6 GiB of address space
 _NEVER = 2**63 - 1
-# The words of a chunk table's entry that a slot begins with, then three placeholders that `chunk_entries`
-# overwrites.
+# For each word of a table slot: the word of the chunk table's entry that it is copied from. The last three
+# are placeholders that `chunk_entries` overwrites.
 _SLOT_OF_ENTRY = np.array([0, 1, 3, 0, 0, 0])
 U64 = npt.NDArray[np.uint64]
 I64 = npt.NDArray[np.int64]
@@ -111,12 +111,12 @@ class ProducerWindows:
         self.native: Structure = self._arena.native
         self._committed_end = 0  # exclusive; every record below this offset is committed
         self._committed_ns = 0  # the append time of the last committed record
-        self._kept_ns = _NEVER  # entries with this append time or later are kept, even if expired
+        self._kept_ns = _NEVER  # entries appended at or after this time are kept, even if expired
         # Holds a shard's entries while the shard is rebuilt.
         self._scratch: U64 = np.empty((0, CHUNK_WORDS), dtype=np.uint64)
 
     def advance(self, committed_end: int, committed_ns: int, kept_ns: int = _NEVER) -> None:
-        """Declare the log below `committed_end` committed, its last record appended at `committed_ns`.
+        """Record that the log is committed below `committed_end`, up to the append time `committed_ns`.
 
         Entries that are dead by then may be dropped whenever their shard is full. Values below those of an
         earlier call are ignored. Expired entries are kept if they were appended at `kept_ns` or later.
@@ -236,16 +236,15 @@ class ProducerWindows:
         return int(newest["checksum"]), int(newest["count"])
 
     def load(self, entries: npt.NDArray[Any]) -> None:
-        """Add the entries of a checkpoint, or of a part of one, to the remembered chunks.
+        """Add the entries of a checkpoint, or some of them, to the remembered chunks.
 
-        The arrays come from `entries`, here or on another replica, under a checksum that the caller has
-        verified.
+        The entries come from the method `entries`, on any replica. The caller has verified their checksum.
         """
         held = self.entries(2**63 - 1)
         merged = np.concatenate([held, entries.astype(ENTRY_DTYPE)])
         merged = merged[np.lexsort((merged["first_offset"], merged["record_base"]))]
-        # Each producer's head slot is built by inserting its chunks in log order, so the table is emptied and
-        # refilled.
+        # The slot with each producer's highest sequence is built by inserting its chunks in log order, so the
+        # table is emptied and refilled.
         for shard in self._arena.filled():
             self._rebuild(shard, log_end=-1)
         rows = merged.view(np.uint64).reshape(-1, CHUNK_WORDS)
@@ -264,11 +263,11 @@ class ProducerWindows:
 
     @property
     def memory_bytes(self) -> int:
-        """Bytes of memory in use, whole pages."""
+        """The memory in use, rounded up to whole pages."""
         return self._arena.memory_bytes + self._scratch.nbytes
 
     def __len__(self) -> int:
-        """Return the number of used slots: live and dead entries, and one head slot for each producer."""
+        """Return the number of used table slots: one for each chunk, even if expired, and each producer."""
         return int(self._arena.used.sum())
 
     def _collect(self, shard: int, out: U64, log_end: int) -> tuple[int, int]:

@@ -78,7 +78,7 @@ class ShardArena:
         )
 
     def base(self, shard: int) -> int:
-        """The word at which the shard begins."""
+        """Return the index in `table` of a shard's first word."""
         return shard * self.stride_words
 
     def filled(self, first: int = 0, end: int | None = None) -> dict[int, int]:
@@ -89,7 +89,7 @@ class ShardArena:
         return {shard: used for shard, used in enumerate(self.used[first:end].tolist(), first) if used}
 
     def size_for(self, shard: int, entries: int, spare: int) -> int:
-        """Return the index of the smallest capacity that holds `entries` with slack, and `spare` more.
+        """Return the index of a shard's smallest capacity for `entries`, with slack, plus `spare` more.
 
         Raises:
             TableFullError: the reserved address range is too small.
@@ -124,7 +124,7 @@ class ShardArena:
 
     @property
     def memory_bytes(self) -> int:
-        """Bytes of memory that the slots take when all are touched, whole pages."""
+        """The memory of all table slots once they are touched, rounded up to whole pages."""
         pages = -(-self.capacity * self.slot_words * WORD_BYTES // mmap.PAGESIZE)
         return int(pages.sum()) * mmap.PAGESIZE
 
@@ -149,8 +149,8 @@ def _reserve(length: int) -> mmap.mmap:
     except OSError as error:
         if error.errno != errno.ENOMEM:
             raise
-        # The garbage collector counts objects, not their address ranges. Two thousand discarded tables in
-        # reference cycles don't trigger it, but use up the whole address space.
+        # The garbage collector counts objects, not their address ranges. About 2,000 discarded tables in
+        # reference cycles use up the whole address space without triggering a collection.
         gc.collect()
         mapping = system_calls.reserve(length)
     # With transparent huge pages always on, a shard of a few kilobytes would otherwise take two megabytes.
