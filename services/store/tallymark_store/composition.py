@@ -112,7 +112,7 @@ class Erasures(NamedTuple):
     requested: dict[int, list[int]]  # the erased accounts by partition, in order of arrival
 
 
-class _Base(NamedTuple):
+class _CommonInputs(NamedTuple):
     """The arguments of `compose`, and the components that most other components need."""
 
     config: StoreConfig
@@ -151,7 +151,7 @@ def compose(
     """
     requests, partition_count = KeyRequests(), opened.cluster.partition_count
     files = _make_store(config, ports, opened, definitions, erasures, requests, lambda: snapshots, failed)
-    base = _Base(config, ports, opened, definitions, erasures, partition_count, files)
+    base = _CommonInputs(config, ports, opened, definitions, erasures, partition_count, files)
     store, archiving = files.store, files.archiving
     news, coordination, lease, leased_keys = _make_coordination(base, requests, address)
     remote_threads = None
@@ -239,7 +239,7 @@ def _must_archive(opened: OpenedData, *, has_erasure: bool) -> bool:
 
 
 def _make_coordination(
-    base: _Base, requests: KeyRequests, address: str
+    base: _CommonInputs, requests: KeyRequests, address: str
 ) -> tuple[CoordinatorListener, Coordination, LeaseKeeper, LeasedKeys]:
     """Create the components that watch the coordinator, and hold this store's lease and keys there."""
     config, ports = base.config, base.ports
@@ -286,7 +286,7 @@ def _node_record(config: StoreConfig, ports: Ports, address: str) -> Node:
     )
 
 
-def _make_snapshots(base: _Base, pin_sets: PinSets, on_erasure: Callable[[], None]) -> Snapshots:
+def _make_snapshots(base: _CommonInputs, pin_sets: PinSets, on_erasure: Callable[[], None]) -> Snapshots:
     id_bytes = memory_budget.ids_of(base.config.memory_bytes)
     return Snapshots(
         base.files,
@@ -298,7 +298,7 @@ def _make_snapshots(base: _Base, pin_sets: PinSets, on_erasure: Callable[[], Non
 
 
 def _make_checkpointing(
-    base: _Base, pin_sets: PinSets, spawn: _Spawn
+    base: _CommonInputs, pin_sets: PinSets, spawn: _Spawn
 ) -> tuple[Checkpointer, Spilling, CapacityWatch]:
     """Create the components that write state to files, and the `CapacityWatch` that sets their budgets."""
     config, ports, opened, files = base.config, base.ports, base.opened, base.files
@@ -335,7 +335,7 @@ def _make_checkpointing(
 
 
 def _make_purger(
-    base: _Base,
+    base: _CommonInputs,
     checkpointer: Checkpointer,
     snapshots: Snapshots,
     pin_sets: PinSets,
@@ -349,7 +349,7 @@ def _make_purger(
         return new_archiver()
 
     def run_archiver(archiver: Archiver) -> None:
-        for work in (archiver.archives.open_all(), *_work_of(archiver)):
+        for work in (archiver.archives.open_all(), *_archiver_coroutines(archiver)):
             spawn(work)
 
     return Purger(
@@ -364,7 +364,7 @@ def _make_purger(
 
 
 def _make_calls(
-    base: _Base,
+    base: _CommonInputs,
     lease: LeaseKeeper,
     backups: Backups,
     checkpointer: Checkpointer,
@@ -419,7 +419,7 @@ def _make_lease(config: StoreConfig, ports: Ports) -> LeaseKeeper:
     return LeaseThread(ports.coordinator, ports.lease_coordinator, ports.clock, config.lease_ttl_s)
 
 
-def _make_archiver(base: _Base, remote_threads: DedicatedThreads | None) -> Archiver:
+def _make_archiver(base: _CommonInputs, remote_threads: DedicatedThreads | None) -> Archiver:
     # The import is slow, and a store without an archive doesn't need it.
     from tallymark_store.archive.archiver import Archiver
     from tallymark_store.archive.remote_storage import RemoteStorage
@@ -447,7 +447,7 @@ def running_work(
     """Return a coroutine for each background task that runs for the store's whole life."""
     store, archiver = parts.store, parts.archiver
 
-    def may_change_clocks() -> bool:
+    def may_update_time_zones() -> bool:
         """Return whether this store leads partitions, and all of them accept updates of time zones."""
         leading = [partition for partition in store.partitions.values() if partition.epoch > 0]
         return bool(leading) and all(accepts_zone_updates(partition) for partition in leading)
@@ -460,7 +460,7 @@ def running_work(
         parts.copies.maintain(),
         parts.verifier.run(),
         parts.capacity.watch_disk(),
-        ZoneKeeper(ports.coordinator, store.catalog, may_change_clocks, ports.clock.now_ns).run(),
+        ZoneKeeper(ports.coordinator, store.catalog, may_update_time_zones, ports.clock.now_ns).run(),
     ]
     if opened.reserve is not None:
         work.append(reserved.keep(opened.reserve, ports.offload))
@@ -472,8 +472,8 @@ def running_work(
                 store.partitions, store.folding, store.progress, ports.offload
             )
         )
-    return work if archiver is None else work + _work_of(archiver)
+    return work if archiver is None else work + _archiver_coroutines(archiver)
 
 
-def _work_of(archiver: Archiver) -> list[Coroutine[Any, Any, None]]:
+def _archiver_coroutines(archiver: Archiver) -> list[Coroutine[Any, Any, None]]:
     return [archiver.run(), *([] if archiver.uploader is None else [archiver.uploader.run()])]

@@ -39,9 +39,9 @@ def memory_limit_files(groups: str, mountinfo: str) -> list[str]:
             continue
         if kind[0] == "cgroup" and "memory" not in kind[2].split(","):
             continue
-        top = PurePosixPath(_unescaped(fields[4]))
+        top = PurePosixPath(_unescape_path(fields[4]))
         names = _V2_FILES if kind[0] == "cgroup2" else _V1_FILES
-        group = top / _below(PurePosixPath(paths[kind[0]]), PurePosixPath(_unescaped(fields[3])))
+        group = top / _path_below_mount(PurePosixPath(paths[kind[0]]), PurePosixPath(_unescape_path(fields[3])))
         while True:
             files += [str(group / name) for name in names]
             if group == top:
@@ -50,14 +50,14 @@ def memory_limit_files(groups: str, mountinfo: str) -> list[str]:
     return files
 
 
-def _below(group: PurePosixPath, root: PurePosixPath) -> PurePosixPath:
+def _path_below_mount(group: PurePosixPath, root: PurePosixPath) -> PurePosixPath:
     """Return a cgroup's path relative to a mount's root; an empty path if it is outside the mount."""
     if ".." in group.parts or not group.is_relative_to(root):
         return PurePosixPath()
     return group.relative_to(root)
 
 
-def _unescaped(path: str) -> str:
+def _unescape_path(path: str) -> str:
     """Decode the octal escapes with which mountinfo writes spaces and other special characters."""
     return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), path)
 

@@ -28,19 +28,19 @@ class CoordinatorListener:
         self._requests = requests
         self._node_id = node_id
         # The errors of the partitions that aren't served because their leader key's epoch was too low.
-        self._refused: dict[int, WireError] = {}
+        self._low_epoch_errors: dict[int, WireError] = {}
 
-    def _replica(self, partition: int) -> Replica | None:
+    def _running_replica(self, partition: int) -> Replica | None:
         return None if self._store.stopped.is_set() else self._store.replicas.get(partition)
 
     # ------------------------------------------------------------ leader keys
 
     def on_leader(self, partition: int, holder: str, epoch: int) -> None:
         """Handle a change of a leader key. `holder` is the leading node, or "" if the key was deleted."""
-        replica = self._replica(partition)
+        replica = self._running_replica(partition)
         if replica is None:
             if holder == self._node_id:
-                self._give_up(partition, epoch)
+                self._delete_unused_key(partition, epoch)
             return
         call = self._store.replicating.call
         call(partition, replica.key_changed, holder, epoch)
@@ -51,7 +51,7 @@ class CoordinatorListener:
             # send their requests only to a leader, and they must receive the error.
             self._requests.create(partition)
 
-    def _give_up(self, partition: int, epoch: int) -> None:
+    def _delete_unused_key(self, partition: int, epoch: int) -> None:
         """Delete a leader key of this node that no replica uses. It would keep other nodes from leading."""
         if not self._store.stopped.is_set():
             self._requests.delete(partition, epoch)
@@ -65,10 +65,10 @@ class CoordinatorListener:
 
         `seen` is the highest epoch or metric uid that the log had when the key was requested.
         """
-        replica = self._replica(partition)
+        replica = self._running_replica(partition)
         if replica is None:
             if epoch:
-                self._give_up(partition, epoch)
+                self._delete_unused_key(partition, epoch)
             return
         if replica.is_only_and_damaged:
             if not epoch:
@@ -83,12 +83,12 @@ class CoordinatorListener:
             if epoch >= self._requests.epoch_base:
                 # The replica isn't told, so it doesn't retry. Each retry would raise the revision, which
                 # would eventually pass `seen` and hide the loss of the coordinator's state.
-                self._refuse(partition, epoch, seen)
+                self._block_for_low_epoch(partition, epoch, seen)
                 return
             # The epoch base was raised while the key was created: another attempt gets a higher epoch.
         call(partition, replica.key_refused)
 
-    def _refuse(self, partition: int, epoch: int, seen: int) -> None:
+    def _block_for_low_epoch(self, partition: int, epoch: int, seen: int) -> None:
         message = (
             f"partition {partition}: the leader key has epoch {epoch}, but the log had seen {seen}: the "
             "coordinator's state was lost; with etcd, run `tallymark cluster recover`; otherwise restore a "
@@ -96,14 +96,14 @@ class CoordinatorListener:
         )
         _log.critical("%s", message)
         error = WireError(int(ErrorCode.PARTITION_UNAVAILABLE), False, message)
-        self._store.partitions[partition].error = self._refused[partition] = error
+        self._store.partitions[partition].error = self._low_epoch_errors[partition] = error
 
     def on_epoch_base(self, base: int) -> None:
         """Handle a new epoch base: partitions whose epoch was too low run for leader again."""
         self._requests.epoch_base = base
-        refused, self._refused = self._refused, {}
+        refused, self._low_epoch_errors = self._low_epoch_errors, {}
         for partition, error in sorted(refused.items()):
-            replica = self._replica(partition)
+            replica = self._running_replica(partition)
             if replica is None:
                 continue
             held = self._store.partitions[partition]
@@ -127,19 +127,19 @@ class CoordinatorListener:
 
     def on_assigned(self, partition: int, nodes: tuple[str, ...]) -> None:
         """Tell a replica to which nodes its partition is assigned."""
-        replica = self._replica(partition)
+        replica = self._running_replica(partition)
         if replica is not None:
             self._store.replicating.call(partition, replica.set_assignment, nodes)
 
     def on_founded(self, partition: int, membership: Membership) -> None:
         """Tell a replica its partition's first members."""
-        replica = self._replica(partition)
+        replica = self._running_replica(partition)
         if replica is not None:
             self._store.replicating.call(partition, replica.set_founding, membership)
 
     def on_registered(self, partition: int, nodes: frozenset[str]) -> None:
         """Tell a replica which nodes have registered a replica of its partition."""
-        replica = self._replica(partition)
+        replica = self._running_replica(partition)
         if replica is not None:
             self._store.replicating.call(partition, replica.set_registered, nodes)
 

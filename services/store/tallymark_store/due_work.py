@@ -23,9 +23,9 @@ async def catch_up(parts: StoreParts) -> int:
     for partition in store.partitions.values():
         await parts.recounts.catch_up(partition, partition.judged.ledger.stale_chains())
         await parts.recounts.shed(partition)
-    await _fold_all(parts)
+    await _wait_all_folded(parts)
     next_ns = min(await parts.threshold_watch.check(), await store.ledger_keeper.pace_watch.check())
-    await _fold_all(parts)
+    await _wait_all_folded(parts)
     await parts.spilling.catch_up()
     await parts.capacity.check_if_due()
     ledgers = (partition.judged.ledger for partition in store.partitions.values())
@@ -43,7 +43,7 @@ def bill_end_after(parts: StoreParts, time_ns: int) -> int:
     return min(ends)
 
 
-async def _fold_all(parts: StoreParts) -> None:
+async def _wait_all_folded(parts: StoreParts) -> None:
     for partition in parts.store.partitions.values():
         await parts.store.wait_committed(partition, partition.log_end)
         await parts.store.wait_applied(partition)

@@ -30,7 +30,7 @@ async def hand_over(store: Store) -> None:
                 if not leading:
                     return
                 for number, replica in leading:
-                    target = _successor(replica, own_node)
+                    target = _best_next_leader(replica, own_node)
                     if replica.accepts_appends and target:
                         store.replicating.call(number, replica.hand_over, target)
                 await store.progress.wait()
@@ -38,7 +38,7 @@ async def hand_over(store: Store) -> None:
         _log.warning("not every leadership was handed over: %s", str(error) or "timed out")
 
 
-def _successor(replica: Replica, own_node: str) -> str:
+def _best_next_leader(replica: Replica, own_node: str) -> str:
     """Return the best member to lead next; "" if no member is available.
 
     A member whose clock and disk are healthy comes first, then the member with the longest log, then the

@@ -46,8 +46,8 @@ class StoreNode:
     def __init__(self, config: StoreConfig, ports: Ports) -> None:
         self.failed = asyncio.Event()
         self.catalog = MetricCatalog(ports.coordinator, self._on_metric_change)
-        self.sources = SourceCatalog(ports.coordinator, self._on_sources)
-        self.features = FeatureCatalog(ports.coordinator, self._on_features)
+        self.sources = SourceCatalog(ports.coordinator, self._on_sources_change)
+        self.features = FeatureCatalog(ports.coordinator, self._on_features_change)
         self._erasures = Erasures(ErasureCatalog(ports.coordinator, self._on_erasure), {})
         self._erased: set[int] = set()  # the accounts in `_erasures`, for lookups
         self._has_erasure = asyncio.Event()
@@ -72,10 +72,10 @@ class StoreNode:
             self._is_watching = True
             self._background.spawn(parts.threshold_watch.run())
 
-    def _on_sources(self) -> None:
+    def _on_sources_change(self) -> None:
         self._derived_metrics.use(self.sources.of_metrics())
 
-    def _on_features(self) -> None:
+    def _on_features_change(self) -> None:
         if self.parts is not None:  # earlier changes are written when a leadership begins
             self.parts.store.on_features()
 
@@ -87,7 +87,7 @@ class StoreNode:
             self._erasures.requested.setdefault(number, []).append(account)
             self._has_erasure.set()
 
-    async def _erase(self, parts: StoreParts) -> None:
+    async def _run_erasures(self, parts: StoreParts) -> None:
         """Wait for the first erasure, then run the tasks that carry erasures out."""
         await self._has_erasure.wait()
         self._background.spawn(parts.calls.erasures.run())
@@ -150,14 +150,14 @@ class StoreNode:
         await parts.coordination.start()
         for work in running_work(config, ports, opened, parts):
             self._background.spawn(work)
-        self._background.spawn(self._erase(parts))
+        self._background.spawn(self._run_erasures(parts))
         self._background.spawn(parts.recounts.run())
         self._background.spawn(parts.recounts.run_shedding())
         self._background.spawn(parts.levels.run())
         for record in self.catalog.all():
             self._watch_thresholds(parts, record)
         if config.replication_factor == 1:
-            await self._wait_leading(parts)
+            await self._wait_until_leading(parts)
             parts.capacity.check_memory()
             # Erasures are logged before the first request, so a restored server never shows an erased
             # account.
@@ -169,7 +169,7 @@ class StoreNode:
                 "events from after the backup, then run `tallymark cluster end-restore`"
             )
 
-    async def _wait_leading(self, parts: StoreParts) -> None:
+    async def _wait_until_leading(self, parts: StoreParts) -> None:
         """Wait until each partition whose only replica is here is led by this store, or has an error."""
         store = parts.store
 
@@ -248,9 +248,9 @@ class StoreNode:
         Raises:
             UnavailableError: it does not run yet, or its log has failed.
         """
-        return self._ready().store
+        return self._running_parts().store
 
-    def _ready(self) -> StoreParts:
+    def _running_parts(self) -> StoreParts:
         if self.parts is None or self.failed.is_set():
             raise UnavailableError("the store is not ready")
         return self.parts
@@ -274,4 +274,4 @@ class StoreNode:
         Raises:
             TallymarkError: the call has failed. It is an UnavailableError if the store is not ready.
         """
-        return await self._ready().calls.call(call, caller)
+        return await self._running_parts().calls.call(call, caller)

@@ -80,20 +80,20 @@ async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
         ports.disk.lock("LOCK")  # before recovery, which writes: two processes would corrupt one log
         resources.callback(ports.disk.unlock)
         disk, reserve = await _reserve_space(config, ports)
-        recovering = await _due_recovery(config, ports, disk)
+        recovering = await _unfinished_recovery(config, ports, disk)
         if recovering is None:
-            cluster = await _find_cluster(config, ports)
+            cluster = await _find_or_create_cluster(config, ports)
         else:
             cluster = await recovering.find_cluster(has_data=has_cluster(disk))
         check_cluster(disk, cluster)
-        _report_constants(config, ports, cluster)
+        _warn_of_ignored_settings(config, ports, cluster)
         identity = Identity(config.node_id, f"{ports.rng.getrandbits(64):016x}", cluster.cluster_id)
         await _wait_for_free_node_id(config, ports.coordinator, disk)
-        foundings = await _read_foundings(ports.coordinator, None if recovering is None else recovering.copy)
-        file = _open_replicas(disk)
+        foundings = await _read_founding_members(ports.coordinator, None if recovering is None else recovering.copy)
+        file = _open_replicas_file(disk)
         resources.callback(file.close)
         salt = ports.rng.getrandbits(63)
-        recovered = _recover(config, ports, cluster, disk, file, foundings, salt)
+        recovered = _recover_partitions(config, ports, cluster, disk, file, foundings, salt)
         resources.callback(recovered.wal.close)
         if file.is_new and any(recovered.wal.log_end(number) for number in recovered.wal.partitions):
             # With a new, empty file, the next start would treat these replicas as removed.
@@ -111,7 +111,7 @@ async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
                 seen=max(map(seen_revision, recovered.partitions.values()), default=0),
             )
             await recovering.take_part(offer, collect_logged(recovered))
-            foundings = await _read_foundings(ports.coordinator, None)
+            foundings = await _read_founding_members(ports.coordinator, None)
         file.use_log(recovered.wal.log_id)
         histories = ports.histories(
             disk,
@@ -138,7 +138,7 @@ async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
         )
 
 
-async def _due_recovery(config: StoreConfig, ports: Ports, disk: Disk) -> StoreRecovery | None:
+async def _unfinished_recovery(config: StoreConfig, ports: Ports, disk: Disk) -> StoreRecovery | None:
     """Return a `StoreRecovery` if a recovery of the coordinator is unfinished. Raises as its `is_due`."""
     if not config.copies_coordinator:
         return None
@@ -158,14 +158,14 @@ async def _due_recovery(config: StoreConfig, ports: Ports, disk: Disk) -> StoreR
     return None
 
 
-async def _find_cluster(config: StoreConfig, ports: Ports) -> Cluster:
+async def _find_or_create_cluster(config: StoreConfig, ports: Ports) -> Cluster:
     wanted = Cluster(
         config.partition_count, cluster_id=ports.new_id(), dedup_window_ns=config.dedup_window_ns
     )
     return await establish_cluster(ports.coordinator, wanted)
 
 
-async def _read_foundings(coordinator: Coordinator, copy: Copy | None) -> dict[int, Membership]:
+async def _read_founding_members(coordinator: Coordinator, copy: Copy | None) -> dict[int, Membership]:
     """Return the first members by partition. During a recovery, only the store's copy may have them."""
     items = [*(await coordinator.range(FOUNDING)).items, *([] if copy is None else copy.items)]
     return {
@@ -209,7 +209,7 @@ async def _reserve_space(config: StoreConfig, ports: Ports) -> tuple[Disk, Reser
     return ReservedDisk(ports.disk, reserve), reserve
 
 
-def _report_constants(config: StoreConfig, ports: Ports, cluster: Cluster) -> None:
+def _warn_of_ignored_settings(config: StoreConfig, ports: Ports, cluster: Cluster) -> None:
     """Warn of the settings that are ignored because the cluster was created with other values."""
     if config.is_partition_count_set and cluster.partition_count != config.partition_count:
         ports.report(
@@ -247,7 +247,7 @@ async def _wait_for_free_node_id(config: StoreConfig, coordinator: Coordinator, 
         await asyncio.sleep(config.lease_ttl_s / 20)
 
 
-def _open_replicas(disk: Disk) -> ReplicasFile:
+def _open_replicas_file(disk: Disk) -> ReplicasFile:
     try:
         return ReplicasFile(disk, threading.Lock())
     except ReplicasFileError as error:
@@ -256,7 +256,7 @@ def _open_replicas(disk: Disk) -> ReplicasFile:
         raise UnavailableError(f"{error}; {HOW_TO_REFILL}", retriable=False) from error
 
 
-def _recover(
+def _recover_partitions(
     config: StoreConfig,
     ports: Ports,
     cluster: Cluster,

@@ -26,7 +26,7 @@ def _lose_amounts_at_a_checkpoint() -> list[Patch]:
 
 
 def _store_a_repeat_after_a_failover() -> list[Patch]:
-    return [(JudgedState, "_apply_ids", lambda *_: None)]
+    return [(JudgedState, "_remember_logged_ids", lambda *_: None)]
 
 
 def _refuse_late_changes() -> list[Patch]:

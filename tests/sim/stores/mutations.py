@@ -596,7 +596,7 @@ def take_side_by_side() -> list[Patch]:
 
 @_mutation("the id of a refused event is taken", "kill", chunks=80)
 def remember_refused_ids() -> list[Patch]:
-    return [(judge, "of_accepted", lambda ids, _verdicts: ids)]
+    return [(judge, "_ids_of_accepted", lambda ids, _verdicts: ids)]
 
 
 @_mutation("others take what is reserved", "kill", chunks=80)

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from tallymark_store.archive.archiver import Archiver
 
 KINDS: Final = ("log", "checkpoints", "event_ids", "month_files", "archive")
-_OF_MONTHS: Final = (*checkpoint.SPILLED, checkpoint.MONTH, checkpoint.TEXTS)
+_MONTH_FILE_PREFIXES: Final = (*checkpoint.SPILLED, checkpoint.MONTH, checkpoint.TEXTS)
 
 
 def checkpoint_bytes(manifests: Manifests) -> dict[str, int]:
@@ -19,12 +19,12 @@ def checkpoint_bytes(manifests: Manifests) -> dict[str, int]:
     kinds = {"checkpoints": 0, "event_ids": 0, "month_files": 0}
     for number in manifests:
         for name, size in manifests.sizes(number).items():
-            kinds[_kind_of(name)] += size
+            kinds[_kind_of_file(name)] += size
     return kinds
 
 
-def _kind_of(name: str) -> str:
-    if name.startswith(_OF_MONTHS):
+def _kind_of_file(name: str) -> str:
+    if name.startswith(_MONTH_FILE_PREFIXES):
         return "month_files"
     return "event_ids" if name.startswith(checkpoint.IDS) else "checkpoints"
 

@@ -35,7 +35,7 @@ def daily_growth(series: Series) -> float | None:
         return max(min(recent, overall), 0.0)
     monthly = statistics.median_low(_monthly_slopes(series, months))
     # Add any new growth: the amount by which the last week is steeper than the same week a month earlier.
-    usual = max(_weekly_slope(_until(series, last_day - days)) or 0.0 for days in (28, MONTH_DAYS, 35))
+    usual = max(_weekly_slope(_samples_until(series, last_day - days)) or 0.0 for days in (28, MONTH_DAYS, 35))
     return max(monthly + max(recent - max(usual, monthly), 0.0), 0.0)
 
 
@@ -65,10 +65,10 @@ def _monthly_slopes(series: Series, months: int) -> list[float]:
     lows = []
     for back in range(months + 1):
         end = series[-1][0] - back * MONTH_DAYS
-        first = max(len(_until(series, end - MONTH_DAYS)) - 1, 0)  # the last sample before the month
-        lows.append(min(size for _, size in _until(series, end)[first:]))
+        first = max(len(_samples_until(series, end - MONTH_DAYS)) - 1, 0)  # the last sample before the month
+        lows.append(min(size for _, size in _samples_until(series, end)[first:]))
     return [(later - before) / MONTH_DAYS for later, before in itertools.pairwise(lows)]
 
 
-def _until(series: Series, last_day: float) -> Series:
+def _samples_until(series: Series, last_day: float) -> Series:
     return [sample for sample in series if sample[0] <= last_day]

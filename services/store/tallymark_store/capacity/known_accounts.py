@@ -23,7 +23,7 @@ from tallymark_store.fold.tables.cells import FREE, PERIOD
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.restrictions import Accounts
 
-_RECORDS_AT_ONCE: Final = 1 << 18
+_RECORDS_PER_READ: Final = 1 << 18
 
 
 async def find_accounts(store: Store, partition: Partition, offload: Offload) -> Accounts:
@@ -35,13 +35,13 @@ async def find_accounts(store: Store, partition: Partition, offload: Offload) ->
     await store.wait_committed(partition, partition.log_end)
     async with store.folding.held(partition, fold_s=None) as run:
         files, metrics = list(partition.fold.state.spilled.files), partition.fold.schemas.count
-        found = await run(partial(_in_memory, partition.fold, _without_cells(partition)))
+        found = await run(partial(_accounts_in_memory, partition.fold, _named_and_ledger_accounts(partition)))
     for file in files:
-        found = await offload(_with_file, found, file, metrics)
+        found = await offload(_add_accounts_of_file, found, file, metrics)
     return found
 
 
-def _without_cells(partition: Partition) -> list[Accounts]:
+def _named_and_ledger_accounts(partition: Partition) -> list[Accounts]:
     """Return the accounts that are known by a name or from the ledger, and so may have no cells."""
     ledger = partition.judged.ledger
     return [
@@ -51,17 +51,17 @@ def _without_cells(partition: Partition) -> list[Accounts]:
     ]
 
 
-def _in_memory(fold: Fold, others: list[Accounts]) -> Accounts:
+def _accounts_in_memory(fold: Fold, others: list[Accounts]) -> Accounts:
     cells = fold.state.cells.array[: fold.state.cell_rows]
     is_period = (combos_of(cells) == PERIOD) & (cells[:, Cell.KEY] != FREE)
     return sorted_distinct(cells[is_period, Cell.ACCOUNT].view(np.uint64), *others)
 
 
-def _with_file(found: Accounts, file: SpilledFile, metrics: int) -> Accounts:
-    parts, accounts = [found], np.empty(_RECORDS_AT_ONCE, np.uint64)
+def _add_accounts_of_file(found: Accounts, file: SpilledFile, metrics: int) -> Accounts:
+    parts, accounts = [found], np.empty(_RECORDS_PER_READ, np.uint64)
     for slot in range(metrics):
         start, end = file.records_of(2 * slot + 1)
-        for first in range(start, end, _RECORDS_AT_ONCE):
-            count = core.accounts_of_records(file.row, first, min(first + _RECORDS_AT_ONCE, end), accounts)
+        for first in range(start, end, _RECORDS_PER_READ):
+            count = core.accounts_of_records(file.row, first, min(first + _RECORDS_PER_READ, end), accounts)
             parts.append(accounts[:count].copy())
     return sorted_distinct(*parts)

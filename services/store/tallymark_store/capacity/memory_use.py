@@ -81,10 +81,10 @@ def count_memory(partitions: Iterable[Partition], archiver: Archiver | None, *, 
     """Return the memory of a store's replicas and archives."""
     kinds = Counter(dict.fromkeys(KINDS, 0))
     for partition in partitions:
-        kinds.update(_of_judge(partition))
-        kinds.update(_of_totals(partition.fold))
-        kinds.update(_of_bills(partition.fold))
-        kinds.update(_of_ledger(partition.judged.ledger))
+        kinds.update(_judge_bytes_by_kind(partition))
+        kinds.update(_totals_bytes_by_kind(partition.fold))
+        kinds.update(_bill_bytes_by_kind(partition.fold))
+        kinds.update(_ledger_bytes_by_kind(partition.judged.ledger))
     if archiver is not None:
         kinds["archive_cache"] = archiver.reader_memory.memory_bytes
         files = sum(len(archive.manifest.files) for _, archive in archiver.archives.items())
@@ -92,7 +92,7 @@ def count_memory(partitions: Iterable[Partition], archiver: Archiver | None, *, 
     return MemoryUse(dict(kinds), keeps_log)
 
 
-def _of_judge(partition: Partition) -> dict[str, int]:
+def _judge_bytes_by_kind(partition: Partition) -> dict[str, int]:
     judged, restrictions = partition.judged, partition.restrictions
     filters = judged.dedup.file_memory_bytes
     return {
@@ -105,7 +105,7 @@ def _of_judge(partition: Partition) -> dict[str, int]:
     }
 
 
-def _of_totals(fold: Fold) -> dict[str, int]:
+def _totals_bytes_by_kind(fold: Fold) -> dict[str, int]:
     state, records = fold.state, fold.month_records
     sets, alerts, indexes = state.set_bytes(), fold.alerts.record_bytes(), state.spilled.memory_bytes
     return {
@@ -120,7 +120,7 @@ def _of_totals(fold: Fold) -> dict[str, int]:
     }
 
 
-def _of_bills(fold: Fold) -> dict[str, int]:
+def _bill_bytes_by_kind(fold: Fold) -> dict[str, int]:
     bills, corrections = fold.bills, fold.corrections
     flags = len(bills.flags.accounts) + len(bills.levels.accounts) + len(bills.awaited)
     return {
@@ -138,7 +138,7 @@ def _of_bills(fold: Fold) -> dict[str, int]:
     }
 
 
-def _of_ledger(ledger: Ledger) -> dict[str, int]:
+def _ledger_bytes_by_kind(ledger: Ledger) -> dict[str, int]:
     kinds = {
         "billing_days": ledger.billings.memory_bytes,
         "subscriptions": ledger.subscriptions.memory_bytes,

@@ -42,8 +42,8 @@ CAUSES: Final = (
     "disk_growth",
     "damaged_files",
 )
-_MORE_MEMORY: Final = "raise memory_bytes and restart the store, or add stores"
-_MORE_DISK: Final = "enlarge the disk, or set archive_url or a retention"
+_MEMORY_ADVICE: Final = "raise memory_bytes and restart the store, or add stores"
+_DISK_ADVICE: Final = "enlarge the disk, or set archive_url or a retention"
 
 
 class Limits(NamedTuple):
@@ -91,52 +91,52 @@ def warnings_of(
 ) -> dict[str, str]:
     """Return a warning text for each of the `CAUSES` that applies. `damage` describes each damaged file."""
     memory, disk, warnings = capacity.memory, capacity.disk, {}
-    used = f"state that can't spill takes {_size(memory.used_bytes)} of {_size(memory.limit_bytes)}"
+    used = f"state that can't spill takes {_size_text(memory.used_bytes)} of {_size_text(memory.limit_bytes)}"
     mostly = f"mostly {capacity.largest_kind.replace('_', ' ')}"
     if refused:
         what = "new accounts and dimension values"
         if Refused.SET_VALUES in refused:
             what = "new accounts, dimension values and unique values"
-        warnings["memory_full"] = f"memory is full, so {what} are refused: {used}, {mostly}; {_MORE_MEMORY}"
-    elif _is_high(memory):
-        warnings["memory_high"] = f"memory is nearly full: {used}, {mostly}; {_MORE_MEMORY}"
-    if not refused and _is_soon(memory):
-        warnings["memory_growth"] = f"memory {_forecast(memory)}, {mostly}; {_MORE_MEMORY}"
+        warnings["memory_full"] = f"memory is full, so {what} are refused: {used}, {mostly}; {_MEMORY_ADVICE}"
+    elif _is_nearly_full(memory):
+        warnings["memory_high"] = f"memory is nearly full: {used}, {mostly}; {_MEMORY_ADVICE}"
+    if not refused and _will_be_full_soon(memory):
+        warnings["memory_growth"] = f"memory {_forecast_text(memory)}, {mostly}; {_MEMORY_ADVICE}"
     if limits.setting and not limits.has_fitted and memory.used_bytes >= WARNING_FRACTION * limits.setting:
         warnings["memory_setting"] = (
-            f"memory_bytes allows {_size(limits.setting)}, but state that can't spill takes "
-            f"{_size(memory.used_bytes)} "
-            f"already, so the setting isn't enforced; raise it to at least {_size(2 * memory.used_bytes)}"
+            f"memory_bytes allows {_size_text(limits.setting)}, but state that can't spill takes "
+            f"{_size_text(memory.used_bytes)} "
+            f"already, so the setting isn't enforced; raise it to at least {_size_text(2 * memory.used_bytes)}"
         )
     if capacity.machine_bytes and capacity.process_bytes >= WARNING_FRACTION * capacity.machine_bytes:
         warnings["process_memory"] = (
-            f"the process uses {_size(capacity.process_bytes)} of the {_size(capacity.machine_bytes)} of its "
+            f"the process uses {_size_text(capacity.process_bytes)} of the {_size_text(capacity.machine_bytes)} of its "
             "machine or "
             "container; add memory, or lower memory_bytes and restart the store"
         )
-    if _is_high(disk):
-        free = _size(disk.limit_bytes - disk.used_bytes)
-        warnings["disk_high"] = f"the disk is nearly full: {free} are free; {_MORE_DISK}"
-    if _is_soon(disk):
-        warnings["disk_growth"] = f"the disk {_forecast(disk)}; {_MORE_DISK}"
+    if _is_nearly_full(disk):
+        free = _size_text(disk.limit_bytes - disk.used_bytes)
+        warnings["disk_high"] = f"the disk is nearly full: {free} are free; {_DISK_ADVICE}"
+    if _will_be_full_soon(disk):
+        warnings["disk_growth"] = f"the disk {_forecast_text(disk)}; {_DISK_ADVICE}"
     if damage:
         more = f" (and {len(damage) - 1:,} more)" if len(damage) > 1 else ""
         warnings["damaged_files"] = damage[0] + more
     return warnings
 
 
-def _is_high(use: ResourceUse) -> bool:
+def _is_nearly_full(use: ResourceUse) -> bool:
     return 0 < WARNING_FRACTION * use.limit_bytes <= use.used_bytes
 
 
-def _is_soon(use: ResourceUse) -> bool:
+def _will_be_full_soon(use: ResourceUse) -> bool:
     return use.days_left is not None and use.days_left <= WARNING_DAYS and bool(use.daily_growth_bytes)
 
 
-def _forecast(use: ResourceUse) -> str:
+def _forecast_text(use: ResourceUse) -> str:
     days = "1 day" if use.days_left == 1 else f"{use.days_left} days"
-    return f"will be full in {days}: it fills by {_size(use.daily_growth_bytes or 0)} a day"
+    return f"will be full in {days}: it fills by {_size_text(use.daily_growth_bytes or 0)} a day"
 
 
-def _size(count: int) -> str:
+def _size_text(count: int) -> str:
     return f"{count / 1e9:,.1f} GB" if count >= 10**9 else f"{count / 1e6:,.1f} MB"

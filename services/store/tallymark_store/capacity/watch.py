@@ -31,8 +31,8 @@ _log = logging.getLogger(__name__)
 
 MEMORY_POLL_S: Final = 0.25
 DISK_POLL_S: Final = 60.0
-_MEASURE_S: Final = 0.5
-_COUNT_NS: Final = 5 * 10**9  # the longest time between two counts of a busy store's memory
+_MEASURE_TIMEOUT_S: Final = 0.5
+_COUNT_INTERVAL_NS: Final = 5 * 10**9  # the longest time between two counts of a busy store's memory
 _EVENT_BYTES_MAX: Final = 4_096  # the most unspillable memory that one event can add
 
 
@@ -106,7 +106,7 @@ class CapacityWatch:
             inputs = self.limit_bytes, [one.epoch for one in partitions]
             # Count when enough events have arrived to fill the headroom, and also periodically, because
             # spilling frees memory without any event.
-            is_late = now_ns - counted_ns >= _COUNT_NS * idle_factor(len(partitions))
+            is_late = now_ns - counted_ns >= _COUNT_INTERVAL_NS * idle_factor(len(partitions))
             if (
                 is_late
                 or inputs != counted_with
@@ -129,7 +129,7 @@ class CapacityWatch:
             self._store.partitions.values(), archiving.archiver, keeps_log=not archiving.drops_log
         )
 
-    def _limits(self) -> rules.Limits:
+    def _memory_limits(self) -> rules.Limits:
         samples = self._samples
         return rules.Limits(
             self.limit_bytes,
@@ -154,11 +154,11 @@ class CapacityWatch:
         if not self._free_memory_bytes and self._today() < self._samples.sets_day:
             self._samples = msgspec.structs.replace(self._samples, sets_day=self._today() + rules.SETS_DAYS)
         if self._memory_bytes is not None:
-            limit = self._memory_bytes if self._samples.has_fitted else self._limits().in_force
+            limit = self._memory_bytes if self._samples.has_fitted else self._memory_limits().in_force
             self._set_spillable_bytes(
                 memory_budget.spillable_bytes(self._memory_bytes, limit, use.unbudgeted_bytes)
             )
-        self.refused = rules.refused_at(use, self._limits(), self.refused)
+        self.refused = rules.refused_at(use, self._memory_limits(), self.refused)
         if before != (self.refused, self._samples.has_fitted):
             self._spawn(self.check())  # reports the refusal, and saves `has_fitted`
         for partition in leading:
@@ -166,11 +166,11 @@ class CapacityWatch:
                 partition.restrictions = None
             elif partition.restrictions is None:
                 partition.restrictions = Restrictions(self.refused, partition.log_end)
-                self._spawn(self._find_accounts(partition, partition.restrictions))
+                self._spawn(self._load_known_accounts(partition, partition.restrictions))
             else:
                 partition.restrictions.refused = self.refused
 
-    async def _find_accounts(self, partition: Partition, restrictions: Restrictions) -> None:
+    async def _load_known_accounts(self, partition: Partition, restrictions: Restrictions) -> None:
         try:
             restrictions.use_accounts(await find_accounts(self._store, partition, self._ports.offload))
         except UnavailableError as error:
@@ -213,19 +213,19 @@ class CapacityWatch:
         if self._measuring is None or self._measuring.done():
             self._measuring = asyncio.ensure_future(self._measure_disk())
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_MEASURE_S):
+            async with asyncio.timeout(_MEASURE_TIMEOUT_S):
                 await shield(self._measuring)
         return self.capacity()
 
     async def _measure_disk(self) -> None:
         """Measure the files, the free space and the process."""
-        await self._ports.offload(self._measure)
+        await self._ports.offload(self._measure_machine)
         await self._manifests.measure()
         self._files |= disk_use.checkpoint_bytes(self._manifests)
         self._files["log"] = self._store.wal.total_bytes
         self._files["archive"] = disk_use.archive_bytes(self._archiving.archiver)
 
-    def _measure(self) -> None:
+    def _measure_machine(self) -> None:
         self._process_bytes, self._machine_bytes = self._ports.machine_memory()
         try:
             self.free_bytes = self._disk.free_bytes()
@@ -236,9 +236,9 @@ class CapacityWatch:
 
     def capacity(self) -> Capacity:
         """Return the memory as it is now, the disk as it was last measured, and the warnings."""
-        use, limits = self._count_memory(), self._limits()
+        use, limits = self._count_memory(), self._memory_limits()
         found = Capacity(
-            memory=self._memory(use, limits.in_force or self._machine_bytes),
+            memory=self._memory_use(use, limits.in_force or self._machine_bytes),
             disk=self._disk_use(),
             is_refusing=bool(self.refused),
             largest_kind=max(use.unspillable_kinds, key=use.kinds.__getitem__),
@@ -248,7 +248,7 @@ class CapacityWatch:
         damage = [text for one in self._store.partitions.values() for text in one.damaged_files.values()]
         return msgspec.structs.replace(found, warnings=rules.warnings_of(found, limits, self.refused, damage))
 
-    def _memory(self, use: MemoryUse, limit: int) -> ResourceUse:
+    def _memory_use(self, use: MemoryUse, limit: int) -> ResourceUse:
         days, sets = self._samples.days, use.kinds["sets"]
         # Sets fill and empty every month. Exclude them from the growth until there are two months of samples,
         # and count them at their monthly peak.
@@ -261,7 +261,7 @@ class CapacityWatch:
         peak = max([sets, *(one.set_bytes for one in days if one.time_ns >= month_ns)])
         headroom = int(rules.REFUSAL_FRACTION * limit) - (use.unspillable_bytes - sets + peak)
         days_left = forecast.days_until(headroom, growth) if limit else None
-        return ResourceUse(use.unspillable_bytes, limit, use.kinds, _whole(growth), days_left)
+        return ResourceUse(use.unspillable_bytes, limit, use.kinds, _round_growth(growth), days_left)
 
     def _disk_use(self) -> ResourceUse:
         used = sum(self._files.values())
@@ -269,10 +269,10 @@ class CapacityWatch:
         if isinstance(self._ports.clock, TestClock):
             growth = None  # the samples use the test clock's days, but files grow in real time
         if self.free_bytes < 0:
-            return ResourceUse(used, 0, dict(self._files), _whole(growth))
+            return ResourceUse(used, 0, dict(self._files), _round_growth(growth))
         days_left = forecast.days_until(self.free_bytes, growth)
-        return ResourceUse(used, used + self.free_bytes, dict(self._files), _whole(growth), days_left)
+        return ResourceUse(used, used + self.free_bytes, dict(self._files), _round_growth(growth), days_left)
 
 
-def _whole(growth: float | None) -> int | None:
+def _round_growth(growth: float | None) -> int | None:
     return None if growth is None else round(growth)

@@ -22,7 +22,7 @@ from tallymark_runtime.system.loops import shared_task
 from tallymark_store.corrections.leadership import check_generation, wait_folded
 from tallymark_store.corrections.usage_rows import DraftMeasurement, Measurement
 from tallymark_store.corrections.work import Tools
-from tallymark_store.engine.ledger_keeper import RECOUNT_INTERVAL_S, Chain, Recounted
+from tallymark_store.engine.ledger_keeper import RECOUNT_INTERVAL_S, Chain, RecountProgress
 from tallymark_store.fold.files.month_files import MonthFileDamagedError
 from tallymark_store.fold.rules import V13_TERMS
 from tallymark_store.ledger.recount.account_grants import AccountGrants
@@ -156,7 +156,7 @@ class LedgerRecounts:
         skips_measuring: bool = False,
         loaded: Container[Chain] = (),
         last_month: int = NO_MONTH,
-    ) -> Recounted:
+    ) -> RecountProgress:
         if chains:
             self._store.ledger_keeper.check_leading(partition)
         return self._store.ledger_keeper.recount(

@@ -118,35 +118,35 @@ class AlertTail:
             BackpressureError: too many calls are waiting.
             UnavailableError: the store is stopping.
         """
-        _check(call)
+        _validate_tail_call(call)
         before = None if caller is None else self._by_caller.get(caller)
         if before is not None:
             before.is_superseded = True
             before.wake()
-        for load in self._loaders(call):
+        for load in self._spilled_alert_loaders(call):
             await self._offload(load)
-        result = self._collect(call)
+        result = self._collect_new_alerts(call)
         if result.parts or result.refused or not call.wait_ms or not call.positions:
             return result
         if self.waiting_count >= WAITING_MAX:
             raise BackpressureError("too many calls are waiting for alert records")
         loop = asyncio.get_running_loop()
         waiting = _WaitingCall(call.positions, loop.create_future())
-        self._add(waiting, caller)
+        self._add_waiting_call(waiting, caller)
         try:
             async with asyncio.timeout(call.wait_ms / 1000):
                 while not (result.parts or result.refused or waiting.is_superseded):
                     await waiting.woken
                     waiting.woken = loop.create_future()
                     if not waiting.is_superseded:
-                        result = self._collect(call)
+                        result = self._collect_new_alerts(call)
         except TimeoutError:
             pass
         finally:
-            self._remove(waiting, caller)
+            self._remove_waiting_call(waiting, caller)
         return result
 
-    def _loaders(self, call: StoreTail) -> list[Callable[[], None]]:
+    def _spilled_alert_loaders(self, call: StoreTail) -> list[Callable[[], None]]:
         """Return blocking functions that load the requested alert records that were spilled to files."""
         found = []
         for number, position in call.positions.items():
@@ -160,14 +160,14 @@ class AlertTail:
                 )
         return [load for load in found if load is not None]
 
-    def _add(self, waiting: _WaitingCall, caller: Hashable) -> None:
+    def _add_waiting_call(self, waiting: _WaitingCall, caller: Hashable) -> None:
         self.waiting_count += 1
         for number in waiting.positions:
             self.watching.setdefault(number, {})[waiting] = None
         if caller is not None:
             self._by_caller[caller] = waiting
 
-    def _remove(self, waiting: _WaitingCall, caller: Hashable) -> None:
+    def _remove_waiting_call(self, waiting: _WaitingCall, caller: Hashable) -> None:
         self.waiting_count -= 1
         for number in waiting.positions:
             watching = self.watching[number]
@@ -177,7 +177,7 @@ class AlertTail:
         if caller is not None and self._by_caller.get(caller) is waiting:
             del self._by_caller[caller]
 
-    def _collect(self, call: StoreTail) -> TailResult:
+    def _collect_new_alerts(self, call: StoreTail) -> TailResult:
         """Return the alert records and errors that are available now, without waiting."""
         if self._is_closed:
             raise UnavailableError("the store is stopping", code=ErrorCode.CLOSED)
@@ -258,7 +258,7 @@ def divide_limit(counts: list[int], limit: int) -> list[int]:
     return quotas
 
 
-def _check(call: StoreTail) -> None:
+def _validate_tail_call(call: StoreTail) -> None:
     if not 1 <= call.limit <= limits.PAGE_EVENTS_MAX:
         raise InvalidRequestError(f"limit must be 1 to {limits.PAGE_EVENTS_MAX}, not {call.limit}")
     if not 0 <= call.wait_ms <= limits.ALERTS_WAIT_MS_MAX:

@@ -134,16 +134,16 @@ class Appends:
     def append(self, request: AppendRequest) -> None:
         """Handle a payload whose checksum is verified. It gets one response, now or after its commit."""
         try:
-            if self._parked.by_partition and self._is_behind_parked(request):
-                self._park(request, None)
+            if self._parked.by_partition and self._has_parked_producer(request):
+                self._park_append(request, None)
                 return
             try:
-                self._append(request, self._check_pages)
+                self._check_and_append(request, self._check_pages)
             except WouldWaitError as error:
-                self._park(request, error.wait)
+                self._park_append(request, error.wait)
         except Exception as error:
             # No error may escape, or the connection's later frames would get no response.
-            self._refuse(request, error)
+            self._respond_with_error(request, error)
 
     async def append_own(
         self, number: int, payload: Bytes | bytes, kind: int = _EVENTS, *, is_restricted: bool = False
@@ -155,7 +155,7 @@ class Appends:
         """
         request = OwnAppend(kind, AppendHeader(number, int(google_crc32c.value(payload)), False), payload)
         request.is_restricted = is_restricted
-        self._resume(request, None)
+        self._append_without_queueing(request, None)
         return await request.future
 
     def append_at(self, request: AppendRequest, now_ns: int) -> None:
@@ -165,10 +165,10 @@ class Appends:
         response.
         """
         partition, payload = self._led.leading(request.header.partition), request.payload
-        if len(payload) > limits.FRESH_BYTES_MAX or not self._judge(request, partition, None, now_ns):
-            self._judge(request, partition, self._validate(partition, as_array(payload)), now_ns)
+        if len(payload) > limits.FRESH_BYTES_MAX or not self._judge_and_write(request, partition, None, now_ns):
+            self._judge_and_write(request, partition, self._validate_payload(partition, as_array(payload)), now_ns)
 
-    def _append(
+    def _check_and_append(
         self, request: AppendRequest, check: PageCheck | None = None, *, is_resolved: bool = False
     ) -> None:
         header, payload = request.header, request.payload
@@ -182,10 +182,10 @@ class Appends:
             and is_current
             and not self._derived_metrics.are_possible
             and PAYLOAD_HEADER_BYTES <= len(payload) <= limits.FRESH_BYTES_MAX
-            and self._judge(request, partition, None, 0, check)
+            and self._judge_and_write(request, partition, None, 0, check)
         ):
             return
-        checked = self._validate(partition, as_array(payload))
+        checked = self._validate_payload(partition, as_array(payload))
         schemas, ledger = partition.judged.schemas, partition.judged.ledger
         known = [pair for pair in checked.derived if schemas.slot_of(pair[1]) >= 0]
         lacks_any = checked.metrics.has_unknown or len(known) < len(checked.derived)
@@ -193,7 +193,7 @@ class Appends:
         if not is_resolved and (not is_current or lacks_any):
             self.run(self._append_after_catalogs(request, partition, checked))
         elif request.kind == _LOOK_UPS:
-            self._look_up(request, partition, checked, check)
+            self._answer_dry_run(request, partition, checked, check)
         elif (
             request.kind == _TAKES
             and (stale := stale_chains(ledger, schemas, *checked[:2], checked.metrics.slots))
@@ -201,9 +201,9 @@ class Appends:
         ):
             self.run(self._append_after_recounts(request, partition, checked))
         else:
-            self._judge(request, partition, checked._replace(derived=known), check=check)
+            self._judge_and_write(request, partition, checked._replace(derived=known), check=check)
 
-    def _validate(self, partition: Partition, data: Bytes) -> CheckedPayload:
+    def _validate_payload(self, partition: Partition, data: Bytes) -> CheckedPayload:
         columns = np.zeros(COLUMNS, dtype=np.int64)
         status = core.validate_payload(data, len(data), 0, len(data), columns)
         if status != OK:
@@ -213,7 +213,7 @@ class Appends:
 
     # ------------------------------------------------------------ judging and writing
 
-    def _judge(
+    def _judge_and_write(
         self,
         request: AppendRequest,
         partition: Partition,
@@ -248,7 +248,7 @@ class Appends:
                 if prepared is None:
                     return False
             else:
-                prepared = self._prepare(request, partition, index, checked, now_ns, check)
+                prepared = self._prepare_record(request, partition, index, checked, now_ns, check)
             item = prepared.item
             if item is not None:
                 meta = RecordMeta(
@@ -293,7 +293,7 @@ class Appends:
             slots = checked.metrics.slots
             usage = new_usage(partition, index, checked.data, checked.columns, slots, outcomes)
             if usage:
-                self.run(self._store_new_usage(request, partition, prepared, usage))
+                self.run(self._store_reused_id_events(request, partition, prepared, usage))
                 return True
         may_answer = header.is_async and not prepared.relies_on_commit
         if may_answer or prepared.commit_offset <= partition.high_watermark:
@@ -306,7 +306,7 @@ class Appends:
             )
         return True
 
-    def _prepare(
+    def _prepare_record(
         self,
         request: AppendRequest,
         partition: Partition,
@@ -340,7 +340,7 @@ class Appends:
             return add_derived_events(partition, prepared, data, columns, checked.derived)
         return prepared
 
-    async def _store_new_usage(
+    async def _store_reused_id_events(
         self, request: AppendRequest, partition: Partition, prepared: Prepared, usage: list[NewUsage]
     ) -> None:
         """Store the events that reuse the ids of voided events (`partition.reused_ids`), then respond.
@@ -355,7 +355,7 @@ class Appends:
             await self._committer.wait_committed(partition, prepared.commit_offset, generation)
             request.appended(answer)
         except Exception as error:
-            self._refuse(request, error)
+            self._respond_with_error(request, error)
 
     def run(self, coroutine: Coroutine[None, None, None]) -> None:
         """Run a request's coroutine in a task, which is cancelled when the store stops."""
@@ -368,19 +368,19 @@ class Appends:
         for task in list(self._running):
             task.cancel()
 
-    def _look_up(
+    def _answer_dry_run(
         self, request: AppendRequest, partition: Partition, checked: CheckedPayload, check: PageCheck | None
     ) -> None:
         """Respond with the verdicts that the events would get, and store nothing."""
         number = partition.partition
         index = self._wal.partitions[number]
-        answer = self._looked_up(partition, checked, request.header.checksum, check)
+        answer = self._dry_run_response(partition, checked, request.header.checksum, check)
         if index.log_end <= partition.high_watermark:
             request.appended(answer)
         else:  # the verdicts may depend on an uncommitted event
             self._committer.pending[number].append(PendingResponse(index.log_end, request, answer))
 
-    def _looked_up(
+    def _dry_run_response(
         self, partition: Partition, checked: CheckedPayload, checksum: int, check: PageCheck | None = None
     ) -> Appended:
         number = partition.partition
@@ -395,13 +395,13 @@ class Appends:
             return answer
         for usage in new_usage(partition, index, data, columns, metrics.slots, answer.chunks):
             answer = merged(
-                answer, usage, self._looked_up(partition, self._validate(partition, usage.payload), 0)
+                answer, usage, self._dry_run_response(partition, self._validate_payload(partition, usage.payload), 0)
             )
         return answer
 
     # ------------------------------------------------------------ slow paths
 
-    def _refuse(self, request: AppendRequest, error: Exception) -> None:
+    def _respond_with_error(self, request: AppendRequest, error: Exception) -> None:
         """Respond with an error.
 
         After damage was found, the response is the partition's error, which is retriable if other stores have
@@ -413,24 +413,24 @@ class Appends:
         found = None if partition is None else partition.error
         request.refused(error if found is None else found)
 
-    def _is_behind_parked(self, request: AppendRequest) -> bool:
+    def _has_parked_producer(self, request: AppendRequest) -> bool:
         number = request.header.partition
         return number in self._parked.by_partition and self._parked.has_any(number, producers_of(request))
 
-    def _park(self, request: AppendRequest, wait: Callable[[], None] | None) -> None:
+    def _park_append(self, request: AppendRequest, wait: Callable[[], None] | None) -> None:
         def resume(has_waited: bool) -> None:
-            self._resume(request, None if has_waited else self._check_pages)
+            self._append_without_queueing(request, None if has_waited else self._check_pages)
 
         self._parked.park(request, producers_of(request), wait, resume)
 
-    def _resume(self, request: AppendRequest, check: PageCheck | None) -> None:
+    def _append_without_queueing(self, request: AppendRequest, check: PageCheck | None) -> None:
         """Judge an append now, ahead of any parked appends, or fail it. Raises only WouldWaitError."""
         try:
-            self._append(request, check)
+            self._check_and_append(request, check)
         except WouldWaitError:
             raise
         except Exception as error:
-            self._refuse(request, error)
+            self._respond_with_error(request, error)
 
     def _read_verdicts(self, number: int, offset: int) -> LoggedVerdicts:
         """Read the verdicts of the record at `offset`, to give a retried chunk its original response."""
@@ -469,9 +469,9 @@ class Appends:
                         self._records.append_schema(leading, record)
                         if is_part(code):
                             self._records.append_parent_metric(leading, record)
-            self._append(request, is_resolved=True)
+            self._check_and_append(request, is_resolved=True)
         except Exception as error:
-            self._refuse(request, error)
+            self._respond_with_error(request, error)
 
     async def _append_after_recounts(
         self, request: AppendRequest, partition: Partition, checked: CheckedPayload
@@ -485,9 +485,9 @@ class Appends:
             ledger, schemas = partition.judged.ledger, partition.judged.schemas
             chains = chains_of(ledger, schemas, *checked[:2], checked.metrics.slots)
             await self._ledger_keeper.wait_exact(partition, chains, waits_for_cooldown=False)
-            self._append(request, is_resolved=True)
+            self._check_and_append(request, is_resolved=True)
         except Exception as error:
-            self._refuse(request, error)
+            self._respond_with_error(request, error)
 
     async def _write_missing_features(self, number: int) -> None:
         """Write the features that a partition lacks. Grants and takes can't be judged without their feature.

@@ -12,8 +12,8 @@ from tallymark_store.partition.prepared import FoldItem, as_array, as_columns
 from tallymark_store.partition.record_runs import RUN_BODY_BYTES_MAX, RUN_BYTES_MAX, RUN_RECORDS_MAX
 from tallymark_store.wal.pages import PageCheck
 
-_LISTED_AT_ONCE: Final = 16_384  # the most events that one `may_change` call scans: under a millisecond
-_LISTED_MAX: Final = 131_072  # with more unfolded events, `may_change` returns True without scanning
+_SCAN_EVENTS_PER_CALL: Final = 16_384  # the most events that one `may_change` call scans: under a millisecond
+_SCAN_EVENTS_MAX: Final = 131_072  # with more unfolded events, `may_change` returns True without scanning
 
 
 class Backlog:
@@ -55,7 +55,7 @@ class Backlog:
         """Return whether a committed, unfolded record may change an account's totals; True if in doubt."""
         if not self._items or self._items[0].base_offset != partition.applied:
             return True
-        events_max = min(self._listed_events + _LISTED_AT_ONCE, _LISTED_MAX)
+        events_max = min(self._listed_events + _SCAN_EVENTS_PER_CALL, _SCAN_EVENTS_MAX)
         for item in itertools.islice(self._items, self._listed, None):
             if item.base_offset >= partition.high_watermark:
                 break

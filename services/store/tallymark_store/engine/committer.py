@@ -33,7 +33,7 @@ from tallymark_store.replication.driver import Replicating
 from tallymark_store.wal import Group, Position, Wal
 
 MARKER_DELAY_S: Final = 0.05  # the idle time after a sync before a marker is written; under 100 ms in all
-_DEPOSED = WireError(
+_DEPOSED_ERROR = WireError(
     int(ErrorCode.NOT_LEADER),
     True,
     "this store stopped leading the partition before the events were committed: send the same bytes to the "
@@ -89,7 +89,7 @@ class Committer:
         self._synced_s = 0.0  # the time of the last sync, on the event loop's clock
         self._is_started = False
         self._halted = False
-        self.threads = make_threads(wal, on_synced=self._synced_in_thread, on_failed=self._failed_in_thread)
+        self.threads = make_threads(wal, on_synced=self._on_synced_in_thread, on_failed=self._on_failed_in_thread)
 
     # ------------------------------------------------------------ replicating and syncing
 
@@ -119,14 +119,14 @@ class Committer:
             with self._turn:
                 self._report_synced()
 
-    def _synced_in_thread(self, group: Group) -> None:
+    def _on_synced_in_thread(self, group: Group) -> None:
         self._synced.append(group)
         # One callback reports every group that is synced by the time the callback runs.
         if not self._report_due:
             self._report_due = True
             self._loop.call_soon_threadsafe(self._report_synced)
 
-    def _failed_in_thread(self, error: BaseException) -> None:
+    def _on_failed_in_thread(self, error: BaseException) -> None:
         self._loop.call_soon_threadsafe(self._on_failed, error)
 
     def _report_synced(self) -> None:
@@ -181,7 +181,7 @@ class Committer:
     def deposed(self, number: int) -> None:
         """Fail the uncommitted appends to a partition that this store no longer leads."""
         for response in self.pending.pop(number, ()):
-            response.request.refused(_DEPOSED)
+            response.request.refused(_DEPOSED_ERROR)
 
     # ------------------------------------------------------------ waiting
 
@@ -233,16 +233,16 @@ class Committer:
     def halt(self) -> None:
         """Stop at once, as in a crash."""
         self._halted = True
-        self._cancel_marker()
+        self._cancel_marker_timer()
 
     async def close(self, offload: Offload) -> None:
         """Sync the log's buffer, write a marker, and respond to the appends that the sync commits."""
         if self._is_started:
             await offload(self.threads.close)
             self._report_synced()
-        self._cancel_marker()
+        self._cancel_marker_timer()
 
-    def _cancel_marker(self) -> None:
+    def _cancel_marker_timer(self) -> None:
         if self._marker_timer is not None:
             self._marker_timer.cancel()
             self._marker_timer = None

@@ -85,7 +85,7 @@ class ControlRecords:
         self._on_urgent_recounts = on_urgent_recounts
         self._on_feature = on_feature
 
-    def _write(
+    def _append_record(
         self,
         partition: Partition,
         kind: RecordKind,
@@ -126,12 +126,12 @@ class ControlRecords:
             now_ns = self._clock.wall_ns(partition.partition)
             last_ns = partition.judged.stamp(now_ns) + limits.TIME_FUTURE_NS_MAX
             record = msgspec.structs.replace(record, zone_from_ns=last_ns + 1)
-        record = self._with_counting_parts(partition, record)
-        self._write(partition, RecordKind.SCHEMA, partition.epoch, encode_record(record), record)
+        record = self._with_part_time_ranges(partition, record)
+        self._append_record(partition, RecordKind.SCHEMA, partition.epoch, encode_record(record), record)
         if partition.judged.ledger.urgent_recounts:  # the schema applies or reverts a load
             self._on_urgent_recounts(partition)
 
-    def _with_counting_parts(self, partition: Partition, record: MetricRecord) -> MetricRecord:
+    def _with_part_time_ranges(self, partition: Partition, record: MetricRecord) -> MetricRecord:
         """Return a metric's record with the ranges of event time in which its totals include each part.
 
         Raises:
@@ -178,23 +178,23 @@ class ControlRecords:
 
     def start_epoch(self, partition: Partition, epoch: int) -> None:
         """Write the epoch's first record. The partition is served once that record is committed."""
-        self._write(partition, RecordKind.EPOCH_START, epoch, encode({"epoch": epoch}))
+        self._append_record(partition, RecordKind.EPOCH_START, epoch, encode({"epoch": epoch}))
 
     def append_membership(self, partition: Partition, epoch: int, membership: Membership) -> None:
         """Write which replicas count for the quorum from this record on."""
-        self._write(partition, RecordKind.MEMBERSHIP, epoch, encode_members(membership.members))
+        self._append_record(partition, RecordKind.MEMBERSHIP, epoch, encode_members(membership.members))
 
     def append_rules(self, partition: Partition, change: rules.Change) -> None:
         """Write a change of the log's rules, which applies to later records."""
-        self._write(partition, RecordKind.RULES, partition.epoch, rules.encode_change(change), change)
+        self._append_record(partition, RecordKind.RULES, partition.epoch, rules.encode_change(change), change)
 
     def append_names(self, partition: Partition, change: NamesChange) -> None:
         """Write a record that registers, forgets or erases account names."""
-        self._write(partition, RecordKind.NAMES, partition.epoch, encode_names(change), change)
+        self._append_record(partition, RecordKind.NAMES, partition.epoch, encode_names(change), change)
 
     def append_feature(self, partition: Partition, record: FeatureRecord) -> None:
         """Write a feature's definition. Later events draw on the feature."""
-        self._write(partition, RecordKind.FEATURE, partition.epoch, encode_feature(record), record)
+        self._append_record(partition, RecordKind.FEATURE, partition.epoch, encode_feature(record), record)
         self._on_feature()
 
     def append_ledger_change(self, partition: Partition, change: LedgerChange, at_ns: int = 0) -> None:
@@ -202,7 +202,7 @@ class ControlRecords:
 
         `at_ns` is the time for which the caller has computed the change; 0 means now.
         """
-        self._write(
+        self._append_record(
             partition, RecordKind.LEDGER, partition.epoch, encode_ledger_change(change), change, at_ns
         )
 
@@ -221,13 +221,13 @@ class ControlRecords:
                 code=ErrorCode.TOO_LARGE,
             )
         self._wal.check_room(len(payload))
-        self._write(partition, RecordKind.CORRECTION, partition.epoch, payload, change)
+        self._append_record(partition, RecordKind.CORRECTION, partition.epoch, payload, change)
 
     def append_reached(self, partition: Partition, reached: ReachedTotals) -> None:
         """Write the totals that have reached thresholds. Folding the record raises their alerts."""
         payload = encode_reached(reached)
         self._wal.check_room(len(payload))
-        self._write(partition, RecordKind.THRESHOLDS, partition.epoch, payload, reached)
+        self._append_record(partition, RecordKind.THRESHOLDS, partition.epoch, payload, reached)
 
     def raise_rules(self, partition: Partition, version: int) -> None:
         """Raise a partition's rules version to `version`, if it is lower.

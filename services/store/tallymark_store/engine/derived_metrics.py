@@ -9,7 +9,7 @@ from tallymark_protocol.chunks.payload import C_METRIC_ENDS, C_PROPERTY_ENDS, me
 from tallymark_protocol.model import EventSource
 from tallymark_store.partition.prepared import Bytes, Ints
 
-_REMEMBERED_MAX: Final = 1_024  # the most metric tables whose results are cached
+_CACHED_MAX: Final = 1_024  # the most metric tables whose results are cached
 
 
 class DerivedMetrics:
@@ -17,32 +17,32 @@ class DerivedMetrics:
 
     def __init__(self) -> None:
         self.are_possible = False  # whether any derived metric exists
-        self._counting: dict[str, list[str]] = {}  # by metric code: the codes of its derived metrics
-        self._found: dict[bytes, list[tuple[int, str]]] = {}  # the cached results of `of`, by metric table
+        self._derived_codes: dict[str, list[str]] = {}  # by metric code: the codes of its derived metrics
+        self._cache: dict[bytes, list[tuple[int, str]]] = {}  # the cached results of `of`, by metric table
 
     def use(self, sources: Iterable[tuple[str, EventSource]]) -> None:
         """Replace all sources, given as pairs of a derived metric's code and that metric's source."""
-        self._counting = {}
-        self._found = {}
+        self._derived_codes = {}
+        self._cache = {}
         for code, source in sources:
-            self._counting.setdefault(source.metric, []).append(code)
-        self.are_possible = bool(self._counting)
+            self._derived_codes.setdefault(source.metric, []).append(code)
+        self.are_possible = bool(self._derived_codes)
 
     def counting(self, code: str) -> list[str]:
         """Return the codes of the metrics that are derived from a metric."""
-        return self._counting.get(code, [])
+        return self._derived_codes.get(code, [])
 
     def of(self, payload: Bytes, columns: Ints) -> list[tuple[int, str]]:
         """Return a pair (index in the payload's metric table, derived metric's code) per derived metric."""
         key = payload[columns[C_METRIC_ENDS] : columns[C_PROPERTY_ENDS]].tobytes()
-        found = self._found.get(key)
+        found = self._cache.get(key)
         if found is None:
             found = [
                 (metric_index, derived)
                 for metric_index, code in enumerate(metric_codes(payload, columns))
-                for derived in self._counting.get(code, ())
+                for derived in self._derived_codes.get(code, ())
             ]
-            if len(self._found) >= _REMEMBERED_MAX:
-                self._found.clear()
-            self._found[key] = found
+            if len(self._cache) >= _CACHED_MAX:
+                self._cache.clear()
+            self._cache[key] = found
         return found

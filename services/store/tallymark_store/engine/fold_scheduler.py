@@ -121,21 +121,21 @@ class Folding:
         self._loop = asyncio.get_running_loop()
         self._due = False
         self._timer: asyncio.TimerHandle | None = None  # starts the next slice after FOLD_DELAY_S
-        self._awaited_due = False
+        self._urgent_due = False
         # Partitions for which an immediate fold was requested.
         self._requested: set[int] = set()
         # For each partition in which a read recently had to fold: the number of further commits that are
         # folded without the delay.
         self._eager_commits: dict[int, int] = {}
         self._unfolded = 0  # events that were committed since the last time slice, and wait for the delay
-        self._owed = 0  # appended events minus folded events, from 0 to OWED_EVENTS_MAX
+        self._lag_events = 0  # appended events minus folded events, from 0 to OWED_EVENTS_MAX
         self._catch_up_until_ns = 0  # the deadline of `catch_up` in this loop iteration; 0: none yet
         self._closed = False
         self._paused = False
         self._columns: Ints = np.zeros(COLUMNS, dtype=np.int64)
         self._backlogs: defaultdict[int, Backlog] = defaultdict(Backlog)
         # For each partition whose judge is catching up with the log: the function to call when it is done.
-        self._promoting: dict[int, Callable[[], None]] = {}
+        self._catching_up_judges: dict[int, Callable[[], None]] = {}
 
     # ------------------------------------------------------------ new records
 
@@ -152,7 +152,7 @@ class Folding:
             backlog.late_end = item.end_offset
         self.backlog_bytes += len(item.data)
         if len(item.data):  # a control record has an offset, but no events
-            self._owed = min(self._owed + item.end_offset - item.base_offset, OWED_EVENTS_MAX)
+            self._lag_events = min(self._lag_events + item.end_offset - item.base_offset, OWED_EVENTS_MAX)
 
     def lacks_late_records(self, partition: Partition) -> bool:
         """Return whether a record that waits to be folded may change the cells of earlier days."""
@@ -172,9 +172,9 @@ class Folding:
         """
         if self._closed:
             return
-        if self._is_awaited(partition):
+        if self._has_awaited_alerts(partition):
             self.awaited_soon()
-        elif self._eager_commits and self._folds_eagerly(partition.partition):
+        elif self._eager_commits and self._use_eager_commit(partition.partition):
             self._requested.add(partition.partition)
             self.awaited_soon()
         else:
@@ -183,9 +183,9 @@ class Folding:
             if self._unfolded >= FOLD_EVENTS or behind >= BEHIND_EVENTS:
                 self.soon()
         if self._timer is None and not self._due:
-            self._timer = self._loop.call_later(FOLD_DELAY_S, self._slice)
+            self._timer = self._loop.call_later(FOLD_DELAY_S, self._run_time_slice)
 
-    def _folds_eagerly(self, number: int) -> bool:
+    def _use_eager_commit(self, number: int) -> bool:
         """Use up one of the undelayed folds that follow a read. Return False if there is none."""
         left = self._eager_commits.get(number, 0)
         if left > 1:
@@ -194,7 +194,7 @@ class Folding:
             del self._eager_commits[number]
         return left > 0
 
-    def _is_awaited(self, partition: Partition) -> bool:
+    def _has_awaited_alerts(self, partition: Partition) -> bool:
         """Return whether a subscriber waits for an alert that the partition's committed records may raise."""
         return partition.partition in self._watched and self._may_alert(partition)
 
@@ -207,7 +207,7 @@ class Folding:
         """Schedule a time slice that folds all partitions, in the next loop iteration."""
         if not self._due and not self._closed:
             self._due = True
-            self._loop.call_soon(self._slice)
+            self._loop.call_soon(self._run_time_slice)
 
     def alerts_soon(self, partition: Partition) -> None:
         """Fold a partition in the next loop iteration, if a committed record may raise an alert."""
@@ -217,11 +217,11 @@ class Folding:
 
     def awaited_soon(self) -> None:
         """Schedule a time slice for the next loop iteration that folds only the urgent partitions."""
-        if not self._awaited_due and not self._closed:
-            self._awaited_due = True
-            self._loop.call_soon(self._awaited_slice)
+        if not self._urgent_due and not self._closed:
+            self._urgent_due = True
+            self._loop.call_soon(self._run_urgent_time_slice)
 
-    def _slice(self) -> None:
+    def _run_time_slice(self) -> None:
         self._due = False
         self._unfolded = 0
         self._cancel_timer()
@@ -229,9 +229,9 @@ class Folding:
             return
         deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
         # Partitions whose leadership is about to begin come first, because their clients are waiting.
-        behind = bool(self._promoting) and self._promote(deadline)
-        waiting = self._behind()
-        awaited = self._awaited_of(waiting)
+        behind = bool(self._catching_up_judges) and self._advance_judges(deadline)
+        waiting = self._partitions_to_fold()
+        awaited = self._urgent_partitions(waiting)
         for partition in awaited:
             behind = self._fold_until(partition, deadline) or behind
         if awaited:
@@ -243,41 +243,41 @@ class Folding:
             behind = self._fold_until(partition, deadline) or behind
         if behind:
             self.soon()
-        self._check_backlog()
+        self._apply_backpressure()
 
-    def _awaited_slice(self) -> None:
-        self._awaited_due = False
+    def _run_urgent_time_slice(self) -> None:
+        self._urgent_due = False
         if self._closed or self._due:
             # A time slice for all partitions is already scheduled, and it folds the urgent ones first.
             return
         deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
         behind = False
-        for partition in self._awaited_of(self._behind()):
+        for partition in self._urgent_partitions(self._partitions_to_fold()):
             if self._fold_until(partition, deadline):
                 behind = True
                 self._requested.add(partition.partition)
         if behind:
             self.awaited_soon()
-        self._check_backlog()
+        self._apply_backpressure()
 
-    def _awaited_of(self, partitions: list[Partition]) -> list[Partition]:
+    def _urgent_partitions(self, partitions: list[Partition]) -> list[Partition]:
         """Return the partitions whose alerts a subscriber awaits, or whose immediate fold was requested."""
         asked, self._requested = self._requested, set()
-        return [p for p in partitions if p.partition in asked or self._is_awaited(p)]
+        return [p for p in partitions if p.partition in asked or self._has_awaited_alerts(p)]
 
-    def _behind(self) -> list[Partition]:
+    def _partitions_to_fold(self) -> list[Partition]:
         return [p for p in self._partitions.values() if p.error is None and p.fold_behind]
 
     def _fold_until(self, partition: Partition, deadline: int) -> bool:
         """Fold committed records until the deadline. Return whether the deadline interrupted the fold."""
         while partition.fold_behind:
-            if self._clock.monotonic_ns() >= deadline and self._owed <= OWED_EVENTS_MIN:
+            if self._clock.monotonic_ns() >= deadline and self._lag_events <= OWED_EVENTS_MIN:
                 return True
             if not self.fold_some(partition):
                 return False
         return False
 
-    def _check_backlog(self) -> None:
+    def _apply_backpressure(self) -> None:
         if not self._paused and self.backlog_bytes <= _BACKLOG_SMALL_BYTES:
             return
         # A partition with an error is left out: its backlog can't shrink, and must not stop the appends to
@@ -314,9 +314,9 @@ class Folding:
                 )
         except WouldWaitError as error:
             partition.is_loading = True
-            task = self._loop.create_task(self._load(partition, end, error))
+            task = self._loop.create_task(self._load_cells(partition, end, error))
             self._loads[partition] = task, asyncio.Event()
-            task.add_done_callback(partial(self._end_load, partition))
+            task.add_done_callback(partial(self._on_cells_loaded, partition))
             return True
         except DamagedError as error:
             self._on_damage(partition, error)
@@ -325,18 +325,18 @@ class Folding:
             self._on_failed(error)
             raise
         self.events_folded += events
-        self._owed = max(self._owed - events, 0)
+        self._lag_events = max(self._lag_events - events, 0)
         self._on_folded(partition)
         return True
 
-    async def _load(self, partition: Partition, end: int, error: WouldWaitError) -> None:
+    async def _load_cells(self, partition: Partition, end: int, error: WouldWaitError) -> None:
         try:
             running = self._offload(error.wait)
             await (partition.totals_lock.run(running) if isinstance(error, WouldScanError) else running)
         finally:
             partition.loaded_end = end  # also after a failure: the fold then blocks on the disk itself
 
-    def _end_load(self, partition: Partition, _: asyncio.Task[None]) -> None:
+    def _on_cells_loaded(self, partition: Partition, _: asyncio.Task[None]) -> None:
         partition.is_loading = False
         self._loads.pop(partition)[1].set()
         self.soon()
@@ -422,20 +422,20 @@ class Folding:
         async with partition.totals_lock.exclusive():
             # The first fold may take long on a lagging replica, so it runs before a thread is reserved. The
             # second fold covers the records that were committed meanwhile.
-            await self._fold_first(partition, fold_s)
+            await self._fold_for_at_most(partition, fold_s)
             async with self._free_threads:
-                await self._fold_first(partition, fold_s)
+                await self._fold_for_at_most(partition, fold_s)
                 self.check_kept(partition)
-                yield partial(self._run_held, partition)
+                yield partial(self._run_with_fold_paused, partition)
 
-    async def _fold_first(self, partition: Partition, seconds: float | None) -> None:
+    async def _fold_for_at_most(self, partition: Partition, seconds: float | None) -> None:
         if seconds == 0.0:
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self.wait_applied(partition)
 
-    async def _run_held(self, partition: Partition, function: Callable[[], T]) -> T:
+    async def _run_with_fold_paused(self, partition: Partition, function: Callable[[], T]) -> T:
         try:
             found: T = await partition.totals_lock.run(self._totals_offload(function))
         finally:
@@ -473,30 +473,30 @@ class Folding:
 
         Nothing may be appended to the partition until then.
         """
-        self._promoting[partition.partition] = then
-        if not self._promote(self._clock.monotonic_ns() + FOLD_SLICE_NS):
+        self._catching_up_judges[partition.partition] = then
+        if not self._advance_judges(self._clock.monotonic_ns() + FOLD_SLICE_NS):
             return
         self.soon()
 
     def stop_promoting(self, number: int) -> None:
         """Cancel `promote`: the leadership has ended before its first record."""
-        self._promoting.pop(number, None)
+        self._catching_up_judges.pop(number, None)
 
-    def _promote(self, deadline: int) -> bool:
+    def _advance_judges(self, deadline: int) -> bool:
         """Apply records to the judges of new leaders until the deadline. Return whether work remains."""
-        for number in sorted(self._promoting):
+        for number in sorted(self._catching_up_judges):
             partition = self._partitions[number]
             while partition.judged.end < partition.log_end:
                 if self._clock.monotonic_ns() >= deadline:
                     return True
-                if not self._judge_one(partition):
-                    self._promoting.pop(number, None)
+                if not self._advance_judge_one_record(partition):
+                    self._catching_up_judges.pop(number, None)
                     break
             else:
-                self._promoting.pop(number)()
-        return bool(self._promoting)
+                self._catching_up_judges.pop(number)()
+        return bool(self._catching_up_judges)
 
-    def _judge_one(self, partition: Partition) -> bool:
+    def _advance_judge_one_record(self, partition: Partition) -> bool:
         try:
             found = self._wal.read(partition.partition, partition.judged.end)
             assert found is not None, "the log holds everything up to its end"

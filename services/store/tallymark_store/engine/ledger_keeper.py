@@ -47,10 +47,10 @@ from tallymark_store.partition.pending_event_records import pending_event_record
 _log = logging.getLogger(__name__)
 
 POLL_S: Final = 1.0  # the interval of the timer
-_AGAIN_S: Final = 0.02  # the shorter interval after a poll that has written an alert check
+_BUSY_POLL_S: Final = 0.02  # the shorter interval after a poll that has written an alert check
 _PENDING_EVENTS_MAX: Final = 16_384  # the most pending events in one record
 RECOUNT_INTERVAL_S: Final = 1.0  # the least time between two recounts of a chain for late events
-_EARLY_MAX: Final = 50  # the most early recounts (see `_early`) in RECOUNT_INTERVAL_S
+_EARLY_MAX: Final = 50  # the most early recounts (see `_choose_early_recounts`) in RECOUNT_INTERVAL_S
 _EARLY_WORK: Final = 2_000  # the most `Replay.work` of these early recounts, in all partitions together
 _URGENT_MAX: Final = 200  # the most `Ledger.urgent_recounts` that are written directly after one record
 _URGENT_WORK: Final = 3_000  # the most `Replay.work` of these urgent recounts: about a tenth of a second
@@ -60,13 +60,13 @@ _BRIEF_WORK: Final = 300  # the `Replay.work` that a take or a read may do witho
 _ATTEMPT_WORKS: Final = tuple(_BRIEF_WORK * factor for factor in (1, 2, 4, 16, 64, 256))
 _COOLDOWN_FACTOR: Final = 4  # a chain's cooldown lasts this many times as long as its recount took
 _COOLDOWN_S_MAX: Final = 2.0
-_COOLING_DOWN: Final = "late events keep an account with a long history waiting for its recount: try again"
+_COOLDOWN_MESSAGE: Final = "late events keep an account with a long history waiting for its recount: try again"
 _RETRY_MS: Final = 1  # short, as the clients' backoff already separates this account's takes from others
 
 Chain = tuple[int, int]  # an account, and the index of a feature
 
 
-class Recounted(NamedTuple):
+class RecountProgress(NamedTuple):
     """The result of `LedgerKeeper.recount`: the work that it did, and the work that remains."""
 
     unmeasured: dict[Chain, Period]  # by chain: the range of event time whose raw events must be read
@@ -96,7 +96,7 @@ class LedgerKeeper:
         leader_clock: LeaderClock,
     ) -> None:
         self.recounts_due = asyncio.Event()
-        self.catch_up: Callable[[Partition, Sequence[Chain]], Awaitable[None]] = self._recount_at_once
+        self.catch_up: Callable[[Partition, Sequence[Chain]], Awaitable[None]] = self._recount_without_yielding
         self.pace_watch = PaceWatch(self.led, self.write_alerts, estimates, clock)
         self._partitions = partitions
         self._catalog = catalog
@@ -126,7 +126,7 @@ class LedgerKeeper:
             {},
         )
         if offset is not None and ledger.tables.counters.item(LedgerCounters.HAS_STALE):
-            urgent += self._early(partition, offset, urgent)
+            urgent += self._choose_early_recounts(partition, offset, urgent)
         try:
             self.recount(partition, urgent, work=_URGENT_WORK)
         except TallymarkError as error:  # the log is full or has failed, or the leadership has ended
@@ -178,7 +178,7 @@ class LedgerKeeper:
                 ) <= 0:
                     break
                 if not waits_for_cooldown:
-                    raise BackpressureError(_COOLING_DOWN, details={"retry_after_ms": _RETRY_MS})
+                    raise BackpressureError(_COOLDOWN_MESSAGE, details={"retry_after_ms": _RETRY_MS})
                 await asyncio.sleep(cooldown_s)
             long, began_s = [one for one in due if expected_work(ledger, *one) > _BRIEF_WORK], loop.time()
             await self.catch_up(partition, due)
@@ -196,11 +196,11 @@ class LedgerKeeper:
         if self._led.leading(partition.partition) is not partition:
             raise UnavailableError("the partition's replica was replaced", code=ErrorCode.NOT_LEADER)
 
-    async def _recount_at_once(self, partition: Partition, chains: Sequence[Chain]) -> None:
+    async def _recount_without_yielding(self, partition: Partition, chains: Sequence[Chain]) -> None:
         self.check_leading(partition)
         self.recount(partition, chains, loaded=chains)
 
-    def _early(self, partition: Partition, offset: int, urgent: Sequence[Chain]) -> list[Chain]:
+    def _choose_early_recounts(self, partition: Partition, offset: int, urgent: Sequence[Chain]) -> list[Chain]:
         """Choose the **early** recounts: short recounts of chains that the record at `offset` has made stale.
 
         They are written at once, at most one per chain in RECOUNT_INTERVAL_S. The `urgent` chains are
@@ -253,7 +253,7 @@ class LedgerKeeper:
         work: float = math.inf,
         loaded: Container[Chain] = (),
         last_month: int = NO_MONTH,
-    ) -> Recounted:
+    ) -> RecountProgress:
         """Recount the stale chains among `chains`, and write all pending events. Raises TallymarkError.
 
         No further recount begins once the total `Replay.work` has reached `work`. Only the chains in `loaded`
@@ -305,7 +305,7 @@ class LedgerKeeper:
             }
         while ledger.features and ledger.pending_events and self._write_pending_events(partition):
             pass
-        return Recounted(unmeasured, rest, done, unread)
+        return RecountProgress(unmeasured, rest, done, unread)
 
     def sealed_ns(self, partition: Partition, feature: FeatureRecord) -> int:
         """Return the time up to which a feature's ended months are sealed; 0 without a grace period."""
@@ -323,7 +323,7 @@ class LedgerKeeper:
         waiting = pending_events.waiting[:_PENDING_EVENTS_MAX]
         end, rows = pending_events.written + len(waiting), rows_to_write(waiting)
         keys = metric_keys(rows)
-        found = {key: self._code_of(partition, key) for key in sorted(set(keys.tolist()))}
+        found = {key: self._pending_metric_code(partition, key) for key in sorted(set(keys.tolist()))}
         if None in found.values():
             return False
         codes = {key: code for key, code in found.items() if code}
@@ -338,7 +338,7 @@ class LedgerKeeper:
             self._records.append_ledger_change(partition, DropPendingEvents(end))
         return True
 
-    def _code_of(self, partition: Partition, key: int) -> str | None:
+    def _pending_metric_code(self, partition: Partition, key: int) -> str | None:
         """Return the metric code for a key from `metric_keys`, and write the schema if the log lacks it.
 
         Returns "" if the metric is deleted, and None if the catalog doesn't have it yet.
@@ -371,7 +371,7 @@ class LedgerKeeper:
         self._timer = None
         if self.led():
             self.pace_watch.start_if_due()
-            self.watch(_AGAIN_S if self.write_due() else POLL_S)
+            self.watch(_BUSY_POLL_S if self.write_due() else POLL_S)
 
     def led(self) -> list[Partition]:
         """Return the partitions that this store leads, and that track the monthly usage of some feature."""
@@ -386,9 +386,9 @@ class LedgerKeeper:
     def write_due(self) -> bool:
         """Write each partition's due records. Return True if there was an alert check: more may be due."""
         # The list keeps `any` from skipping the later partitions.
-        return any([self._write_due_in(partition) for partition in self.led()])  # noqa: C419
+        return any([self._write_due_records(partition) for partition in self.led()])  # noqa: C419
 
-    def _write_due_in(self, partition: Partition) -> bool:
+    def _write_due_records(self, partition: Partition) -> bool:
         """Write a partition's due alert check and pending events. Return whether there was an alert check."""
         ledger = partition.judged.ledger
         check = due_alert_check(ledger, partition.judged.stamp(self._clock.now_ns()))

@@ -47,7 +47,7 @@ class OwnEvents:
             InvalidRequestError: an event can't be encoded.
             UnavailableError, BackpressureError: the append has failed.
         """
-        payload = self._payload(events, partition.judged.stamp(self._clock.now_ns()))
+        payload = self._encode_payload(events, partition.judged.stamp(self._clock.now_ns()))
         answer = await self._appends.append_own(partition.partition, payload, is_restricted=is_restricted)
         if answer.chunks is None:
             return {}
@@ -58,13 +58,13 @@ class OwnEvents:
 
     def append_at(self, partition: Partition, event: Event, now_ns: int) -> None:
         """Write one event with `Appends.append_at`. The caller waits for the commit. Raises as `store`."""
-        payload = self._payload([event], now_ns)
+        payload = self._encode_payload([event], now_ns)
         header = AppendHeader(partition.partition, int(google_crc32c.value(payload)), True)
         request = OwnAppend(int(FrameType.APPEND), header, payload)
         request.future.cancel()  # nobody awaits the answer
         self._appends.append_at(request, now_ns)
 
-    def _payload(self, events: Sequence[Event], now_ns: int) -> bytes:
+    def _encode_payload(self, events: Sequence[Event], now_ns: int) -> bytes:
         self._producer = self._producer or self._rng.getrandbits(64)
         self._sequence += 1
         flags = FLAG_TOGETHER if len(events) > 1 else 0

@@ -27,7 +27,7 @@ from tallymark_store.queries.account_slices import next_accounts
 _log = logging.getLogger(__name__)
 
 _INTERVAL_NS: Final = 60 * SECOND_NS  # from the end of one scan to the start of the next
-_FIELDS: Final = [  # the fields of a `PaceAlert` after its account
+_ALERT_FIELDS: Final = [  # the fields of a `PaceAlert` after its account
     AccountRow.RUNS_OUT_NS,
     AccountRow.RECURRING_USED,
     AccountRow.RECURRING_AMOUNT,
@@ -65,7 +65,7 @@ class PaceWatch:
     def start_if_due(self) -> None:
         """Start a scan in the background, unless a scan is running or has recently ended."""
         is_running = self._task is not None and not self._task.done()
-        if not is_running and self._clock.monotonic_ns() >= self._due_ns and self._watched():
+        if not is_running and self._clock.monotonic_ns() >= self._due_ns and self._watched_features():
             self._task = asyncio.create_task(self.check())
 
     def close(self) -> None:
@@ -76,9 +76,9 @@ class PaceWatch:
     async def check(self) -> int:
         """Scan all accounts once. Return the next end of a day, when paces change without any event."""
         next_ns = TIME_END_NS
-        for partition, feature_index in self._watched():
+        for partition, feature_index in self._watched_features():
             try:
-                await self._check_feature(partition, feature_index)
+                await self._raise_feature_alerts(partition, feature_index)
                 next_ns = min(
                     next_ns, self._estimates.of(partition, feature_index).day_end(self._now_ns(partition))
                 )
@@ -87,7 +87,7 @@ class PaceWatch:
         self._due_ns = self._clock.monotonic_ns() + _INTERVAL_NS
         return next_ns
 
-    def _watched(self) -> list[tuple[Partition, int]]:
+    def _watched_features(self) -> list[tuple[Partition, int]]:
         return [
             (partition, feature_index)
             for partition in self._led()
@@ -99,19 +99,19 @@ class PaceWatch:
     def _now_ns(self, partition: Partition) -> int:
         return partition.judged.stamp(self._clock.now_ns())
 
-    async def _check_feature(self, partition: Partition, feature_index: int) -> None:
+    async def _raise_feature_alerts(self, partition: Partition, feature_index: int) -> None:
         cursor, epoch = 0, partition.epoch
         while cursor >= 0 and partition.epoch == epoch:
             accounts, cursor = next_accounts(partition, feature_index, cursor)
             while len(accounts):
                 await self._estimates.wait_readable(partition, feature_index, accounts.tolist())
-                if partition.epoch != epoch or (partition, feature_index) not in self._watched():
+                if partition.epoch != epoch or (partition, feature_index) not in self._watched_features():
                     return
                 ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
                 rows = self._estimates.of(partition, feature_index).rows(accounts, now_ns, with_pace=True)
                 accounts, rows = accounts[len(rows) :], rows[rows[:, AccountRow.RUNS_OUT_NS] != 0]
                 numbers = (one & limits.ACCOUNT_ID_MAX for one in rows[:, AccountRow.ACCOUNT].tolist())
-                found = map(PaceAlert, numbers, *rows[:, _FIELDS].T.tolist())
+                found = map(PaceAlert, numbers, *rows[:, _ALERT_FIELDS].T.tolist())
                 if due := [
                     one for one in found if is_pace_alert_due(ledger.notes, feature_index, one, now_ns)
                 ]:

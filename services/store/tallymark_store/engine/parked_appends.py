@@ -25,7 +25,7 @@ PARKED_MAX: Final = 1_024
 PARKED_BYTES_MAX: Final = 64 * 1024 * 1024
 
 
-class _Parked(NamedTuple):
+class _ParkedAppend(NamedTuple):
     producers: frozenset[int]
     ended: asyncio.Event
 
@@ -43,7 +43,7 @@ class ParkedAppends:
     """
 
     def __init__(self, offload: Offload, run: Callable[[Coroutine[None, None, None]], None]) -> None:
-        self.by_partition: dict[int, list[_Parked]] = {}
+        self.by_partition: dict[int, list[_ParkedAppend]] = {}
         self._offload = offload
         self._run = run
         self._count = self._bytes = 0
@@ -77,7 +77,7 @@ class ParkedAppends:
             raise BackpressureError("too many appends are waiting for the disk")
         parked = self.by_partition.setdefault(request.header.partition, [])
         earlier = [one.ended for one in parked if not producers.isdisjoint(one.producers)]
-        parked.append(_Parked(producers, asyncio.Event()))
+        parked.append(_ParkedAppend(producers, asyncio.Event()))
         self._count += 1
         self._bytes += size
         self._run(self._resume_later(request, parked[-1], earlier, wait, resume))
@@ -85,7 +85,7 @@ class ParkedAppends:
     async def _resume_later(
         self,
         request: AppendRequest,
-        own: _Parked,
+        own: _ParkedAppend,
         earlier: list[asyncio.Event],
         wait: Callable[[], None] | None,
         resume: Callable[[bool], None],
@@ -95,14 +95,14 @@ class ParkedAppends:
             for ended in earlier:
                 await ended.wait()
             if wait is None:
-                await self._wait_for_iteration()
+                await self._wait_for_own_iteration()
                 try:
                     resume(False)
                 except WouldWaitError as error:
                     wait = error.wait
             if wait is not None:
                 await self._offload(wait)
-                await self._wait_for_iteration()
+                await self._wait_for_own_iteration()
                 resume(True)
         except Exception as error:  # for example, no thread could be started
             request.refused(error)
@@ -114,7 +114,7 @@ class ParkedAppends:
                 del self.by_partition[number]
             own.ended.set()
 
-    async def _wait_for_iteration(self) -> None:
+    async def _wait_for_own_iteration(self) -> None:
         """Wait for an event loop iteration in which no other append is resumed."""
         async with self._resuming:
             await asyncio.sleep(0)

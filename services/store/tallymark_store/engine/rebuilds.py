@@ -80,15 +80,15 @@ class TotalsRebuilds:
         _log.warning("%s", message)
         # While a partition has an error, its log is not dropped and its totals are not spilled.
         partition.error = WireError(int(ErrorCode.PARTITION_UNAVAILABLE), True, message)
-        self._tasks[number] = asyncio.get_running_loop().create_task(self._run(partition, partition.error))
+        self._tasks[number] = asyncio.get_running_loop().create_task(self._rebuild_totals(partition, partition.error))
         return True
 
-    async def _run(self, partition: Partition, recounting_error: WireError) -> None:
+    async def _rebuild_totals(self, partition: Partition, recounting_error: WireError) -> None:
         number = partition.partition
         damage: DamagedError | None = None
         try:
             await self._withdraw_checkpoint(number)
-            await self._fold_again(partition)
+            await self._refold_whole_log(partition)
         except DamagedError as error:
             damage = error
         except Exception as error:
@@ -107,7 +107,7 @@ class TotalsRebuilds:
         _log.warning("partition %d: its totals were recounted, and it is available again", number)
         self._on_rebuilt(number)
 
-    async def _fold_again(self, partition: Partition) -> None:
+    async def _refold_whole_log(self, partition: Partition) -> None:
         """Fold the log from its start up to the partition's applied offset, and swap in the new totals."""
         counted = partition.empty_copy()
         while self._partitions.get(partition.partition) is partition:

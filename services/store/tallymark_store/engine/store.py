@@ -311,11 +311,11 @@ class Store:
             try:
                 self.control_records.start_epoch(partition, epoch)
             except BackpressureError as error:
-                self._begin_without_space(partition, replica, epoch, error)
+                self._begin_epoch_on_full_log(partition, replica, epoch, error)
 
         self.folding.promote(partition, start)
 
-    def _begin_without_space(
+    def _begin_epoch_on_full_log(
         self, partition: Partition, replica: Replica, epoch: int, error: BackpressureError
     ) -> None:
         """Handle a full log at the start of an epoch: resign if another member has space, or else retry.
@@ -337,13 +337,13 @@ class Store:
             )
             return
 
-        def again() -> None:
+        def retry_begin() -> None:
             is_starting = replica.role is Role.STARTING and replica.epoch == epoch and not self._halted
             if is_starting and (partition.epoch_due or partition.epoch == 0):
                 partition.epoch_due = False
                 self.begin_epoch(partition, epoch)
 
-        self._loop.call_later(1.0, again)
+        self._loop.call_later(1.0, retry_begin)
 
     def append_membership(self, partition: Partition, epoch: int, membership: Membership) -> None:
         """Append a membership record. Raises BackpressureError, DamagedError."""

@@ -35,7 +35,7 @@ _RECENT_MIN: Final = 4_096  # the dictionary is merged into the arrays when its 
 _RECENT_DIVISOR: Final = 8  # and the size of the arrays divided by this
 _ENTRY_BYTES: Final = 200  # the approximate memory of a name in the dictionary
 _TOMBSTONE: Final = b"\0"  # the first byte of a tombstone; no name contains this byte
-_PERSON: Final = b"tallymark.gone"
+_HASH_PERSONALIZATION: Final = b"tallymark.gone"
 
 
 class NamesChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -127,7 +127,7 @@ class AccountNames:
 
     # ------------------------------------------------------------ reading
 
-    def _text(self, number: int) -> bytes | None:
+    def _name_or_tombstone(self, number: int) -> bytes | None:
         """Return the name or the tombstone of an account number, or None."""
         text = self._overlay.get(number)
         if text is None:
@@ -141,7 +141,7 @@ class AccountNames:
 
     def name_of(self, number: int) -> str:
         """Return the name of an account number; "" if it has none."""
-        text = self._text(number)
+        text = self._name_or_tombstone(number)
         return "" if text is None or text.startswith(_TOMBSTONE) else text.decode()
 
     def find(
@@ -152,7 +152,7 @@ class AccountNames:
         `more` has further names by number, which the caller is about to register. They count as registered.
         """
         for number in numbers_of(name, partition_count):
-            text = more.get(number) or self._text(number)
+            text = more.get(number) or self._name_or_tombstone(number)
             if text is None:
                 return number, False
             if text == name:
@@ -163,14 +163,14 @@ class AccountNames:
 
     def ever_had(self, number: int) -> bool:
         """Return whether an account number has a name, or had a name that was forgotten."""
-        return self._text(number) is not None
+        return self._name_or_tombstone(number) is not None
 
     # ------------------------------------------------------------ changes
 
     def apply(self, change: NamesChange, offset: int) -> None:
         """Apply the change of the record at `offset` as a pending change. Records come in log order."""
         self._pending.append((offset, change))
-        self._overlay.update(self._effects(change))
+        self._overlay.update(self._entries_set_by(change))
 
     def advance(self, end_offset: int) -> None:
         """Move the pending changes below `end_offset`, which are now folded, into the table."""
@@ -181,9 +181,9 @@ class AccountNames:
             changes.append(self._pending.popleft()[1])
         self._overlay = {}
         for change in changes:
-            self._recent.update(self._effects(change))
+            self._recent.update(self._entries_set_by(change))
         for _, change in self._pending:
-            self._overlay.update(self._effects(change))
+            self._overlay.update(self._entries_set_by(change))
         if len(self._recent) > max(_RECENT_MIN, len(self._table.numbers) // _RECENT_DIVISOR):
             self.table()
 
@@ -192,10 +192,10 @@ class AccountNames:
         self._pending.clear()
         self._overlay.clear()
 
-    def _effects(self, change: NamesChange) -> dict[int, bytes]:
+    def _entries_set_by(self, change: NamesChange) -> dict[int, bytes]:
         effects = dict(change.registered)
         for number in change.forgotten:
-            text = effects.get(number) or self._text(number)
+            text = effects.get(number) or self._name_or_tombstone(number)
             if text is not None and not text.startswith(_TOMBSTONE):
                 effects[number] = _tombstone(text)
         return effects
@@ -203,7 +203,7 @@ class AccountNames:
     def table(self) -> Table:
         """Return the names as of the folded offset."""
         if self._recent:
-            self._table = _merged(self._table, self._recent)
+            self._table = _merge_recent_names(self._table, self._recent)
             self._sorted = self._table.numbers.data
             self._recent = {}
         return self._table
@@ -256,10 +256,10 @@ class AccountNames:
 
 def _tombstone(name: bytes) -> bytes:
     """Return the tombstone of a forgotten name: a hash that identifies the name if it returns."""
-    return _TOMBSTONE + hashlib.blake2b(name, digest_size=16, person=_PERSON).digest()
+    return _TOMBSTONE + hashlib.blake2b(name, digest_size=16, person=_HASH_PERSONALIZATION).digest()
 
 
-def _merged(table: Table, recent: Mapping[int, bytes]) -> Table:
+def _merge_recent_names(table: Table, recent: Mapping[int, bytes]) -> Table:
     """Return a table with the `recent` names added. A recent name replaces the entry with its number."""
     added = sorted(recent.items())
     numbers = np.array([number for number, _ in added], dtype=np.uint64)

@@ -21,12 +21,12 @@ class BuiltPayload(NamedTuple):
     checksum: int
 
 
-def validated(payload: bytes, what: str) -> BuiltPayload:
+def validated(payload: bytes, error_label: str) -> BuiltPayload:
     """Validate a payload and locate its columns. Raises RemoteProtocolError, naming `error_label`."""
     data, columns = np.frombuffer(payload, np.uint8), np.zeros(COLUMNS, np.int64)
     status = validate_payload(data, 0, len(data), columns)
     if status != OK:
-        raise explain(status, what)
+        raise explain(status, error_label)
     return BuiltPayload(data, columns, int(google_crc32c.value(payload)))
 
 

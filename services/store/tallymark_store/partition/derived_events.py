@@ -71,7 +71,7 @@ def add_derived_events(
     """
     item = prepared.item
     assert item is not None, "a payload of repeats only makes no record"
-    rows, metrics = _source_events(
+    rows, metrics = _events_to_derive(
         payload, columns, item.verdicts, [metric_index for metric_index, _ in derived]
     )
     added = len(rows)
@@ -97,14 +97,14 @@ def add_derived_events(
     )
 
 
-def _source_events(
+def _events_to_derive(
     payload: Bytes, columns: Ints, verdicts: Bytes | None, metric_indexes: Sequence[int]
 ) -> tuple[Ints, npt.NDArray[np.uint16]]:
     """Return the rows of the events to add, and their derived metrics' indexes in the extended table."""
     n, metrics = int(columns[C_EVENTS]), int(columns[C_METRICS])
     of_event = np.zeros(n, dtype=np.uint16)
     if columns[C_ACCOUNT_ENCODING + lay.COLUMN_METRIC] == lay.PLAIN:
-        of_event = _column(payload, columns, lay.COLUMN_METRIC).view("<u2")
+        of_event = _column_bytes(payload, columns, lay.COLUMN_METRIC).view("<u2")
     if verdicts is not None:
         of_event = np.where(verdicts == 0, of_event, np.uint16(metrics))  # an index that matches no metric
     found = [np.flatnonzero(of_event == metric_index) for metric_index in metric_indexes]
@@ -134,7 +134,7 @@ def _with_added_events(
         payload[columns[C_PROPERTY_ENDS] : columns[C_ACCOUNT]],
     ]
     for column, width in _WIDTHS.items():
-        data = _column(payload, columns, column)
+        data = _column_bytes(payload, columns, column)
         parts.append(data)
         if column == lay.COLUMN_METRIC:
             if len(data) == 0:  # the payload had one metric, and so no metric column
@@ -147,7 +147,7 @@ def _with_added_events(
     if len(id_ends):
         parts.append(np.full(len(rows), id_ends[-1], dtype="<u4"))
     parts.append(payload[columns[C_ID_BYTES] : columns[C_TEXT_ENDS]])
-    texts = _texts(payload, columns, rows)
+    texts = _extended_text_column(payload, columns, rows)
     parts += texts
     header = header_of(payload).with_encoding(lay.COLUMN_METRIC, lay.PLAIN)
     return header._replace(
@@ -159,13 +159,13 @@ def _with_added_events(
     ).with_body(b"".join(part if isinstance(part, bytes) else part.tobytes() for part in parts))
 
 
-def _column(payload: Bytes, columns: Ints, column: int) -> Bytes:
+def _column_bytes(payload: Bytes, columns: Ints, column: int) -> Bytes:
     """Return the bytes of a fixed-width column. They end where the next column begins."""
     start, end = columns[C_ACCOUNT + column : C_ACCOUNT + column + 2]
     return payload[start:end]
 
 
-def _texts(payload: Bytes, columns: Ints, rows: Ints) -> list[npt.NDArray[Any]]:
+def _extended_text_column(payload: Bytes, columns: Ints, rows: Ints) -> list[npt.NDArray[Any]]:
     """Return the text column with the texts of `rows` added: old ends, new ends, old texts, new texts.
 
     Only numbers of 2^63 or more are copied, which a COUNT_UNIQUE metric needs. A COUNT needs no texts, and no

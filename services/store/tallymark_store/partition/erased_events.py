@@ -45,7 +45,7 @@ from tallymark_store.partition.prepared import Bytes, Ints
 Mask = npt.NDArray[np.bool_]
 
 
-class Redacted(NamedTuple):
+class RedactedPayload(NamedTuple):
     """A payload in which the events of erased accounts have no id, properties or text."""
 
     built: BuiltPayload
@@ -60,20 +60,20 @@ def has_erased_account(erased: Erased, payload: Bytes, columns: Ints) -> bool:
     return bool((erased.accounts.take(erased.accounts.searchsorted(accounts), mode="clip") == accounts).any())
 
 
-def redacted(erased: Erased, payload: Bytes, columns: Ints) -> Redacted | None:
+def redacted(erased: Erased, payload: Bytes, columns: Ints) -> RedactedPayload | None:
     """Redact the events of erased accounts in a validated payload. Return None if there are none."""
     if not has_erased_account(erased, payload, columns):
         return None
-    is_erased = (erased.offsets_of(account_numbers(payload, columns)) >= 0) & ~_of_report_logs(
+    is_erased = (erased.offsets_of(account_numbers(payload, columns)) >= 0) & ~_impersonal_report_mask(
         payload, columns
     )
     if not is_erased.any():
         return None
-    return Redacted(rewritten(_without_content(payload, columns, is_erased)), is_erased)
+    return RedactedPayload(rewritten(_strip_erased_content(payload, columns, is_erased)), is_erased)
 
 
-def _of_report_logs(payload: Bytes, columns: Ints) -> Mask:
-    """Return a mask of the events that belong to a sender's report log and identify no person or payer."""
+def _impersonal_report_mask(payload: Bytes, columns: Ints) -> Mask:
+    """Return a mask of the events that belong to a sender's report log and name no customer."""
     is_report_log = np.array([kind_of(code) is MetricKind.SENT for code in metric_codes(payload, columns)])
     found: Mask = is_report_log[metric_numbers(payload, columns)]
     sets = property_numbers(payload, columns)
@@ -85,14 +85,14 @@ def _of_report_logs(payload: Bytes, columns: Ints) -> Mask:
     return found & np.isin(sets, impersonal)
 
 
-def _without_content(payload: Bytes, columns: Ints, is_erased: Mask) -> bytes:
+def _strip_erased_content(payload: Bytes, columns: Ints, is_erased: Mask) -> bytes:
     sets = np.where(is_erased, 0, property_numbers(payload, columns))
     is_used = np.zeros(1 + int(columns[C_PROPERTY_SETS]), np.bool_)
     is_used[sets] = True
     is_used[0] = False  # property set 0 means "no properties"
-    set_ends, set_bytes = _kept(payload, columns[C_PROPERTY_ENDS], columns[C_PROPERTY_BYTES], is_used[1:])
-    id_ends, id_bytes = _kept(payload, columns[C_ID_ENDS], columns[C_ID_BYTES], ~is_erased)
-    text_ends, text_bytes = _kept(payload, columns[C_TEXT_ENDS], columns[C_TEXT_BYTES], ~is_erased)
+    set_ends, set_bytes = _blank_unkept_entries(payload, columns[C_PROPERTY_ENDS], columns[C_PROPERTY_BYTES], is_used[1:])
+    id_ends, id_bytes = _blank_unkept_entries(payload, columns[C_ID_ENDS], columns[C_ID_BYTES], ~is_erased)
+    text_ends, text_bytes = _blank_unkept_entries(payload, columns[C_TEXT_ENDS], columns[C_TEXT_BYTES], ~is_erased)
     parts: list[npt.NDArray[Any]] = [
         payload[lay.PAYLOAD_HEADER_BYTES : columns[C_PROPERTY_ENDS]],
         set_ends[is_used[1:]],
@@ -113,7 +113,7 @@ def _without_content(payload: Bytes, columns: Ints, is_erased: Mask) -> bytes:
     ).with_body(body)
 
 
-def _kept(payload: Bytes, ends_at: int, bytes_at: int, is_kept: Mask) -> tuple[npt.NDArray[np.uint32], Bytes]:
+def _blank_unkept_entries(payload: Bytes, ends_at: int, bytes_at: int, is_kept: Mask) -> tuple[npt.NDArray[np.uint32], Bytes]:
     """Return the end positions and the bytes of a variable-length column, emptied where not `is_kept`."""
     ends = payload[ends_at:bytes_at].view("<u4").astype(np.int64)
     if not len(ends):

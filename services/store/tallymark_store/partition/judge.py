@@ -96,7 +96,7 @@ from tallymark_store.wal.pages import PageCheck
 # The fields of a payload's header: event count, chunk count, encodings, metric count, size of metric codes.
 _PAYLOAD_SIZES: Final = struct.Struct("<8xIIIH2xI")
 _METRIC_COUNT: Final = slice(20, 22)  # the position of the metric count in a payload's header
-_MOMENT: Final = struct.Struct("<6q")  # the `tm_append_context` that `core.judge_fresh_payload` needs
+_APPEND_CONTEXT: Final = struct.Struct("<6q")  # the `tm_append_context` that `core.judge_fresh_payload` needs
 
 _ACCEPTED = int(Reason.ACCEPTED)
 _PERIOD_SEALED = int(Reason.PERIOD_SEALED)
@@ -110,7 +110,7 @@ _JUDGED_WORDS = np.array([PRODUCER_WORD, SEQUENCE_WORD, CHECKSUM_WORD, FIRST_SEN
 _AHEAD_NS = 1_000_000_000
 # The most that a chunk's first-sent time may be ahead of the leader's clock; `dedup.producer_windows`
 # explains the bound.
-_DATED_AHEAD_NS = limits.PRODUCER_RETENTION_NS - limits.CHUNK_RETRY_NS_MAX
+_SENT_AHEAD_NS_MAX = limits.PRODUCER_RETENTION_NS - limits.CHUNK_RETRY_NS_MAX
 
 
 def prepare_fresh(
@@ -150,11 +150,11 @@ def prepare_fresh(
     sealing_ns = judged.rules.sealing_ns(append_ns) if schemas.has_grace else append_ns
     base = index.log_end
     earliest_ns = judged.rules.announced.sealed_ns
-    moment = _MOMENT.pack(base, append_ns, sealing_ns, earliest_ns, max(floor, table_low), table_low)
+    context = _APPEND_CONTEXT.pack(base, append_ns, sealing_ns, earliest_ns, max(floor, table_low), table_low)
     if not core.judge_fresh_payload(
         judged.native.address,
         metrics.native.address,
-        moment,
+        context,
         judged.ledger.billings.address,
         payload,
         len(payload),
@@ -231,7 +231,7 @@ def prepare(
     if has_grants:
         append_ns = partition.judged.later_stamp(now_ns)
     if partition.judged.schemas.sealed_carrying_slots:
-        moved = _with_moved_changes(partition, index, payload, columns, slots, append_ns, check)
+        moved = _retime_sealed_changes(partition, index, payload, columns, slots, append_ns, check)
         if moved is not None:
             payload, columns, checksum = moved
     if takes and n == 1 and stores and redacted is None and without_memory is None:
@@ -262,7 +262,7 @@ def prepare(
         )
     elif new:
 
-        def judge_new(found: Bytes, *, stores: bool) -> tuple[Ints, int]:
+        def judge_new_events(found: Bytes, *, stores: bool) -> tuple[Ints, int]:
             if has_grants:
                 schemas, earliest_ns = partition.judged.schemas, partition.judged.rules.announced.sealed_ns
                 judge_grants(ledger, payload, columns, schemas, slots, append_ns, found, earliest_ns)
@@ -285,9 +285,9 @@ def prepare(
                 firsts - base,
                 counts,
                 verdicts,
-                lambda found: judge_new(found, stores=False),
+                lambda found: judge_new_events(found, stores=False),
             )
-        originals, stored = judge_new(verdicts, stores=stores)
+        originals, stored = judge_new_events(verdicts, stores=stores)
     if stored == n:
         answer = takes_answer(None, base, remaining_after)
     elif not has_repeats:
@@ -329,7 +329,7 @@ def prepare(
     )
 
 
-def _with_moved_changes(
+def _retime_sealed_changes(
     partition: Partition,
     index: PartitionIndex,
     payload: Bytes,
@@ -345,7 +345,7 @@ def _with_moved_changes(
         if located[C_ID_ENCODING] == PLAIN:
             ids = ids_of(data, located, slots, judged.schemas.arrays, verdicts)
             floor = judged.times.floor(index, append_ns)
-            _look_up(partition, ids, verdicts, base=index.log_end, floor=floor, stores=False, check=check)
+            _look_up_event_ids(partition, ids, verdicts, base=index.log_end, floor=floor, stores=False, check=check)
         found: Mask = verdicts == Reason.DUPLICATE
         return found
 
@@ -395,7 +395,7 @@ def judge_chunks(
         # not in the log.
         first_sent = sent[:, -1].view(np.int64)
         oldest_ns = now_ns - limits.CHUNK_RETRY_NS_MAX
-        is_recent = (first_sent >= oldest_ns) & (first_sent <= now_ns + _DATED_AHEAD_NS)
+        is_recent = (first_sent >= oldest_ns) & (first_sent <= now_ns + _SENT_AHEAD_NS_MAX)
         is_recent |= first_sent >= append_ns - limits.CHUNK_RETRY_NS_MAX
         judged_ns = NOTHING_EXPIRED_NS
         first_sent[:] = np.where(is_recent, judged_ns, 0)
@@ -422,7 +422,7 @@ def _judge_each_event(
     schemas = partition.judged.schemas
     stored = core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
     has_ids = columns[C_ID_ENCODING] == PLAIN
-    rejected = _sealed_or_memory_full(partition, payload, columns, slots, append_ns, verdicts, without_memory)
+    rejected = _sealed_or_full_verdicts(partition, payload, columns, slots, append_ns, verdicts, without_memory)
     if rejected is None and not has_ids:
         return NO_OFFSETS, stored
     originals = NO_OFFSETS
@@ -433,7 +433,7 @@ def _judge_each_event(
                 ids.wants[(rejected != 0) & (ids.wants != 0)] = LOOK_UP_ONLY
             floor = partition.judged.times.floor(index, append_ns)
             base = index.log_end
-            original = _look_up(partition, ids, verdicts, base=base, floor=floor, stores=stores, check=check)
+            original = _look_up_event_ids(partition, ids, verdicts, base=base, floor=floor, stores=stores, check=check)
             if not stores:
                 _find_repeats_in_payload(ids, verdicts, original, base)
             originals = original[original >= 0]
@@ -442,7 +442,7 @@ def _judge_each_event(
     return originals, len(verdicts) - int(np.count_nonzero(verdicts))
 
 
-def _sealed_or_memory_full(
+def _sealed_or_full_verdicts(
     partition: Partition,
     payload: Bytes,
     columns: Ints,
@@ -496,7 +496,7 @@ def _judge_takes(
     schemas, ledger = partition.judged.schemas, partition.judged.ledger
     n = len(verdicts)
     core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
-    rejected = _sealed_or_memory_full(partition, payload, columns, slots, append_ns, verdicts, without_memory)
+    rejected = _sealed_or_full_verdicts(partition, payload, columns, slots, append_ns, verdicts, without_memory)
     if rejected is not None:
         np.copyto(verdicts, rejected, where=verdicts == _ACCEPTED)
     if columns[C_ID_ENCODING] != PLAIN:
@@ -507,7 +507,7 @@ def _judge_takes(
     ids = ids_of(payload, columns, slots, schemas.arrays, verdicts)
     floor, base = partition.judged.times.floor(index, append_ns), index.log_end
     looked_up = ids.look_up_only()
-    original = _look_up(partition, looked_up, verdicts, base=base, floor=floor, check=check)
+    original = _look_up_event_ids(partition, looked_up, verdicts, base=base, floor=floor, check=check)
     keys = [
         (lo, hi) if wants else (0, 0)
         for lo, hi, wants in zip(ids.keys_lo.tolist(), ids.keys_hi.tolist(), ids.wants.tolist(), strict=True)
@@ -515,8 +515,8 @@ def _judge_takes(
     remaining_after = judge_takes(
         ledger, payload, columns, schemas, slots, append_ns, verdicts, keys, refused
     )
-    stored = of_accepted(ids, verdicts)
-    original = np.maximum(original, _look_up(partition, stored, verdicts, base=base, floor=floor))
+    stored = _ids_of_accepted(ids, verdicts)
+    original = np.maximum(original, _look_up_event_ids(partition, stored, verdicts, base=base, floor=floor))
     return original[original >= 0], n - int(np.count_nonzero(verdicts)), remaining_after
 
 
@@ -532,12 +532,12 @@ def _find_repeats_in_payload(ids: EventIds, verdicts: Bytes, original: Ints, bas
     original[rows] = base + before
 
 
-def of_accepted(ids: EventIds, verdicts: Bytes) -> EventIds:
+def _ids_of_accepted(ids: EventIds, verdicts: Bytes) -> EventIds:
     """Return the ids with `wants` cleared for the events that aren't accepted."""
     return ids._replace(wants=np.where(verdicts == _ACCEPTED, ids.wants, np.uint8(0)))
 
 
-def _look_up(
+def _look_up_event_ids(
     partition: Partition,
     ids: EventIds,
     verdicts: Bytes,

@@ -181,7 +181,7 @@ class JudgedState:
             if columns[C_ID_ENCODING] == PLAIN:
                 if verdicts is None:
                     verdicts = np.zeros(meta.count, dtype=np.uint8)
-                self._apply_ids(run.data, columns, verdicts, originals, meta, index)
+                self._remember_logged_ids(run.data, columns, verdicts, originals, meta, index)
             if self.ledger.features:
                 self._apply_logged_usage(run.data, columns, run.verdicts(number), meta)
         self.last_append_ns = max(self.last_append_ns, run.append_ns)
@@ -196,7 +196,7 @@ class JudgedState:
         self.windows.insert(chunks[new], meta.base_offset + starts[new], meta.base_offset, meta.append_ns)
         self.outcomes.note(meta.base_offset, meta.append_ns, view.verdicts, view.originals)
         if columns[C_ID_ENCODING] == PLAIN:
-            self._apply_ids(view.data, columns, verdicts, view.originals, meta, index)
+            self._remember_logged_ids(view.data, columns, verdicts, view.originals, meta, index)
         if self.ledger.features:
             self._apply_logged_usage(view.data, columns, view.verdicts, meta)
 
@@ -216,7 +216,7 @@ class JudgedState:
         version = self.rules.version
         self.ledger.apply(data, columns, self.schemas, verdicts, base_offset, append_ns, version=version)
 
-    def _apply_ids(
+    def _remember_logged_ids(
         self,
         data: Bytes,
         columns: Ints,

@@ -154,7 +154,7 @@ class Outcomes:
 
     def encoder(self, end: int) -> Callable[[], bytes]:
         """Return a function that any thread can call later to get what `encode` would return now."""
-        return partial(_encoded, min(self._floor, end), end, [*self._folded, *self._waiting])
+        return partial(_encode_outcomes, min(self._floor, end), end, [*self._folded, *self._waiting])
 
     def digest(self, end: int) -> int:
         """Return a 128-bit digest of the outcomes below `end`, the applied offset."""
@@ -192,7 +192,7 @@ class Outcomes:
         return outcomes
 
 
-def _encoded(floor: int, end: int, entries: list[_RecordOutcomes]) -> bytes:
+def _encode_outcomes(floor: int, end: int, entries: list[_RecordOutcomes]) -> bytes:
     """Encode a `_SavedOutcomes` entry by entry.
 
     A single call would hold the GIL for up to 60 ms, whereas `join` releases it.

@@ -86,7 +86,7 @@ class Partition:
         self.is_loading = False
         self.loaded_end = 0  # the end offset of the run whose cells a thread has loaded; else 0
         self.restrictions: Restrictions | None = None  # set while the store's memory is nearly full
-        self.frozen_end = 0  # the end offset of the last record that made bills' plan lines final
+        self.frozen_end = 0  # the end offset of the last record that froze plan lines of bills
         self._led_since_ns = _NEVER  # the wall time at which this leadership began to accept appends
 
         self.judged = JudgedState(dedup_window_ns=dedup_window_ns, salt=salt)
@@ -193,7 +193,7 @@ class Partition:
         (item,) = items
         assert item.base_offset == self.applied, "records are folded in order"
         if item.control is not None:
-            self._fold_change(item.control, item.base_offset, item.append_ns, check)
+            self._fold_control_record(item.control, item.base_offset, item.append_ns, check)
         elif len(item.data):
             self.fold.apply(
                 as_array(item.data),
@@ -203,9 +203,9 @@ class Partition:
                 item.append_ns,
                 check,
             )
-        self._advance(item.end_offset, item.append_ns)
+        self._advance_applied_offset(item.end_offset, item.append_ns)
 
-    def _fold_change(self, change: Control, offset: int, append_ns: int, check: PageCheck | None) -> None:
+    def _fold_control_record(self, change: Control, offset: int, append_ns: int, check: PageCheck | None) -> None:
         if isinstance(change, MetricRecord):
             self.fold.put_schema(change, offset)
         elif isinstance(change, rules.Change):
@@ -221,9 +221,9 @@ class Partition:
 
     def _fold_run(self, run: Run, check: PageCheck | None) -> None:
         self.fold.apply_run(run.data, run.columns, run.batches, check)
-        self._advance(run.end_offset, run.append_ns)
+        self._advance_applied_offset(run.end_offset, run.append_ns)
 
-    def _advance(self, end_offset: int, append_ns: int) -> None:
+    def _advance_applied_offset(self, end_offset: int, append_ns: int) -> None:
         """Advance the fold's offset to `end_offset`, and make the judge's state final up to there."""
         self.fold.advance(end_offset)
         if self.fold.billings.count != self.judged.ledger.billings.count:
@@ -245,7 +245,7 @@ class Partition:
                 the fold doesn't.
         """
         assert meta.base_offset == self.applied, "records are folded in order"
-        content = _decoded(meta, body, columns)
+        content = _decode_record(meta, body, columns)
         if self.judged.end == meta.base_offset:
             self.judged.apply_logged(meta, content, columns, self.index)
         events = size = 0
@@ -253,8 +253,8 @@ class Partition:
             self.fold.apply(content.data, columns, content.verdicts, meta.base_offset, meta.append_ns, check)
             events, size = meta.count, content.payload_length
         elif content is not None:
-            self._fold_change(content, meta.base_offset, meta.append_ns, check)
-        self._advance(meta.base_offset + meta.count, meta.append_ns)
+            self._fold_control_record(content, meta.base_offset, meta.append_ns, check)
+        self._advance_applied_offset(meta.base_offset + meta.count, meta.append_ns)
         return events, size
 
     def apply_logged_run(
@@ -276,7 +276,7 @@ class Partition:
 
     def judge_logged(self, meta: RecordMeta, body: Bytes, columns: Ints) -> None:
         """Apply the logged record at `judged.end` to the judge's state only, ahead of the fold."""
-        self.judged.apply_logged(meta, _decoded(meta, body, columns), columns, self.index)
+        self.judged.apply_logged(meta, _decode_record(meta, body, columns), columns, self.index)
 
     # ------------------------------------------------------------ comparing replicas
 
@@ -289,7 +289,7 @@ class Partition:
         return joined_digest(digest_of(self.fold), self.judged.digests(self.fold, self.index))
 
 
-def _decoded(meta: RecordMeta, body: Bytes, columns: Ints) -> BatchView | Control | None:
+def _decode_record(meta: RecordMeta, body: Bytes, columns: Ints) -> BatchView | Control | None:
     """Return a record's content; None for a control record that changes no state here. Fills `columns`."""
     if meta.kind != RecordKind.EVENTS:
         decode = _CONTROL_DECODERS.get(meta.kind)

@@ -80,11 +80,11 @@ def of_records(records: Sequence[tuple[RecordMeta, Bytes]]) -> Run:
                 view.payload_length,
                 verdicts_start,
                 verdicts_end,
-                *_last_fields(meta),
+                *_batch_offset_and_time(meta),
             ),
         )
         start += len(body)
-    return _located_run(b"".join([body.data for _, body in records]), batches, counts)._replace(
+    return _build_run(b"".join([body.data for _, body in records]), batches, counts)._replace(
         originals=originals
     )
 
@@ -102,18 +102,18 @@ def of_items(items: Sequence[FoldItem]) -> Run:
         if item.verdicts is not None:
             parts.append(item.verdicts)
             verdicts_end = verdicts_start + len(item.verdicts)
-        batches.append((start, size, verdicts_start, verdicts_end, *_last_fields(item)))
+        batches.append((start, size, verdicts_start, verdicts_end, *_batch_offset_and_time(item)))
         counts.append(item.end_offset - item.base_offset)
         start = verdicts_end
-    return _located_run(b"".join(parts), batches, counts)
+    return _build_run(b"".join(parts), batches, counts)
 
 
-def _last_fields(record: RecordMeta | FoldItem) -> tuple[int, int, int, int]:
+def _batch_offset_and_time(record: RecordMeta | FoldItem) -> tuple[int, int, int, int]:
     """Return the last fields of a `Batch` row: the base offset, the append time, and two zeros."""
     return record.base_offset, record.append_ns, 0, 0
 
 
-def _located_run(data: bytes, batches: list[tuple[int, ...]], counts: list[int]) -> Run:
+def _build_run(data: bytes, batches: list[tuple[int, ...]], counts: list[int]) -> Run:
     table = np.array(batches, dtype=np.int64)
     assert table.shape[1] == Batch.WORDS
     columns = np.zeros((len(batches), COLUMNS), dtype=np.int64)

@@ -42,7 +42,7 @@ class RefusalCount(NamedTuple):
     last_ns: int
 
 
-class _Refused(NamedTuple):
+class _AccountRefusals(NamedTuple):
     """One account's refused takes and reservations of one feature."""
 
     number: int  # the count of all refusals since `since_ns`
@@ -55,7 +55,7 @@ class _Refused(NamedTuple):
     day_values: tuple[str, ...] = ()  # like the field above, for each entry of `days`
 
 
-class _Record(NamedTuple):
+class _UnfoldedRecord(NamedTuple):
     """The refusals and erasures of a record that isn't folded yet."""
 
     offset: int
@@ -73,18 +73,18 @@ class Refusals:
     def __init__(self, since_ns: int = 0) -> None:
         self.since_ns = since_ns
         # By account and feature index, in the order of their last refusal.
-        self._known: OrderedDict[tuple[int, int], _Refused] = OrderedDict()
-        self._pending: deque[_Record] = deque()  # by offset
+        self._known: OrderedDict[tuple[int, int], _AccountRefusals] = OrderedDict()
+        self._pending: deque[_UnfoldedRecord] = deque()  # by offset
 
     # ------------------------------------------------------------ following the log
 
     def add(self, offset: int, refused: Sequence[Refusal]) -> None:
         """Queue the refusals of the record at `offset`. They count once the record is folded."""
-        self._pending.append(_Record(offset, refused, ()))
+        self._pending.append(_UnfoldedRecord(offset, refused, ()))
 
     def erase(self, offset: int, accounts: Collection[int]) -> None:
         """Queue the erasure of accounts by the record at `offset`."""
-        self._pending.append(_Record(offset, (), frozenset(accounts)))
+        self._pending.append(_UnfoldedRecord(offset, (), frozenset(accounts)))
 
     def advance(self, end_offset: int, append_ns: int) -> None:
         """Apply the queued records below `end_offset`, which are folded up to the time `append_ns`."""
@@ -93,7 +93,7 @@ class Refusals:
         while self._pending and self._pending[0].offset < end_offset:
             _, refused, erased = self._pending.popleft()
             for account, feature_index, row in refused:
-                self._note(account, feature_index, row)
+                self._add_refusal(account, feature_index, row)
             for key in [key for key in self._known if key[0] in erased] if erased else ():
                 del self._known[key]
 
@@ -101,11 +101,11 @@ class Refusals:
         """Forget the records that aren't folded."""
         self._pending.clear()
 
-    def _note(self, account: int, feature_index: int, row: RefusalRow) -> None:
-        known = self._known.pop((account, feature_index), None) or _Refused(
+    def _add_refusal(self, account: int, feature_index: int, row: RefusalRow) -> None:
+        known = self._known.pop((account, feature_index), None) or _AccountRefusals(
             0, min(self.since_ns, row.time_ns)
         )
-        self._known[account, feature_index] = _with_row(known, row)
+        self._known[account, feature_index] = _with_refusal_added(known, row)
         if len(self._known) > limits.REFUSED_ACCOUNTS_MAX:
             _, dropped = self._known.popitem(last=False)
             self.since_ns = max(self.since_ns, _ROW.unpack_from(dropped.rows)[0])
@@ -114,7 +114,7 @@ class Refusals:
 
     def of(self, account: int, feature_index: int, feature: str) -> RefusalsResult:
         """Return an account's refusals of a feature."""
-        known = self._known.get((account, feature_index)) or _Refused(0, self.since_ns)
+        known = self._known.get((account, feature_index)) or _AccountRefusals(0, self.since_ns)
         last = [
             RefusalRow(time_ns, amount, left, over, is_reservation, cap, None if rest < 0 else rest, value)
             for (time_ns, amount, left, over, is_reservation, rest), cap, value in zip(
@@ -159,7 +159,7 @@ class Refusals:
     def decode(cls, encoded: bytes) -> Refusals:
         """Return the refusals that `encode` has written. Raises msgspec.DecodeError for other bytes."""
         since_ns, items = msgspec.msgpack.decode(
-            encoded, type=tuple[int, list[tuple[tuple[int, int], _Refused]]]
+            encoded, type=tuple[int, list[tuple[tuple[int, int], _AccountRefusals]]]
         )
         found = cls(since_ns)
         for key, one in items:  # interning saves memory, because most rows name the same few caps
@@ -169,7 +169,7 @@ class Refusals:
         return found
 
 
-def _with_row(known: _Refused, row: RefusalRow) -> _Refused:
+def _with_refusal_added(known: _AccountRefusals, row: RefusalRow) -> _AccountRefusals:
     """Return an account's refusals with one more refusal added."""
     time_ns, days, day_caps, day_values = row.time_ns, known.days, known.day_caps, known.day_values
     first_ns, count = time_ns, 0
@@ -183,7 +183,7 @@ def _with_row(known: _Refused, row: RefusalRow) -> _Refused:
             day_values = day_values[:at] + day_values[at + 1 :]
     amount, cap_left = min(row.amount, limits.VALUE_MAX), -1 if row.cap_left is None else row.cap_left
     newest = _ROW.pack(time_ns, amount, row.left, row.over, row.is_reservation, cap_left)
-    return _Refused(
+    return _AccountRefusals(
         known.number + 1,
         known.since_ns,
         (newest + known.rows)[: limits.REFUSALS_MAX * _ROW.size],

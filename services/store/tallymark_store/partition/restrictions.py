@@ -36,7 +36,7 @@ class Refused(enum.Flag):
 
 
 NOTHING: Final = Refused(0)
-_OF_ACCOUNTS: Final = frozenset({MetricKind.USAGE, MetricKind.PART, MetricKind.GRANTS})
+_KINDS_ADDING_ACCOUNTS: Final = frozenset({MetricKind.USAGE, MetricKind.PART, MetricKind.GRANTS})
 
 
 class Restrictions:
@@ -80,19 +80,19 @@ class Restrictions:
         """Add accounts to the known accounts, because events are stored for them."""
         if self._accounts is None:
             self._admitted.append(sorted_distinct(accounts))
-        elif (is_new := self._are_new(accounts)).any():
+        elif (is_new := self._new_account_mask(accounts)).any():
             self._accounts = sorted_distinct(self._accounts, accounts[is_new])
 
     def refuses_account(self, account: int) -> bool:
         """Return whether an account is refused as new. An account that isn't refused becomes known."""
-        return bool(self._refuse_accounts(np.array([account], np.uint64))[0])
+        return bool(self._refused_account_mask(np.array([account], np.uint64))[0])
 
-    def _refuse_accounts(self, accounts: Accounts) -> Mask:
+    def _refused_account_mask(self, accounts: Accounts) -> Mask:
         if self._accounts is None:
             self.admit(accounts)
-        return self._are_new(accounts)
+        return self._new_account_mask(accounts)
 
-    def _are_new(self, accounts: Accounts) -> Mask:
+    def _new_account_mask(self, accounts: Accounts) -> Mask:
         known = self._accounts
         if known is None or not len(known):
             return np.full(len(accounts), known is not None)
@@ -121,18 +121,18 @@ class Restrictions:
             append_ns: the record's append time.
         """
         data, columns = payload
-        self._read_schemas(schemas)
+        self._refresh_slot_arrays(schemas)
         refused = self._has_accounts[slots][metric_numbers(data, columns)]
-        refused[refused] = self._refuse_accounts(account_numbers(data, columns)[refused])
+        refused[refused] = self._refused_account_mask(account_numbers(data, columns)[refused])
         if fold.applied < self._since:
             return refused  # the fold doesn't have all stored values yet, so none can be called new
 
-        def new_in(looked_at: Ints) -> Mask:
+        def new_value_mask(checked_slots: Ints) -> Mask:
             is_new = np.zeros(int(columns[C_EVENTS]), np.bool_)
             core.find_new_values(
                 data,
                 columns,
-                looked_at,
+                checked_slots,
                 append_ns,
                 fold.schemas.arrays.native,
                 fold.dimensions.arrays.native,
@@ -146,21 +146,21 @@ class Restrictions:
         # A load has its own table of values. A value is new only if neither the load nor its metric has it.
         value_slots, parents = self._value_slots[slots], self._parents[slots]
         parents[value_slots < 0] = -1
-        is_new = new_in(np.where(value_slots < fold.schemas.count, value_slots, parents))
+        is_new = new_value_mask(np.where(value_slots < fold.schemas.count, value_slots, parents))
         if (parents >= 0).any():
-            is_new &= new_in(np.where(parents >= 0, parents, value_slots))
+            is_new &= new_value_mask(np.where(parents >= 0, parents, value_slots))
         for metric_index, code in derived:
-            is_new |= new_in(np.where(np.arange(len(slots)) == metric_index, schemas.slot_of(code), -1))
+            is_new |= new_value_mask(np.where(np.arange(len(slots)) == metric_index, schemas.slot_of(code), -1))
         return refused | is_new
 
-    def _read_schemas(self, schemas: SchemaTable) -> None:
+    def _refresh_slot_arrays(self, schemas: SchemaTable) -> None:
         if self._changes == schemas.changes:
             return
         self._changes = schemas.changes
         codes = [schemas.record(slot).schema.code for slot in range(schemas.count)]
         parents = {part_prefix(code): schemas.slot_of(code) for code in codes}
         voids = schemas.voids_slots
-        of_accounts = [kind_of(code) in _OF_ACCOUNTS and code != AUDIT_CODE for code in codes]
+        of_accounts = [kind_of(code) in _KINDS_ADDING_ACCOUNTS and code != AUDIT_CODE for code in codes]
         self._has_accounts = np.array([*of_accounts, False])
         self._value_slots = np.array(
             [*(-1 if slot in voids or not one else slot for slot, one in enumerate(of_accounts)), -1]

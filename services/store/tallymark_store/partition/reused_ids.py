@@ -79,11 +79,11 @@ def new_usage(
     `outcomes` are those of the payload's chunks. The other arguments are those of `judge.prepare`.
     """
     schemas = partition.judged.schemas
-    voids_uids = np.array([_voids_uid(schemas, slot) for slot in slots.tolist()], np.uint64)
+    voids_uids = np.array([_void_metric_uid(schemas, slot) for slot in slots.tolist()], np.uint64)
     if not voids_uids.any():
         return []
     ids = RememberedIds(partition, index)
-    voided = _Voided(partition, ids)
+    voided = _VoidLookup(partition, ids)
     metrics, accounts = metric_numbers(payload, columns), account_numbers(payload, columns)
     times, codes = sent_times(payload, columns), metric_codes(payload, columns)
     chunks = chunk_words(payload, columns)
@@ -97,10 +97,10 @@ def new_usage(
         positions, reasons, originals = np.array(outcome.exceptions, np.int64).T
         rows = start + positions
         if outcome.is_shared:
-            stored = _stored_offsets(partition, ids, payload, columns, slots)[
+            stored = _original_offsets(partition, ids, payload, columns, slots)[
                 start : start + int(counts[number])
             ]
-            own, rows = _own_repeats(originals, stored)
+            own, rows = _match_repeats_after_move(originals, stored)
             positions, reasons, originals, rows = positions[own], reasons[own], originals[own], start + rows
         uids = voids_uids[metrics[rows]]
         may_be_new = (reasons == _CONFLICT) | ((reasons == _DUPLICATE) & (times[rows] == TIME_ABSENT))
@@ -122,11 +122,11 @@ def new_usage(
             if is_new and not read_event(payload, columns, row).id.startswith(_TAKE_ID):
                 events.append(read_whole(payload, columns, row, codes[int(metrics[row])], event_id))
                 kept.append((int(positions[at]), row))
-        found += _usage_of(chunks[number], number, events, kept, is_shared=outcome.is_shared)
+        found += _build_new_usage(chunks[number], number, events, kept, is_shared=outcome.is_shared)
     return found
 
 
-def _stored_offsets(
+def _original_offsets(
     partition: Partition, ids: RememberedIds, payload: Bytes, columns: Ints, slots: Ints
 ) -> Ints:
     """Return for each event of a payload the offset of the stored event with its id, or -1."""
@@ -136,7 +136,7 @@ def _stored_offsets(
     return np.where(keys.wants != 0, ids.offsets_of_keys(keys.keys_lo, keys.keys_hi), -1)
 
 
-def _own_repeats(originals: Ints, stored: Ints) -> tuple[Ints, Ints]:
+def _match_repeats_after_move(originals: Ints, stored: Ints) -> tuple[Ints, Ints]:
     """Match the unstored events of a chunk from before a move to this partition's events, by original.
 
     The chunk's outcome lists the unstored events of all partitions of the split. Returns the indexes of the
@@ -176,7 +176,7 @@ def merged(answer: Appended, usage: NewUsage, stored: Appended) -> Appended:
     return Appended(chunks, answer.base_offset, remaining_after, overs, caps)
 
 
-class _Voided:
+class _VoidLookup:
     """Finds out whether events are voided, by looking up the event ids that their voids would have."""
 
     def __init__(self, partition: Partition, ids: RememberedIds) -> None:
@@ -217,13 +217,13 @@ class _Voided:
             offset = amended
 
 
-def _voids_uid(schemas: SchemaTable, slot: int) -> int:
+def _void_metric_uid(schemas: SchemaTable, slot: int) -> int:
     """Return the uid of the internal metric that holds a metric's voids; 0 if the partition has none."""
     parts = schemas.parts_of(slot) if slot >= 0 else ()
     return next((int(schemas.uids[one.slot]) for one in parts if one.part.subtracts), 0)
 
 
-def _usage_of(
+def _build_new_usage(
     chunk: Words, number: int, events: list[Event], kept: list[tuple[int, int]], *, is_shared: bool
 ) -> list[NewUsage]:
     """Build the payloads that store a chunk's new usage.

@@ -77,12 +77,12 @@ def moved(
     instants[late] = np.array(found, np.int64)[key_of_event.reshape(-1)]
     is_late &= ~are_duplicates(payload, columns, is_late)
     times = np.where(is_late, instants[:, 1], sent_times(payload, columns))
-    earlier = _with_times(payload, columns, times)
+    earlier = _with_event_times(payload, columns, times)
     is_late &= ~are_duplicates(earlier.payload, earlier.columns, is_late)
-    return _with_times(payload, columns, np.where(is_late, instants[:, 0], times))
+    return _with_event_times(payload, columns, np.where(is_late, instants[:, 0], times))
 
 
-def _with_times(payload: Bytes, columns: Ints, times: Ints) -> BuiltPayload:
+def _with_event_times(payload: Bytes, columns: Ints, times: Ints) -> BuiltPayload:
     start, end = columns[C_ACCOUNT + lay.COLUMN_TIME : C_ACCOUNT + lay.COLUMN_TIME + 2]
     parts = payload[lay.PAYLOAD_HEADER_BYTES : start], times.astype("<i8"), payload[end:]
     body = b"".join(part.tobytes() for part in parts)

@@ -58,7 +58,7 @@ def subscription_in(
         return None
     phase, ledger = outer.subscriptions()[0], partition.judged.ledger
     later = phases_from(timeline, outer.start_ns)[1:]
-    state = _state_of(outer, later, now_ns)
+    state = _subscription_state(outer, later, now_ns)
     calendar = Calendar(ledger.billings.months_of(account), UTC)
     overrides = {ledger.feature_index_of(uid): one for uid, one in phase.overrides.items()}
     return SubscriptionInfo(
@@ -82,7 +82,7 @@ def subscription_in(
             (
                 ScheduledChange(one.start_ns, one.plan, one.version, one.quantity)
                 for one in later
-                if _shown_of(one) != _shown_of(outer)
+                if _visible_fields(one) != _visible_fields(outer)
             ),
             None,
         ),
@@ -92,7 +92,7 @@ def subscription_in(
     )
 
 
-def _state_of(phase: Phase, later: Timeline, now_ns: int) -> SubscriptionState:
+def _subscription_state(phase: Phase, later: Timeline, now_ns: int) -> SubscriptionState:
     if now_ns < phase.start_ns:
         return "scheduled"
     if later and later[0].start_ns <= now_ns:
@@ -100,6 +100,6 @@ def _state_of(phase: Phase, later: Timeline, now_ns: int) -> SubscriptionState:
     return "paused" if phase.is_pause else "trial" if phase.trial_ends_ns else "active"
 
 
-def _shown_of(phase: Phase) -> tuple[object, ...]:
+def _visible_fields(phase: Phase) -> tuple[object, ...]:
     """Return the fields of a phase that callers see, without the paid subscription that a trial suspends."""
     return phase.is_pause, phase_settings(replace((phase.subscriptions() or [NO_PLAN])[0], suspended=None))

@@ -143,7 +143,7 @@ def stale_chains(
         return []
     ledger.sync_metrics(schemas)
     if not core.touches_stale_chain(
-        data, columns, np.array(_features_of(ledger, slots), np.int64), ledger.tables.native
+        data, columns, np.array(_feature_indexes_of(ledger, slots), np.int64), ledger.tables.native
     ):
         return []
     return [chain for chain in chains_of(ledger, schemas, data, columns, slots) if ledger.is_stale(*chain)]
@@ -154,13 +154,13 @@ def chains_of(
 ) -> list[tuple[int, int]]:
     """Return the distinct pairs of an account and a feature index on which a payload's takes draw."""
     ledger.sync_metrics(schemas)
-    feature_indexes = _features_of(ledger, slots)
+    feature_indexes = _feature_indexes_of(ledger, slots)
     accounts, metrics, _, _ = taking_columns(data, columns)
     chains = {(account, feature_indexes[metric]) for account, metric in zip(accounts, metrics, strict=True)}
     return sorted(chain for chain in chains if chain[1] >= 0)
 
 
-def _features_of(ledger: Ledger, slots: Ints) -> list[int]:
+def _feature_indexes_of(ledger: Ledger, slots: Ints) -> list[int]:
     """Return for each metric the index of the feature that its events take or reserve; -1 for none."""
     return [
         ledger.feature_of_grants_metric(slot)
@@ -183,12 +183,12 @@ def judge_single_take(
     if drawing is None:
         return None  # the event is no take, but may be a reservation
     event = read_event(data, columns, 0)
-    cost = _cost(drawing, data, columns, 0, event.value)
+    cost = _take_cost(drawing, data, columns, 0, event.value)
     balance = ledger.balance(event.account, drawing.feature_index, append_ns, append_ns)
-    if cost < 0 or not _fits(balance, 0, cost):
+    if cost < 0 or not _balance_covers(balance, 0, cost):
         return None
     if cost and (caps := ledger.caps) is not None and drawing.feature_index in caps.feature_indexes:
-        over = _overage_of(balance, 0, cost)
+        over = _overage_after(balance, 0, cost)
         if balance.reserved or caps.judge(
             event.account,
             drawing.feature_index,
@@ -242,7 +242,7 @@ class _CapJudge:
         properties = property_set_at(self._data, self._columns, self._numbers[event])
         if is_reservation and (hold := hold_of(parse_properties(properties))) is not None:
             properties, time_ns = property_set(hold.properties.items()), self._append_ns
-        over, self._properties = _overage_of(balance, taken, cost), properties
+        over, self._properties = _overage_after(balance, taken, cost), properties
         return self._caps.judge(
             account,
             feature_index,
@@ -340,7 +340,7 @@ def _judge_takes(
         verdicts[verdicts == _ACCEPTED] = int(Reason.NO_FEATURE)
         return [_NOTHING_REMAINS] * len(verdicts)
     drawings = [ledger.current_draw(slot) for slot in slots.tolist()]
-    feature_indexes = _features_of(ledger, slots)
+    feature_indexes = _feature_indexes_of(ledger, slots)
     accounts, metrics, values, times = taking_columns(data, columns)
     balances = ledger.current_balances(
         np.array(accounts, np.uint64), np.array(feature_indexes, np.int64)[metrics], append_ns
@@ -359,13 +359,13 @@ def _judge_takes(
             remaining_after.append(_NOTHING_REMAINS)
             continue
         if drawing is None:
-            cost, until_ns = _reserved(
+            cost, until_ns = _reserved_amount_and_expiry(
                 ledger, read_event(data, columns, event), feature_index, append_ns, verdict
             )
         else:
             if TIME_ABSENT != sent_ns < append_ns:
                 drawing = ledger.draw_at(int(slots[metric]), sent_ns)
-            cost, until_ns = _cost(drawing, data, columns, event, value), -1
+            cost, until_ns = _take_cost(drawing, data, columns, event, value), -1
         is_reservation = until_ns >= 0
         time_ns = append_ns if sent_ns == TIME_ABSENT else sent_ns
         balance = (
@@ -375,7 +375,7 @@ def _judge_takes(
         )
         used, reserved = taken.get((account, feature_index, balance.draws_on), (0, 0))
         is_new = verdict == _ACCEPTED and key not in known
-        fits = _fits(balance, used + reserved, cost)
+        fits = _balance_covers(balance, used + reserved, cost)
         cap = None
         if not fits and (is_new or verdict == _REPEAT):
             if (account, feature_index) not in renewals:
@@ -419,7 +419,7 @@ def _judge_takes(
     return remaining_after
 
 
-def _fits(balance: FeatureBalance, taken: int, cost: int) -> bool:
+def _balance_covers(balance: FeatureBalance, taken: int, cost: int) -> bool:
     """Return whether a balance covers a cost, after the payload's earlier events have `taken` an amount."""
     left, _, over, overage_max, held, _, _ = balance
     if cost <= left - held - taken:
@@ -431,7 +431,7 @@ def _fits(balance: FeatureBalance, taken: int, cost: int) -> bool:
     return cost <= max(left + max(overage_max - over, 0) - held - taken, 0)
 
 
-def _overage_of(balance: FeatureBalance, taken: int, cost: int) -> int:
+def _overage_after(balance: FeatureBalance, taken: int, cost: int) -> int:
     """Return the overage of a cost, plus that of reservations and of the payload's earlier events."""
     return 0 if balance.left == UNLIMITED else max(balance.held + taken + cost - max(balance.left, 0), 0)
 
@@ -446,7 +446,7 @@ def _remaining_after(balance: FeatureBalance, used: int, reserved: int) -> Remai
     return 0, resets_ns, min(over + max(used - max(left, 0), 0), limits.VALUE_MAX), None
 
 
-def _cost(drawing: MetricDraw, data: Bytes, columns: Ints, event: int, value: int) -> int:
+def _take_cost(drawing: MetricDraw, data: Bytes, columns: Ints, event: int, value: int) -> int:
     """Return the cost of a payload's event. It is negative for a negative value, even at a rate of 0."""
     if value < 0 and not drawing.counts:
         return -1
@@ -455,7 +455,7 @@ def _cost(drawing: MetricDraw, data: Bytes, columns: Ints, event: int, value: in
     return event_cost(drawing.draw, value, properties, counts=drawing.counts)
 
 
-def _reserved(
+def _reserved_amount_and_expiry(
     ledger: Ledger, event: SingleEvent, feature_index: int, append_ns: int, verdict: int
 ) -> tuple[int, int]:
     """Return the amount that an event reserves, and when the reservation expires.

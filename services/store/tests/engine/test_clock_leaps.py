@@ -111,7 +111,7 @@ def test_no_chunk_is_stored_twice_over_restarts_with_wrong_clocks(seed: int) -> 
             lives.driver.sync()
             for shard in range(SHARD_COUNT):
                 # a full table drops all entries that it may drop
-                lives.driver.partitions[0].judged.windows._rebuild(shard)
+                lives.driver.partitions[0].judged.windows._rebuild_shard(shard)
             if draw < 0.97:
                 lives.driver.checkpoint(0)
             if draw > 0.93:

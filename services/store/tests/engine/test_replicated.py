@@ -235,7 +235,7 @@ async def test_a_running_total_is_answered_at_once_if_no_fold_is_due(
     await cluster.append(leader, ids(10, 50), (1, 1))
     monkeypatch.setattr(fold_scheduler, "CATCH_UP_NS", 10**12)  # no limit, however slow the machine is
     ask = StoreRealtime(0, "sum", 1)
-    found = node._ready().calls.reads.answer_now(ask)
+    found = node._running_parts().calls.reads.answer_now(ask)
     assert isinstance(found, RealtimeResult)
     assert (found.stats.count, found.as_of) == (20, node.store.partitions[0].high_watermark)
     assert found == await node.call(ask)
@@ -245,26 +245,26 @@ async def test_a_running_total_is_answered_at_once_if_no_fold_is_due(
         msgspec.structs.replace(ask, metric_code="unheard_of"),
         msgspec.structs.replace(ask, at_ns=-1),
     ):
-        assert node._ready().calls.reads.answer_now(other) is None
+        assert node._running_parts().calls.reads.answer_now(other) is None
     await cluster.append(leader, ids(1, 100), (1, 2))
     with monkeypatch.context() as patched:
         patched.setattr(fold_scheduler, "CATCH_UP_NS", -1)
-        assert node._ready().calls.reads.answer_now(ask) is None  # the fold would take too long
+        assert node._running_parts().calls.reads.answer_now(ask) is None  # the fold would take too long
         await asyncio.sleep(0)  # the time of this turn of the event loop is used up
     follower = next(name for name in sorted(cluster.nodes) if name != leader)
     with pytest.raises(UnavailableError) as caught:
-        cluster.nodes[follower]._ready().calls.reads.answer_now(ask)
+        cluster.nodes[follower]._running_parts().calls.reads.answer_now(ask)
     assert caught.value.code == ErrorCode.NOT_LEADER
     node.lease.deadline_ns = 0
     with pytest.raises(UnavailableError) as caught:
-        node._ready().calls.reads.answer_now(ask)
+        node._running_parts().calls.reads.answer_now(ask)
     assert caught.value.code == ErrorCode.NOT_LEADER
 
 
 async def test_a_running_total_waits_for_held_totals_only_if_its_account_has_news(cluster: Cluster) -> None:
     await cluster.start()
     leader = await cluster.wait_leader()
-    store, reads = cluster.nodes[leader].store, cluster.nodes[leader]._ready().calls.reads
+    store, reads = cluster.nodes[leader].store, cluster.nodes[leader]._running_parts().calls.reads
     partition = store.partitions[0]
 
     def counted(account: int) -> tuple[int, int] | None:

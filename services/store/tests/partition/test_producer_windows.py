@@ -49,7 +49,7 @@ def append(windows, chunks, now, base):
 def clean(windows):
     """Drop all entries that may be dropped, as a growing table does."""
     for shard in range(SHARD_COUNT):
-        windows._rebuild(shard)
+        windows._rebuild_shard(shard)
 
 
 def test_new_repeat_and_reused():

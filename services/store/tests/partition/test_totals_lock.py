@@ -185,7 +185,7 @@ async def test_a_copy_that_is_far_behind_keeps_no_thread_busy(cluster: Cluster) 
         await begun.wait()
         assert folding._free_threads._value == LOCKED_PARTITIONS_MAX
         # A ranking with little time goes on with the records folded so far.
-        assert await folding._fold_first(partition, 0.001) is None
+        assert await folding._fold_for_at_most(partition, 0.001) is None
     finally:
         go_on.set()
         folding.wait_applied = wait_applied

@@ -122,12 +122,12 @@ class IdFile:
 
     def list_pages(self, keys_lo: U64, keys_hi: U64, wants: U8, chosen: I64, pages: Pages) -> bool:
         """Add to `pages` the blocks that `judge` would read. Return whether there are any."""
-        blocks = self._blocks_of(keys_lo, keys_hi, wants, chosen)
+        blocks = self._candidate_blocks(keys_lo, keys_hi, wants, chosen)
         if len(blocks):
             pages.add(self._entries, blocks * PAGE_BYTES, (blocks + 1) * PAGE_BYTES)
         return len(blocks) > 0
 
-    def _blocks_of(self, keys_lo: U64, keys_hi: U64, wants: U8, chosen: I64) -> I64:
+    def _candidate_blocks(self, keys_lo: U64, keys_hi: U64, wants: U8, chosen: I64) -> I64:
         """Put the indexes of wanted keys that pass the Bloom filter in `chosen`. Return their blocks."""
         many = core.pass_id_filter(self._bits, len(self._bits), keys_lo, keys_hi, wants, len(wants), chosen)
         blocks = np.empty(many, dtype=np.int64)
@@ -154,7 +154,7 @@ class IdFile:
         Raises:
             IdFileError: a block is damaged; some of the events may have been judged.
         """
-        blocks = self._blocks_of(keys_lo, keys_hi, wants, chosen)
+        blocks = self._candidate_blocks(keys_lo, keys_hi, wants, chosen)
         many = len(blocks)
         if not many:
             return
@@ -267,25 +267,25 @@ class IdFile:
         return self._has_renewals
 
     def digest(
-        self, low: int, past: int, pass_over: Callable[[U64, U8], None] | None = None
+        self, low: int, past: int, skip_entries: Callable[[U64, U8], None] | None = None
     ) -> tuple[int, int]:
         """Return this file's part of a digest: two sums over the entries with `low <= offset < past`.
 
-        `pass_over(words, wants)` sets `wants` to 0 for the entries in `words` that don't count.
+        `skip_entries(words, wants)` sets `wants` to 0 for the entries in `words` that don't count.
 
         Raises:
             IdFileError: the file is damaged.
         """
         self.verify(0, len(self._fences))
         end = self.count * ENTRY_WORDS
-        step = end if pass_over is None else _DIGEST_BLOCKS * BLOCK_ENTRIES * ENTRY_WORDS
+        step = end if skip_entries is None else _DIGEST_BLOCKS * BLOCK_ENTRIES * ENTRY_WORDS
         wants: U8 | None = None
         sums: U64 = np.zeros(2, dtype=np.uint64)
         for at in range(0, end, step):
             words = self._entries[at : min(at + step, end)]
-            if pass_over is not None:
+            if skip_entries is not None:
                 wants = np.ones(len(words) // ENTRY_WORDS, dtype=np.uint8)
-                pass_over(words.copy(), wants)
+                skip_entries(words.copy(), wants)
             core.digest_id_entries(words, wants, len(words) // ENTRY_WORDS, low, past, sums)
         return int(sums[0]), int(sums[1])
 
@@ -324,7 +324,7 @@ def open_id_file(disk: Disk, name: str, start: int, end: int) -> IdFile:
     expect_random_reads(mapped)
     fences = raw[: 8 * blocks].view(np.uint64).copy()
     checksums = raw[8 * blocks : 12 * blocks].view(np.uint32).copy()
-    bits = _zeroed(words)
+    bits = _page_aligned_zeros(words)
     bits.view(np.uint8)[:] = raw[12 * blocks :]
     return IdFile(
         disk,
@@ -346,7 +346,7 @@ class IdWriter:
         self.count = 0
         self._range = (start, end)
         words = -(-capacity * BITS_PER_ID // (64 * LINE_WORDS)) * LINE_WORDS
-        self._bits = _zeroed(max(words, LINE_WORDS))
+        self._bits = _page_aligned_zeros(max(words, LINE_WORDS))
         self._fences: list[U64] = []
         self._checksums: list[int] = []
         self._rest: U64 = np.zeros(0, dtype=np.uint64)  # unwritten entries, less than a block
@@ -410,7 +410,7 @@ def write_id_file(disk: Disk, name: str, entries: npt.NDArray[Any], start: int, 
         DiskError: a disk operation has failed.
     """
     rows = np.ascontiguousarray(entries).view(np.uint64).reshape(-1, ENTRY_WORDS)
-    order = _newest_in_order(rows)
+    order = _sorted_newest_rows(rows)
     writer = IdWriter(disk, name, start=start, end=end, capacity=len(order))
     try:
         piece = MERGE_BLOCKS * BLOCK_ENTRIES
@@ -421,7 +421,7 @@ def write_id_file(disk: Disk, name: str, entries: npt.NDArray[Any], start: int, 
         writer.close()
 
 
-def _newest_in_order(rows: U64) -> I64:
+def _sorted_newest_rows(rows: U64) -> I64:
     """Return the row of each key's newest entry, sorted by the keys' low halves."""
     keys = rows[:, 0].copy()
     order = np.argsort(keys)
@@ -499,7 +499,7 @@ class IdMerge:
             reader.close()
 
 
-def _zeroed(words: int) -> U64:
+def _page_aligned_zeros(words: int) -> U64:
     """Return page-aligned zeros, so that each line of a filter is one cache line."""
     mapping = mmap.mmap(-1, words * 8)
     system_calls.advise(mapping, system_calls.HUGE_PAGES, 0, len(mapping))

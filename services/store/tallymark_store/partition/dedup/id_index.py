@@ -105,7 +105,7 @@ class DedupIndex:
         self._keep_offset = 0
         self.spilled_end = 0
         self._files: tuple[IdFile, ...] = ()  # sorted by offset
-        self._scratch: U64 = np.empty(0, dtype=np.uint64)  # see `_scratch_for`
+        self._scratch: U64 = np.empty(0, dtype=np.uint64)  # see `_scratch_buffer`
         self._sweep_next = 0  # the shard that the next sweep begins with
         self.has_renewals = False
         # For each shard: the renewals below this offset have had the entries that they replace dropped.
@@ -221,7 +221,7 @@ class DedupIndex:
             if done == n:
                 return fingerprints
             try:
-                self._rebuild(self._shard(int(keys_lo[done])))
+                self._rebuild_shard(self._shard_of_key(int(keys_lo[done])))
             except TableFullError:
                 self.truncate(base_offset)
                 raise
@@ -247,7 +247,7 @@ class DedupIndex:
             )
             if done == n:
                 return
-            self._rebuild(self._shard(int(keys_lo[done])))
+            self._rebuild_shard(self._shard_of_key(int(keys_lo[done])))
 
     def renew(self, keys_lo: U64, keys_hi: U64, fingerprints: U64, offsets: I64, originals: I64) -> None:
         """Remember repeated ids again, as if their events had been stored at the repeats' `offsets`.
@@ -285,13 +285,13 @@ class DedupIndex:
         """Grow the table for about `n` more ids before a bulk load. `judge` and `apply` grow it as needed."""
         spare = n // SHARD_COUNT
         for shard in np.flatnonzero(self._arena.used + spare > self._arena.limit).tolist():
-            self._rebuild(shard, spare=spare)
+            self._rebuild_shard(shard, spare=spare)
 
     def truncate(self, log_end: int) -> int:
         """Forget the entries with `offset >= log_end`; return how many. Reads the whole table."""
         assert log_end >= self.spilled_end, "entries in files are committed"
         arena = self._arena
-        lowest = _stamp(max(log_end, 0))
+        lowest = _biased_offset(max(log_end, 0))
         return sum(core.truncate_ids(arena.native, shard, lowest) for shard in arena.filled())
 
     def sweep(self, floor_offset: int, max_shards: int, settled_end: int = 0) -> int:
@@ -313,12 +313,12 @@ class DedupIndex:
                 continue
             if self.has_renewals and settled_end > self._dropped_end[shard]:
                 core.drop_renewed_ids(
-                    arena.native, shard, _stamp(int(self._dropped_end[shard])), _stamp(settled_end)
+                    arena.native, shard, _biased_offset(int(self._dropped_end[shard])), _biased_offset(settled_end)
                 )
                 self._dropped_end[shard] = settled_end
-            kept = self._count(shard, self.table_low, None)
+            kept = self._count_entries(shard, self.table_low, None)
             if (used - kept) * _SWEEP_SPENT_MIN >= max(used, 1):
-                self._rebuild(shard)
+                self._rebuild_shard(shard)
                 dropped += used - kept
         return dropped
 
@@ -331,9 +331,9 @@ class DedupIndex:
         """
         assert min_offset >= self.spilled_end, "these entries are in files"
         arena = self._arena
-        low, past = _stamp(max(min_offset, self._keep_offset)), _stamp(max(max_offset, 0))
+        low, past = _biased_offset(max(min_offset, self._keep_offset)), _biased_offset(max(max_offset, 0))
         filled = arena.filled(shard, shard + shards) if low < past else {}
-        buffer, end = self._scratch_for(sum(filled.values())), 0
+        buffer, end = self._scratch_buffer(sum(filled.values())), 0
         for number in filled:
             end += _SLOT_WORDS * core.collect_ids(arena.native, number, low, past, buffer[end:])
         words = buffer[:end].copy()
@@ -363,16 +363,16 @@ class DedupIndex:
             IdFileError: a file is damaged.
         """
         arena = self._arena
-        low = _stamp(max(floor_offset, self.table_low))
-        past = _stamp(max(end_offset, 0))
+        low = _biased_offset(max(floor_offset, self.table_low))
+        past = _biased_offset(max(end_offset, 0))
         a = b = 0
         has_renewals = self.has_renewals or any(file.has_renewals for file in self._files)
         for number, file in enumerate(self._files):
-            pass_over = (
-                partial(self._pass_over_renewed, self._files[number + 1 :], past) if has_renewals else None
+            skip_entries = (
+                partial(self._skip_renewed_entries, self._files[number + 1 :], past) if has_renewals else None
             )
             sums = file.digest(
-                max(floor_offset, self._keep_offset), min(end_offset, self.spilled_end), pass_over
+                max(floor_offset, self._keep_offset), min(end_offset, self.spilled_end), skip_entries
             )
             a += sums[0]
             b += sums[1]
@@ -383,14 +383,14 @@ class DedupIndex:
         b += int(in_table[1])
         return (a % 2**64) << 64 | b % 2**64
 
-    def _pass_over_renewed(self, later: Sequence[IdFile], past: int, words: U64, wants: U8) -> None:
+    def _skip_renewed_entries(self, later: Sequence[IdFile], past: int, words: U64, wants: U8) -> None:
         """Clear `wants` for entries that are renewed in a `later` file, or in the table below `past`."""
         n = len(wants)
         lo, hi, fingerprints = (words[word::_SLOT_WORDS].copy() for word in range(3))
         verdict, original, chosen = np.zeros(n, np.uint8), np.zeros(n, np.int64), np.zeros(n, np.int64)
         for file in later:
             file.judge(lo, hi, fingerprints, wants, 0, verdict, original, chosen)
-        arena, low = self._arena, _stamp(self.table_low)
+        arena, low = self._arena, _biased_offset(self.table_low)
         if past > low:
             core.skip_renewed_ids(arena.native, words, wants, n, low, past)
 
@@ -413,24 +413,24 @@ class DedupIndex:
         """Return the number of entries in the table, including spent entries that aren't swept yet."""
         return sum(self._arena.used.tolist())
 
-    def _shard(self, lo: int) -> int:
+    def _shard_of_key(self, lo: int) -> int:
         return core.id_shard(self._arena.native, lo)
 
-    def _count(self, shard: int, min_offset: int, max_offset: int | None) -> int:
-        past = _NEVER if max_offset is None else _stamp(max(max_offset, 0))
-        return core.count_ids(self._arena.native, shard, _stamp(min_offset), past)
+    def _count_entries(self, shard: int, min_offset: int, max_offset: int | None) -> int:
+        past = _NEVER if max_offset is None else _biased_offset(max(max_offset, 0))
+        return core.count_ids(self._arena.native, shard, _biased_offset(min_offset), past)
 
-    def _rebuild(self, shard: int, spare: int = 1) -> None:
+    def _rebuild_shard(self, shard: int, spare: int = 1) -> None:
         """Rebuild a shard without its expired and spilled entries, with space for `spare` more entries."""
         arena = self._arena
-        kept = self._scratch_for(int(arena.used[shard]))
-        count = core.collect_ids(arena.native, shard, _stamp(self.table_low), _NEVER, kept)
+        kept = self._scratch_buffer(int(arena.used[shard]))
+        count = core.collect_ids(arena.native, shard, _biased_offset(self.table_low), _NEVER, kept)
         step = arena.size_for(shard, count, spare)
         arena.resize(shard, step)
         core.refill_ids(arena.native, shard, kept, count)
         arena.used[shard] = count
 
-    def _scratch_for(self, entries: int) -> U64:
+    def _scratch_buffer(self, entries: int) -> U64:
         """Return a buffer for a shard's entries.
 
         The buffer is reused, because page faults on a new buffer would take longer than the rebuild.
@@ -503,5 +503,5 @@ def _contiguous(array: npt.NDArray[_Scalar]) -> npt.NDArray[_Scalar]:
     return array if array.flags.c_contiguous else array.copy()
 
 
-def _stamp(offset: int) -> int:
+def _biased_offset(offset: int) -> int:
     return offset + _STAMP_BIAS

@@ -167,7 +167,7 @@ class ProducerWindows:
                 raise MemoryError("there is no memory to judge the chunks of an append")
             full_shard = -1 - new  # the core returns a full shard as a negative number
             # Two slots per chunk always suffice, and most calls need far fewer.
-            self._rebuild(full_shard, spare=min(spare, 2 * n))
+            self._rebuild_shard(full_shard, spare=min(spare, 2 * n))
             spare *= 4
 
     def insert(self, chunks: U64, first_offset: I64, record_base: int, append_ns: int) -> None:
@@ -191,13 +191,13 @@ class ProducerWindows:
             done = core.insert_chunks(arena.native, rows, done, len(rows))
             if done == len(rows):
                 return
-            self._rebuild(core.chunk_shard(arena.native, int(rows[done, 0])), spare=2)
+            self._rebuild_shard(core.chunk_shard(arena.native, int(rows[done, 0])), spare=2)
 
     def truncate(self, log_end: int) -> None:
         """Forget the chunks of the uncommitted records from `log_end` on, which is a record boundary."""
         assert log_end >= self._committed_end, "committed records are never truncated"
         for shard in self._arena.filled():
-            self._rebuild(shard, log_end=log_end)
+            self._rebuild_shard(shard, log_end=log_end)
 
     def entries(self, max_offset: int, now_ns: int | None = None) -> npt.NDArray[Any]:
         """Return the chunks of records below `max_offset`, as `ENTRY_DTYPE`, in log order.
@@ -211,7 +211,7 @@ class ProducerWindows:
         rows = out.view(np.uint64).reshape(-1, CHUNK_WORDS)
         done = 0
         for shard in filled:
-            count, _ = self._collect(shard, rows[done:], log_end=max_offset)
+            count, _ = self._copy_kept_chunks(shard, rows[done:], log_end=max_offset)
             done += count
         out = out[:done]
         out["first_offset"] -= _STAMP_BIAS
@@ -229,7 +229,7 @@ class ProducerWindows:
         """Return the checksum and the number of events of a remembered chunk. This reads a whole shard."""
         shard = core.chunk_shard(self._arena.native, producer)
         found = np.empty(int(self._arena.used[shard]), dtype=ENTRY_DTYPE)
-        count, _ = self._collect(shard, found.view(np.uint64).reshape(-1, CHUNK_WORDS), _NEVER)
+        count, _ = self._copy_kept_chunks(shard, found.view(np.uint64).reshape(-1, CHUNK_WORDS), _NEVER)
         found = found[:count]
         found = found[(found["producer"] == producer) & (found["sequence"] == sequence)]
         newest = found[found["record_base"].argmax()]
@@ -246,7 +246,7 @@ class ProducerWindows:
         # The slot with each producer's highest sequence is built by inserting its chunks in log order, so the
         # table is emptied and refilled.
         for shard in self._arena.filled():
-            self._rebuild(shard, log_end=-1)
+            self._rebuild_shard(shard, log_end=-1)
         rows = merged.view(np.uint64).reshape(-1, CHUNK_WORDS)
         self.insert_slots(rows)
 
@@ -270,7 +270,7 @@ class ProducerWindows:
         """Return the number of used table slots: one for each chunk, even if expired, and each producer."""
         return int(self._arena.used.sum())
 
-    def _collect(self, shard: int, out: U64, log_end: int) -> tuple[int, int]:
+    def _copy_kept_chunks(self, shard: int, out: U64, log_end: int) -> tuple[int, int]:
         heads: I64 = np.empty(1, dtype=np.int64)
         count = core.collect_chunks(
             self._arena.native,
@@ -284,7 +284,7 @@ class ProducerWindows:
         )
         return count, int(heads[0])
 
-    def _rebuild(self, shard: int, *, spare: int = 0, log_end: int = 2**63 - 1) -> None:
+    def _rebuild_shard(self, shard: int, *, spare: int = 0, log_end: int = 2**63 - 1) -> None:
         """Rebuild a shard without the entries that may be dropped, with space for `spare` more."""
         arena = self._arena
         used = int(arena.used[shard])
@@ -292,7 +292,7 @@ class ProducerWindows:
             # The buffer is reused, because page faults on a new buffer would take longer than the rebuild.
             self._scratch = np.empty((used + used // 4, CHUNK_WORDS), dtype=np.uint64)
         kept = self._scratch
-        count, heads = self._collect(shard, kept, log_end)
+        count, heads = self._copy_kept_chunks(shard, kept, log_end)
         arena.resize(shard, arena.size_for(shard, count + min(count, heads), spare))
         arena.used[shard] = core.refill_chunks(arena.native, shard, kept, count)
 

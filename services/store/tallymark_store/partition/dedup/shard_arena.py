@@ -58,10 +58,10 @@ class ShardArena:
         self.slot_words = slot_words
         slot_bytes = slot_words * WORD_BYTES
         stride_bytes = -(-max(slots_max // shards, 2 * _BASE_SLOTS) * slot_bytes // _HUGE_BYTES) * _HUGE_BYTES
-        self._map = _reserve(stride_bytes * shards)
+        self._map = _reserve_address_range(stride_bytes * shards)
         self.stride_words = stride_bytes // WORD_BYTES
         self.table: npt.NDArray[np.uint64] = np.frombuffer(self._map, dtype=np.uint64)
-        self._slots = _capacities(shards, growth, max(slots_max // shards, 2 * _BASE_SLOTS))
+        self._slots = _shard_capacities(shards, growth, max(slots_max // shards, 2 * _BASE_SLOTS))
         self._load_max = load_max
         self._refill_max = refill_max
         self._huge_end = [0] * shards  # for each shard, how many of its first bytes are in huge pages
@@ -130,7 +130,7 @@ class ShardArena:
 
 
 @functools.lru_cache(maxsize=8)  # a process has only two kinds of table: event ids and chunks
-def _capacities(shards: int, growth: float, slots_max: int) -> tuple[tuple[int, ...], ...]:
+def _shard_capacities(shards: int, growth: float, slots_max: int) -> tuple[tuple[int, ...], ...]:
     """Return each shard's possible capacities, ascending. All tables of one kind have the same."""
     found = []
     for shard in range(shards):
@@ -143,7 +143,7 @@ def _capacities(shards: int, growth: float, slots_max: int) -> tuple[tuple[int, 
     return tuple(found)
 
 
-def _reserve(length: int) -> mmap.mmap:
+def _reserve_address_range(length: int) -> mmap.mmap:
     try:
         mapping = system_calls.reserve(length)
     except OSError as error:
