@@ -39,7 +39,7 @@ from tallymark_bench.soaking.soak_load import (
 )
 from tallymark_bench.soaking.soak_probe import ProbeProcess, ProbeTimes, probing
 from tallymark_bench.soaking.stored_totals import totals_on_disk
-from tallymark_store.memory_budget import memory_of
+from tallymark_store.memory_budget import limit_bytes_of
 
 PARTITIONS: Final = 4
 # The cells of a million accounts, all of them in use, fit in the half that is for cells; remembered ids go to
@@ -159,7 +159,7 @@ class _Soak:
         Raises:
             ExceptionGroup: as `run`.
         """
-        if memory_of(self._plan.memory_bytes) is None:
+        if limit_bytes_of(self._plan.memory_bytes) is None:
             return
         click.echo("sending events with ids until the memory for these is full")
         begun = time.perf_counter()
@@ -263,7 +263,7 @@ class _Soak:
         before = await asyncio.to_thread(self._probe.read, begun)
         events = self.ledger.events
         until = begun + self._plan.minutes * 60
-        budget = memory_of(self._plan.memory_bytes) or 1
+        budget = limit_bytes_of(self._plan.memory_bytes) or 1
         click.echo(_HEAD)
         while before.at_s < until - _WATCH_S / 10:  # timers may run early
             await asyncio.sleep(max(min(before.at_s + self._plan.every_s, until) - time.perf_counter(), 0))
@@ -308,7 +308,7 @@ def _thirds(lines: Sequence[Line], of: Callable[[Line], float]) -> tuple[float, 
 
 def _verdicts(plan: Plan, lines: Sequence[Line]) -> Iterator[Verdict]:
     """Return the verdicts from several lines."""
-    budget = memory_of(plan.memory_bytes) or 1
+    budget = limit_bytes_of(plan.memory_bytes) or 1
     most = max(line.reading.anonymous_bytes for line in lines)
     yield Verdict(
         what="memory within the budget",
@@ -316,7 +316,7 @@ def _verdicts(plan: Plan, lines: Sequence[Line]) -> Iterator[Verdict]:
         found=f"{most / 2**20:,.0f} MiB",
         is_met=most <= budget,
     )
-    if memory_of(plan.memory_bytes) is not None:
+    if limit_bytes_of(plan.memory_bytes) is not None:
         # Otherwise the memory for ids was never full, and growing memory would prove nothing.
         on_disk = min(line.reading.ids_on_disk for line in lines[len(lines) // 3 :])
         yield Verdict(

@@ -79,7 +79,7 @@ async def do_due_work(
     """
     parts, bills = stores.node.parts, gateway.bills
     assert parts is not None, "the store has started"
-    next_closing_ns = partial(bills.next_closing_ns, partial(due_work.bill_end_after, parts))
+    next_closing_ns = partial(bills.next_closing_ns, partial(due_work.next_bill_end_ns, parts))
     await asyncio.wait_for(api.catch_up(), WAIT_S)
     await due_work.catch_up(parts)
     await gateway.moved_credits.catch_up()

@@ -87,10 +87,12 @@ class Monitor:
 
     def watch_store(self, service: StoreService) -> None:
         """Watch a store."""
-        from tallymark_store.readiness import store_problem
+        from tallymark_store.readiness import readiness_problem
 
         node = service.node
-        self.readiness.add("store", lambda: store_problem(None if node.parts is None else node.parts.store))
+        self.readiness.add(
+            "store", lambda: readiness_problem(None if node.parts is None else node.parts.store)
+        )
         self.readiness.add_fatal("store", lambda: "its log has failed" if service.failed.is_set() else "")
         if self.telemetry is not None:
             from tallymark_store.telemetry import StoreTelemetry

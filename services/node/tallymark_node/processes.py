@@ -190,7 +190,7 @@ def _portion_of(settings: Settings, count: int) -> Settings:
 
     return msgspec.structs.replace(
         settings,
-        memory_bytes=portion(memory_budget.memory_of(settings.memory_bytes) or memory_budget.UNBOUNDED),
+        memory_bytes=portion(memory_budget.limit_bytes_of(settings.memory_bytes) or memory_budget.UNBOUNDED),
         log_bytes_max=portion(settings.log_bytes_max),
         archive_cache_bytes=portion(settings.archive_cache_bytes),
         archive_lag_bytes_max=portion(settings.archive_lag_bytes_max),

@@ -275,7 +275,7 @@ async def test_a_reservation_that_outlasts_nothing_leaves_no_note(site):
 @pytest.fixture
 def no_background(monkeypatch):
     """Leave each recount of late events to the caller that needs it."""
-    monkeypatch.setattr(LedgerKeeper, "_choose_early_recounts", lambda *_: [])
+    monkeypatch.setattr(LedgerKeeper, "_early_recounts", lambda *_: [])
     monkeypatch.setattr(LedgerKeeper, "claim_for_background", lambda *_: [])
 
 

@@ -18,7 +18,7 @@ HOW_TO_REFILL = (
 )
 
 
-def has_cluster(disk: Disk) -> bool:
+def has_cluster_file(disk: Disk) -> bool:
     """Return whether a data directory belongs to some cluster."""
     return _CLUSTER_FILE in disk.list()
 
@@ -31,7 +31,7 @@ def check_cluster(disk: Disk, cluster: Cluster) -> None:
             changed.
     """
     cluster_id = cluster.cluster_id.encode()
-    if not has_cluster(disk):
+    if not has_cluster_file(disk):
         if disk.at("wal").list():
             raise UnavailableError(
                 f"the store's data has no file {_CLUSTER_FILE}; {HOW_TO_REFILL}", retriable=False

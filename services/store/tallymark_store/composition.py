@@ -287,7 +287,7 @@ def _node_record(config: StoreConfig, ports: Ports, address: str) -> Node:
 
 
 def _make_snapshots(base: _CommonInputs, pin_sets: PinSets, on_erasure: Callable[[], None]) -> Snapshots:
-    id_bytes = memory_budget.ids_of(base.config.memory_bytes)
+    id_bytes = memory_budget.event_id_budget(base.config.memory_bytes)
     return Snapshots(
         base.files,
         pin_sets,
@@ -302,7 +302,7 @@ def _make_checkpointing(
 ) -> tuple[Checkpointer, Spilling, CapacityWatch]:
     """Create the components that write state to files, and the `CapacityWatch` that sets their budgets."""
     config, ports, opened, files = base.config, base.ports, base.opened, base.files
-    id_budget = IdBudget(memory_budget.ids_of(config.memory_bytes))
+    id_budget = IdBudget(memory_budget.event_id_budget(config.memory_bytes))
     checkpointer = Checkpointer(
         files,
         interval_s=config.checkpoint_interval_s,
@@ -315,8 +315,8 @@ def _make_checkpointing(
         files.store.partitions,
         files.checkpoints,
         files.pins,
-        budget_bytes=memory_budget.cells_of(config.memory_bytes),
-        alert_budget_bytes=memory_budget.alerts_of(config.memory_bytes),
+        budget_bytes=memory_budget.cell_budget(config.memory_bytes),
+        alert_budget_bytes=memory_budget.alert_budget(config.memory_bytes),
         token=opened.token,
         on_damage=files.store.report_damage,
         aging=Aging(config.ages, ports.clock, checkpointer.note_shrunk),
@@ -407,10 +407,12 @@ def _make_calls(
 
 def _divide_memory(spilling: Spilling, id_budget: IdBudget, archiving: Archiving, size_bytes: int) -> None:
     """Divide `size_bytes` of memory among the kinds of spillable state."""
-    spilling.use_budgets(memory_budget.cells_of(size_bytes) or 0, memory_budget.alerts_of(size_bytes) or 0)
-    id_budget.limit_bytes = memory_budget.ids_of(size_bytes)
+    spilling.use_budgets(
+        memory_budget.cell_budget(size_bytes) or 0, memory_budget.alert_budget(size_bytes) or 0
+    )
+    id_budget.limit_bytes = memory_budget.event_id_budget(size_bytes)
     if archiving.archiver is not None:
-        archiving.archiver.reader_memory.set_budget(memory_budget.footers_of(size_bytes))
+        archiving.archiver.reader_memory.set_budget(memory_budget.footer_budget(size_bytes))
 
 
 def _make_lease(config: StoreConfig, ports: Ports) -> LeaseKeeper:
@@ -431,7 +433,7 @@ def _make_archiver(base: _CommonInputs, remote_threads: DedicatedThreads | None)
         ports.clock,
         events=config.archive_events,
         interval_s=config.archive_interval_s,
-        footers_bytes=memory_budget.footers_of(config.memory_bytes),
+        footers_bytes=memory_budget.footer_budget(config.memory_bytes),
         lag_bytes_max=config.archive_lag_bytes_max,
         report=ports.report,
         offload=ports.offload,
@@ -441,7 +443,7 @@ def _make_archiver(base: _CommonInputs, remote_threads: DedicatedThreads | None)
     )
 
 
-def running_work(
+def background_coroutines(
     config: StoreConfig, ports: Ports, opened: OpenedData, parts: StoreParts
 ) -> list[Coroutine[Any, Any, None]]:
     """Return a coroutine for each background task that runs for the store's whole life."""
@@ -464,7 +466,7 @@ def running_work(
     ]
     if opened.reserve is not None:
         work.append(reserved.keep(opened.reserve, ports.offload))
-    if memory_budget.cells_of(config.memory_bytes) is not None:
+    if memory_budget.cell_budget(config.memory_bytes) is not None:
         work.append(parts.capacity.watch_memory())
     if opened.histories.waiting:
         work.append(

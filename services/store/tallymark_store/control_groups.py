@@ -41,7 +41,9 @@ def memory_limit_files(groups: str, mountinfo: str) -> list[str]:
             continue
         top = PurePosixPath(_unescape_path(fields[4]))
         names = _V2_FILES if kind[0] == "cgroup2" else _V1_FILES
-        group = top / _path_below_mount(PurePosixPath(paths[kind[0]]), PurePosixPath(_unescape_path(fields[3])))
+        group = top / _path_below_mount(
+            PurePosixPath(paths[kind[0]]), PurePosixPath(_unescape_path(fields[3]))
+        )
         while True:
             files += [str(group / name) for name in names]
             if group == top:

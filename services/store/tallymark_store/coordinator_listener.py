@@ -58,7 +58,7 @@ class CoordinatorListener:
 
     def seen(self, partition: int) -> int:
         """Return the highest epoch or metric uid in a partition's log."""
-        return seen_revision(self._store.partitions[partition])
+        return highest_logged_revision(self._store.partitions[partition])
 
     def on_created(self, partition: int, epoch: int, seen: int) -> None:
         """Handle the result of creating a leader key. `epoch` is 0 if no key was created.
@@ -144,6 +144,6 @@ class CoordinatorListener:
             self._store.replicating.call(partition, replica.set_registered, nodes)
 
 
-def seen_revision(partition: Partition) -> int:
+def highest_logged_revision(partition: Partition) -> int:
     """Return the highest epoch or metric uid in a partition's log. Both are coordinator revisions."""
     return max(partition.index.last_epoch(), *(int(uid) for uid in partition.judged.schemas.uids), 0)

@@ -18,7 +18,7 @@ async def catch_up(parts: StoreParts) -> int:
     Returns the next time at which work is due. Raises TallymarkError.
     """
     store, now_ns = parts.store, parts.store.clock.now_ns()
-    while store.ledger_keeper.write_due():
+    while store.ledger_keeper.write_all_due_records():
         pass
     for partition in store.partitions.values():
         await parts.recounts.catch_up(partition, partition.judged.ledger.stale_chains())
@@ -33,7 +33,7 @@ async def catch_up(parts: StoreParts) -> int:
     return min([next_ns, *(due_ns for due_ns in checks if due_ns > now_ns)])
 
 
-def bill_end_after(parts: StoreParts, time_ns: int) -> int:
+def next_bill_end_ns(parts: StoreParts, time_ns: int) -> int:
     """Return the earliest instant after `time_ns` at which some account's billing period ends."""
     ends = [month_of(time_ns, UTC).end_ns]
     for partition in parts.store.partitions.values():

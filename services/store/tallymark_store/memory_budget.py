@@ -38,14 +38,14 @@ _FOOTERS_DIVISOR = 16
 _SPILLABLE_MIN_DIVISOR = 8
 
 
-def memory_of(setting: int) -> int | None:
+def limit_bytes_of(setting: int) -> int | None:
     """Return the memory limit for a setting: half of the available memory for 0; None for `UNBOUNDED`."""
     if setting < 0:
         return None
-    return setting or available(own_memory_limit_files()) // 2
+    return setting or available_memory(own_memory_limit_files()) // 2
 
 
-def available(limits: Sequence[str]) -> int:
+def available_memory(limits: Sequence[str]) -> int:
     """Return the machine's memory in bytes, or the lowest limit in the cgroup files `limits`."""
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     for name in limits:
@@ -69,9 +69,9 @@ def machine_memory() -> tuple[int, int]:
 
 def memory_use(limits: Sequence[str], status: str) -> tuple[int, int]:
     """Compute `machine_memory` from the cgroup's limit files and the text of /proc/self/status."""
-    size = available(limits)
+    size = available_memory(limits)
     for name in limits:
-        if available([name]) == size < available([]):
+        if available_memory([name]) == size < available_memory([]):
             with contextlib.suppress(OSError):
                 statistics = Path(name).with_name("memory.stat").read_text(encoding="ascii")
                 if found := re.search(r"^(?:anon|total_rss) (\d+)$", statistics, re.MULTILINE):
@@ -80,9 +80,9 @@ def memory_use(limits: Sequence[str], status: str) -> tuple[int, int]:
     return (1_024 * int(found[1]) if found else 0), size
 
 
-def warning_of(setting: int) -> str:
+def small_limit_warning(setting: int) -> str:
     """Return a warning if a setting is too small to work well, and otherwise ""."""
-    memory = memory_of(setting)
+    memory = limit_bytes_of(setting)
     if memory is None or memory >= SMALL_BYTES:
         return ""
     return (
@@ -92,15 +92,15 @@ def warning_of(setting: int) -> str:
     )
 
 
-def cells_of(setting: int) -> int | None:
+def cell_budget(setting: int) -> int | None:
     """Return the budget for cells and sets; None if there is no limit."""
-    memory = memory_of(setting)
+    memory = limit_bytes_of(setting)
     return None if memory is None else memory // _CELLS_DIVISOR
 
 
-def unspillable_of(setting: int) -> int | None:
+def unspillable_limit(setting: int) -> int | None:
     """Return the limit for unspillable state; None if there is no limit."""
-    memory = memory_of(setting)
+    memory = limit_bytes_of(setting)
     return None if memory is None else max(memory, UNSPILLABLE_LEAST_BYTES)
 
 
@@ -116,19 +116,19 @@ def spillable_bytes(memory_bytes: int, limit_bytes: int | None, other_bytes: int
     return max(left, memory_bytes // _SPILLABLE_MIN_DIVISOR, 1)
 
 
-def ids_of(setting: int) -> int | None:
+def event_id_budget(setting: int) -> int | None:
     """Return the budget for remembered event ids; None if there is no limit."""
-    memory = memory_of(setting)
+    memory = limit_bytes_of(setting)
     return None if memory is None else memory // _IDS_DIVISOR
 
 
-def alerts_of(setting: int) -> int | None:
+def alert_budget(setting: int) -> int | None:
     """Return the budget for alert records; None if there is no limit."""
-    memory = memory_of(setting)
+    memory = limit_bytes_of(setting)
     return None if memory is None else memory // _ALERTS_DIVISOR
 
 
-def footers_of(setting: int) -> int | None:
+def footer_budget(setting: int) -> int | None:
     """Return the budget for parsed footers of archive files; None if there is no limit."""
-    memory = memory_of(setting)
+    memory = limit_bytes_of(setting)
     return None if memory is None else memory // _FOOTERS_DIVISOR

@@ -18,7 +18,7 @@ from tallymark_runtime.catalogs.erasures import Erasure, ErasureCatalog
 from tallymark_runtime.catalogs.metrics import FeatureCatalog, MetricCatalog, SourceCatalog
 from tallymark_store import memory_budget
 from tallymark_store.calls.threshold_watch import is_watched
-from tallymark_store.composition import Erasures, StoreParts, compose, running_work
+from tallymark_store.composition import Erasures, StoreParts, background_coroutines, compose
 from tallymark_store.config import StoreConfig
 from tallymark_store.coordinator_copy.keeper import CopyKeeper
 from tallymark_store.engine.definitions import Definitions
@@ -27,7 +27,7 @@ from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.store import Store
 from tallymark_store.hand_over import hand_over
 from tallymark_store.replication.background import Background
-from tallymark_store.startup import OpenedData, check_revision, open_data
+from tallymark_store.startup import OpenedData, check_revision, open_data_directory
 
 _START_S: Final = 30.0  # without replication, startup fails if the store doesn't lead by then
 
@@ -73,7 +73,7 @@ class StoreNode:
             self._background.spawn(parts.threshold_watch.run())
 
     def _on_sources_change(self) -> None:
-        self._derived_metrics.use(self.sources.of_metrics())
+        self._derived_metrics.set_sources(self.sources.of_metrics())
 
     def _on_features_change(self) -> None:
         if self.parts is not None:  # earlier changes are written when a leadership begins
@@ -108,14 +108,14 @@ class StoreNode:
             DiskError: a disk operation has failed.
         """
         config, ports = self._config, self._ports
-        warning = memory_budget.warning_of(config.memory_bytes)
+        warning = memory_budget.small_limit_warning(config.memory_bytes)
         if warning:
             ports.report(warning)
         if config.archive_url and not config.archive:
             ports.report(
                 "archive_url is set, but archiving is off: remote storage is neither written nor read"
             )
-        opened = self._opened = await open_data(config, ports)
+        opened = self._opened = await open_data_directory(config, ports)
         await asyncio.gather(
             self.catalog.start(), self.sources.start(), self.features.start(), self.erasures.start()
         )
@@ -148,7 +148,7 @@ class StoreNode:
         parts.store.start()
         await parts.leased_keys.start()
         await parts.coordination.start()
-        for work in running_work(config, ports, opened, parts):
+        for work in background_coroutines(config, ports, opened, parts):
             self._background.spawn(work)
         self._background.spawn(self._run_erasures(parts))
         self._background.spawn(parts.recounts.run())

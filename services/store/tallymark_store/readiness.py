@@ -8,7 +8,7 @@ from tallymark_store.replication.effects import Role
 _NAMED_MAX = 3  # the most partitions that the description names
 
 
-def store_problem(store: Store | None) -> str:
+def readiness_problem(store: Store | None) -> str:
     """Describe the replicas that neither lead nor have caught up with a leader; "" if there are none.
 
     A rolling upgrade stops the next store as soon as this store is ready, and from then on each commit needs

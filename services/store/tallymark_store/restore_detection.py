@@ -63,7 +63,7 @@ async def begin_disk_version(
             else:
                 outdated.add(number)
     if restored:
-        histories.note_restored(restored)  # first, because the new disk version hides the restore
+        histories.record_restore(restored)  # first, because the new disk version hides the restore
     states = {
         number: msgspec.structs.replace(state, is_damaged=True) if number in outdated else state
         for number, state in file.states.items()

@@ -46,7 +46,7 @@ __all__ = ["StoreConfig", "StoreService", "serve"]
 
 _log = logging.getLogger(__name__)
 
-THREADS_MORE: Final = 4  # threads for blocking disk operations, in addition to one per processor
+EXTRA_THREADS: Final = 4  # threads for blocking disk operations, in addition to one per processor
 RECOVERY_THREADS_MAX: Final = 8  # startup threads, at most one per processor; each loads one partition
 
 _APPENDS = frozenset({int(FrameType.APPEND), int(FrameType.APPEND_TAKES), int(FrameType.APPEND_LOOK_UPS)})
@@ -84,7 +84,7 @@ class StoreService(HandlerBase):
         self._gateways: dict[ServerConnection, None] = {}  # the connections that have sent appends, in order
         self._is_paused = False
         self.peers = Peers(config.node_id, lambda node_id: self._nodes.address("store", node_id), rng)
-        self._threads = DedicatedThreads((os.cpu_count() or 1) + THREADS_MORE, "store")
+        self._threads = DedicatedThreads((os.cpu_count() or 1) + EXTRA_THREADS, "store")
         ports = Ports(
             disk=disk,
             coordinator=coordinator,

@@ -25,14 +25,14 @@ from tallymark_runtime.disk.reserved import Reserve, ReservedDisk
 from tallymark_runtime.recovery.records import HOW_TO_RECOVER, NO_OWN_COPY, Offer
 from tallymark_store import memory_budget
 from tallymark_store.checkpoints import checkpoint, recovery
-from tallymark_store.cluster_id_file import HOW_TO_REFILL, check_cluster, has_cluster
+from tallymark_store.cluster_id_file import HOW_TO_REFILL, check_cluster, has_cluster_file
 from tallymark_store.config import StoreConfig
 from tallymark_store.coordinator_copy.file import Copy
 from tallymark_store.coordinator_copy.keeper import LOST
 from tallymark_store.coordinator_copy.logs import collect_logged
 from tallymark_store.coordinator_copy.outdated import mark_if_outdated, mark_outdated
 from tallymark_store.coordinator_copy.recovery import StoreRecovery
-from tallymark_store.coordinator_listener import seen_revision
+from tallymark_store.coordinator_listener import highest_logged_revision
 from tallymark_store.engine.histories import Histories
 from tallymark_store.engine.ports import Ports
 from tallymark_store.partition.partition import Partition
@@ -68,7 +68,7 @@ class OpenedData(NamedTuple):
         return int.from_bytes(hashlib.blake2b(self.salt.to_bytes(8), digest_size=8).digest())
 
 
-async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
+async def open_data_directory(config: StoreConfig, ports: Ports) -> OpenedData:
     """Open a store's data directory. Close its `resources` at the end.
 
     Raises:
@@ -84,12 +84,12 @@ async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
         if recovering is None:
             cluster = await _find_or_create_cluster(config, ports)
         else:
-            cluster = await recovering.find_cluster(has_data=has_cluster(disk))
+            cluster = await recovering.find_cluster(has_data=has_cluster_file(disk))
         check_cluster(disk, cluster)
         _warn_of_ignored_settings(config, ports, cluster)
         identity = Identity(config.node_id, f"{ports.rng.getrandbits(64):016x}", cluster.cluster_id)
         await _wait_for_free_node_id(config, ports.coordinator, disk)
-        foundings = await _read_founding_members(ports.coordinator, None if recovering is None else recovering.copy)
+        foundings = await _read_foundings(ports.coordinator, None if recovering is None else recovering.copy)
         file = _open_replicas_file(disk)
         resources.callback(file.close)
         salt = ports.rng.getrandbits(63)
@@ -108,10 +108,10 @@ async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
                 cluster=cluster,
                 has_data=not file.is_new,
                 is_protected=bool(ports.mark),
-                seen=max(map(seen_revision, recovered.partitions.values()), default=0),
+                seen=max(map(highest_logged_revision, recovered.partitions.values()), default=0),
             )
             await recovering.take_part(offer, collect_logged(recovered))
-            foundings = await _read_founding_members(ports.coordinator, None)
+            foundings = await _read_foundings(ports.coordinator, None)
         file.use_log(recovered.wal.log_id)
         histories = ports.histories(
             disk,
@@ -146,7 +146,7 @@ async def _unfinished_recovery(config: StoreConfig, ports: Ports, disk: Disk) ->
     await mark_if_outdated(ports.coordinator, recovery.copy)
     if await recovery.is_due():
         return recovery
-    if has_cluster(disk) and await ports.coordinator.get(CLUSTER) is None:
+    if has_cluster_file(disk) and await ports.coordinator.get(CLUSTER) is None:
         # If this store created a new cluster now, the other roles would start without requiring API keys.
         raise UnavailableError(NO_OWN_COPY if recovery.copy is None else LOST, retriable=False)
     if await ports.coordinator.get(OUTDATED) is not None:
@@ -165,7 +165,7 @@ async def _find_or_create_cluster(config: StoreConfig, ports: Ports) -> Cluster:
     return await establish_cluster(ports.coordinator, wanted)
 
 
-async def _read_founding_members(coordinator: Coordinator, copy: Copy | None) -> dict[int, Membership]:
+async def _read_foundings(coordinator: Coordinator, copy: Copy | None) -> dict[int, Membership]:
     """Return the first members by partition. During a recovery, only the store's copy may have them."""
     items = [*(await coordinator.range(FOUNDING)).items, *([] if copy is None else copy.items)]
     return {
@@ -184,7 +184,7 @@ async def check_revision(
 
     Raises UnavailableError if the coordinator is behind, or can't be reached.
     """
-    seen = max((seen_revision(partition) for partition in partitions), default=0)
+    seen = max((highest_logged_revision(partition) for partition in partitions), default=0)
     # The transaction includes a read, because a lagging etcd member may answer an empty transaction by
     # itself.
     now = await coordinator.txn([], [Get(RECOVERY)])
@@ -287,6 +287,6 @@ def _recover_partitions(
         salt=salt,
         report=ports.report,
         committed_end=committed_end,
-        id_bytes=memory_budget.ids_of(config.memory_bytes),
+        id_bytes=memory_budget.event_id_budget(config.memory_bytes),
         threads=ports.recovery_threads,
     )

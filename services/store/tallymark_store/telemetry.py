@@ -161,7 +161,7 @@ class StoreTelemetry:
         self._node = node
         self._peers = peers
         self._clock = clock
-        self._memory_bytes = memory_budget.memory_of(memory_bytes)
+        self._memory_bytes = memory_budget.limit_bytes_of(memory_bytes)
 
     def __call__(self, scrape: Scrape) -> None:
         """Add the present values to a scrape."""

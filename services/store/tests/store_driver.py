@@ -260,7 +260,7 @@ class Driver:
         self.publish(number, written)
         self.spill(number)
         partition = self.partitions[number]
-        partition.judged.dedup.sweep(partition.committed_floor(), SHARD_COUNT, written.offset)
+        partition.judged.dedup.sweep(partition.committed_dedup_floor(), SHARD_COUNT, written.offset)
 
     def publish(self, number: int, written: checkpoint.Manifest) -> None:
         """Publish a checkpoint, and remove the files that are not needed any more."""

@@ -16,7 +16,7 @@ V1_MOUNT = "40 24 0:35 {} {} rw,nosuid shared:9 - cgroup cgroup rw,{}\n"
 @pytest.mark.parametrize("setting", [1, 1024 * 1024, 16 * 1024 * 1024 - 1])
 def test_a_small_setting_gets_a_warning(setting: int) -> None:
     """The warning names the setting and a better value."""
-    warning = memory_budget.warning_of(setting)
+    warning = memory_budget.small_limit_warning(setting)
     assert warning.startswith(f"memory_bytes is {setting}: ")
     assert "16 MiB" in warning
 
@@ -24,12 +24,12 @@ def test_a_small_setting_gets_a_warning(setting: int) -> None:
 @pytest.mark.parametrize("setting", [-1, 0, 16 * 1024 * 1024, 1 << 40])
 def test_other_settings_get_no_warning(setting: int) -> None:
     """That includes the setting for no bound."""
-    assert memory_budget.warning_of(setting) == ""
+    assert memory_budget.small_limit_warning(setting) == ""
 
 
 def test_the_limit_of_a_container_counts(tmp_path: Path) -> None:
     """A control group's limit is used where it is a number below the machine's memory."""
-    machine = memory_budget.available([])
+    machine = memory_budget.available_memory([])
     says = tmp_path / "limit"
     for text, bytes_ in (
         ("1048576\n", 1_048_576),
@@ -38,13 +38,18 @@ def test_the_limit_of_a_container_counts(tmp_path: Path) -> None:
         ("", machine),
     ):
         says.write_text(text)
-        assert memory_budget.available([str(tmp_path / "missing"), str(says)]) == bytes_
-    assert 0 < (memory_budget.memory_of(0) or 0) <= machine // 2
+        assert memory_budget.available_memory([str(tmp_path / "missing"), str(says)]) == bytes_
+    assert 0 < (memory_budget.limit_bytes_of(0) or 0) <= machine // 2
 
 
 def test_the_budgets_leave_a_rest() -> None:
     """The rest is for data without a bound of its own. Without a bound for all, no budget has one."""
-    parts = (memory_budget.cells_of, memory_budget.ids_of, memory_budget.alerts_of, memory_budget.footers_of)
+    parts = (
+        memory_budget.cell_budget,
+        memory_budget.event_id_budget,
+        memory_budget.alert_budget,
+        memory_budget.footer_budget,
+    )
     assert [part(1_600) for part in parts] == [800, 400, 200, 100]
     assert {part(memory_budget.UNBOUNDED) for part in parts} == {None}
 
@@ -61,11 +66,11 @@ def test_the_lowest_limit_of_all_groups_around_a_service_counts(tmp_path: Path) 
     (tmp_path / "system.slice" / "memory.max").write_text("5000000\n")
     groups = f"0::/{service.relative_to(tmp_path)}\n"
     files = memory_limit_files(groups, V2_MOUNT.format("/", tmp_path))
-    assert memory_budget.available(files) == 3_000_000
+    assert memory_budget.available_memory(files) == 3_000_000
     (service / "memory.high").write_text("2000000\n")
-    assert memory_budget.available(files) == 2_000_000
+    assert memory_budget.available_memory(files) == 2_000_000
     (tmp_path / "system.slice" / "memory.max").write_text("1000000\n")
-    assert memory_budget.available(files) == 1_000_000
+    assert memory_budget.available_memory(files) == 1_000_000
 
 
 @pytest.mark.parametrize(

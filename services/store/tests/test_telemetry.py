@@ -16,10 +16,10 @@ from tallymark_runtime.monitoring.instruments import Histogram
 from tallymark_runtime.monitoring.telemetry import Telemetry
 from tallymark_runtime.system.clock import ManualClock
 from tallymark_store.archive.partition_archive import Counters
-from tallymark_store.engine.append_requests import count_judged
+from tallymark_store.engine.append_requests import count_judged_payload
 from tallymark_store.engine.store_counters import StoreCounters
 from tallymark_store.fold.rules import LogRules
-from tallymark_store.readiness import store_problem
+from tallymark_store.readiness import readiness_problem
 from tallymark_store.replication.effects import Role
 from tallymark_store.telemetry import StoreTelemetry
 
@@ -189,11 +189,11 @@ def test_the_remote_storage_of_an_archive_has_figures():
 def test_the_outcomes_add_up_to_all_events():
     """Each event counts once, under its outcome."""
     counters = StoreCounters()
-    count_judged(counters, _prepared(None, 5), 5)
-    count_judged(counters, _prepared([OK, DUPLICATE, OK, UNKNOWN, UNKNOWN, REPEAT], 2), 6)
-    count_judged(counters, _prepared([OK, OK], 2), 2)
-    count_judged(counters, _prepared([DUPLICATE], 0), 1)
-    count_judged(counters, _prepared(None, 0, appended=False), 4)
+    count_judged_payload(counters, _prepared(None, 5), 5)
+    count_judged_payload(counters, _prepared([OK, DUPLICATE, OK, UNKNOWN, UNKNOWN, REPEAT], 2), 6)
+    count_judged_payload(counters, _prepared([OK, OK], 2), 2)
+    count_judged_payload(counters, _prepared([DUPLICATE], 0), 1)
+    count_judged_payload(counters, _prepared(None, 0, appended=False), 4)
     assert counters.appends == 5
     assert counters.stored == 5 + 2 + 2
     assert counters.outcomes == {DUPLICATE: 2, UNKNOWN: 2, REPEAT: 1 + 4}
@@ -335,7 +335,7 @@ def test_a_store_that_does_not_run_yet_has_no_figures():
 )
 def test_a_store_is_ready_when_all_its_replicas_lead_or_follow(replica, error, words):
     """In all other cases the problem names the partition and the reason."""
-    assert store_problem(_store([_partition(0, error=error)], [replica])) == words
+    assert readiness_problem(_store([_partition(0, error=error)], [replica])) == words
 
 
 def test_many_problems_are_a_short_sentence():
@@ -344,7 +344,7 @@ def test_many_problems_are_a_short_sentence():
     A store that is starting has a problem, too.
     """
     store = _store([_partition(number) for number in range(6)], [_replica(Role.FOLLOWER)] * 6)
-    problem = store_problem(store)
+    problem = readiness_problem(store)
     assert problem.startswith("partition 0 has no leader")
     assert problem.endswith("and 3 more")
-    assert store_problem(None) == "is starting"
+    assert readiness_problem(None) == "is starting"

@@ -30,7 +30,7 @@ def _store_a_repeat_after_a_failover() -> list[Patch]:
 
 
 def _refuse_late_changes() -> list[Patch]:
-    return [(sealed_changes, "moved", lambda *_: None)]
+    return [(sealed_changes, "retime_sealed_changes", lambda *_: None)]
 
 
 def _count_late_changes_from_their_arrival() -> list[Patch]:

@@ -19,13 +19,13 @@ from ..mutation import Mutation, Patch
 
 
 def _log_late_events() -> list[Patch]:
-    original = erased_events.redacted
+    original = erased_events.redact_erased_events
 
     def redacted(erased: Any, payload: Any, columns: Any) -> Any:
         found = original(erased, payload, columns)
         return found and found._replace(built=found.built._replace(payload=payload, columns=columns))
 
-    return [(erased_events, "redacted", redacted)]
+    return [(erased_events, "redact_erased_events", redacted)]
 
 
 def _forget_at_takeover() -> list[Patch]:

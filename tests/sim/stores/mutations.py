@@ -462,7 +462,7 @@ def forget_ids_with_the_log() -> list[Patch]:
     recycle=True,
 )
 def forget_outcomes_with_the_log() -> list[Patch]:
-    return [(Outcomes, "note", lambda self, base, append_ns, verdicts, originals: None)]
+    return [(Outcomes, "add_record", lambda self, base, append_ns, verdicts, originals: None)]
 
 
 # ---------------------------------------------------------------- archives

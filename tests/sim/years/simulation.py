@@ -168,7 +168,7 @@ class YearSimulation(RoundSimulation, Members):
             mock.patch.multiple(spiller, RETRY_S=1.0, AGING_RETRY_NS=SECOND),
             mock.patch.object(checkpointer, "RETRY_S", 1.0),
             mock.patch.object(ledger_recounts, "_SHED_POLL_S", 0.25),
-            mock.patch.object(memory_budget, "unspillable_of", side_effect=lambda _: self._limit_bytes),
+            mock.patch.object(memory_budget, "unspillable_limit", side_effect=lambda _: self._limit_bytes),
             told("starting_points", recounts, "build_shedding"),
             told("deletions", MonthRecords, "drop_before"),
             told("found_by_verifier", file_verifier, "damage_in_use"),

@@ -294,7 +294,7 @@ class Restorer:
             ends[number] = 0 if index is None else index.last_append_ns()
         # The histories get their random names at the start, not here: the directory may be copied first, and
         # each copy needs its own names.
-        histories.write(disk, histories.Restored(ends=ends))
+        histories.write_restored_file(disk, histories.Restored(ends=ends))
 
     def _stored_keys(self) -> list[KeyValue]:
         """Return the backup's coordinator keys, with their secrets decrypted or dropped."""

@@ -12,7 +12,7 @@ from tallymark_store.ledger.records import TimelineChange
 from tallymark_store.ledger.rules.phases import phases_from
 from tallymark_store.ledger.rules.plan_grants import Plans, features_of
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition.takes import raw_events_ns
+from tallymark_store.partition.takes import raw_events_since_ns
 
 _SECOND_NS: Final = 10**9
 _RETRY_NS: Final = 600 * _SECOND_NS  # how long the `earliest_ns` of a refusal stays valid for a retry
@@ -42,7 +42,7 @@ def check_backdated(partition: Partition, change: TimelineChange, plans: Plans, 
     starts, lacking_events = [change.from_ns, *(phase.start_ns for phase in change.phases)], []
     for uid in sorted({uid for phase in phases for uid in features_of(phase, plans)}):
         if (feature_index := ledger.feature_index_of(uid)) in ledger.versions.recount_starts:
-            kept_ns = raw_events_ns(ledger, partition.judged.schemas, feature_index, now_ns)
+            kept_ns = raw_events_since_ns(ledger, partition.judged.schemas, feature_index, now_ns)
             if any(one < kept_ns and ledger.needs_raw_events(account, feature_index, one) for one in starts):
                 lacking_events.append((kept_ns, ledger.features[feature_index].feature.code))
     if lacking_events:

@@ -83,18 +83,18 @@ class CustomerLists:
             if selection.needs_pace:
                 await estimates.wait_readable(partition, feature_index, accounts.tolist())
             now_ns = self._now_ns(partition, epoch)
-            rows = estimates.of(partition, feature_index).rows(
+            rows = estimates.estimator_of(partition, feature_index).rows(
                 accounts, now_ns, with_pace=selection.needs_pace
             )
             accounts, unknown = accounts[len(rows) :], selection.incomplete_rows(rows, now_ns)
             while unknown := selection.fill_from_cache(rows, unknown):
                 await self._yield_loop()
                 some, unknown = unknown[:_COMPLETED_PER_ITERATION], unknown[_COMPLETED_PER_ITERATION:]
-                await self._store.ledger_keeper.wait_exact(
+                await self._store.ledger_keeper.wait_recounted(
                     partition, [(one.account, feature_index) for one in some]
                 )
                 now_ns = self._now_ns(partition, epoch)
-                estimator = estimates.of(partition, feature_index) if selection.needs_pace else None
+                estimator = estimates.estimator_of(partition, feature_index) if selection.needs_pace else None
                 for one in some:
                     found = entitlement_result(partition, one.account, feature_index, now_ns, estimator)
                     selection.fill_from_entitlement(rows, one, found)

@@ -15,7 +15,7 @@ from tallymark_store.fold.reads.account_totals import period_stats
 from tallymark_store.fold.rules import V13_TERMS
 from tallymark_store.ledger.storage.usage_rows import usage_rows
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition.takes import raw_events_ns
+from tallymark_store.partition.takes import raw_events_since_ns
 from tallymark_store.queries.raw_reads import Window
 
 _PERIODS_MAX: Final = 400  # per metric; with more periods, usage is assumed without reading them
@@ -90,7 +90,7 @@ def fixed_usage_until(partition: Partition, account: int, from_ns: int, now_ns: 
             min(end_ns, opened_ns)
             for end_ns in ledger.opening_balances.of(account, feature_index)[1]["end_ns"].tolist()
         ]
-        kept_ns = max(raw_events_ns(ledger, schemas, feature_index, now_ns), opened_ns)
+        kept_ns = max(raw_events_since_ns(ledger, schemas, feature_index, now_ns), opened_ns)
         slots = [slot for slot in map(schemas.slot_of_uid, record.metrics) if slot >= 0]
         graces = [schemas.record(slot).schema.grace_seconds for slot in slots]
         sealed_ns = max(

@@ -70,7 +70,7 @@ from tallymark_store.ledger.reads.monthly_usage import (
 )
 from tallymark_store.ledger.reads.share_coverage import uncovered_shares
 from tallymark_store.ledger.recount.ended_months import EndedMonths
-from tallymark_store.partition.named_records import named
+from tallymark_store.partition.named_records import records_with_names
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.entitlements import entitlement_result
 
@@ -122,7 +122,7 @@ class EntitlementCalls:
         await store.wait_committed(partition, partition.judged.end, generation)
         check_still_leading(store, number, generation, is_valid=self._parts.lease.is_valid)
         if isinstance(found, MonthsPage):
-            return msgspec.structs.replace(found, rows=named(partition.judged.names, found.rows))
+            return msgspec.structs.replace(found, rows=records_with_names(partition.judged.names, found.rows))
         return found
 
     def ended_shares(self, call: StoreShares) -> SharesEnded:
@@ -325,7 +325,7 @@ class EntitlementCalls:
                 return RefusalsResult()
         feature_index = await self._feature_index_of(partition, code)
         await self._store.wait_applied(partition)
-        return partition.refusals.of(call.account_id, feature_index, code)
+        return partition.refusals.refusals_of(call.account_id, feature_index, code)
 
     async def _entitlements(
         self, partition: Partition, account: int, codes: list[str]
@@ -334,13 +334,13 @@ class EntitlementCalls:
         feature_indexes = {code: await self._feature_index_of(partition, code) for code in codes}
         for feature_index in feature_indexes.values():
             await self._store.estimates.wait_readable(partition, feature_index, [account])
-        await self._store.ledger_keeper.wait_exact(
+        await self._store.ledger_keeper.wait_recounted(
             partition, [(account, feature_index) for feature_index in feature_indexes.values()]
         )
         now_ns, estimates = self._now_ns(partition), self._store.estimates
         return {
             code: entitlement_result(
-                partition, account, feature_index, now_ns, estimates.of(partition, feature_index)
+                partition, account, feature_index, now_ns, estimates.estimator_of(partition, feature_index)
             )
             for code, feature_index in feature_indexes.items()
         }

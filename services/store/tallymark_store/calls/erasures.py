@@ -89,7 +89,7 @@ class ErasureCalls:
         judged, account = partition.judged, plain_number(call.account)
         if account is None:
             account, _ = judged.names.find(encode_name(call.account), self._partition_count)
-            if not judged.names.ever_had(account) and judged.erased.offset_of(account) < 0:
+            if not judged.names.ever_had_name(account) and judged.erased.offset_of(account) < 0:
                 return AccountsResult([])
         await self._store.wait_committed(partition, judged.names.end, generation)
         return AccountsResult([AccountInfo(account, "")])

@@ -24,7 +24,7 @@ from tallymark_runtime.server.handlers import handles
 from tallymark_store.calls.checks import check_still_leading, require_rules
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import V3_ACCOUNT_NAMES
-from tallymark_store.partition.account_names import NamesChange, listed
+from tallymark_store.partition.account_names import NamesChange, page_of_names
 
 
 class NameCalls:
@@ -74,7 +74,7 @@ class NameCalls:
                 # For an erased account, return the number without registering the name. The judge then
                 # rejects the account's events.
                 elif not is_known and partition.judged.erased.offset_of(found) < 0:
-                    if partition.restrictions is not None and not known.ever_had(found):
+                    if partition.restrictions is not None and not known.ever_had_name(found):
                         refused[position] = int(Reason.MEMORY_FULL)
                     elif len(known) + len(fresh) < self._names_max:
                         fresh[found] = name
@@ -103,7 +103,7 @@ class NameCalls:
             return AccountsResult([AccountInfo(number, name) for number, name in names if name])
         table = partition.judged.names.table()
         prefix, after = call.prefix.encode(), call.after.encode()
-        found = await self._store.offload(partial(listed, table, prefix, after, call.limit))
+        found = await self._store.offload(partial(page_of_names, table, prefix, after, call.limit))
         self._check_still_leading(call.partition, generation)
         return AccountsResult([AccountInfo(number, name.decode()) for name, number in found])
 

@@ -41,7 +41,7 @@ from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
 from tallymark_store.fold.metrics.parts import loads_checksum
 from tallymark_store.fold.reads.active_accounts import Accounts, active_accounts
-from tallymark_store.partition.named_records import with_names
+from tallymark_store.partition.named_records import response_with_names
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.all_accounts import NO_DAYS, AllAccountsRead, IntArray
 from tallymark_store.queries.reads import Reads, plan_and_read_cells
@@ -124,12 +124,12 @@ class PartitionReads:
                 found = msgspec.structs.replace(
                     found, account=partition.judged.names.name_of(call.account_id) or ""
                 )
-        return with_names(partition.judged, found)
+        return response_with_names(partition.judged, found)
 
     async def _compute_result(self, partition: Partition, call: Read) -> Message:
         if (wait := self._spilled_data_loader(partition, call)) is not None:
             await self.offload(wait)
-            self._store.folding.check_kept(partition)
+            self._store.folding.check_not_discarded(partition)
         if partition.judged.ledger.billings.count and isinstance(call, StoreTotals | StoreRealtime):
             own = await self._answer_by_billing_month(partition, call)
             if own is not None:
@@ -218,7 +218,7 @@ class PartitionReads:
     def _with_log_time(self, partition: Partition, call: StoreTotals, answer: Message) -> Message:
         """Add the log's time at the result's offset. Periods that were sealed by then can't change."""
         assert isinstance(answer, TotalsResult)
-        self._store.folding.check_kept(partition)
+        self._store.folding.check_not_discarded(partition)
         index = partition.index
         log_ns = partition.judged.rules.sealing_ns(index.append_ns_before(max(answer.as_of, index.log_start)))
         record, sealed_ns = self._store.catalog.get(call.metric_code), 0
@@ -269,7 +269,7 @@ class PartitionReads:
         """Return the sorted accounts above `after` that may have an event or a level in a time range."""
         if not slots:
             return np.zeros(0, np.uint64)
-        async with self._store.folding.held(partition, fold_s=None) as run:
+        async with self._store.folding.lock_totals(partition, fold_s=None) as run:
             return await run(partial(active_accounts, partition.fold, slots, start_ns, end_ns, after))
 
     async def _account_rows(self, partition: Partition, call: StoreTotals, account: int) -> list[Row]:
@@ -283,10 +283,10 @@ class PartitionReads:
     ) -> Answer:
         """Run a read of all accounts.
 
-        A thread scans the cells while the fold is paused. `fold_s` is passed to `Folding.held`.
+        A thread scans the cells while the fold is paused. `fold_s` is passed to `Folding.lock_totals`.
         """
         lacking = NO_DAYS
-        async with self._store.folding.held(partition, fold_s=fold_s) as run:
+        async with self._store.folding.lock_totals(partition, fold_s=fold_s) as run:
             while True:
                 # The fold is paused, so the plan and the scan see the same offset.
                 read = begin(lacking)
@@ -308,7 +308,7 @@ class PartitionReads:
             try:
                 return await self._run_in_steps(partition, read)
             except ArchiveDamagedError as error:
-                self._store.folding.check_kept(partition)  # raises if the replica was discarded meanwhile
+                self._store.folding.check_not_discarded(partition)
                 assert self._archiving.archiver is not None, "the archive is the archiver's"
                 is_present = self._archiving.archiver.files.handle_damage(
                     partition.partition, error.message, error.reader, error.file
@@ -323,7 +323,7 @@ class PartitionReads:
         while not await self._run_step(partition, read, events_max):
             events_max = STEP_EVENTS
             await asyncio.sleep(0)
-            self._store.folding.check_kept(partition)
+            self._store.folding.check_not_discarded(partition)
         if read.size > _LONG_ROWS:
             found: Answer = await self._aside(read.result)
             return found
@@ -342,7 +342,7 @@ class PartitionReads:
             # The step made no progress. Fetch the file without blocking a thread, and repeat the step.
             assert self._archiving.archiver is not None, "the file is of an archive"
             async with self._archiving.archiver.files.local_copy(partition.partition, error.file):
-                self._store.folding.check_kept(partition)
+                self._store.folding.check_not_discarded(partition)
                 is_done = await self.offload(read.step)
         return is_done
 

@@ -69,7 +69,7 @@ class ReadCalls:
         partition = self._store.serving(call.partition)
         # The fold learns of a metric with the metric's first batch, so the fold must catch up first.
         is_folded = self._store.folding.catch_up(partition)
-        if not is_folded and not self._store.folding.can_skip(partition, call.account_id):
+        if not is_folded and not self._store.folding.can_read_while_paused(partition, call.account_id):
             return None
         if not self._reads.knows_metric(partition, call.metric_code):
             return None
@@ -165,7 +165,7 @@ class ReadCalls:
         except DamagedError as error:
             refuse_damaged(store, partition, error)
             raise
-        store.folding.check_kept(partition)
+        store.folding.check_not_discarded(partition)
         assert isinstance(answer, TotalsResult | RealtimeResult | EventsResult | AlertsResult)
         if partition.error is not None:
             raise UnavailableError(f"this replica of partition {call.partition} is damaged")

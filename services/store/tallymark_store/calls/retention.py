@@ -93,7 +93,7 @@ class RetentionCalls:
         return PartitionRetention(rules.horizons, rules.announced, due_ns, self._store.clock.now_ns())
 
     async def _used_months(self, partition: Partition) -> list[int]:
-        async with self._store.folding.held(partition) as run:
+        async with self._store.folding.lock_totals(partition) as run:
             return await run(partial(used_months, partition.fold.state))
 
     async def _earliest_data_ns(self, partition: Partition) -> int:

@@ -16,7 +16,7 @@ from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.engine.logged_runs import replay
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.rules import EndRestore
-from tallymark_store.partition.partition import Partition, joined_digest
+from tallymark_store.partition.partition import Partition, combine_digests
 from tallymark_store.replicas.damage import refuse_damaged
 from tallymark_store.replication.effects import Role
 from tallymark_store.wal import DamagedError
@@ -37,7 +37,7 @@ class StatusCalls:
 
     async def status(self) -> StatusResult:
         """Return the status of the store and of each of its replicas."""
-        store, capacity = self._store, await self._capacity.measured()
+        store, capacity = self._store, await self._capacity.measure_capacity()
         held = [
             (number, partition)
             for number, partition in sorted(store.partitions.items())
@@ -139,17 +139,17 @@ class StatusCalls:
                 with self._pins.pinned(call.partition, log_start=0):
                     await self._offload(partial(replay, store.wal, counted, upto))
             except DamagedError as error:
-                store.folding.check_kept(partition)
+                store.folding.check_not_discarded(partition)
                 store.report_damage(partition, error)  # nothing else reads the log below the checkpoint
                 raise
             finally:
                 # If the replica was discarded meanwhile, the replay's result or error came from another log.
-                store.folding.check_kept(partition)
+                store.folding.check_not_discarded(partition)
             # Compute this before any `await`, because the log is no longer pinned.
             judge = counted.judged.digests(counted.fold, counted.index)
             totals = await self._offload(partial(digest_of, counted.fold))
-            store.folding.check_kept(partition)
-            digest, applied = joined_digest(totals, judge), counted.applied
+            store.folding.check_not_discarded(partition)
+            digest, applied = combine_digests(totals, judge), counted.applied
         else:
             try:
                 digest, applied = await store.folding.digest(partition)

@@ -54,7 +54,7 @@ from tallymark_store.ledger.rules.phases import phases_from
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.subscription_states import (
     default_subscription,
-    subscription_in,
+    describe_subscription,
     subscriptions_of,
 )
 
@@ -190,7 +190,7 @@ class SubscriptionCalls:
             if record is None
             else partition.judged.ledger.subscriptions.of(account).get(group_of(record.plan), ())
         )
-        subject = subscription_in(partition, account, timeline, self._now_ns(partition))
+        subject = describe_subscription(partition, account, timeline, self._now_ns(partition))
         return replace(
             _subscriptions_result(self._account_subscriptions(partition, account)),
             subject=subject if isinstance(call, Subscribe | SubscriptionUpdate) else None,

@@ -29,9 +29,9 @@ from tallymark_store.partition import judge, withdrawn_takes
 from tallymark_store.partition.chunk_table import chunk_words
 from tallymark_store.partition.dedup import NEW, REPEAT
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition.prepared import Bytes, Ints, exceptions_of
-from tallymark_store.partition.refused_callers import RefusedCallers
-from tallymark_store.partition.reused_ids import new_usage
+from tallymark_store.partition.prepared import Bytes, Ints, unstored_events
+from tallymark_store.partition.refused_callers import WithdrawnCalls
+from tallymark_store.partition.reused_ids import find_new_usage
 from tallymark_store.wal import RecordMeta
 from tallymark_store.wal.format import parse_batch
 
@@ -52,7 +52,7 @@ class WithdrawalCalls:
     def __init__(self, store: Store, rng: random.Random) -> None:
         self._store = store
         self._rng = rng
-        self._refused = RefusedCallers()
+        self._refused = WithdrawnCalls()
 
     @handles
     async def answer(self, call: StoreWithdraw) -> Withdrawn:
@@ -90,11 +90,11 @@ class WithdrawalCalls:
             return Withdrawn()
         first, base = int(found.first_offsets[0]), int(found.record_offsets[0])
         record = self._read_record(partition, base)
-        exceptions = exceptions_of(record.verdicts, record.originals, first - base, int(columns[C_EVENTS]))
+        exceptions = unstored_events(record.verdicts, record.originals, first - base, int(columns[C_EVENTS]))
         # Events that reused the id of a voided event were stored as a separate payload. Withdraw that too.
         slots = partition.judged.schemas.metrics_of(payload, columns).slots
         index = self._store.wal.partitions[partition.partition]
-        usage = new_usage(partition, index, payload, columns, slots, [ChunkOutcome(first, exceptions)])
+        usage = find_new_usage(partition, index, payload, columns, slots, [ChunkOutcome(first, exceptions)])
         stored: dict[int, int] = {at: first + at for at in range(int(columns[C_EVENTS]))}
         for at, reason, original in exceptions:
             del stored[at]
@@ -131,17 +131,19 @@ class WithdrawalCalls:
 
         schemas = partition.judged.schemas
         for caller, event in stored.items():
-            if not self._refused.covers(partition, event, caller):
+            if not self._refused.record_withdrawal(partition, event, caller):
                 is_needed = True
                 continue
             record = self._read_record(partition, event)
             position = event - record.meta.base_offset
-            counting = self._store.derived_metrics.counting
+            counting = self._store.derived_metrics.derived_codes_of
             positions = withdrawn_takes.with_derived_events(
                 record.data, record.columns, record.verdicts, position, counting
             )
             copies += [
-                withdrawn_takes.copy_of(record.meta, record.data, record.columns, one, schemas, code_of)
+                withdrawn_takes.build_void_event(
+                    record.meta, record.data, record.columns, one, schemas, code_of
+                )
                 for one in positions
             ]
         return copies, sorted(missing), is_needed

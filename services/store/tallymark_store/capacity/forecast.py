@@ -35,7 +35,9 @@ def daily_growth(series: Series) -> float | None:
         return max(min(recent, overall), 0.0)
     monthly = statistics.median_low(_monthly_slopes(series, months))
     # Add any new growth: the amount by which the last week is steeper than the same week a month earlier.
-    usual = max(_weekly_slope(_samples_until(series, last_day - days)) or 0.0 for days in (28, MONTH_DAYS, 35))
+    usual = max(
+        _weekly_slope(_samples_until(series, last_day - days)) or 0.0 for days in (28, MONTH_DAYS, 35)
+    )
     return max(monthly + max(recent - max(usual, monthly), 0.0), 0.0)
 
 

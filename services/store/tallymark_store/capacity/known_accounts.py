@@ -33,7 +33,7 @@ async def find_accounts(store: Store, partition: Partition, offload: Offload) ->
         UnavailableError: the leadership has ended, or the replica is damaged.
     """
     await store.wait_committed(partition, partition.log_end)
-    async with store.folding.held(partition, fold_s=None) as run:
+    async with store.folding.lock_totals(partition, fold_s=None) as run:
         files, metrics = list(partition.fold.state.spilled.files), partition.fold.schemas.count
         found = await run(partial(_accounts_in_memory, partition.fold, _named_and_ledger_accounts(partition)))
     for file in files:

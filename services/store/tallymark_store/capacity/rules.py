@@ -62,7 +62,7 @@ class Limits(NamedTuple):
         return None if self.machine is None else max(self.machine, self.setting)
 
 
-def refused_at(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
+def decide_refusals(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
     """Return which kinds of new data a store must refuse now. `before` is the previous result."""
 
     def reaches(size: int, bound: float | None, refusal: Refused) -> bool:
@@ -86,7 +86,7 @@ def refused_at(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
     return refused
 
 
-def warnings_of(
+def capacity_warnings(
     capacity: Capacity, limits: Limits, refused: Refused, damage: Sequence[str] = ()
 ) -> dict[str, str]:
     """Return a warning text for each of the `CAUSES` that applies. `damage` describes each damaged file."""
@@ -106,11 +106,13 @@ def warnings_of(
         warnings["memory_setting"] = (
             f"memory_bytes allows {_size_text(limits.setting)}, but state that can't spill takes "
             f"{_size_text(memory.used_bytes)} "
-            f"already, so the setting isn't enforced; raise it to at least {_size_text(2 * memory.used_bytes)}"
+            "already, so the setting isn't enforced; raise it to at least "
+            f"{_size_text(2 * memory.used_bytes)}"
         )
     if capacity.machine_bytes and capacity.process_bytes >= WARNING_FRACTION * capacity.machine_bytes:
         warnings["process_memory"] = (
-            f"the process uses {_size_text(capacity.process_bytes)} of the {_size_text(capacity.machine_bytes)} of its "
+            f"the process uses {_size_text(capacity.process_bytes)} of the "
+            f"{_size_text(capacity.machine_bytes)} of its "
             "machine or "
             "container; add memory, or lower memory_bytes and restart the store"
         )

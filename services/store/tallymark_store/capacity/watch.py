@@ -62,7 +62,7 @@ class CapacityWatch:
         set_spillable_bytes: Callable[[int], None],
         spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
-        self.limit_bytes = memory_budget.unspillable_of(memory_bytes)
+        self.limit_bytes = memory_budget.unspillable_limit(memory_bytes)
         self.refused = NOTHING
         self._free_memory_bytes = 0  # the headroom below the warning threshold, at the last count
         self._store = files.store
@@ -70,7 +70,7 @@ class CapacityWatch:
         self._disk = disk
         self._manifests = files.manifests
         self._archiving = files.archiving
-        self._memory_bytes = memory_budget.memory_of(memory_bytes)
+        self._memory_bytes = memory_budget.limit_bytes_of(memory_bytes)
         self._set_spillable_bytes = set_spillable_bytes
         self._spawn = spawn
         self._samples = self._saved = Samples()
@@ -158,7 +158,7 @@ class CapacityWatch:
             self._set_spillable_bytes(
                 memory_budget.spillable_bytes(self._memory_bytes, limit, use.unbudgeted_bytes)
             )
-        self.refused = rules.refused_at(use, self._memory_limits(), self.refused)
+        self.refused = rules.decide_refusals(use, self._memory_limits(), self.refused)
         if before != (self.refused, self._samples.has_fitted):
             self._spawn(self.check())  # reports the refusal, and saves `has_fitted`
         for partition in leading:
@@ -208,7 +208,7 @@ class CapacityWatch:
         if self._samples.is_due(self._store.clock.now_ns()):
             await self.check()
 
-    async def measured(self) -> Capacity:
+    async def measure_capacity(self) -> Capacity:
         """Return `capacity` after measuring the disk again. If that is slow, use the previous figures."""
         if self._measuring is None or self._measuring.done():
             self._measuring = asyncio.ensure_future(self._measure_disk())
@@ -246,7 +246,9 @@ class CapacityWatch:
             machine_bytes=self._machine_bytes,
         )
         damage = [text for one in self._store.partitions.values() for text in one.damaged_files.values()]
-        return msgspec.structs.replace(found, warnings=rules.warnings_of(found, limits, self.refused, damage))
+        return msgspec.structs.replace(
+            found, warnings=rules.capacity_warnings(found, limits, self.refused, damage)
+        )
 
     def _memory_use(self, use: MemoryUse, limit: int) -> ResourceUse:
         days, sets = self._samples.days, use.kinds["sets"]

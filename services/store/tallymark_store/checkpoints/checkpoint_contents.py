@@ -29,7 +29,7 @@ def judge_parts(
     parts: dict[str, container.Section] = {
         "windows": partition.judged.windows.entries(offset),
         "outcomes": partition.judged.outcomes.encode(offset) if with_outcomes else b"",
-        "times": partition.judged.times.below(index, offset),
+        "times": partition.judged.times.step_starts_below(index, offset),
         "refusals": partition.refusals.encode(),
         **partition.judged.names.parts(),
         **ledger_parts(partition.judged.ledger, offset, index.append_ns_before(offset)),

@@ -112,7 +112,7 @@ class FileVerifier:
                     if self._store.can_restore(partition):
                         self._store.report_damage(partition, damage)
                     else:
-                        self._store.note_damaged_file(partition, name, damage.message)
+                        self._store.report_damaged_file(partition, name, damage.message)
             return 0
         return size
 
@@ -138,7 +138,7 @@ class FileVerifier:
                 elif self._store.can_restore(partition):
                     self._store.report_damage(partition, DamagedError(message, partition=number))
                 else:
-                    self._store.note_damaged_file(partition, file.name, message)
+                    self._store.report_damaged_file(partition, file.name, message)
         return file.bytes
 
 

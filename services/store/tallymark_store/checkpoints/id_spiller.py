@@ -45,7 +45,7 @@ class IdSpilling:
         before = dedup.spilled_end
         await self._spill(partition, manifest)
         # Sweeping frees the memory of ids that have left the dedup window, were renewed, or were spilled.
-        floor = partition.committed_floor()
+        floor = partition.committed_dedup_floor()
         if dedup.spilled_end > before or floor > dedup.keep_offset or dedup.has_renewals:
             at_once, pause_s = dedup.shards_per_iteration(), dedup.pause_s()
             for _ in range(0, SHARD_COUNT, at_once):

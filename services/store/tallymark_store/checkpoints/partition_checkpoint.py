@@ -122,7 +122,7 @@ class PartitionCheckpoints:
 
     async def _gather(self, partition: Partition) -> _State:
         replica = self._store.replicas.get(partition.partition)
-        async with self._store.folding.held(partition) as run:
+        async with self._store.folding.lock_totals(partition) as run:
             memberships = [] if replica is None else replica.memberships_below(partition.applied)
             manifest, parts = judge_parts(partition, memberships, with_outcomes=False)
             encode_outcomes = partition.judged.outcomes.encoder(manifest.offset)
@@ -130,7 +130,7 @@ class PartitionCheckpoints:
             flush = fold.month_records.begin_flush()
             parts |= totals_parts(await run(partial(snapshot_of, fold)))
         parts["outcomes"] = await self._offload(encode_outcomes)
-        self._store.folding.check_kept(partition)
+        self._store.folding.check_not_discarded(partition)
         return _State(manifest, parts, id_floor, fold, flush)
 
     async def _write_months(self, partition: Partition, state: _State) -> _State:

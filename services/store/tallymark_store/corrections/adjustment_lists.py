@@ -17,7 +17,7 @@ from tallymark_store.corrections.month_accounts import accounts_with_records
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold.billing.adjustments import ADJUSTMENT_KINDS, id_order
 from tallymark_store.fold.month_records import RecordKind
-from tallymark_store.partition.named_records import named
+from tallymark_store.partition.named_records import records_with_names
 from tallymark_store.partition.partition import Partition
 
 PAGE_ADJUSTMENTS: Final = 2_000  # a soft limit: a page never splits a log record
@@ -29,7 +29,7 @@ _CURSOR_MONTH: Final = 1 << 51
 
 def adjustment_for_response(partition: Partition, line: AdjustmentLine, due_ns: int = 0) -> AdjustmentLine:
     """Return an adjustment with the fields that a response adds, such as the account's name."""
-    (change,) = named(partition.judged.names, [line.change])
+    (change,) = records_with_names(partition.judged.names, [line.change])
     is_after_terms = change.end_ns > partition.fold.rules.terms_ns
     return msgspec.structs.replace(line, change=change, due_ns=due_ns, is_after_terms=is_after_terms)
 

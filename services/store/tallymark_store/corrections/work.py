@@ -57,7 +57,7 @@ from tallymark_store.engine.store import Store
 from tallymark_store.fold.billing.correction_steps import Ints, Step, packed
 from tallymark_store.fold.billing.corrections import Correction, merged, without
 from tallymark_store.fold.rules import V11_LATE_AMENDMENTS, V12_PLANS_AND_BILLS, V13_TERMS
-from tallymark_store.partition.named_records import named
+from tallymark_store.partition.named_records import records_with_names
 from tallymark_store.queries.raw_reads import Window
 from tallymark_store.queries.scan.erased_events import check_not_erased
 from tallymark_store.queries.stepped_reads import SteppedRead
@@ -284,7 +284,7 @@ class CorrectionRun:
         shown = [self._sealed_if_closed(change) for _, change in changes[:_CHANGES_SHOWN]]
         return CorrectionEffect(
             events=sum(change.chosen for change in plan.changes.values()),
-            changes=named(self._partition.judged.names, shown),
+            changes=records_with_names(self._partition.judged.names, shown),
             change_count=len(changes),
         )
 
@@ -356,7 +356,7 @@ class CorrectionRun:
             msgspec.structs.replace(event, metric_code=self._codes[0], load=metrics.load_name(slot))
             for slot, event in events
         ]
-        return named(self._partition.judged.names, listed)
+        return records_with_names(self._partition.judged.names, listed)
 
     # ------------------------------------------------------------ recounting and writing
 

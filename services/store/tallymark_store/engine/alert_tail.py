@@ -28,7 +28,7 @@ from tallymark_protocol.errors import (
 )
 from tallymark_protocol.messages import StoreTail, TailPart, TailResult
 from tallymark_store.engine.ports import Offload
-from tallymark_store.partition.named_records import named_alerts
+from tallymark_store.partition.named_records import alerts_with_names
 from tallymark_store.partition.partition import Partition
 
 WAITING_MAX: Final = 64  # the most waiting calls: one per instance of the alerts role, plus abandoned calls
@@ -86,7 +86,7 @@ class AlertTail:
 
     # ------------------------------------------------------------ waking calls
 
-    def folded(self, partition: Partition) -> None:
+    def wake_after_fold(self, partition: Partition) -> None:
         """Wake the calls for which a partition has new alert records. Call it after each fold."""
         watching = self.watching.get(partition.partition)
         if watching:
@@ -95,7 +95,7 @@ class AlertTail:
                 if end > waiting.positions[partition.partition]:
                     waiting.wake()
 
-    def changed(self, number: int) -> None:
+    def wake_partition_calls(self, number: int) -> None:
         """Wake all calls that wait for a partition, because its leadership or its replica has changed."""
         for waiting in self.watching.get(number, ()):
             waiting.wake()
@@ -104,7 +104,7 @@ class AlertTail:
         """Fail the waiting calls, and all later calls."""
         self._is_closed = True
         for number in self.watching:
-            self.changed(number)
+            self.wake_partition_calls(number)
 
     # ------------------------------------------------------------ calls
 
@@ -224,7 +224,7 @@ class _NewAlerts(NamedTuple):
     def part(self, count: int) -> TailPart:
         """Return this partition's part of a response, with the first `count` records."""
         alerts = self.partition.fold.alerts.at(range(self.number, self.number + count))
-        alerts = named_alerts(self.partition.judged, alerts)
+        alerts = alerts_with_names(self.partition.judged, alerts)
         start = self.start if self.start > self.asked else -1
         return TailPart(self.partition.partition, alerts, self.start + self.length, start)
 

@@ -65,8 +65,8 @@ class OwnAppend:
     """An append of a payload that the leader itself has built.
 
     Attributes:
-        is_restricted: whether its events are rejected while the store's memory is nearly full. The events of a
-            correction never are, because the correction could not finish.
+        is_restricted: whether its events are rejected while the store's memory is nearly full. The events of
+            a correction never are, because the correction could not finish.
     """
 
     is_restricted = False
@@ -95,7 +95,7 @@ class CheckedPayload(NamedTuple):
     data: Bytes
     columns: Ints
     metrics: PayloadMetrics
-    derived: list[tuple[int, str]]  # the result of `DerivedMetrics.of` for this payload
+    derived: list[tuple[int, str]]  # the result of `DerivedMetrics.find_in_payload` for this payload
 
 
 def may_be_fresh(request: AppendRequest, checked: CheckedPayload) -> bool:
@@ -103,7 +103,7 @@ def may_be_fresh(request: AppendRequest, checked: CheckedPayload) -> bool:
     return request.kind == _EVENTS and not checked.derived and len(request.payload) <= limits.FRESH_BYTES_MAX
 
 
-def refused_for_memory(
+def memory_full_mask(
     request: AppendRequest, partition: Partition, checked: CheckedPayload, now_ns: int
 ) -> Mask | None:
     """Return a mask of the events to reject because memory is nearly full; None if there are none."""
@@ -132,7 +132,7 @@ def producers_of(request: AppendRequest) -> frozenset[int]:
     return frozenset(chunk_words(data, columns)[:, PRODUCER_WORD].tolist())
 
 
-def count_judged(counters: StoreCounters, prepared: Prepared, events: int) -> None:
+def count_judged_payload(counters: StoreCounters, prepared: Prepared, events: int) -> None:
     """Count a judged payload, which has `events` events, in the store's counters by verdict."""
     counters.appends += 1
     counters.stored += prepared.stored

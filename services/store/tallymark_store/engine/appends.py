@@ -2,9 +2,9 @@
 
 The methods of `Appends` run in this order:
 
-    on_append  verifies the checksum of a gateway's frame; a gateway in the same process calls `append`
-    _append    checks that this store leads the partition and knows all metrics
-    _judge     judges each event (`partition.judge`), and writes the record to the log's buffer (`wal.writer`)
+    on_append          verifies a frame's checksum; a gateway in the same process calls `append` instead
+    _check_and_append  checks that this store leads the partition and knows all metrics
+    _judge_and_log     judges each event (`partition.judge`), and writes the record to the log's buffer
 
 `committer` then syncs and replicates the record, and sends the response.
 
@@ -41,10 +41,10 @@ from tallymark_store.engine.append_requests import (
     CheckedPayload,
     FramedAppend,
     OwnAppend,
-    count_judged,
+    count_judged_payload,
     may_be_fresh,
+    memory_full_mask,
     producers_of,
-    refused_for_memory,
 )
 from tallymark_store.engine.committer import Committer, PendingResponse
 from tallymark_store.engine.control_records import ControlRecords
@@ -63,7 +63,7 @@ from tallymark_store.partition.dedup import IdFileError
 from tallymark_store.partition.derived_events import add_derived_events
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, LoggedVerdicts, Prepared, as_array, as_columns
-from tallymark_store.partition.reused_ids import NewUsage, merged, new_usage
+from tallymark_store.partition.reused_ids import NewUsage, find_new_usage, merge_verdicts
 from tallymark_store.partition.takes import chains_of, stale_chains
 from tallymark_store.wal import DamagedError, PartitionIndex, RecordKind, RecordMeta, Wal
 from tallymark_store.wal.errors import WouldWaitError
@@ -165,8 +165,10 @@ class Appends:
         response.
         """
         partition, payload = self._led.leading(request.header.partition), request.payload
-        if len(payload) > limits.FRESH_BYTES_MAX or not self._judge_and_write(request, partition, None, now_ns):
-            self._judge_and_write(request, partition, self._validate_payload(partition, as_array(payload)), now_ns)
+        if len(payload) > limits.FRESH_BYTES_MAX or not self._judge_and_log(request, partition, None, now_ns):
+            self._judge_and_log(
+                request, partition, self._validate_payload(partition, as_array(payload)), now_ns
+            )
 
     def _check_and_append(
         self, request: AppendRequest, check: PageCheck | None = None, *, is_resolved: bool = False
@@ -180,9 +182,9 @@ class Appends:
             request.kind == _EVENTS
             and isinstance(payload, bytes)
             and is_current
-            and not self._derived_metrics.are_possible
+            and not self._derived_metrics.any_exist
             and PAYLOAD_HEADER_BYTES <= len(payload) <= limits.FRESH_BYTES_MAX
-            and self._judge_and_write(request, partition, None, 0, check)
+            and self._judge_and_log(request, partition, None, 0, check)
         ):
             return
         checked = self._validate_payload(partition, as_array(payload))
@@ -201,19 +203,21 @@ class Appends:
         ):
             self.run(self._append_after_recounts(request, partition, checked))
         else:
-            self._judge_and_write(request, partition, checked._replace(derived=known), check=check)
+            self._judge_and_log(request, partition, checked._replace(derived=known), check=check)
 
     def _validate_payload(self, partition: Partition, data: Bytes) -> CheckedPayload:
         columns = np.zeros(COLUMNS, dtype=np.int64)
         status = core.validate_payload(data, len(data), 0, len(data), columns)
         if status != OK:
             raise explain(status, "payload")
-        derived = self._derived_metrics.of(data, columns) if self._derived_metrics.are_possible else []
+        derived = (
+            self._derived_metrics.find_in_payload(data, columns) if self._derived_metrics.any_exist else []
+        )
         return CheckedPayload(data, columns, partition.judged.schemas.metrics_of(data, columns), derived)
 
     # ------------------------------------------------------------ judging and writing
 
-    def _judge_and_write(
+    def _judge_and_log(
         self,
         request: AppendRequest,
         partition: Partition,
@@ -278,7 +282,7 @@ class Appends:
         if item is not None:
             judge.remember(partition, prepared)
             self._folding.add(partition, item, may_alert=prepared.may_alert, min_time_ns=prepared.min_time_ns)
-            committer = self._committer  # `Committer.written`, inlined to save a call per append
+            committer = self._committer  # `Committer.on_written`, inlined to save a call per append
             committer.replicating.grown[number] = None
             if not committer.flush_due:
                 committer.sync_soon()
@@ -287,11 +291,11 @@ class Appends:
                 # at once.
                 self._ledger_keeper.write_pending(partition, base)
                 prepared = msgspec.structs.replace(prepared, commit_offset=index.log_end)
-        count_judged(self._counters, prepared, n)
+        count_judged_payload(self._counters, prepared, n)
         outcomes = prepared.answer.chunks
         if checked is not None and outcomes is not None:
             slots = checked.metrics.slots
-            usage = new_usage(partition, index, checked.data, checked.columns, slots, outcomes)
+            usage = find_new_usage(partition, index, checked.data, checked.columns, slots, outcomes)
             if usage:
                 self.run(self._store_reused_id_events(request, partition, prepared, usage))
                 return True
@@ -315,7 +319,7 @@ class Appends:
         now_ns: int,
         check: PageCheck | None,
     ) -> Prepared:
-        payload, without_memory = request.payload, refused_for_memory(request, partition, checked, now_ns)
+        payload, without_memory = request.payload, memory_full_mask(request, partition, checked, now_ns)
         if partition.restrictions is not None and without_memory is None and may_be_fresh(request, checked):
             fresh = judge.prepare_fresh(partition, index, bytes(payload), request.header.checksum, now_ns)
             if fresh is not None:
@@ -351,7 +355,7 @@ class Appends:
             number, answer = partition.partition, prepared.answer
             generation = self._progress.generation(number)
             for one in usage:
-                answer = merged(answer, one, await self.append_own(number, one.payload, request.kind))
+                answer = merge_verdicts(answer, one, await self.append_own(number, one.payload, request.kind))
             await self._committer.wait_committed(partition, prepared.commit_offset, generation)
             request.appended(answer)
         except Exception as error:
@@ -393,9 +397,11 @@ class Appends:
         ).answer
         if answer.chunks is None:
             return answer
-        for usage in new_usage(partition, index, data, columns, metrics.slots, answer.chunks):
-            answer = merged(
-                answer, usage, self._dry_run_response(partition, self._validate_payload(partition, usage.payload), 0)
+        for usage in find_new_usage(partition, index, data, columns, metrics.slots, answer.chunks):
+            answer = merge_verdicts(
+                answer,
+                usage,
+                self._dry_run_response(partition, self._validate_payload(partition, usage.payload), 0),
             )
         return answer
 
@@ -415,7 +421,9 @@ class Appends:
 
     def _has_parked_producer(self, request: AppendRequest) -> bool:
         number = request.header.partition
-        return number in self._parked.by_partition and self._parked.has_any(number, producers_of(request))
+        return number in self._parked.by_partition and self._parked.has_producer(
+            number, producers_of(request)
+        )
 
     def _park_append(self, request: AppendRequest, wait: Callable[[], None] | None) -> None:
         def resume(has_waited: bool) -> None:
@@ -456,7 +464,7 @@ class Appends:
                 self._records.refresh_schemas(self._led.leading(partition.partition))
             codes = [
                 *metric_codes(checked.data, checked.columns),
-                *(c for _, c in self._derived_metrics.of(checked.data, checked.columns)),
+                *(c for _, c in self._derived_metrics.find_in_payload(checked.data, checked.columns)),
             ]
             if request.kind == _TAKES or any(kind_of(code) is MetricKind.GRANTS for code in codes):
                 await self._write_missing_features(partition.partition)
@@ -479,12 +487,12 @@ class Appends:
         """Recount the stale chains on which a payload's takes draw, then judge the takes.
 
         The gateway's other requests queue behind this payload, so the append fails rather than wait for a
-        chain's cooldown (`LedgerKeeper.wait_exact`).
+        chain's cooldown (`LedgerKeeper.wait_recounted`).
         """
         try:
             ledger, schemas = partition.judged.ledger, partition.judged.schemas
             chains = chains_of(ledger, schemas, *checked[:2], checked.metrics.slots)
-            await self._ledger_keeper.wait_exact(partition, chains, waits_for_cooldown=False)
+            await self._ledger_keeper.wait_recounted(partition, chains, waits_for_cooldown=False)
             self._check_and_append(request, is_resolved=True)
         except Exception as error:
             self._respond_with_error(request, error)

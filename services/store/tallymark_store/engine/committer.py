@@ -2,7 +2,7 @@
 
 The methods of `Committer` run in this order:
 
-    written         a record is in the log's buffer
+    on_written      a record is in the log's buffer
     _flush          at the end of the event loop iteration, sends the new records to the followers
                     (`replication.driver`), and wakes a thread that syncs the log (`wal.threads`)
     _report_synced  tells the replicas that the records are on this store's disk
@@ -89,11 +89,11 @@ class Committer:
         self._synced_s = 0.0  # the time of the last sync, on the event loop's clock
         self._is_started = False
         self._halted = False
-        self.threads = make_threads(wal, on_synced=self._on_synced_in_thread, on_failed=self._on_failed_in_thread)
+        self.threads = make_threads(wal, on_synced=self._on_thread_synced, on_failed=self._on_thread_failed)
 
     # ------------------------------------------------------------ replicating and syncing
 
-    def written(self, number: int) -> None:
+    def on_written(self, number: int) -> None:
         """Replicate and sync a leader's new records of a partition, at the end of this loop iteration."""
         self.replicating.grown[number] = None
         if not self.flush_due:
@@ -119,14 +119,14 @@ class Committer:
             with self._turn:
                 self._report_synced()
 
-    def _on_synced_in_thread(self, group: Group) -> None:
+    def _on_thread_synced(self, group: Group) -> None:
         self._synced.append(group)
         # One callback reports every group that is synced by the time the callback runs.
         if not self._report_due:
             self._report_due = True
             self._loop.call_soon_threadsafe(self._report_synced)
 
-    def _on_failed_in_thread(self, error: BaseException) -> None:
+    def _on_thread_failed(self, error: BaseException) -> None:
         self._loop.call_soon_threadsafe(self._on_failed, error)
 
     def _report_synced(self) -> None:
@@ -178,7 +178,7 @@ class Committer:
         if self._progress.waiters:
             self._progress.notify()
 
-    def deposed(self, number: int) -> None:
+    def fail_uncommitted(self, number: int) -> None:
         """Fail the uncommitted appends to a partition that this store no longer leads."""
         for response in self.pending.pop(number, ()):
             response.request.refused(_DEPOSED_ERROR)

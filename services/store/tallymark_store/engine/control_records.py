@@ -47,7 +47,7 @@ from tallymark_store.wal import RecordKind, RecordMeta, Wal
 
 _log = logging.getLogger(__name__)
 
-# These records get an append time after that of all earlier events; see `JudgedState.later_stamp`.
+# These records get an append time after that of all earlier events; see `JudgedState.strictly_later_stamp`.
 _STAMPED_LATER = frozenset({RecordKind.FEATURE, RecordKind.RULES})
 _NO_EVENTS: Bytes = np.zeros(0, dtype=np.uint8)
 _NO_COLUMNS: Ints = np.zeros(0, dtype=np.int64)
@@ -96,14 +96,14 @@ class ControlRecords:
     ) -> None:
         """Append a control record to the log, and apply its `change` to the judge's state."""
         number, offset = partition.partition, partition.log_end
-        stamp = partition.judged.later_stamp if kind in _STAMPED_LATER else partition.judged.stamp
+        stamp = partition.judged.strictly_later_stamp if kind in _STAMPED_LATER else partition.judged.stamp
         append_ns = stamp(at_ns or self._clock.wall_ns(number))
         meta = RecordMeta(number, kind, epoch, offset, 1, append_ns, append_ns, append_ns)
         self._wal.append(meta, [payload])
         item = FoldItem(offset + 1, offset, append_ns, _NO_EVENTS, _NO_COLUMNS, None, change)
         partition.judged.apply_control(item)
         self._folding.add(partition, item, may_alert=kind is RecordKind.THRESHOLDS)
-        self._committer.written(number)
+        self._committer.on_written(number)
 
     def append_pending_events(self, partition: Partition, prepared: Prepared) -> None:
         """Append a record of the ledger's pending events (`partition.pending_event_records`)."""
@@ -114,7 +114,7 @@ class ControlRecords:
         self._wal.append(meta, prepared.record)
         judge.remember(partition, prepared)
         self._folding.add(partition, item, may_alert=prepared.may_alert)
-        self._committer.written(number)
+        self._committer.on_written(number)
 
     def append_schema(self, partition: Partition, record: MetricRecord) -> None:
         """Write a metric's schema to a partition's log. Later events are judged and folded by that schema."""

@@ -16,23 +16,23 @@ class DerivedMetrics:
     """Determines which entries of a payload's metric table also count for a derived metric."""
 
     def __init__(self) -> None:
-        self.are_possible = False  # whether any derived metric exists
+        self.any_exist = False  # whether any derived metric exists
         self._derived_codes: dict[str, list[str]] = {}  # by metric code: the codes of its derived metrics
-        self._cache: dict[bytes, list[tuple[int, str]]] = {}  # the cached results of `of`, by metric table
+        self._cache: dict[bytes, list[tuple[int, str]]] = {}  # the results, by metric table
 
-    def use(self, sources: Iterable[tuple[str, EventSource]]) -> None:
+    def set_sources(self, sources: Iterable[tuple[str, EventSource]]) -> None:
         """Replace all sources, given as pairs of a derived metric's code and that metric's source."""
         self._derived_codes = {}
         self._cache = {}
         for code, source in sources:
             self._derived_codes.setdefault(source.metric, []).append(code)
-        self.are_possible = bool(self._derived_codes)
+        self.any_exist = bool(self._derived_codes)
 
-    def counting(self, code: str) -> list[str]:
+    def derived_codes_of(self, code: str) -> list[str]:
         """Return the codes of the metrics that are derived from a metric."""
         return self._derived_codes.get(code, [])
 
-    def of(self, payload: Bytes, columns: Ints) -> list[tuple[int, str]]:
+    def find_in_payload(self, payload: Bytes, columns: Ints) -> list[tuple[int, str]]:
         """Return a pair (index in the payload's metric table, derived metric's code) per derived metric."""
         key = payload[columns[C_METRIC_ENDS] : columns[C_PROPERTY_ENDS]].tobytes()
         found = self._cache.get(key)

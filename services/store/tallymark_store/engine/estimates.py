@@ -31,7 +31,7 @@ class Estimates:
         self._offload = offload
         self._known: dict[tuple[int, int], Estimator] = {}  # by partition and feature index
 
-    def of(self, partition: Partition, feature_index: int) -> Estimator:
+    def estimator_of(self, partition: Partition, feature_index: int) -> Estimator:
         """Return the estimator of a feature. It is valid until the caller's next `await`."""
         found = self._known.get((partition.partition, feature_index))
         if found is None or not found.is_current(partition):
@@ -52,14 +52,14 @@ class Estimates:
         Raises:
             DamagedError, UnavailableError: as `Folding.wait_applied`.
         """
-        if self._folding.lacks_late_records(partition):
+        if self._folding.has_unfolded_late_records(partition):
             is_brief = partition.high_watermark - partition.applied <= _UNFOLDED_MAX
             if is_brief and not partition.fold.state.held and not partition.is_loading:
                 await self._folding.wait_applied(partition)
         if partition.fold.state.spilled.files:
             try:
                 self._check_pages(
-                    self.of(partition, feature_index).wanted_groups(accounts, self._clock.now_ns())
+                    self.estimator_of(partition, feature_index).wanted_groups(accounts, self._clock.now_ns())
                 )
             except WouldWaitError as error:
                 await self._offload(error.wait)

@@ -36,7 +36,7 @@ from tallymark_store.engine.backlog import Backlog
 from tallymark_store.engine.logged_runs import read_run
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.erased_values import WouldScanError
-from tallymark_store.partition.partition import Partition, joined_digest
+from tallymark_store.partition.partition import Partition, combine_digests
 from tallymark_store.partition.prepared import FoldItem, Ints
 from tallymark_store.partition.totals_lock import LOCKED_PARTITIONS_MAX
 from tallymark_store.wal import DamagedError, Wal
@@ -51,9 +51,9 @@ _LATE_NS = 60 * SECOND_NS  # an event this much older than its append time may b
 FOLD_DELAY_S = 0.1  # the delay from a commit to its fold, so that several records are folded together
 FOLD_EVENTS = 65_536  # this many newly committed events, in all partitions together, end that delay early
 BEHIND_EVENTS = 16_384  # so do this many in one partition, so that a read can catch up quickly
-OWED_EVENTS_MIN = 65_536  # if the fold lags the appends by more events, a time slice ignores its deadline
-OWED_EVENTS_MAX = 524_288  # the most lag that a time slice catches up on past its deadline
-FOLLOWED_COMMITS = 8  # after a read had to fold, this many commits are folded without the delay
+LAG_EVENTS_MIN = 65_536  # if the fold lags the appends by more events, a time slice ignores its deadline
+LAG_EVENTS_MAX = 524_288  # the most lag that a time slice catches up on past its deadline
+EAGER_COMMITS = 8  # after a read had to fold, this many commits are folded without the delay
 # Above the high limit the store stops reading from gateways, until the backlog is below the low limit. Both
 # limits include the ledger's undo log.
 BACKLOG_HIGH_BYTES = 192 * 1024 * 1024
@@ -128,7 +128,7 @@ class Folding:
         # folded without the delay.
         self._eager_commits: dict[int, int] = {}
         self._unfolded = 0  # events that were committed since the last time slice, and wait for the delay
-        self._lag_events = 0  # appended events minus folded events, from 0 to OWED_EVENTS_MAX
+        self._lag_events = 0  # appended events minus folded events, from 0 to LAG_EVENTS_MAX
         self._catch_up_until_ns = 0  # the deadline of `catch_up` in this loop iteration; 0: none yet
         self._closed = False
         self._paused = False
@@ -152,13 +152,13 @@ class Folding:
             backlog.late_end = item.end_offset
         self.backlog_bytes += len(item.data)
         if len(item.data):  # a control record has an offset, but no events
-            self._lag_events = min(self._lag_events + item.end_offset - item.base_offset, OWED_EVENTS_MAX)
+            self._lag_events = min(self._lag_events + item.end_offset - item.base_offset, LAG_EVENTS_MAX)
 
-    def lacks_late_records(self, partition: Partition) -> bool:
+    def has_unfolded_late_records(self, partition: Partition) -> bool:
         """Return whether a record that waits to be folded may change the cells of earlier days."""
         return partition.applied < self._backlogs[partition.partition].late_end
 
-    def drop(self, number: int) -> None:
+    def drop_backlog(self, number: int) -> None:
         """Drop a partition's backlog when its leadership ends. Committed records are read from the log."""
         self.backlog_bytes -= self._backlogs.pop(number, Backlog()).bytes
 
@@ -173,15 +173,15 @@ class Folding:
         if self._closed:
             return
         if self._has_awaited_alerts(partition):
-            self.awaited_soon()
+            self.schedule_urgent_fold()
         elif self._eager_commits and self._use_eager_commit(partition.partition):
             self._requested.add(partition.partition)
-            self.awaited_soon()
+            self.schedule_urgent_fold()
         else:
             self._unfolded += events
             behind = partition.high_watermark - partition.fold.applied
             if self._unfolded >= FOLD_EVENTS or behind >= BEHIND_EVENTS:
-                self.soon()
+                self.schedule_fold()
         if self._timer is None and not self._due:
             self._timer = self._loop.call_later(FOLD_DELAY_S, self._run_time_slice)
 
@@ -203,19 +203,19 @@ class Folding:
 
     # ------------------------------------------------------------ slices
 
-    def soon(self) -> None:
+    def schedule_fold(self) -> None:
         """Schedule a time slice that folds all partitions, in the next loop iteration."""
         if not self._due and not self._closed:
             self._due = True
             self._loop.call_soon(self._run_time_slice)
 
-    def alerts_soon(self, partition: Partition) -> None:
+    def fold_soon_if_may_alert(self, partition: Partition) -> None:
         """Fold a partition in the next loop iteration, if a committed record may raise an alert."""
         if self._may_alert(partition):
             self._requested.add(partition.partition)
-            self.awaited_soon()
+            self.schedule_urgent_fold()
 
-    def awaited_soon(self) -> None:
+    def schedule_urgent_fold(self) -> None:
         """Schedule a time slice for the next loop iteration that folds only the urgent partitions."""
         if not self._urgent_due and not self._closed:
             self._urgent_due = True
@@ -242,7 +242,7 @@ class Folding:
         for partition in waiting:
             behind = self._fold_until(partition, deadline) or behind
         if behind:
-            self.soon()
+            self.schedule_fold()
         self._apply_backpressure()
 
     def _run_urgent_time_slice(self) -> None:
@@ -257,7 +257,7 @@ class Folding:
                 behind = True
                 self._requested.add(partition.partition)
         if behind:
-            self.awaited_soon()
+            self.schedule_urgent_fold()
         self._apply_backpressure()
 
     def _urgent_partitions(self, partitions: list[Partition]) -> list[Partition]:
@@ -271,9 +271,9 @@ class Folding:
     def _fold_until(self, partition: Partition, deadline: int) -> bool:
         """Fold committed records until the deadline. Return whether the deadline interrupted the fold."""
         while partition.fold_behind:
-            if self._clock.monotonic_ns() >= deadline and self._lag_events <= OWED_EVENTS_MIN:
+            if self._clock.monotonic_ns() >= deadline and self._lag_events <= LAG_EVENTS_MIN:
                 return True
-            if not self.fold_some(partition):
+            if not self.fold_next_run(partition):
                 return False
         return False
 
@@ -294,7 +294,7 @@ class Folding:
             self._paused = False
             self._pause_reading(False)
 
-    def fold_some(self, partition: Partition) -> bool:
+    def fold_next_run(self, partition: Partition) -> bool:
         """Fold the next committed record or run of records, or start loading the cells that they need.
 
         Returns False if a record or a file is damaged.
@@ -339,7 +339,7 @@ class Folding:
     def _on_cells_loaded(self, partition: Partition, _: asyncio.Task[None]) -> None:
         partition.is_loading = False
         self._loads.pop(partition)[1].set()
-        self.soon()
+        self.schedule_fold()
 
     def catch_up(self, partition: Partition) -> bool:
         """Fold up to the high watermark for a read, within CATCH_UP_NS. Return whether the fold got there.
@@ -349,20 +349,20 @@ class Folding:
         number = partition.partition
         if partition.fold.applied >= partition.high_watermark:
             if number in self._eager_commits:
-                self._eager_commits[number] = FOLLOWED_COMMITS
+                self._eager_commits[number] = EAGER_COMMITS
             return True
-        self._eager_commits[number] = FOLLOWED_COMMITS
+        self._eager_commits[number] = EAGER_COMMITS
         if not self._catch_up_until_ns:
             self._catch_up_until_ns = self._clock.monotonic_ns() + CATCH_UP_NS
             self._loop.call_soon(self._end_catch_up)
         while partition.applied < partition.high_watermark:
             if self._clock.monotonic_ns() > self._catch_up_until_ns or partition.fold.state.held:
                 return False
-            if partition.is_loading or not self.fold_some(partition):
+            if partition.is_loading or not self.fold_next_run(partition):
                 return False
         return True
 
-    def can_skip(self, partition: Partition, account: int) -> bool:
+    def can_read_while_paused(self, partition: Partition, account: int) -> bool:
         """Return whether a read may ignore the paused fold: no committed record changes the account."""
         is_paused = partition.fold.state.held or partition.is_loading
         return is_paused and not self._backlogs[partition.partition].may_change(partition, account)
@@ -381,14 +381,14 @@ class Folding:
         while partition.applied < target:
             if partition.fold.state.held or partition.is_loading:
                 await (self._loads[partition][1] if partition.is_loading else partition.totals_lock).wait()
-                self.check_kept(partition)
+                self.check_not_discarded(partition)
                 # Continue at once with a new deadline, before another thread can lock the totals.
                 deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
                 continue
-            if not self.fold_some(partition):
+            if not self.fold_next_run(partition):
                 error = partition.error
                 if error is None:  # the damaged replica has been discarded
-                    self.check_kept(partition)
+                    self.check_not_discarded(partition)
                     raise DamagedError(
                         f"partition {partition.partition} can't be folded from offset {partition.applied} on",
                         partition=partition.partition,
@@ -399,11 +399,11 @@ class Folding:
                 raise DamagedError(error.message, partition=partition.partition)
             if self._clock.monotonic_ns() > deadline:
                 await asyncio.sleep(0)
-                self.check_kept(partition)
+                self.check_not_discarded(partition)
                 deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
 
     @contextlib.asynccontextmanager
-    async def held(
+    async def lock_totals(
         self, partition: Partition, *, fold_s: float | None = 0.0
     ) -> AsyncIterator[Callable[[Callable[[], T]], Awaitable[T]]]:
         """Lock a partition's totals, and yield `run`: it calls a function in a thread while the fold pauses.
@@ -425,7 +425,7 @@ class Folding:
             await self._fold_for_at_most(partition, fold_s)
             async with self._free_threads:
                 await self._fold_for_at_most(partition, fold_s)
-                self.check_kept(partition)
+                self.check_not_discarded(partition)
                 yield partial(self._run_with_fold_paused, partition)
 
     async def _fold_for_at_most(self, partition: Partition, seconds: float | None) -> None:
@@ -439,8 +439,8 @@ class Folding:
         try:
             found: T = await partition.totals_lock.run(self._totals_offload(function))
         finally:
-            self.soon()
-        self.check_kept(partition)
+            self.schedule_fold()
+        self.check_not_discarded(partition)
         return found
 
     async def digest(self, partition: Partition) -> tuple[str, int]:
@@ -450,13 +450,13 @@ class Folding:
             DamagedError: a committed record, or a file of totals, can't be read.
             UnavailableError: the replica was discarded meanwhile.
         """
-        async with self.held(partition, fold_s=None) as run:
+        async with self.lock_totals(partition, fold_s=None) as run:
             while partition.applied < partition.high_watermark:
                 await self.wait_applied(partition)
             applied, judge = partition.applied, partition.judged.digests(partition.fold, partition.index)
-            return joined_digest(await run(partial(digest_of, partition.fold)), judge), applied
+            return combine_digests(await run(partial(digest_of, partition.fold)), judge), applied
 
-    def check_kept(self, partition: Partition) -> None:
+    def check_not_discarded(self, partition: Partition) -> None:
         """Raise UnavailableError if this replica of a partition was discarded or removed.
 
         Call it after an `await`: the partition's log may belong to a new replica by then.
@@ -468,7 +468,7 @@ class Folding:
 
     # ------------------------------------------------------------ promotion
 
-    def promote(self, partition: Partition, then: Callable[[], None]) -> None:
+    def catch_up_judge(self, partition: Partition, then: Callable[[], None]) -> None:
         """Apply the rest of the log to the judge's state, in slices, and then call `then`.
 
         Nothing may be appended to the partition until then.
@@ -476,10 +476,10 @@ class Folding:
         self._catching_up_judges[partition.partition] = then
         if not self._advance_judges(self._clock.monotonic_ns() + FOLD_SLICE_NS):
             return
-        self.soon()
+        self.schedule_fold()
 
-    def stop_promoting(self, number: int) -> None:
-        """Cancel `promote`: the leadership has ended before its first record."""
+    def cancel_judge_catch_up(self, number: int) -> None:
+        """Cancel `catch_up_judge`: the leadership has ended before its first record."""
         self._catching_up_judges.pop(number, None)
 
     def _advance_judges(self, deadline: int) -> bool:
@@ -522,10 +522,10 @@ class Folding:
             self._timer.cancel()
             self._timer = None
 
-    def finish(self, partitions: Iterable[Partition]) -> None:
+    def fold_remaining(self, partitions: Iterable[Partition]) -> None:
         """Fold all remaining committed records, at shutdown."""
         self._check_pages = None
         for partition in partitions:
             partition.is_loading = False
-            while partition.error is None and partition.fold_behind and self.fold_some(partition):
+            while partition.error is None and partition.fold_behind and self.fold_next_run(partition):
                 pass

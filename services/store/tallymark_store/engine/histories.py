@@ -48,12 +48,12 @@ class Restored(msgspec.Struct, frozen=True, omit_defaults=True):
     ends: dict[int, int] = {}  # by partition: the append time of the restored log's last record
 
 
-def new_name(rng: random.Random) -> int:
+def new_history_name(rng: random.Random) -> int:
     """Return a random name for a history. It is never 0."""
     return rng.getrandbits(63) | 1
 
 
-def write(disk: Disk, restored: Restored) -> None:
+def write_restored_file(disk: Disk, restored: Restored) -> None:
     """Write RESTORED atomically and durably. Raises DiskError."""
     temporary = NAME + ".new"
     with contextlib.closing(disk.create(temporary)) as file:
@@ -62,7 +62,7 @@ def write(disk: Disk, restored: Restored) -> None:
     disk.sync_dir()
 
 
-def read(disk: Disk) -> Restored | None:
+def read_restored_file(disk: Disk) -> Restored | None:
     """Read RESTORED. Return None if there is no such file.
 
     Raises:
@@ -109,21 +109,21 @@ class Histories:
         self._rng = rng
         self._is_host = is_host
         self._had_records = frozenset(number for number, index in logs.items() if index.log_end > 0)
-        found = read(disk)
+        found = read_restored_file(disk)
         self._restored = found or Restored()
         self._name = self._restored.history  # the name for new histories; 0: not chosen yet
         self.waiting = set(self._restored.ends)
         if found is not None and not found.history:
-            self.note_restored(range(partition_count))
+            self.record_restore(range(partition_count))
 
-    def note_restored(self, numbers: Iterable[int]) -> None:
+    def record_restore(self, numbers: Iterable[int]) -> None:
         """Record in RESTORED that these partitions' logs are from an earlier state. Raises DiskError."""
         ends = dict(self._restored.ends)
         for number in numbers:
             index = self._logs.get(number)
             ends.setdefault(number, 0 if index is None else index.last_append_ns())
-        restored = Restored(self._restored.history or new_name(self._rng), ends)
-        write(self._disk, restored)
+        restored = Restored(self._restored.history or new_history_name(self._rng), ends)
+        write_restored_file(self._disk, restored)
         self._restored, self._name = restored, restored.history
         self.waiting = set(ends)
 
@@ -141,7 +141,7 @@ class Histories:
                 return None  # an earlier leadership has already written the record
         elif not known.history_epoch < epoch_base <= partition.epoch:
             return None
-        self._name = self._name or new_name(self._rng)
+        self._name = self._name or new_history_name(self._rng)
         return BeginHistory(self._name, partition.judged.stamp(now_ns), partition.epoch, restored_ns)
 
     async def remove_file_when_committed(

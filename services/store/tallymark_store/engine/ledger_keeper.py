@@ -5,7 +5,7 @@ They directly follow the record that causes them, so both are synced together.
 
 A chain is one account's grants and usage of one feature. A late event can make a chain stale, and a stale
 chain needs a recount. A few short recounts are written at once, a take or a read waits for the recounts that
-it needs (`wait_exact`), and `corrections.ledger_recounts` does the others in the background.
+it needs (`wait_recounted`), and `corrections.ledger_recounts` does the others in the background.
 
 A timer writes whatever had to wait for disk space, for a metric or for a new leader, and whatever becomes due
 with time alone. The timer runs only while this store leads a partition that tracks a feature's usage.
@@ -50,17 +50,17 @@ POLL_S: Final = 1.0  # the interval of the timer
 _BUSY_POLL_S: Final = 0.02  # the shorter interval after a poll that has written an alert check
 _PENDING_EVENTS_MAX: Final = 16_384  # the most pending events in one record
 RECOUNT_INTERVAL_S: Final = 1.0  # the least time between two recounts of a chain for late events
-_EARLY_MAX: Final = 50  # the most early recounts (see `_choose_early_recounts`) in RECOUNT_INTERVAL_S
+_EARLY_MAX: Final = 50  # the most early recounts (see `_early_recounts`) in RECOUNT_INTERVAL_S
 _EARLY_WORK: Final = 2_000  # the most `Replay.work` of these early recounts, in all partitions together
 _URGENT_MAX: Final = 200  # the most `Ledger.urgent_recounts` that are written directly after one record
 _URGENT_WORK: Final = 3_000  # the most `Replay.work` of these urgent recounts: about a tenth of a second
 _BRIEF_WORK: Final = 300  # the `Replay.work` that a take or a read may do without yielding the event loop
-# The limit of `Replay.work` for each attempt of `wait_exact`. It rises, because more late events may arrive
-# whenever the caller yields the event loop.
+# The limit of `Replay.work` for each attempt of `wait_recounted`. It rises, because more late events may
+# arrive whenever the caller yields the event loop.
 _ATTEMPT_WORKS: Final = tuple(_BRIEF_WORK * factor for factor in (1, 2, 4, 16, 64, 256))
 _COOLDOWN_FACTOR: Final = 4  # a chain's cooldown lasts this many times as long as its recount took
 _COOLDOWN_S_MAX: Final = 2.0
-_COOLDOWN_MESSAGE: Final = "late events keep an account with a long history waiting for its recount: try again"
+_COOLDOWN_TEXT: Final = "late events keep an account with a long history waiting for its recount: try again"
 _RETRY_MS: Final = 1  # short, as the clients' backoff already separates this account's takes from others
 
 Chain = tuple[int, int]  # an account, and the index of a feature
@@ -96,8 +96,8 @@ class LedgerKeeper:
         leader_clock: LeaderClock,
     ) -> None:
         self.recounts_due = asyncio.Event()
-        self.catch_up: Callable[[Partition, Sequence[Chain]], Awaitable[None]] = self._recount_without_yielding
-        self.pace_watch = PaceWatch(self.led, self.write_alerts, estimates, clock)
+        self.catch_up: Callable[[Partition, Sequence[Chain]], Awaitable[None]] = self._recount_blocking
+        self.pace_watch = PaceWatch(self.led_partitions, self.write_alerts, estimates, clock)
         self._partitions = partitions
         self._catalog = catalog
         self._led = led
@@ -118,7 +118,7 @@ class LedgerKeeper:
 
         If that record has events, `offset` is its base offset, and a few chains that it made stale are
         recounted too. Recounts that would block the event loop for long are left to the background or to
-        `wait_exact`. Records that can't be written now are left to the timer.
+        `wait_recounted`. Records that can't be written now are left to the timer.
         """
         ledger = partition.judged.ledger
         urgent, ledger.urgent_recounts = (
@@ -126,7 +126,7 @@ class LedgerKeeper:
             {},
         )
         if offset is not None and ledger.tables.counters.item(LedgerCounters.HAS_STALE):
-            urgent += self._choose_early_recounts(partition, offset, urgent)
+            urgent += self._early_recounts(partition, offset, urgent)
         try:
             self.recount(partition, urgent, work=_URGENT_WORK)
         except TallymarkError as error:  # the log is full or has failed, or the leadership has ended
@@ -156,7 +156,7 @@ class LedgerKeeper:
         self.recount(partition, due)
         return not any(ledger.is_stale(*chain) for chain in due)
 
-    async def wait_exact(
+    async def wait_recounted(
         self, partition: Partition, chains: Sequence[Chain], *, waits_for_cooldown: bool = True
     ) -> None:
         """Wait until none of the chains is stale. That stays true until the caller's next `await`.
@@ -178,7 +178,7 @@ class LedgerKeeper:
                 ) <= 0:
                     break
                 if not waits_for_cooldown:
-                    raise BackpressureError(_COOLDOWN_MESSAGE, details={"retry_after_ms": _RETRY_MS})
+                    raise BackpressureError(_COOLDOWN_TEXT, details={"retry_after_ms": _RETRY_MS})
                 await asyncio.sleep(cooldown_s)
             long, began_s = [one for one in due if expected_work(ledger, *one) > _BRIEF_WORK], loop.time()
             await self.catch_up(partition, due)
@@ -196,11 +196,11 @@ class LedgerKeeper:
         if self._led.leading(partition.partition) is not partition:
             raise UnavailableError("the partition's replica was replaced", code=ErrorCode.NOT_LEADER)
 
-    async def _recount_without_yielding(self, partition: Partition, chains: Sequence[Chain]) -> None:
+    async def _recount_blocking(self, partition: Partition, chains: Sequence[Chain]) -> None:
         self.check_leading(partition)
         self.recount(partition, chains, loaded=chains)
 
-    def _choose_early_recounts(self, partition: Partition, offset: int, urgent: Sequence[Chain]) -> list[Chain]:
+    def _early_recounts(self, partition: Partition, offset: int, urgent: Sequence[Chain]) -> list[Chain]:
         """Choose the **early** recounts: short recounts of chains that the record at `offset` has made stale.
 
         They are written at once, at most one per chain in RECOUNT_INTERVAL_S. The `urgent` chains are
@@ -362,18 +362,18 @@ class LedgerKeeper:
 
     # ------------------------------------------------------------ the timer
 
-    def watch(self, delay_s: float = POLL_S) -> None:
+    def start_timer(self, delay_s: float = POLL_S) -> None:
         """Start the timer, if it isn't running. Call it when this store leads a partition with features."""
         if self._timer is None and not self._is_closed:
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._poll)
 
     def _poll(self) -> None:
         self._timer = None
-        if self.led():
+        if self.led_partitions():
             self.pace_watch.start_if_due()
-            self.watch(_BUSY_POLL_S if self.write_due() else POLL_S)
+            self.start_timer(_BUSY_POLL_S if self.write_all_due_records() else POLL_S)
 
-    def led(self) -> list[Partition]:
+    def led_partitions(self) -> list[Partition]:
         """Return the partitions that this store leads, and that track the monthly usage of some feature."""
         return [
             partition
@@ -383,10 +383,10 @@ class LedgerKeeper:
             and any(record.tracking_uids for record in partition.judged.ledger.features)
         ]
 
-    def write_due(self) -> bool:
+    def write_all_due_records(self) -> bool:
         """Write each partition's due records. Return True if there was an alert check: more may be due."""
         # The list keeps `any` from skipping the later partitions.
-        return any([self._write_due_records(partition) for partition in self.led()])  # noqa: C419
+        return any([self._write_due_records(partition) for partition in self.led_partitions()])  # noqa: C419
 
     def _write_due_records(self, partition: Partition) -> bool:
         """Write a partition's due alert check and pending events. Return whether there was an alert check."""

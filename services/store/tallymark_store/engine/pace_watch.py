@@ -80,7 +80,8 @@ class PaceWatch:
             try:
                 await self._raise_feature_alerts(partition, feature_index)
                 next_ns = min(
-                    next_ns, self._estimates.of(partition, feature_index).day_end(self._now_ns(partition))
+                    next_ns,
+                    self._estimates.estimator_of(partition, feature_index).day_end(self._now_ns(partition)),
                 )
             except TallymarkError as error:  # the log is full or has failed, or the leadership has ended
                 _log.info("partition %d: alerts on the pace are delayed: %s", partition.partition, error)
@@ -108,7 +109,9 @@ class PaceWatch:
                 if partition.epoch != epoch or (partition, feature_index) not in self._watched_features():
                     return
                 ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
-                rows = self._estimates.of(partition, feature_index).rows(accounts, now_ns, with_pace=True)
+                rows = self._estimates.estimator_of(partition, feature_index).rows(
+                    accounts, now_ns, with_pace=True
+                )
                 accounts, rows = accounts[len(rows) :], rows[rows[:, AccountRow.RUNS_OUT_NS] != 0]
                 numbers = (one & limits.ACCOUNT_ID_MAX for one in rows[:, AccountRow.ACCOUNT].tolist())
                 found = map(PaceAlert, numbers, *rows[:, _ALERT_FIELDS].T.tolist())

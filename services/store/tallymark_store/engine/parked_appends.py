@@ -49,7 +49,7 @@ class ParkedAppends:
         self._count = self._bytes = 0
         self._resuming = asyncio.Lock()
 
-    def has_any(self, number: int, producers: frozenset[int]) -> bool:
+    def has_producer(self, number: int, producers: frozenset[int]) -> bool:
         """Return whether an append of one of the producers is parked at a partition."""
         return any(not producers.isdisjoint(one.producers) for one in self.by_partition.get(number, ()))
 

@@ -80,7 +80,9 @@ class TotalsRebuilds:
         _log.warning("%s", message)
         # While a partition has an error, its log is not dropped and its totals are not spilled.
         partition.error = WireError(int(ErrorCode.PARTITION_UNAVAILABLE), True, message)
-        self._tasks[number] = asyncio.get_running_loop().create_task(self._rebuild_totals(partition, partition.error))
+        self._tasks[number] = asyncio.get_running_loop().create_task(
+            self._rebuild_totals(partition, partition.error)
+        )
         return True
 
     async def _rebuild_totals(self, partition: Partition, recounting_error: WireError) -> None:

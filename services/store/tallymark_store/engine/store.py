@@ -128,7 +128,7 @@ class Store:
         self._totals_threads = DedicatedThreads(LOCKED_PARTITIONS_MAX, "totals")
         self.tail = AlertTail(
             lambda number: self._led.serving(number),  # noqa: PLW0108 - both objects are created below
-            lambda partition: self.folding.alerts_soon(partition),  # noqa: PLW0108
+            lambda partition: self.folding.fold_soon_if_may_alert(partition),  # noqa: PLW0108
             ports.offload,
         )
         self.folding: Folding = Folding(
@@ -138,7 +138,7 @@ class Store:
             pause_reading=ports.pause_reading,
             on_damage=self.report_damage,
             on_failed=self.log_failed,
-            on_folded=self.tail.folded,
+            on_folded=self.tail.wake_after_fold,
             watched=self.tail.watching,
             totals_offload=ports.dedicated_offload or self._totals_threads,
             check_pages=ports.check_pages,
@@ -173,7 +173,7 @@ class Store:
             committer=committer,
             # These are lambdas because `ledger_keeper` is created below.
             on_urgent_recounts=lambda partition: self.ledger_keeper.write_pending(partition),  # noqa: PLW0108
-            on_feature=lambda: self.ledger_keeper.watch(),  # noqa: PLW0108
+            on_feature=lambda: self.ledger_keeper.start_timer(),  # noqa: PLW0108
         )
         self._led: LedPartitions = LedPartitions(
             partitions, self.replicating, records, data.histories, clock, ports.moving
@@ -240,33 +240,33 @@ class Store:
         that need the file.
         """
         if isinstance(error, MonthFileDamagedError) and not self.can_restore(partition):
-            self.note_damaged_file(partition, error.file_name, error.message)
+            self.report_damaged_file(partition, error.file_name, error.message)
             return
         _log.error("%s", error.message)
         if self.partitions.get(partition.partition) is not partition:
             return  # the damaged replica was already replaced by an empty replica
         if self.rebuilds.begin(partition, error):
-            self.tail.changed(partition.partition)
+            self.tail.wake_partition_calls(partition.partition)
             return
         replica = self.replicas.get(partition.partition)
         if partition.error is None:
             partition.error = self.damage_error(partition.partition, to_wire(error))
-        self.tail.changed(partition.partition)
+        self.tail.wake_partition_calls(partition.partition)
         if replica is not None and replica.role is not Role.DAMAGED:
             self.replicating.call(partition.partition, replica.damaged, error.message)
         self.wal.mark_damaged(partition.partition)
         self.committer.write_marker()
 
     def _on_rebuilt(self, number: int) -> None:
-        self.tail.changed(number)
-        self.folding.soon()
+        self.tail.wake_partition_calls(number)
+        self.folding.schedule_fold()
 
     def can_restore(self, partition: Partition) -> bool:
         """Return whether a partition's files can be restored from other replicas or from a complete log."""
         replica = self.replicas.get(partition.partition)
         return replica is None or len(replica.membership.members) > 1 or partition.index.log_start == 0
 
-    def note_damaged_file(self, partition: Partition, name: str, message: str) -> None:
+    def report_damaged_file(self, partition: Partition, name: str, message: str) -> None:
         """Report a damaged file that only a backup can replace. The partition is still served."""
         if name not in partition.damaged_files:
             partition.damaged_files[name] = f"{message}; {DAMAGED_FILE_ADVICE}"
@@ -313,7 +313,7 @@ class Store:
             except BackpressureError as error:
                 self._begin_epoch_on_full_log(partition, replica, epoch, error)
 
-        self.folding.promote(partition, start)
+        self.folding.catch_up_judge(partition, start)
 
     def _begin_epoch_on_full_log(
         self, partition: Partition, replica: Replica, epoch: int, error: BackpressureError
@@ -363,7 +363,7 @@ class Store:
         except (BackpressureError, UnavailableError) as error:
             _log.warning("partition %d: writing its new history is delayed: %s", number, error)
         if partition.judged.ledger.features:
-            self.ledger_keeper.watch()
+            self.ledger_keeper.start_timer()
             if not partition.history_due and self.replicas[number].accepts_appends:
                 self.ledger_keeper.write_pending(partition)
         self.progress.notify()
@@ -378,14 +378,14 @@ class Store:
         self.counters.leadership_changed(
             number, "lost" if partition.epoch else "failed", epoch=epoch, reason=reason
         )
-        self.folding.stop_promoting(number)
+        self.folding.cancel_judge_catch_up(number)
         self.progress.end_generation(number)
-        self.folding.drop(number)
+        self.folding.drop_backlog(number)
         self.estimates.forget(number)
         partition.demote()
-        self.committer.deposed(number)
-        self.tail.changed(number)
-        self.folding.soon()
+        self.committer.fail_uncommitted(number)
+        self.tail.wake_partition_calls(number)
+        self.folding.schedule_fold()
         self.progress.notify()
 
     def discarded(self, partition: Partition, copy_id: str) -> None:
@@ -394,7 +394,7 @@ class Store:
         self.report(f"partition {number}: this replica restarts empty")
         self.forget(number)
         self.replicating.keys.register_copy(number, copy_id)
-        self.tail.changed(number)
+        self.tail.wake_partition_calls(number)
         self.progress.notify()
 
     def forget(self, number: int) -> None:
@@ -411,7 +411,7 @@ class Store:
     def start(self) -> None:
         """Start the log's threads."""
         self.committer.start()
-        self.folding.soon()
+        self.folding.schedule_fold()
 
     def log_failed(self, error: BaseException) -> None:
         """Stop responding, and make the process end: after a log failure the disk's content is unknown."""
@@ -446,5 +446,5 @@ class Store:
         await self.committer.close(self.offload)
         self.replicating.close()
         self.folding.close()
-        self.folding.finish(self.partitions.values())
+        self.folding.fold_remaining(self.partitions.values())
         self._totals_threads.close()

@@ -85,7 +85,7 @@ class Table(NamedTuple):
 _EMPTY: Final = Table(np.zeros(0, np.uint64), np.zeros(0, np.int64), b"")
 
 
-def listed(table: Table, prefix: bytes, after: bytes, limit: int) -> list[tuple[bytes, int]]:
+def page_of_names(table: Table, prefix: bytes, after: bytes, limit: int) -> list[tuple[bytes, int]]:
     """Return up to `limit` (name, number) pairs, sorted by name, with `prefix` and above `after`."""
     found = (
         (name, number)
@@ -161,7 +161,7 @@ class AccountNames:
                 return number, False  # a forgotten name gets its old number back
         raise AssertionError("there are more numbers than names")
 
-    def ever_had(self, number: int) -> bool:
+    def ever_had_name(self, number: int) -> bool:
         """Return whether an account number has a name, or had a name that was forgotten."""
         return self._name_or_tombstone(number) is not None
 

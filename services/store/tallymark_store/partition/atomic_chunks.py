@@ -25,19 +25,19 @@ _REFUSED: Final = int(Reason.REFUSED_TOGETHER)
 _STORED: Final = [_ACCEPTED, int(Reason.DUPLICATE), int(Reason.GRANTED_BEFORE)]
 
 
-def flagged(chunks: Words, verdicts: Bytes) -> list[int]:
+def new_atomic_chunks(chunks: Words, verdicts: Bytes) -> list[int]:
     """Return the indexes of the new atomic chunks. `verdicts` has the verdict of each chunk."""
-    found = are_together(chunks)
+    found = atomic_chunk_mask(chunks)
     return np.flatnonzero(found & (verdicts == NEW)).tolist() if found.any() else []
 
 
-def are_together(chunks: Words) -> npt.NDArray[np.bool_]:
+def atomic_chunk_mask(chunks: Words) -> npt.NDArray[np.bool_]:
     """Return for each chunk of a chunk table whether it is atomic."""
     found: npt.NDArray[np.bool_] = (chunks[:, FLAGS_WORD] & np.uint64(FLAG_TOGETHER)) != 0
     return found
 
 
-def refuse_incomplete(
+def reject_incomplete_chunks(
     numbers: list[int], starts: Ints, counts: Ints, verdicts: Bytes, dry_run: Callable[[Bytes], object]
 ) -> None:
     """Reject all events of each atomic chunk in which some event can't be stored.

@@ -21,7 +21,7 @@ class BuiltPayload(NamedTuple):
     checksum: int
 
 
-def validated(payload: bytes, error_label: str) -> BuiltPayload:
+def parse_payload(payload: bytes, error_label: str) -> BuiltPayload:
     """Validate a payload and locate its columns. Raises RemoteProtocolError, naming `error_label`."""
     data, columns = np.frombuffer(payload, np.uint8), np.zeros(COLUMNS, np.int64)
     status = validate_payload(data, 0, len(data), columns)
@@ -30,10 +30,10 @@ def validated(payload: bytes, error_label: str) -> BuiltPayload:
     return BuiltPayload(data, columns, int(google_crc32c.value(payload)))
 
 
-def rewritten(payload: bytes) -> BuiltPayload:
+def reparse_payload(payload: bytes) -> BuiltPayload:
     """Locate the columns of a valid payload after the leader has changed some of its events."""
     try:
-        return validated(payload, "rewritten payload")
+        return parse_payload(payload, "rewritten payload")
     except RemoteProtocolError as error:
         raise AssertionError("a valid payload stays valid when it is rewritten") from error
 
@@ -65,6 +65,6 @@ class PayloadHeader(NamedTuple):
         return PAYLOAD_HEADER.pack(*self._replace(length=PAYLOAD_HEADER_BYTES + len(body))) + body
 
 
-def header_of(payload: Bytes) -> PayloadHeader:
+def parse_header(payload: Bytes) -> PayloadHeader:
     """Return a payload's header."""
     return PayloadHeader(*PAYLOAD_HEADER.unpack(payload[:PAYLOAD_HEADER_BYTES].tobytes()))

@@ -23,7 +23,7 @@ def chunk_words(data: Bytes, columns: Ints) -> Words:
     return np.frombuffer(table, dtype=np.uint64).reshape(-1, _ENTRY_WORDS)
 
 
-def counts_of(chunks: Words) -> Ints:
+def chunk_event_counts(chunks: Words) -> Ints:
     """Return the number of events in each chunk of a chunk table."""
     counts: Ints = (chunks[:, CHECKSUM_WORD] >> _COUNT_SHIFT).view(np.int64)
     return counts

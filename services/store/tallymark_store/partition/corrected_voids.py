@@ -17,7 +17,7 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints
 
 
-def refuse_corrected(
+def reject_corrected_voids(
     partition: Partition, payload: Bytes, columns: Ints, slots: Ints, verdicts: Bytes
 ) -> None:
     """Reject each void in a payload whose event a correction has removed, by writing to `verdicts`."""

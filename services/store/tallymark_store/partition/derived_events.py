@@ -34,7 +34,7 @@ from tallymark_protocol.chunks.payload import (
     C_TEXT_BYTES,
     C_TEXT_ENDS,
 )
-from tallymark_store.partition.built_payloads import header_of, validated
+from tallymark_store.partition.built_payloads import parse_header, parse_payload
 from tallymark_store.partition.dedup import chunk_entries
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints, Prepared
@@ -81,7 +81,7 @@ def add_derived_events(
     entry = lay.CHUNK_ENTRY.pack(PRODUCER, base, append_ns, 0, added, 0, 0)
     codes = [code.encode() for _, code in derived]
     extended = _with_added_events(payload, columns, entry, codes, rows, metrics)
-    data, new_columns, checksum = validated(extended, "payload with events for a derived metric")
+    data, new_columns, checksum = parse_payload(extended, "payload with events for a derived metric")
     verdicts = item.verdicts
     if verdicts is not None:
         verdicts = np.concatenate((verdicts, np.zeros(added, dtype=np.uint8)))
@@ -149,7 +149,7 @@ def _with_added_events(
     parts.append(payload[columns[C_ID_BYTES] : columns[C_TEXT_ENDS]])
     texts = _extended_text_column(payload, columns, rows)
     parts += texts
-    header = header_of(payload).with_encoding(lay.COLUMN_METRIC, lay.PLAIN)
+    header = parse_header(payload).with_encoding(lay.COLUMN_METRIC, lay.PLAIN)
     return header._replace(
         event_count=header.event_count + len(rows),
         chunk_count=header.chunk_count + 1,

@@ -39,7 +39,7 @@ from tallymark_protocol.definitions.senders import IMPERSONAL_KEYS
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.erased_accounts import Erased
-from tallymark_store.partition.built_payloads import BuiltPayload, header_of, rewritten
+from tallymark_store.partition.built_payloads import BuiltPayload, parse_header, reparse_payload
 from tallymark_store.partition.prepared import Bytes, Ints
 
 Mask = npt.NDArray[np.bool_]
@@ -60,7 +60,7 @@ def has_erased_account(erased: Erased, payload: Bytes, columns: Ints) -> bool:
     return bool((erased.accounts.take(erased.accounts.searchsorted(accounts), mode="clip") == accounts).any())
 
 
-def redacted(erased: Erased, payload: Bytes, columns: Ints) -> RedactedPayload | None:
+def redact_erased_events(erased: Erased, payload: Bytes, columns: Ints) -> RedactedPayload | None:
     """Redact the events of erased accounts in a validated payload. Return None if there are none."""
     if not has_erased_account(erased, payload, columns):
         return None
@@ -69,7 +69,7 @@ def redacted(erased: Erased, payload: Bytes, columns: Ints) -> RedactedPayload |
     )
     if not is_erased.any():
         return None
-    return RedactedPayload(rewritten(_strip_erased_content(payload, columns, is_erased)), is_erased)
+    return RedactedPayload(reparse_payload(_strip_erased_content(payload, columns, is_erased)), is_erased)
 
 
 def _impersonal_report_mask(payload: Bytes, columns: Ints) -> Mask:
@@ -90,16 +90,18 @@ def _strip_erased_content(payload: Bytes, columns: Ints, is_erased: Mask) -> byt
     is_used = np.zeros(1 + int(columns[C_PROPERTY_SETS]), np.bool_)
     is_used[sets] = True
     is_used[0] = False  # property set 0 means "no properties"
-    set_ends, set_bytes = _blank_unkept_entries(payload, columns[C_PROPERTY_ENDS], columns[C_PROPERTY_BYTES], is_used[1:])
-    id_ends, id_bytes = _blank_unkept_entries(payload, columns[C_ID_ENDS], columns[C_ID_BYTES], ~is_erased)
-    text_ends, text_bytes = _blank_unkept_entries(payload, columns[C_TEXT_ENDS], columns[C_TEXT_BYTES], ~is_erased)
+    set_ends, set_bytes = _mask_column(
+        payload, columns[C_PROPERTY_ENDS], columns[C_PROPERTY_BYTES], is_used[1:]
+    )
+    id_ends, id_bytes = _mask_column(payload, columns[C_ID_ENDS], columns[C_ID_BYTES], ~is_erased)
+    text_ends, text_bytes = _mask_column(payload, columns[C_TEXT_ENDS], columns[C_TEXT_BYTES], ~is_erased)
     parts: list[npt.NDArray[Any]] = [
         payload[lay.PAYLOAD_HEADER_BYTES : columns[C_PROPERTY_ENDS]],
         set_ends[is_used[1:]],
         set_bytes,
         payload[columns[C_ACCOUNT] : columns[C_PROPERTIES]],
     ]
-    header = header_of(payload).with_encoding(
+    header = parse_header(payload).with_encoding(
         lay.COLUMN_PROPERTIES, lay.PLAIN if is_used.any() else lay.ABSENT
     )
     if is_used.any():
@@ -113,7 +115,9 @@ def _strip_erased_content(payload: Bytes, columns: Ints, is_erased: Mask) -> byt
     ).with_body(body)
 
 
-def _blank_unkept_entries(payload: Bytes, ends_at: int, bytes_at: int, is_kept: Mask) -> tuple[npt.NDArray[np.uint32], Bytes]:
+def _mask_column(
+    payload: Bytes, ends_at: int, bytes_at: int, is_kept: Mask
+) -> tuple[npt.NDArray[np.uint32], Bytes]:
     """Return the end positions and the bytes of a variable-length column, emptied where not `is_kept`."""
     ends = payload[ends_at:bytes_at].view("<u4").astype(np.int64)
     if not len(ends):

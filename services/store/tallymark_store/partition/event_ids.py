@@ -26,7 +26,9 @@ class EventIds(NamedTuple):
         return self._replace(wants=np.where(self.wants != 0, LOOK_UP_ONLY, 0).astype(np.uint8))
 
 
-def ids_of(data: Bytes, columns: Ints, slots: Ints, schemas: SchemaArrays, verdicts: Bytes) -> EventIds:
+def hash_event_ids(
+    data: Bytes, columns: Ints, slots: Ints, schemas: SchemaArrays, verdicts: Bytes
+) -> EventIds:
     """Hash the id and the content of each accepted event of a validated payload."""
     n = len(verdicts)
     wants = np.empty(n, dtype=np.uint8)

@@ -59,12 +59,12 @@ from tallymark_store.partition.chunk_table import (
     FIRST_SENT_WORD,
     PRODUCER_WORD,
     SEQUENCE_WORD,
+    chunk_event_counts,
     chunk_words,
-    counts_of,
 )
-from tallymark_store.partition.corrected_voids import refuse_corrected
+from tallymark_store.partition.corrected_voids import reject_corrected_voids
 from tallymark_store.partition.dedup import LOOK_UP_ONLY, NEW, NOTHING_EXPIRED_NS, chunk_entries
-from tallymark_store.partition.event_ids import EventIds, ids_of
+from tallymark_store.partition.event_ids import EventIds, hash_event_ids
 from tallymark_store.partition.legacy_rules import renews_ids
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import (
@@ -78,16 +78,16 @@ from tallymark_store.partition.prepared import (
     Words,
     as_array,
     as_columns,
-    exceptions_of,
+    unstored_events,
 )
 from tallymark_store.partition.refusals import Refusal
 from tallymark_store.partition.restrictions import Mask
 from tallymark_store.partition.takes import (
     Remaining,
+    build_append_response,
     judge_grants,
     judge_single_take,
     judge_takes,
-    takes_answer,
 )
 from tallymark_store.wal import PartitionIndex
 from tallymark_store.wal.format import pack_batch_prefix
@@ -163,7 +163,7 @@ def prepare_fresh(
     end = base + n
     found = judged.found.words
     return Prepared(
-        Appended(None, base) if remaining is None else takes_answer(None, base, [remaining]),
+        Appended(None, base) if remaining is None else build_append_response(None, base, [remaining]),
         end,
         False,
         FoldItem(end, base, append_ns, payload, bytes(found), None, None),
@@ -219,7 +219,7 @@ def prepare(
             remembered.
     """
     erased = partition.judged.erased
-    redacted = erased_events.redacted(erased, payload, columns) if erased.end else None
+    redacted = erased_events.redact_erased_events(erased, payload, columns) if erased.end else None
     if redacted is not None:
         payload, columns, checksum = redacted.built
     n = int(columns[C_EVENTS])
@@ -229,7 +229,7 @@ def prepare(
     ledger = partition.judged.ledger
     has_grants = ledger.has_grants(partition.judged.schemas, slots)
     if has_grants:
-        append_ns = partition.judged.later_stamp(now_ns)
+        append_ns = partition.judged.strictly_later_stamp(now_ns)
     if partition.judged.schemas.sealed_carrying_slots:
         moved = _retime_sealed_changes(partition, index, payload, columns, slots, append_ns, check)
         if moved is not None:
@@ -241,7 +241,7 @@ def prepare(
             if fresh is not None:
                 return fresh
     chunks = chunk_words(payload, columns)
-    counts = counts_of(chunks)
+    counts = chunk_event_counts(chunks)
     firsts = counts.cumsum()  # the offset of each chunk's first event
     firsts += base - counts
     judged, new = judge_chunks(partition, chunks, base, append_ns, now_ns)
@@ -250,9 +250,9 @@ def prepare(
         verdicts[redacted.is_erased] = _ACCOUNT_ERASED
     has_repeats = new != len(chunks)
     if has_repeats:
-        retried_chunks.write_verdicts(verdicts, judged.verdicts, firsts - base, counts)
+        retried_chunks.write_repeat_verdicts(verdicts, judged.verdicts, firsts - base, counts)
     if metrics.has_voids:
-        refuse_corrected(partition, payload, columns, slots, verdicts)
+        reject_corrected_voids(partition, payload, columns, slots, verdicts)
     originals, stored = NO_OFFSETS, 0
     remaining_after: list[Remaining] = []
     refused: list[Refusal] = []
@@ -279,8 +279,8 @@ def prepare(
                 check=check,
             )
 
-        if atomic := atomic_chunks.flagged(chunks, judged.verdicts):
-            atomic_chunks.refuse_incomplete(
+        if atomic := atomic_chunks.new_atomic_chunks(chunks, judged.verdicts):
+            atomic_chunks.reject_incomplete_chunks(
                 atomic,
                 firsts - base,
                 counts,
@@ -289,20 +289,20 @@ def prepare(
             )
         originals, stored = judge_new_events(verdicts, stores=stores)
     if stored == n:
-        answer = takes_answer(None, base, remaining_after)
+        answer = build_append_response(None, base, remaining_after)
     elif not has_repeats:
         outcomes = [
-            ChunkOutcome(first, exceptions_of(verdicts, originals, first - base, count))
+            ChunkOutcome(first, unstored_events(verdicts, originals, first - base, count))
             for first, count in zip(firsts.tolist(), counts.tolist(), strict=True)
         ]
-        answer = takes_answer(outcomes, base, remaining_after)
+        answer = build_append_response(outcomes, base, remaining_after)
     else:
         found = LoggedVerdicts(base, verdicts, originals)
-        stored_counts = retried_chunks.recognise_inherited(partition.judged, chunks, counts, judged)
-        outcomes, earlier_end = retried_chunks.answer(
+        stored_counts = retried_chunks.find_pre_move_retries(partition.judged, chunks, counts, judged)
+        outcomes, earlier_end = retried_chunks.chunk_outcomes(
             partition.judged.outcomes, index, judged, firsts, counts, stored_counts, found, read_verdicts
         )
-        answer = takes_answer(outcomes, base, remaining_after)
+        answer = build_append_response(outcomes, base, remaining_after)
         if not new:
             return Prepared(answer, earlier_end, earlier_end > 0)
         is_new = judged.verdicts == NEW
@@ -316,7 +316,7 @@ def prepare(
     return Prepared(
         answer=answer,
         commit_offset=base + n,
-        relies_on_commit=len(originals) > 0 or (has_repeats and retried_chunks.rely_on_earlier(judged)),
+        relies_on_commit=len(originals) > 0 or (has_repeats and retried_chunks.rely_on_earlier_chunk(judged)),
         record=[pack_batch_prefix(checksum, n, logged, originals), payload],
         min_time_ns=low,
         max_time_ns=high,
@@ -343,14 +343,14 @@ def _retime_sealed_changes(
     def are_duplicates(data: Bytes, located: Ints, chosen: Mask) -> Mask:
         verdicts = np.where(chosen, _ACCEPTED, _PERIOD_SEALED).astype(np.uint8)
         if located[C_ID_ENCODING] == PLAIN:
-            ids = ids_of(data, located, slots, judged.schemas.arrays, verdicts)
+            ids = hash_event_ids(data, located, slots, judged.schemas.arrays, verdicts)
             floor = judged.times.floor(index, append_ns)
-            _look_up_event_ids(partition, ids, verdicts, base=index.log_end, floor=floor, stores=False, check=check)
+            _look_up_ids(partition, ids, verdicts, base=index.log_end, floor=floor, stores=False, check=check)
         found: Mask = verdicts == Reason.DUPLICATE
         return found
 
     sealing_ns = judged.rules.sealing_ns(append_ns)
-    return sealed_changes.moved(
+    return sealed_changes.retime_sealed_changes(
         judged.schemas, judged.ledger.billings, payload, columns, slots, append_ns, sealing_ns, are_duplicates
     )
 
@@ -369,7 +369,9 @@ def remember(partition: Partition, prepared: Prepared) -> None:
             as_array(item.data), as_columns(item.columns), item.verdicts, item.base_offset, item.append_ns
         )
     if item.verdicts is not None:
-        partition.judged.outcomes.note(item.base_offset, item.append_ns, item.verdicts, prepared.originals)
+        partition.judged.outcomes.add_record(
+            item.base_offset, item.append_ns, item.verdicts, prepared.originals
+        )
         if prepared.refused:
             partition.judged.refusals.add(item.base_offset, prepared.refused)
 
@@ -422,18 +424,20 @@ def _judge_each_event(
     schemas = partition.judged.schemas
     stored = core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
     has_ids = columns[C_ID_ENCODING] == PLAIN
-    rejected = _sealed_or_full_verdicts(partition, payload, columns, slots, append_ns, verdicts, without_memory)
+    rejected = _sealed_or_memory_full(partition, payload, columns, slots, append_ns, verdicts, without_memory)
     if rejected is None and not has_ids:
         return NO_OFFSETS, stored
     originals = NO_OFFSETS
     if has_ids:
-        ids = ids_of(payload, columns, slots, schemas.arrays, verdicts)
+        ids = hash_event_ids(payload, columns, slots, schemas.arrays, verdicts)
         if ids.known:
             if rejected is not None:
                 ids.wants[(rejected != 0) & (ids.wants != 0)] = LOOK_UP_ONLY
             floor = partition.judged.times.floor(index, append_ns)
             base = index.log_end
-            original = _look_up_event_ids(partition, ids, verdicts, base=base, floor=floor, stores=stores, check=check)
+            original = _look_up_ids(
+                partition, ids, verdicts, base=base, floor=floor, stores=stores, check=check
+            )
             if not stores:
                 _find_repeats_in_payload(ids, verdicts, original, base)
             originals = original[original >= 0]
@@ -442,7 +446,7 @@ def _judge_each_event(
     return originals, len(verdicts) - int(np.count_nonzero(verdicts))
 
 
-def _sealed_or_full_verdicts(
+def _sealed_or_memory_full(
     partition: Partition,
     payload: Bytes,
     columns: Ints,
@@ -496,7 +500,7 @@ def _judge_takes(
     schemas, ledger = partition.judged.schemas, partition.judged.ledger
     n = len(verdicts)
     core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
-    rejected = _sealed_or_full_verdicts(partition, payload, columns, slots, append_ns, verdicts, without_memory)
+    rejected = _sealed_or_memory_full(partition, payload, columns, slots, append_ns, verdicts, without_memory)
     if rejected is not None:
         np.copyto(verdicts, rejected, where=verdicts == _ACCEPTED)
     if columns[C_ID_ENCODING] != PLAIN:
@@ -504,10 +508,10 @@ def _judge_takes(
             ledger, payload, columns, schemas, slots, append_ns, verdicts, [(0, 0)] * n, refused
         )
         return NO_OFFSETS, n - int(np.count_nonzero(verdicts)), remaining_after
-    ids = ids_of(payload, columns, slots, schemas.arrays, verdicts)
+    ids = hash_event_ids(payload, columns, slots, schemas.arrays, verdicts)
     floor, base = partition.judged.times.floor(index, append_ns), index.log_end
     looked_up = ids.look_up_only()
-    original = _look_up_event_ids(partition, looked_up, verdicts, base=base, floor=floor, check=check)
+    original = _look_up_ids(partition, looked_up, verdicts, base=base, floor=floor, check=check)
     keys = [
         (lo, hi) if wants else (0, 0)
         for lo, hi, wants in zip(ids.keys_lo.tolist(), ids.keys_hi.tolist(), ids.wants.tolist(), strict=True)
@@ -516,7 +520,7 @@ def _judge_takes(
         ledger, payload, columns, schemas, slots, append_ns, verdicts, keys, refused
     )
     stored = _ids_of_accepted(ids, verdicts)
-    original = np.maximum(original, _look_up_event_ids(partition, stored, verdicts, base=base, floor=floor))
+    original = np.maximum(original, _look_up_ids(partition, stored, verdicts, base=base, floor=floor))
     return original[original >= 0], n - int(np.count_nonzero(verdicts)), remaining_after
 
 
@@ -537,7 +541,7 @@ def _ids_of_accepted(ids: EventIds, verdicts: Bytes) -> EventIds:
     return ids._replace(wants=np.where(verdicts == _ACCEPTED, ids.wants, np.uint8(0)))
 
 
-def _look_up_event_ids(
+def _look_up_ids(
     partition: Partition,
     ids: EventIds,
     verdicts: Bytes,

@@ -28,7 +28,7 @@ from tallymark_store.ledger import Ledger, ledger_digest
 from tallymark_store.ledger.records import LedgerChange
 from tallymark_store.partition import legacy_rules
 from tallymark_store.partition.account_names import AccountNames, NamesChange
-from tallymark_store.partition.chunk_table import chunk_words, counts_of
+from tallymark_store.partition.chunk_table import chunk_event_counts, chunk_words
 from tallymark_store.partition.dedup import (
     CONFLICT,
     LOOK_UP_ONLY,
@@ -38,7 +38,7 @@ from tallymark_store.partition.dedup import (
     ProducerWindows,
     WindowTimes,
 )
-from tallymark_store.partition.event_ids import EventIds, ids_of
+from tallymark_store.partition.event_ids import EventIds, hash_event_ids
 from tallymark_store.partition.outcomes import Outcomes
 from tallymark_store.partition.prepared import Bytes, Control, FoldItem, Ints
 from tallymark_store.partition.record_runs import Run
@@ -108,11 +108,11 @@ class JudgedState:
         """Return the append time for a record that is written now: log time never decreases."""
         return max(now_ns, self.last_append_ns)
 
-    def later_stamp(self, now_ns: int) -> int:
+    def strictly_later_stamp(self, now_ns: int) -> int:
         """Return the append time for a record that changes grants or rates.
 
-        If any feature tracks usage, the time is strictly later than the last record's, so that every event that
-        was appended before the change also has an earlier append time.
+        If any feature tracks usage, the time is strictly later than the last record's, so that every event
+        that was appended before the change also has an earlier append time.
         """
         if any(record.tracking_uids for record in self.ledger.features):
             return max(now_ns, self.last_append_ns + 1)
@@ -177,7 +177,7 @@ class JudgedState:
         self.windows.insert_slots(run.chunks())
         for number, (meta, columns) in enumerate(zip(metas, run.columns, strict=True)):
             verdicts, originals = run.verdicts(number), run.originals[number]
-            self.outcomes.note(meta.base_offset, meta.append_ns, verdicts, originals)
+            self.outcomes.add_record(meta.base_offset, meta.append_ns, verdicts, originals)
             if columns[C_ID_ENCODING] == PLAIN:
                 if verdicts is None:
                     verdicts = np.zeros(meta.count, dtype=np.uint8)
@@ -190,11 +190,11 @@ class JudgedState:
     def _apply_batch(self, view: BatchView, columns: Ints, meta: RecordMeta, index: PartitionIndex) -> None:
         verdicts = np.zeros(meta.count, dtype=np.uint8) if view.verdicts is None else view.verdicts.copy()
         chunks = chunk_words(view.data, columns)
-        counts = counts_of(chunks)
+        counts = chunk_event_counts(chunks)
         starts = counts.cumsum() - counts
         new = verdicts[starts] != _REPEAT_VERDICT
         self.windows.insert(chunks[new], meta.base_offset + starts[new], meta.base_offset, meta.append_ns)
-        self.outcomes.note(meta.base_offset, meta.append_ns, view.verdicts, view.originals)
+        self.outcomes.add_record(meta.base_offset, meta.append_ns, view.verdicts, view.originals)
         if columns[C_ID_ENCODING] == PLAIN:
             self._remember_logged_ids(view.data, columns, verdicts, view.originals, meta, index)
         if self.ledger.features:
@@ -231,7 +231,7 @@ class JudgedState:
             repeated = (verdicts == _DUPLICATE) | (verdicts == _CONFLICT)
             hashed = np.where(repeated, np.uint8(_ACCEPTED), verdicts)
         slots = self.schemas.metrics_of(data, columns).slots
-        ids = ids_of(data, columns, slots, self.schemas.arrays, hashed)
+        ids = hash_event_ids(data, columns, slots, self.schemas.arrays, hashed)
         stored = ids.wants.nonzero()[0]
         repeats = stored[:0]
         if hashed is not verdicts:
@@ -280,8 +280,8 @@ class JudgedState:
 
     def advance(self, end_offset: int, append_ns: int) -> None:
         """Make the records below `end_offset` final, because they are folded, and drop expired state."""
-        self._elapsed.note(append_ns)
-        self.windows.advance(end_offset, append_ns, self._elapsed.before(limits.PRODUCER_RETENTION_NS))
+        self._elapsed.advance_to(append_ns)
+        self.windows.advance(end_offset, append_ns, self._elapsed.log_time_ago(limits.PRODUCER_RETENTION_NS))
         self.keeps_chunks |= self._elapsed.total_ns > limits.PRODUCER_RETENTION_NS
         self.outcomes.advance(end_offset, append_ns)
         self.names.advance(end_offset)
@@ -319,7 +319,7 @@ class JudgedState:
             "producers' windows": self.windows.digest(applied, last_ns),
             "outcomes": self.outcomes.digest(applied),
         }
-        if legacy_rules.are_in_digest(fold.rules):
+        if legacy_rules.digest_includes_rules(fold.rules):
             digests["rules"] = rules_digest_of(fold)
         if names := self.names.digest():
             digests["names of accounts"] = names

@@ -13,7 +13,7 @@ def renews_ids(rules: LogRules, offset: int) -> bool:
     return offset >= rules.ordered_from
 
 
-def are_in_digest(rules: LogRules) -> bool:
+def digest_includes_rules(rules: LogRules) -> bool:
     """Return whether a partition's digest includes its rules.
 
     For a log without RULES records it doesn't, so that the digest matches that of older releases.

@@ -26,7 +26,7 @@ from tallymark_store.partition.judged_state import JudgedState
 R = TypeVar("R", Row, EventRecord, AlertRecord, MonthRow, TotalChange, WhatIfRow)
 
 
-def named(names: AccountNames, records: Sequence[R]) -> list[R]:
+def records_with_names(names: AccountNames, records: Sequence[R]) -> list[R]:
     """Return the records with their accounts' names filled in."""
     if not len(names):
         return list(records)
@@ -38,27 +38,27 @@ def named(names: AccountNames, records: Sequence[R]) -> list[R]:
     ]
 
 
-def named_alerts(judged: JudgedState, alerts: Sequence[AlertRecord]) -> list[AlertRecord]:
+def alerts_with_names(judged: JudgedState, alerts: Sequence[AlertRecord]) -> list[AlertRecord]:
     """Return the alerts with their accounts' names, and each `cap_label` resolved to a cap and a value."""
     own = judged.ledger.account_caps
     if not own.has_labels:
-        return named(judged.names, alerts)
+        return records_with_names(judged.names, alerts)
     return [
         msgspec.structs.replace(alert, cap=label.cap, cap_value=label.value, cap_label=0)
         if (label := own.label(alert.account_id, alert.cap_label))
         else alert
-        for alert in named(judged.names, alerts)
+        for alert in records_with_names(judged.names, alerts)
     ]
 
 
-def with_names(judged: JudgedState, answer: Message) -> Message:
+def response_with_names(judged: JudgedState, answer: Message) -> Message:
     """Return the response to a read with its accounts' names filled in."""
     names = judged.names
     match answer:
         case TotalsResult() if answer.rows and answer.rows[0].account_id >= 0:
-            return msgspec.structs.replace(answer, rows=named(names, answer.rows))
+            return msgspec.structs.replace(answer, rows=records_with_names(names, answer.rows))
         case EventsResult():
-            return msgspec.structs.replace(answer, events=named(names, answer.events))
+            return msgspec.structs.replace(answer, events=records_with_names(names, answer.events))
         case AlertsResult():
-            return msgspec.structs.replace(answer, alerts=named_alerts(judged, answer.alerts))
+            return msgspec.structs.replace(answer, alerts=alerts_with_names(judged, answer.alerts))
     return answer

@@ -26,7 +26,7 @@ import numpy as np
 
 from tallymark_protocol.errors import Reason, RemoteProtocolError
 from tallymark_protocol.limits import PRODUCER_RETENTION_NS
-from tallymark_store.partition.prepared import Bytes, Ints, LoggedVerdicts, exceptions_of
+from tallymark_store.partition.prepared import Bytes, Ints, LoggedVerdicts, unstored_events
 
 BYTES_MAX = 32 * 1024 * 1024
 _DUPLICATE = int(Reason.DUPLICATE)
@@ -72,7 +72,7 @@ class Outcomes:
         """The memory of the verdicts."""
         return self._folded_bytes + self._waiting_bytes
 
-    def note(self, base: int, append_ns: int, verdicts: Bytes | None, originals: Ints | None) -> None:
+    def add_record(self, base: int, append_ns: int, verdicts: Bytes | None, originals: Ints | None) -> None:
         """Keep a record's verdicts. If `verdicts` is None, all its events were accepted."""
         if verdicts is None:
             return
@@ -135,7 +135,7 @@ class Outcomes:
                 break
             known = self.find(entry.base)
             if known is not None and event in known.originals:
-                exceptions = exceptions_of(known.verdicts, known.originals, 0, entry.count)
+                exceptions = unstored_events(known.verdicts, known.originals, 0, entry.count)
                 found += [entry.base + at for at, *which in exceptions if which == [_DUPLICATE, event]]
         return found
 

@@ -139,7 +139,7 @@ class Partition:
         """Return the lowest offset whose event ids are remembered at `append_ns`, by the log alone."""
         return self.judged.times.floor(self.index, append_ns)
 
-    def committed_floor(self) -> int:
+    def committed_dedup_floor(self) -> int:
         """Return `dedup_floor` at the append time of the last folded record.
 
         The dedup index may drop the ids below that offset. No record that this replica will still judge can
@@ -188,12 +188,12 @@ class Partition:
         `check` is as in `Fold.apply`. If it is given, folding an erasure may raise `WouldScanError`.
         """
         if len(items) > 1:
-            self._fold_run(record_runs.of_items(items), check)
+            self._fold_run(record_runs.run_from_backlog(items), check)
             return
         (item,) = items
         assert item.base_offset == self.applied, "records are folded in order"
         if item.control is not None:
-            self._fold_control_record(item.control, item.base_offset, item.append_ns, check)
+            self._fold_control(item.control, item.base_offset, item.append_ns, check)
         elif len(item.data):
             self.fold.apply(
                 as_array(item.data),
@@ -205,7 +205,7 @@ class Partition:
             )
         self._advance_applied_offset(item.end_offset, item.append_ns)
 
-    def _fold_control_record(self, change: Control, offset: int, append_ns: int, check: PageCheck | None) -> None:
+    def _fold_control(self, change: Control, offset: int, append_ns: int, check: PageCheck | None) -> None:
         if isinstance(change, MetricRecord):
             self.fold.put_schema(change, offset)
         elif isinstance(change, rules.Change):
@@ -253,7 +253,7 @@ class Partition:
             self.fold.apply(content.data, columns, content.verdicts, meta.base_offset, meta.append_ns, check)
             events, size = meta.count, content.payload_length
         elif content is not None:
-            self._fold_control_record(content, meta.base_offset, meta.append_ns, check)
+            self._fold_control(content, meta.base_offset, meta.append_ns, check)
         self._advance_applied_offset(meta.base_offset + meta.count, meta.append_ns)
         return events, size
 
@@ -265,7 +265,7 @@ class Partition:
             return self.apply_logged(*records[0], columns, check)
         base = records[0][0].base_offset
         assert base == self.applied, "records are folded in order"
-        run = record_runs.of_records(records)
+        run = record_runs.run_from_log(records)
         assert self.judged.end == base or self.judged.end >= run.end_offset, (
             "a run is judged as a whole, or not at all"
         )
@@ -286,7 +286,7 @@ class Partition:
         The digest is equal on all replicas at the same applied offset, and after a recount of the log. Call
         it when the fold is at the high watermark.
         """
-        return joined_digest(digest_of(self.fold), self.judged.digests(self.fold, self.index))
+        return combine_digests(digest_of(self.fold), self.judged.digests(self.fold, self.index))
 
 
 def _decode_record(meta: RecordMeta, body: Bytes, columns: Ints) -> BatchView | Control | None:
@@ -303,6 +303,6 @@ def _decode_record(meta: RecordMeta, body: Bytes, columns: Ints) -> BatchView | 
     return view
 
 
-def joined_digest(totals: int, judge: Mapping[str, int]) -> str:
+def combine_digests(totals: int, judge: Mapping[str, int]) -> str:
     """Combine the fold's digest and the `JudgedState.digests` of the same offset into one string."""
     return "-".join(f"{part:032x}" for part in (totals, *judge.values()))

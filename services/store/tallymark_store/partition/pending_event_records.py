@@ -9,7 +9,7 @@ import numpy as np
 from tallymark_protocol.messages import Appended
 from tallymark_store.ledger.storage.pending_events import pending_events_payload
 from tallymark_store.ledger.storage.tables import Rows
-from tallymark_store.partition.built_payloads import validated
+from tallymark_store.partition.built_payloads import parse_payload
 from tallymark_store.partition.chunk_table import chunk_words
 from tallymark_store.partition.dedup import chunk_entries
 from tallymark_store.partition.partition import Partition
@@ -27,7 +27,7 @@ def pending_event_record(
     judged, n = partition.judged, len(rows)
     base, append_ns = judged.end, judged.stamp(now_ns)
     payload = pending_events_payload(rows, codes, end, append_ns, judged.ledger.month_of)
-    data, columns, checksum = validated(payload, "payload of pending events")
+    data, columns, checksum = parse_payload(payload, "payload of pending events")
     return Prepared(
         answer=Appended(None, base),
         commit_offset=base + n,

@@ -98,7 +98,7 @@ def as_columns(columns: Ints | bytes) -> Ints:
     return np.frombuffer(columns, np.int64) if isinstance(columns, bytes) else columns
 
 
-def exceptions_of(
+def unstored_events(
     verdicts: Bytes | None, originals: Ints, start: int, count: int
 ) -> list[tuple[int, int, int]]:
     """Return (index, reason, original's offset or -1) for each unstored event in [start, start + count)."""

@@ -54,7 +54,7 @@ class Run(NamedTuple):
         return None if start == end else self.data[start:end].copy()
 
 
-def of_records(records: Sequence[tuple[RecordMeta, Bytes]]) -> Run:
+def run_from_log(records: Sequence[tuple[RecordMeta, Bytes]]) -> Run:
     """Build a run from event batches that were read from the log.
 
     Raises:
@@ -89,7 +89,7 @@ def of_records(records: Sequence[tuple[RecordMeta, Bytes]]) -> Run:
     )
 
 
-def of_items(items: Sequence[FoldItem]) -> Run:
+def run_from_backlog(items: Sequence[FoldItem]) -> Run:
     """Build a run from event batches in the leader's backlog."""
     batches: list[tuple[int, ...]] = []
     parts: list[Any] = []  # buffers of bytes

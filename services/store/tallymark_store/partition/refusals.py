@@ -112,7 +112,7 @@ class Refusals:
 
     # ------------------------------------------------------------ reading
 
-    def of(self, account: int, feature_index: int, feature: str) -> RefusalsResult:
+    def refusals_of(self, account: int, feature_index: int, feature: str) -> RefusalsResult:
         """Return an account's refusals of a feature."""
         known = self._known.get((account, feature_index)) or _AccountRefusals(0, self.since_ns)
         last = [
@@ -129,7 +129,7 @@ class Refusals:
         ]
         return RefusalsResult(feature, known.number, known.since_ns, last, days)
 
-    def last_short_ns(self, account: int, feature_index: int) -> int:
+    def last_balance_refusal_ns(self, account: int, feature_index: int) -> int:
         """Return when an account's balance, rather than a cap, last caused a refusal; 0 if unknown."""
         known = self._known.get((account, feature_index))
         if known is None or "" not in known.caps:
@@ -138,7 +138,7 @@ class Refusals:
         return time_ns
 
     def counts(self, feature_index: int, since_ns: int = 0) -> dict[int, RefusalCount]:
-        """Count a feature's refusals by account. If `since_ns` is set, count from the start of its UTC day."""
+        """Count a feature's refusals by account, from the start of the UTC day of `since_ns` if set."""
         start_ns, found = since_ns - since_ns % DAY_NS, {}
         for (account, own_index), known in self._known.items():
             if own_index == feature_index and (last_ns := _ROW.unpack_from(known.rows)[0]) >= start_ns:

@@ -17,13 +17,13 @@ from tallymark_store.partition.partition import Partition
 EVENTS_MAX: Final = 100_000
 
 
-class RefusedCallers:
+class WithdrawnCalls:
     """For each recent event, the calls that their clients have withdrawn; the oldest events come first."""
 
     def __init__(self) -> None:
         self._callers: dict[tuple[int, int], set[int]] = {}
 
-    def covers(self, partition: Partition, event: int, caller: int) -> bool:
+    def record_withdrawal(self, partition: Partition, event: int, caller: int) -> bool:
         """Record that a call is withdrawn. Return whether all calls that sent the event are withdrawn now.
 
         Args:

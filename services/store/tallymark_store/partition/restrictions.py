@@ -150,7 +150,9 @@ class Restrictions:
         if (parents >= 0).any():
             is_new &= new_value_mask(np.where(parents >= 0, parents, value_slots))
         for metric_index, code in derived:
-            is_new |= new_value_mask(np.where(np.arange(len(slots)) == metric_index, schemas.slot_of(code), -1))
+            is_new |= new_value_mask(
+                np.where(np.arange(len(slots)) == metric_index, schemas.slot_of(code), -1)
+            )
         return refused | is_new
 
     def _refresh_slot_arrays(self, schemas: SchemaTable) -> None:

@@ -15,7 +15,14 @@ from tallymark_protocol.messages import ChunkOutcome
 from tallymark_store.partition.dedup import NEW, REPEAT, REUSED, UNKNOWN
 from tallymark_store.partition.judged_state import JudgedState
 from tallymark_store.partition.outcomes import Outcomes
-from tallymark_store.partition.prepared import Bytes, Ints, JudgedChunks, LoggedVerdicts, Words, exceptions_of
+from tallymark_store.partition.prepared import (
+    Bytes,
+    Ints,
+    JudgedChunks,
+    LoggedVerdicts,
+    Words,
+    unstored_events,
+)
 from tallymark_store.wal import PartitionIndex
 
 _REPEAT_VERDICT = int(Reason.REPEAT)
@@ -33,19 +40,19 @@ _UNKNOWN_ERROR = WireError(
 )
 
 
-def write_verdicts(verdicts: Bytes, chunk_verdicts: Bytes, starts: Ints, counts: Ints) -> None:
+def write_repeat_verdicts(verdicts: Bytes, chunk_verdicts: Bytes, starts: Ints, counts: Ints) -> None:
     """Write REPEAT into the verdicts of all events whose chunk is not new."""
     for c in np.flatnonzero(chunk_verdicts != NEW).tolist():
         start = int(starts[c])
         verdicts[start : start + int(counts[c])] = _REPEAT_VERDICT
 
 
-def rely_on_earlier(judged: JudgedChunks) -> bool:
+def rely_on_earlier_chunk(judged: JudgedChunks) -> bool:
     """Return whether the response for some chunk depends on a chunk that was stored earlier."""
     return bool(((judged.verdicts == REPEAT) | (judged.verdicts == REUSED)).any())
 
 
-def recognise_inherited(state: JudgedState, chunks: Words, counts: Ints, judged: JudgedChunks) -> Ints:
+def find_pre_move_retries(state: JudgedState, chunks: Words, counts: Ints, judged: JudgedChunks) -> Ints:
     """Change the verdict from REUSED to REPEAT for retries of chunks that were stored before a move.
 
     The producer windows have such a chunk's event count from before the partition was split, while a retry
@@ -56,13 +63,13 @@ def recognise_inherited(state: JudgedState, chunks: Words, counts: Ints, judged:
     stored_counts = counts.copy()
     for number in np.flatnonzero(is_inherited).tolist():
         producer, sequence, _, checksum_and_count, _ = chunks[number].tolist()
-        checksum, count = state.windows.content_of(producer, sequence)
+        checksum, count = state.windows.checksum_and_count_of(producer, sequence)
         if checksum == checksum_and_count & 0xFFFFFFFF:
             judged.verdicts[number], stored_counts[number] = REPEAT, count
     return stored_counts
 
 
-def answer(
+def chunk_outcomes(
     kept: Outcomes,
     index: PartitionIndex,
     judged: JudgedChunks,
@@ -75,8 +82,8 @@ def answer(
     """Return each chunk's outcome, and the offset that must be committed before they are sent.
 
     `firsts` are the offsets that the payload's chunks get if it is appended, and `own` are its verdicts.
-    `stored_counts` is the result of `recognise_inherited`. `kept` has the verdicts of records that the log
-    has dropped.
+    `stored_counts` is the result of `find_pre_move_retries`. `kept` has the verdicts of records that
+    the log has dropped.
     """
     base = own.base_offset
     # The producer windows number the new chunks as if the payload had no retried chunks. This maps those
@@ -111,6 +118,6 @@ def answer(
         if found is None:
             outcomes.append(ChunkOutcome(-1, [], _UNKNOWN_ERROR))
             continue
-        exceptions = exceptions_of(found.verdicts, found.originals, first - found.base_offset, count)
+        exceptions = unstored_events(found.verdicts, found.originals, first - found.base_offset, count)
         outcomes.append(ChunkOutcome(first, exceptions, is_shared=count != int(counts[c])))
     return outcomes, commit_offset

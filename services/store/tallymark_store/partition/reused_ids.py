@@ -44,9 +44,9 @@ from tallymark_protocol.rules.refunds import TAKE_ID_PREFIX
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import SchemaTable
-from tallymark_store.partition.atomic_chunks import are_together
-from tallymark_store.partition.chunk_table import chunk_words, counts_of
-from tallymark_store.partition.event_ids import ids_of
+from tallymark_store.partition.atomic_chunks import atomic_chunk_mask
+from tallymark_store.partition.chunk_table import chunk_event_counts, chunk_words
+from tallymark_store.partition.event_ids import hash_event_ids
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, Words
 from tallymark_store.partition.remembered_ids import RememberedIds
@@ -66,7 +66,7 @@ class NewUsage(NamedTuple):
     payload: Bytes
 
 
-def new_usage(
+def find_new_usage(
     partition: Partition,
     index: PartitionIndex,
     payload: Bytes,
@@ -87,7 +87,7 @@ def new_usage(
     metrics, accounts = metric_numbers(payload, columns), account_numbers(payload, columns)
     times, codes = sent_times(payload, columns), metric_codes(payload, columns)
     chunks = chunk_words(payload, columns)
-    counts, is_together = counts_of(chunks), are_together(chunks)
+    counts, is_together = chunk_event_counts(chunks), atomic_chunk_mask(chunks)
     found = []
     for number, (start, outcome) in enumerate(
         zip((counts.cumsum() - counts).tolist(), outcomes, strict=True)
@@ -109,7 +109,7 @@ def new_usage(
             continue
         positions, rows, uids, originals = positions[chosen], rows[chosen], uids[chosen], originals[chosen]
         ends = outcome.base_offset + positions
-        is_voided = voided.before(accounts[rows], uids, originals, ends)
+        is_voided = voided.are_voided_before(accounts[rows], uids, originals, ends)
         events, kept = [], []
         for at in np.flatnonzero(is_voided | (originals < ids.floor)).tolist():
             row, original, end = int(rows[at]), int(originals[at]), int(ends[at])
@@ -132,7 +132,7 @@ def _original_offsets(
     """Return for each event of a payload the offset of the stored event with its id, or -1."""
     verdicts = np.zeros(len(metric_numbers(payload, columns)), np.uint8)
     verdicts[slots[metric_numbers(payload, columns)] < 0] = Reason.UNKNOWN_METRIC
-    keys = ids_of(payload, columns, slots, partition.judged.schemas.arrays, verdicts)
+    keys = hash_event_ids(payload, columns, slots, partition.judged.schemas.arrays, verdicts)
     return np.where(keys.wants != 0, ids.offsets_of_keys(keys.keys_lo, keys.keys_hi), -1)
 
 
@@ -154,7 +154,7 @@ def _match_repeats_after_move(originals: Ints, stored: Ints) -> tuple[Ints, Ints
     return exceptions, own
 
 
-def merged(answer: Appended, usage: NewUsage, stored: Appended) -> Appended:
+def merge_verdicts(answer: Appended, usage: NewUsage, stored: Appended) -> Appended:
     """Return `answer` with the verdicts of the `usage` events replaced by their verdicts in `stored`."""
     assert answer.chunks is not None, "a payload with repeats has an outcome for each chunk"
     before = answer.chunks[usage.chunk]
@@ -184,7 +184,9 @@ class _VoidLookup:
         self._rules = partition.judged.rules
         self._ids = ids
 
-    def before(self, accounts: Words, uids: Words, offsets: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
+    def are_voided_before(
+        self, accounts: Words, uids: Words, offsets: Ints, ends: Ints
+    ) -> npt.NDArray[np.bool_]:
         """Return for each event whether a void below its offset in `ends` exists in the metric in `uids`."""
         origins, copies = self._rules.origins(self._number, offsets), np.empty(len(offsets), np.int64)
         for origin in sorted_distinct(origins).tolist():
@@ -212,7 +214,7 @@ class _VoidLookup:
             if amended < 0:
                 return True
             one = np.array([account], np.uint64), np.array([voids_uid], np.uint64)
-            if not self.before(*one, np.array([amended]), np.array([end]))[0]:
+            if not self.are_voided_before(*one, np.array([amended]), np.array([end]))[0]:
                 return False
             offset = amended
 

@@ -21,13 +21,13 @@ from tallymark_protocol.chunks.payload import C_ACCOUNT, C_EVENTS
 from tallymark_protocol.chunks.single_events import account_numbers, metric_numbers, sent_times
 from tallymark_store.fold.metrics.billing_days import BillingDays
 from tallymark_store.fold.metrics.schemas import SchemaTable
-from tallymark_store.partition.built_payloads import BuiltPayload, header_of, rewritten
+from tallymark_store.partition.built_payloads import BuiltPayload, parse_header, reparse_payload
 from tallymark_store.partition.prepared import Bytes, Ints
 
 Mask = npt.NDArray[np.bool_]
 
 
-def moved(
+def retime_sealed_changes(
     schemas: SchemaTable,
     billings: BillingDays,
     payload: Bytes,
@@ -86,5 +86,5 @@ def _with_event_times(payload: Bytes, columns: Ints, times: Ints) -> BuiltPayloa
     start, end = columns[C_ACCOUNT + lay.COLUMN_TIME : C_ACCOUNT + lay.COLUMN_TIME + 2]
     parts = payload[lay.PAYLOAD_HEADER_BYTES : start], times.astype("<i8"), payload[end:]
     body = b"".join(part.tobytes() for part in parts)
-    header = header_of(payload).with_encoding(lay.COLUMN_TIME, lay.PLAIN)
-    return rewritten(header.with_body(body))
+    header = parse_header(payload).with_encoding(lay.COLUMN_TIME, lay.PLAIN)
+    return reparse_payload(header.with_body(body))

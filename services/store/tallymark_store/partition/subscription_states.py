@@ -25,7 +25,7 @@ def subscriptions_of(partition: Partition, account: int, now_ns: int) -> list[Su
     Base plans come first.
     """
     found = [
-        subscription_in(partition, account, one, now_ns)
+        describe_subscription(partition, account, one, now_ns)
         for one in partition.judged.ledger.subscriptions.of(account).values()
     ]
     return sorted(
@@ -48,7 +48,7 @@ def default_subscription(partition: Partition, account: int, now_ns: int) -> lis
     return [SubscriptionInfo(account, name, plan.code, plan.version, "base", "default", since_ns)]
 
 
-def subscription_in(
+def describe_subscription(
     partition: Partition, account: int, timeline: Timeline, now_ns: int
 ) -> SubscriptionInfo | None:
     """Return a timeline's current subscription. If there is none, return the next one, or else the last."""

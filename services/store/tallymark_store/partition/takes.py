@@ -60,7 +60,7 @@ _REPEAT: Final = int(Reason.REPEAT)
 _LIMIT_REACHED: Final = int(Reason.LIMIT_REACHED)
 
 
-def takes_answer(
+def build_append_response(
     chunks: list[ChunkOutcome] | None, base_offset: int, remaining_after: list[Remaining]
 ) -> Appended:
     """Return the response to a payload. `remaining_after` has an entry per take, and is empty otherwise."""
@@ -89,7 +89,9 @@ def judge_grants(
         if earliest_ns and starts_ns < earliest_ns:
             events = found.events[found.pattern_of == number]
             verdicts[events[verdicts[events] == _ACCEPTED]] = int(Reason.PERIOD_SEALED)
-        elif starts_ns < append_ns and starts_ns < raw_events_ns(ledger, schemas, feature_index, append_ns):
+        elif starts_ns < append_ns and starts_ns < raw_events_since_ns(
+            ledger, schemas, feature_index, append_ns
+        ):
             for event in found.events[found.pattern_of == number].tolist():
                 account = read_event(data, columns, event).account
                 if verdicts[event] == _ACCEPTED and ledger.needs_raw_events(
@@ -103,7 +105,7 @@ def judge_grants(
         )
 
 
-def raw_events_ns(ledger: Ledger, schemas: SchemaTable, feature_index: int, now_ns: int) -> int:
+def raw_events_since_ns(ledger: Ledger, schemas: SchemaTable, feature_index: int, now_ns: int) -> int:
     """Return the instant since which all metrics of a feature still have their raw events."""
     slots = [slot for slot in map(schemas.slot_of_uid, ledger.features[feature_index].metrics) if slot >= 0]
     days = [schemas.record(slot).schema.retain_raw_days for slot in slots]
@@ -255,7 +257,7 @@ class _CapJudge:
             counts=counts,
         )
 
-    def cause(self, cap: CapRefusal) -> tuple[str, int | None, str]:
+    def refusal_details(self, cap: CapRefusal) -> tuple[str, int | None, str]:
         """Return the refusing cap's code, what is left of it, and the last event's dimension value."""
         value = parse_properties(self._properties).get(cap.dimensions[0], "") if cap.dimensions else ""
         return cap.code, cap.left, value[: limits.REFUSAL_VALUE_CHARACTERS_MAX]
@@ -410,7 +412,7 @@ def _judge_takes(
             else:
                 verdicts[event] = _LIMIT_REACHED
                 left, _, over, _ = _remaining_after(balance, used, reserved)
-                by_cap = ("", None, "") if cap is None or by_caps is None else by_caps.cause(cap)
+                by_cap = ("", None, "") if cap is None or by_caps is None else by_caps.refusal_details(cap)
                 row = RefusalRow(append_ns, cost, left, over, is_reservation, *by_cap)
                 refused.append(Refusal(account, feature_index, row))
         left, resets_ns, over, _ = _remaining_after(balance, used, reserved)

@@ -18,7 +18,7 @@ from tallymark_protocol.definitions.voids import copy_properties, id_of_copy
 from tallymark_protocol.model import Event
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import SchemaTable
-from tallymark_store.partition.chunk_table import PRODUCER_WORD, chunk_words, counts_of
+from tallymark_store.partition.chunk_table import PRODUCER_WORD, chunk_event_counts, chunk_words
 from tallymark_store.partition.derived_events import PRODUCER
 from tallymark_store.partition.prepared import Bytes, Ints
 from tallymark_store.wal import RecordMeta
@@ -34,7 +34,7 @@ def with_derived_events(
     `counting` returns the codes of the metrics that are derived from a metric.
     """
     chunks = chunk_words(data, columns)
-    counts = counts_of(chunks)
+    counts = chunk_event_counts(chunks)
     if int(chunks[-1, PRODUCER_WORD]) != PRODUCER:
         return [event]
     metrics, codes = metric_numbers(data, columns), metric_codes(data, columns)
@@ -54,7 +54,9 @@ def with_derived_events(
     return [event, *derived]
 
 
-def undeclared_in(schemas: SchemaTable, slot: int, properties: Mapping[str, str], offset: int) -> list[str]:
+def undeclared_dimensions(
+    schemas: SchemaTable, slot: int, properties: Mapping[str, str], offset: int
+) -> list[str]:
     """Return the dimensions whose value in an event was declared only after the event's `offset`.
 
     The event was counted as having an undeclared value in these dimensions.
@@ -68,7 +70,7 @@ def undeclared_in(schemas: SchemaTable, slot: int, properties: Mapping[str, str]
     ]
 
 
-def copy_of(
+def build_void_event(
     meta: RecordMeta,
     data: Bytes,
     columns: Ints,
@@ -81,7 +83,7 @@ def copy_of(
     stored, time_ns = read_event(data, columns, event), read_time(data, columns, event)
     offset, slot = meta.base_offset + event, schemas.slot_of(code)
     properties = parse_properties(stored.properties)
-    undeclared = undeclared_in(schemas, slot, properties, offset)
+    undeclared = undeclared_dimensions(schemas, slot, properties, offset)
     return Event(
         stored.account,
         code_of(code),

@@ -108,7 +108,9 @@ class Estimator:
         rows[:, layouts.AccountRow.ACCOUNT] = accounts.view(np.int64)
         if with_pace:
             refused_ns = map(
-                self._partition.refusals.last_short_ns, accounts.tolist(), repeat(self.feature_index)
+                self._partition.refusals.last_balance_refusal_ns,
+                accounts.tolist(),
+                repeat(self.feature_index),
             )
             rows[:, layouts.AccountRow.REFUSED_NS] = list(refused_ns)
         arrays = fold.state.arrays.native, fold.schemas.arrays.native, fold.dimensions.arrays.native
@@ -178,7 +180,7 @@ class Estimator:
             self._recent_costs(account, now_ns),
             ctypes.addressof(changed := ctypes.create_string_buffer(b"".join(packed))),
             len(changed) // _BALANCE.size,
-            self._partition.refusals.last_short_ns(account, self.feature_index),
+            self._partition.refusals.last_balance_refusal_ns(account, self.feature_index),
             now_ns,
             month_end_ns,
             self._forecast.address,

@@ -263,7 +263,7 @@ class Backups:
         data, next_offset, next_skip = await self._offload(
             self._read_packed_records, number, offset, pin_set.log_end, call.skip, length
         )
-        self._store.folding.check_kept(partition)
+        self._store.folding.check_not_discarded(partition)
         return BackupPiece(data, next_offset, next_skip, epoch, append_ns)
 
     def _read_packed_records(

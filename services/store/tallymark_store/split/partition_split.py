@@ -33,7 +33,7 @@ from tallymark_store.checkpoints.id_files import open_ids
 from tallymark_store.checkpoints.loader import restore
 from tallymark_store.checkpoints.log_recycler import recycle_floor, trim_log
 from tallymark_store.checkpoints.spilled_files import write_alerts
-from tallymark_store.engine.histories import new_name
+from tallymark_store.engine.histories import new_history_name
 from tallymark_store.engine.logged_runs import replay
 from tallymark_store.fold.alerts.alert_positions import AlertPositions
 from tallymark_store.fold.rules import Predecessor, encode_rules
@@ -226,7 +226,7 @@ class PartitionSplit:
 
     def _flush_ids(self) -> None:
         partition, disk = self.partition, self.checkpoint_folder
-        dedup, floor = partition.judged.dedup, partition.committed_floor()
+        dedup, floor = partition.judged.dedup, partition.committed_dedup_floor()
         start, end, files = dedup.spilled_end, partition.applied, list(dedup.files)
         if len(entries := dedup.entries(0, start, end, shards=SHARD_COUNT)):
             name = checkpoint.ids_name(start, end)
@@ -298,7 +298,7 @@ class PartitionSplit:
             # Start a new alert history with a random name, so that two moves of the same source cluster never
             # give their alerts the same ids.
             alerts, positions, spilled_alerts = alerts[:0], AlertPositions(), 0
-            positions.begin(new_name(self._rng), self.partition.judged.last_append_ns, 0)
+            positions.begin(new_history_name(self._rng), self.partition.judged.last_append_ns, 0)
         return totals.tables | {
             "fold_meta": meta_of(
                 number, fold.applied, rules, (*totals.spilled, spilled_alerts), is_whole=False

@@ -307,7 +307,7 @@ async def test_a_late_readers_error_does_not_condemn_a_new_archive() -> None:
     assert not world.archiver.files.handle_damage(0, error.message, error.reader)
     assert world.archiver.archives.end_offset(0) == world.end
     unused: Any = None
-    store: Any = SimpleNamespace(folding=SimpleNamespace(check_kept=lambda _: None), offload=unused)
+    store: Any = SimpleNamespace(folding=SimpleNamespace(check_not_discarded=lambda _: None), offload=unused)
     reading: Any = PartitionReads(store, Archiving(world.archiver), aside=unused)
     reads = iter([error, "answer"])
 

@@ -5,7 +5,7 @@ import pytest
 from tallymark_protocol.messages import Capacity, ResourceUse
 from tallymark_store import memory_budget
 from tallymark_store.capacity.memory_use import KINDS, MemoryUse
-from tallymark_store.capacity.rules import CAUSES, Limits, refused_at, warnings_of
+from tallymark_store.capacity.rules import CAUSES, Limits, capacity_warnings, decide_refusals
 from tallymark_store.partition.restrictions import NOTHING, Refused
 
 NEW = Refused.ACCOUNTS_AND_VALUES
@@ -37,12 +37,12 @@ def test_what_is_refused(kinds, limits, refused):
 
     A store that has never fitted refuses only where earlier releases refused or died.
     """
-    assert refused_at(use(**kinds), limits, NOTHING) == refused
+    assert decide_refusals(use(**kinds), limits, NOTHING) == refused
 
 
 def test_a_refusal_ends_well_below_its_start():
     """Otherwise it would come and go with each event."""
-    assert [refused_at(use(grants=size), FITTED, NEW) for size in (860, 850)] == [NEW, NOTHING]
+    assert [decide_refusals(use(grants=size), FITTED, NEW) for size in (860, 850)] == [NEW, NOTHING]
 
 
 def test_each_cause_has_its_warning():
@@ -59,8 +59,10 @@ def test_each_cause_has_its_warning():
         (Capacity(EMPTY, soon), FITTED, NOTHING),
         (Capacity(EMPTY, EMPTY), FITTED, NOTHING, ["a file is damaged"]),
     ]
-    assert [list(warnings_of(*case)) for case in cases] == [[cause] for cause in CAUSES]
-    assert not warnings_of(Capacity(late, late, process_bytes=3_199, machine_bytes=4_000), FITTED, NOTHING)
+    assert [list(capacity_warnings(*case)) for case in cases] == [[cause] for cause in CAUSES]
+    assert not capacity_warnings(
+        Capacity(late, late, process_bytes=3_199, machine_bytes=4_000), FITTED, NOTHING
+    )
 
 
 def test_spillable_state_gives_way():
@@ -83,4 +85,4 @@ def test_a_container_counts_all_its_processes(tmp_path):
     limit.write_text("1000000\n")
     assert memory_budget.memory_use([str(limit)], status) == (700_000, 1_000_000)
     limit.write_text("max\n")
-    assert memory_budget.memory_use([str(limit)], status) == (512_000, memory_budget.available([]))
+    assert memory_budget.memory_use([str(limit)], status) == (512_000, memory_budget.available_memory([]))

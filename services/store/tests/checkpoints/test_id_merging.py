@@ -73,13 +73,13 @@ def test_few_files_are_left_and_ids_are_written_again_a_few_times() -> None:
 
 def test_the_setting() -> None:
     """A negative setting is no bound; 0 stands for half of the machine's memory; ids get a quarter of it."""
-    assert memory_budget.memory_of(-1) is None
-    assert memory_budget.ids_of(-1) is None
-    assert memory_budget.ids_of(4_000) == 1_000
-    half = memory_budget.memory_of(0)
+    assert memory_budget.limit_bytes_of(-1) is None
+    assert memory_budget.event_id_budget(-1) is None
+    assert memory_budget.event_id_budget(4_000) == 1_000
+    half = memory_budget.limit_bytes_of(0)
     assert half is not None
     assert half > 2**27
-    assert memory_budget.ids_of(0) == half // 4
+    assert memory_budget.event_id_budget(0) == half // 4
 
 
 def index_of(n: int) -> DedupIndex:

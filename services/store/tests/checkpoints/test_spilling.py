@@ -33,7 +33,7 @@ from tallymark_store.checkpoints.integrity import DamagedFileError, check_files,
 from tallymark_store.fold import cold_groups
 from tallymark_store.fold.files.cell_groups import BLOCK_BYTES
 from tallymark_store.fold.spilled_copies import spilled_copies
-from tallymark_store.memory_budget import cells_of
+from tallymark_store.memory_budget import cell_budget
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.snapshot_installer import Installer
@@ -702,7 +702,7 @@ async def test_the_error_names_the_rotten_file_when_a_read_folds_the_next_record
     store = alone.nodes["a"].store
     partition = store.partitions[0]
     partition.index.log_start = 1
-    monkeypatch.setattr(store.folding, "soon", lambda: None)
+    monkeypatch.setattr(store.folding, "schedule_fold", lambda: None)
     await fill(alone, 3, batches=1)
     assert partition.applied < partition.high_watermark
     rot(alone)
@@ -715,9 +715,9 @@ def test_the_setting_is_a_budget() -> None:
 
     By default there is no bound, and 0 stands for half of the machine's memory.
     """
-    assert cells_of(-1) is None
-    assert cells_of(1_000) == 500
-    assert (cells_of(0) or 0) > 10_000_000
+    assert cell_budget(-1) is None
+    assert cell_budget(1_000) == 500
+    assert (cell_budget(0) or 0) > 10_000_000
 
 
 def test_names_of_files_differ() -> None:

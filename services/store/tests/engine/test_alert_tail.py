@@ -84,12 +84,12 @@ class World:
     def write(self, number: int, count: int = 1) -> None:
         """Write alert records, as the fold does."""
         self.led[number].count += count
-        self.tail.folded(self.led[number])  # type: ignore[arg-type]
+        self.tail.wake_after_fold(self.led[number])  # type: ignore[arg-type]
 
     def depose(self, number: int) -> None:
         """End the leadership."""
         del self.led[number]
-        self.tail.changed(number)
+        self.tail.wake_partition_calls(number)
 
 
 def told(result: TailResult) -> dict[int, tuple[list[int], int]]:

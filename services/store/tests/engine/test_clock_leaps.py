@@ -25,18 +25,18 @@ MINUTE = 60 * SECOND
 def test_a_leap_of_log_time_counts_for_little() -> None:
     """Chunks from before the leap are kept for the whole time, measured by the pace of later records."""
     elapsed = ElapsedTime()
-    assert elapsed.before(0) == 0
+    assert elapsed.log_time_ago(0) == 0
     for second in range(0, 100, 5):
-        elapsed.note(BASE + second * SECOND)
+        elapsed.advance_to(BASE + second * SECOND)
     assert elapsed.total_ns == 95 * SECOND
-    assert elapsed.before(40 * SECOND) == BASE + 55 * SECOND
-    assert elapsed.before(96 * SECOND) == 0
+    assert elapsed.log_time_ago(40 * SECOND) == BASE + 55 * SECOND
+    assert elapsed.log_time_ago(96 * SECOND) == 0
     for second in range(0, 50, 5):
-        elapsed.note(BASE + DAY + second * SECOND)
+        elapsed.advance_to(BASE + DAY + second * SECOND)
     assert elapsed.total_ns == 95 * SECOND + STEP_NS_MAX + 45 * SECOND
-    assert elapsed.before(60 * SECOND) == BASE + 90 * SECOND
-    assert elapsed.before(45 * SECOND) == BASE + DAY
-    assert elapsed.before(40 * SECOND) == BASE + DAY + 5 * SECOND
+    assert elapsed.log_time_ago(60 * SECOND) == BASE + 90 * SECOND
+    assert elapsed.log_time_ago(45 * SECOND) == BASE + DAY
+    assert elapsed.log_time_ago(40 * SECOND) == BASE + DAY + 5 * SECOND
 
 
 class Lives:

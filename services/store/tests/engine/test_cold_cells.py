@@ -223,7 +223,7 @@ async def test_appends_and_checkpoints_go_on_while_threads_scan_for_an_erasure(
         store.control_records.append_names(led, NamesChange(forgotten=[1], erased=[1]))
         await cluster.until(lambda: all(one.is_loading and one.fold.state.held for one in partitions))
         await cluster.append_anywhere([event(2, "sum", value=1)], (1, 2))
-        async with store.folding.held(led) as run:
+        async with store.folding.lock_totals(led) as run:
             await run(partial(snapshot_of, led.fold))
         assert led.fold.state.held
         digest = asyncio.ensure_future(store.folding.digest(led))

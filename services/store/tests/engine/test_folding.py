@@ -54,7 +54,7 @@ class Pieces:
 class Pieced(Folding):
     """The folding of partitions that only count their records."""
 
-    def fold_some(self, partition):
+    def fold_next_run(self, partition):
         """Fold one record."""
         partition.fold_one()
         return True
@@ -83,7 +83,7 @@ async def test_awaited_records_are_folded_first():
     clock, order, told = Clock(), [], []
     partitions = [Pieces(name, clock, order) for name in "abc"]
     made = folding_of(partitions, clock, awaited="b")
-    made.soon()
+    made.schedule_fold()
     await asyncio.sleep(0)
     told.append("".join(order))
     # Turns of the loop are what is tested.
@@ -133,11 +133,11 @@ async def test_events_that_reads_follow_are_folded_before_the_read():
 
     assert not await is_folded_at_once()
     assert made.catch_up(partition)
-    for _ in range(3 * fold_scheduler.FOLLOWED_COMMITS):
+    for _ in range(3 * fold_scheduler.EAGER_COMMITS):
         assert await is_folded_at_once()
         assert made.catch_up(partition)
-    assert [await is_folded_at_once() for _ in range(fold_scheduler.FOLLOWED_COMMITS + 1)] == [
-        *[True] * fold_scheduler.FOLLOWED_COMMITS,
+    assert [await is_folded_at_once() for _ in range(fold_scheduler.EAGER_COMMITS + 1)] == [
+        *[True] * fold_scheduler.EAGER_COMMITS,
         False,
     ]
     made.close()
@@ -149,7 +149,7 @@ async def test_a_slice_goes_around(monkeypatch):
     clock, order = Clock(), []
     partitions = [Pieces(name, clock, order, left=10) for name in "abc"]
     made = folding_of(partitions, clock)
-    made.soon()
+    made.schedule_fold()
     await asyncio.sleep(0)
     assert "".join(order) == "a" * 10 + "b" * 5
     # Turns of the loop are what is tested.
@@ -165,7 +165,7 @@ async def test_other_records_go_on_gathering():
     clock, order = Clock(), []
     partitions = [Pieces(name, clock, order) for name in "abc"]
     made = folding_of(partitions, clock, awaited="b")
-    made.awaited_soon()
+    made.schedule_urgent_fold()
     await asyncio.sleep(0)
     assert "".join(order) == "b" * (fold_scheduler.FOLD_SLICE_NS // MS)
     while partitions[1].fold_behind:  # noqa: ASYNC110 - turns of the loop are what is tested
@@ -209,7 +209,7 @@ async def test_one_partition_can_be_asked_for():
     clock, order = Clock(), []
     partitions = [Pieces(name, clock, order) for name in "ab"]
     made = folding_of(partitions, clock)
-    made.alerts_soon(partitions[1])
+    made.fold_soon_if_may_alert(partitions[1])
     while partitions[1].fold_behind:  # noqa: ASYNC110 - turns of the loop are what is tested
         await asyncio.sleep(0)
     for _ in range(5):
@@ -223,8 +223,8 @@ async def test_there_is_one_slice_in_a_turn():
     clock, order = Clock(), []
     partitions = [Pieces("a", clock, order, left=100)]
     made = folding_of(partitions, clock, awaited="a")
-    made.soon()
-    made.awaited_soon()
+    made.schedule_fold()
+    made.schedule_urgent_fold()
     spent = []
     while partitions[0].fold_behind:
         before = len(order)
@@ -243,11 +243,11 @@ async def test_a_partition_that_is_counted_again_delays_no_other():
         fold_scheduler.BACKLOG_HIGH_BYTES + 1, np.uint8
     )  # the memory is never touched, so it takes no space
     made.add(partitions[0], FoldItem(1, 0, 0, payload, None, None, None))
-    made.soon()
+    made.schedule_fold()
     await asyncio.sleep(0)
     assert paused == [True]
     partitions[0].error = "its totals are being recounted"
-    made.soon()
+    made.schedule_fold()
     await asyncio.sleep(0)
     assert paused == [True, False]
     made.close()
@@ -260,7 +260,7 @@ async def test_the_ledgers_saved_rows_count_towards_the_backlog():
     made.add(partition, FoldItem(1, 0, 0, np.empty(2**21, np.uint8), None, None, None))
     for saved in (0, fold_scheduler.BACKLOG_HIGH_BYTES, 0):
         partition.judged.ledger.change_bytes = saved
-        made.soon()
+        made.schedule_fold()
         await asyncio.sleep(0)
     assert paused == [True, False]
     made.close()
@@ -283,11 +283,11 @@ async def test_a_slice_keeps_pace_with_a_flood_of_appends(records, folded):
 
     partition.fold_items = fold_items
     made = folding_of([partition], clock)
-    made.fold_some = partial(Folding.fold_some, made)
+    made.fold_next_run = partial(Folding.fold_next_run, made)
     payload = np.empty(RUN_BYTES_MAX + 1, np.uint8)
     for base in range(0, partition.high_watermark, 10_000):
         made.add(partition, FoldItem(base + 10_000, base, 0, payload, None, None, None))
-    made.soon()
+    made.schedule_fold()
     await asyncio.sleep(0)
     made.close()
     assert len(order) == folded
@@ -297,9 +297,9 @@ async def test_records_without_events_lengthen_no_slice():
     clock, order = Clock(), []
     partition = Pieces("a", clock, order)
     made = folding_of([partition], clock)
-    for offset in range(fold_scheduler.OWED_EVENTS_MIN + 1):
+    for offset in range(fold_scheduler.LAG_EVENTS_MIN + 1):
         made.add(partition, FoldItem(offset + 1, offset, 0, b"", b"", None, None))
-    made.soon()
+    made.schedule_fold()
     await asyncio.sleep(0)
     made.close()
     assert len(order) == fold_scheduler.FOLD_SLICE_NS // MS

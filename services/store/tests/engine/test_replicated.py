@@ -227,7 +227,7 @@ async def test_a_running_total_is_answered_at_once_if_no_fold_is_due(
     `call`.
     """
     monkeypatch.setattr(fold_scheduler, "FOLD_DELAY_S", 3_600.0)  # only reads fold records
-    monkeypatch.setattr(fold_scheduler, "FOLLOWED_COMMITS", 0)
+    monkeypatch.setattr(fold_scheduler, "EAGER_COMMITS", 0)
     await cluster.start()
     leader = await cluster.wait_leader()
     node = cluster.nodes[leader]

@@ -18,7 +18,7 @@ from tallymark_store.partition.account_names import (
     NamesChange,
     decode_names,
     encode_names,
-    listed,
+    page_of_names,
 )
 from tallymark_store.wal import RecordKind
 
@@ -123,8 +123,10 @@ def test_any_history_agrees_with_the_model(steps: list[tuple[str, object]]) -> N
         for name, number in final.numbers.items():
             assert names.name_of(number) == (name.decode() if name in final.live else "")
         expected = sorted((name, settled.numbers[name]) for name in settled.live)
-        assert listed(names.table(), b"", b"", 100) == expected
-        assert listed(names.table(), b"n", b"n3", 2) == [item for item in expected if item[0] > b"n3"][:2]
+        assert page_of_names(names.table(), b"", b"", 100) == expected
+        assert (
+            page_of_names(names.table(), b"n", b"n3", 2) == [item for item in expected if item[0] > b"n3"][:2]
+        )
 
 
 def test_a_million_names_take_little_memory() -> None:

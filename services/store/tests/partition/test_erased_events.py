@@ -11,7 +11,7 @@ from tallymark_protocol.chunks.payload import COLUMNS, OK, validate_payload
 from tallymark_protocol.chunks.single_events import read_event
 from tallymark_protocol.values.identifiers import encode_event_id, encode_text
 from tallymark_store.fold.erased_accounts import NOBODY
-from tallymark_store.partition.erased_events import redacted
+from tallymark_store.partition.erased_events import redact_erased_events
 
 from ..payload_builder import event
 from ..store_driver import payload_of
@@ -47,7 +47,7 @@ def test_only_events_of_erased_accounts_lose_their_content(seed: int) -> None:
         }
         sent.append(event(account, value=0, **fields))
         wanted.append(event(account, value=0) if is_erased else sent[-1])
-    found = redacted(ERASED, *placed(sent))
+    found = redact_erased_events(ERASED, *placed(sent))
     is_erased = [one["account"] in {3, 2**63 + 5} for one in sent]
     if not any(is_erased):
         assert found is None
@@ -67,5 +67,5 @@ def test_a_report_log_accepts_entries_that_name_no_customer() -> None:
         event(3, "tallymark.sent.x", properties={"step": "planned", "customer": "cus_1"}),
         event(3, "usage", properties={"step": "planned", "end": "1"}),
     ]
-    assert redacted(ERASED, *placed(entries[:1])) is None
-    assert redacted(ERASED, *placed(entries)).is_erased.tolist() == [False, True, True]
+    assert redact_erased_events(ERASED, *placed(entries[:1])) is None
+    assert redact_erased_events(ERASED, *placed(entries)).is_erased.tolist() == [False, True, True]

@@ -17,7 +17,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.values.identifiers import encode_event_id, encode_text
 from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.partition.dedup import LOOK_UP_AND_REMEMBER
-from tallymark_store.partition.event_ids import ids_of
+from tallymark_store.partition.event_ids import hash_event_ids
 
 from ..payload_builder import build_payload, event, with_columns
 
@@ -120,7 +120,9 @@ def keys(schemas: SchemaTable, events: list[dict[str, Any]], verdicts: list[int]
     data, columns = with_columns(build_payload(events))
     n = len(events)
     found_verdicts = np.array(verdicts or [0] * n, dtype=np.uint8)
-    ids = ids_of(data, columns, schemas.metrics_of(data, columns).slots, schemas.arrays, found_verdicts)
+    ids = hash_event_ids(
+        data, columns, schemas.metrics_of(data, columns).slots, schemas.arrays, found_verdicts
+    )
     assert ids.known == np.count_nonzero(ids.wants)
     return tuple(column.tolist() for column in ids[1:])
 

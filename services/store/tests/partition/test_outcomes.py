@@ -11,7 +11,7 @@ import pytest
 from tallymark_protocol.errors import Reason, RemoteProtocolError
 from tallymark_protocol.limits import PRODUCER_RETENTION_NS
 from tallymark_store.partition.outcomes import Outcomes
-from tallymark_store.partition.prepared import exceptions_of
+from tallymark_store.partition.prepared import unstored_events
 
 OK, DUPLICATE, CONFLICT = int(Reason.ACCEPTED), int(Reason.DUPLICATE), int(Reason.CONFLICT)
 
@@ -19,20 +19,23 @@ OK, DUPLICATE, CONFLICT = int(Reason.ACCEPTED), int(Reason.DUPLICATE), int(Reaso
 def note(
     outcomes: Outcomes, base: int, verdicts: list[int], originals: list[int], append_ns: int = 0
 ) -> None:
-    outcomes.note(base, append_ns, np.array(verdicts, np.uint8), np.array(originals, np.int64))
+    outcomes.add_record(base, append_ns, np.array(verdicts, np.uint8), np.array(originals, np.int64))
 
 
 def test_verdicts_are_found_as_they_were() -> None:
     """They are found by record; a record without kept verdicts has accepted events only."""
     outcomes = Outcomes()
     note(outcomes, 5, [OK, DUPLICATE, OK, CONFLICT, 3, 17], [2, 1])
-    outcomes.note(11, 0, None, None)
+    outcomes.add_record(11, 0, None, None)
     note(outcomes, 20, [OK, OK], [])
     for kept in (outcomes, Outcomes.decode(outcomes.encode(30))):
         found = kept.find(5)
         assert found is not None
-        assert exceptions_of(found.verdicts, found.originals, 0, 4) == [(1, DUPLICATE, 2), (3, CONFLICT, 1)]
-        assert exceptions_of(found.verdicts, found.originals, 3, 3) == [
+        assert unstored_events(found.verdicts, found.originals, 0, 4) == [
+            (1, DUPLICATE, 2),
+            (3, CONFLICT, 1),
+        ]
+        assert unstored_events(found.verdicts, found.originals, 3, 3) == [
             (0, CONFLICT, 1),
             (1, 3, -1),
             (2, 17, -1),
@@ -40,7 +43,7 @@ def test_verdicts_are_found_as_they_were() -> None:
         for base in (11, 20):
             other = kept.find(base)
             assert other is not None
-            assert exceptions_of(other.verdicts, other.originals, 0, 2) == []
+            assert unstored_events(other.verdicts, other.originals, 0, 2) == []
 
 
 def test_a_truncated_suffix_is_forgotten() -> None:
@@ -117,7 +120,7 @@ def test_verdicts_that_wait_for_the_fold_are_bounded_too() -> None:
     note(outcomes, 500, [CONFLICT], [4])
     found = outcomes.find(500)
     assert found is not None
-    assert exceptions_of(found.verdicts, found.originals, 0, 1) == [(0, CONFLICT, 4)]
+    assert unstored_events(found.verdicts, found.originals, 0, 1) == [(0, CONFLICT, 4)]
     assert outcomes.find(490) is None
 
 

@@ -20,7 +20,7 @@ from tallymark_store.engine.backlog import Backlog
 from tallymark_store.fold.reads.account_totals import period_stats
 from tallymark_store.partition import judge
 from tallymark_store.partition.dedup import STEPS
-from tallymark_store.partition.prepared import Prepared, exceptions_of
+from tallymark_store.partition.prepared import Prepared, unstored_events
 
 from ..partition_model import Outcome, PartitionModel
 from ..payload_builder import event
@@ -469,11 +469,11 @@ def test_exceptions_are_cut_out_of_a_verdict_column() -> None:
     """Originals are counted from the column's start, not from the chunk's."""
     verdicts = np.array([1, 0, 16, 2, 1, 0, 20], dtype=np.uint8)
     originals = np.array([70, 80, 90], dtype=np.int64)
-    assert exceptions_of(None, originals, 0, 7) == []
-    assert exceptions_of(verdicts, originals, 0, 1) == [(0, 1, 70)]
-    assert exceptions_of(verdicts, originals, 1, 1) == []
-    assert exceptions_of(verdicts, originals, 2, 3) == [(0, 16, -1), (1, 2, 80), (2, 1, 90)]
-    assert exceptions_of(verdicts, originals, 5, 2) == [(1, 20, -1)]
+    assert unstored_events(None, originals, 0, 7) == []
+    assert unstored_events(verdicts, originals, 0, 1) == [(0, 1, 70)]
+    assert unstored_events(verdicts, originals, 1, 1) == []
+    assert unstored_events(verdicts, originals, 2, 3) == [(0, 16, -1), (1, 2, 80), (2, 1, 90)]
+    assert unstored_events(verdicts, originals, 5, 2) == [(1, 20, -1)]
 
 
 # ---------------------------------------------------------------- against the model

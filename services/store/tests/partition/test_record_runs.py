@@ -19,7 +19,7 @@ from tallymark_store.fold.digests import digest_of
 from tallymark_store.partition import record_runs
 from tallymark_store.partition.outcomes import Outcomes
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition.prepared import exceptions_of
+from tallymark_store.partition.prepared import unstored_events
 from tallymark_store.wal import DamagedError, RecordKind
 
 from ..payload_builder import event
@@ -148,7 +148,7 @@ async def test_a_follower_that_folds_runs_has_the_state_of_one_that_folds_record
                     copy.judge_logged(*found, columns)
         steps = 0
         while copy.fold_behind:
-            assert folds.fold_some(copy)
+            assert folds.fold_next_run(copy)
             steps += 1
         assert copy.applied == ends[done - 1]
         if copy.judged.end > copy.applied:
@@ -163,8 +163,8 @@ async def test_a_follower_that_folds_runs_has_the_state_of_one_that_folds_record
         logged, known = driver.read(0, base), copy.judged.outcomes.find(base)
         assert known is not None
         n = int(index.column("count")[index.find(base)])
-        wanted = exceptions_of(logged.verdicts, logged.originals, 0, n)
-        assert exceptions_of(known.verdicts, known.originals, 0, n) == wanted
+        wanted = unstored_events(logged.verdicts, logged.originals, 0, n)
+        assert unstored_events(known.verdicts, known.originals, 0, n) == wanted
 
 
 async def test_a_repeat_is_answered_as_first_by_a_leader_that_has_folded_runs() -> None:
@@ -176,8 +176,8 @@ async def test_a_repeat_is_answered_as_first_by_a_leader_that_has_folded_runs() 
     copy = copy_of(driver)
     copy.high_watermark = copy.log_end
     folds = Manual(driver, {0: copy})
-    assert folds.fold_some(copy)  # the schema
-    assert folds.fold_some(copy)
+    assert folds.fold_next_run(copy)  # the schema
+    assert folds.fold_next_run(copy)
     assert copy.applied == copy.log_end, "a run"
     driver.partitions[0] = copy
     copy.index.log_start = copy.log_end
@@ -228,7 +228,7 @@ async def test_a_run_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = [int(x) for x in copy.index.column("length")[4:12]]
     assert len(logged_runs.read_run(driver.wal, copy, copy.high_watermark)) == 1  # the run is a schema record
     for _ in METRICS:
-        folds.fold_some(copy)
+        folds.fold_next_run(copy)
     kinds = copy.index.column("kind")[len(METRICS) :].tolist()
     assert (
         len(logged_runs.read_run(driver.wal, copy, copy.high_watermark))
@@ -242,7 +242,7 @@ async def test_a_run_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(logged_runs.read_run(driver.wal, copy, copy.high_watermark)) == 2
     monkeypatch.setattr(logged_runs, "RUN_BODY_BYTES_MAX", sizes[0] - 1)
     assert len(logged_runs.read_run(driver.wal, copy, copy.high_watermark)) == 1
-    assert folds.fold_some(copy)
+    assert folds.fold_next_run(copy)
     assert copy.applied == int(copy.index.column("base_offset")[5])
 
 
@@ -263,7 +263,7 @@ async def test_damage_behind_the_first_record_of_a_run_is_found_in_its_turn(
         return read(number, row)
 
     monkeypatch.setattr(driver.wal, "read_record", read_record)
-    while folds.fold_some(copy):
+    while folds.fold_next_run(copy):
         pass
     assert folds.damaged == ["a bad record"]
     assert copy.applied == int(copy.index.column("base_offset")[bad])
@@ -276,14 +276,14 @@ def test_a_run_that_contradicts_its_records_is_refused() -> None:
     index = driver.partitions[0].index
     first = int(index.find(int(index.column("base_offset")[len(METRICS)])))
     good = [driver.wal.read_record(0, row) for row in range(first, first + 2)]
-    made = record_runs.of_records(good)
+    made = record_runs.run_from_log(good)
     assert made.events == sum(meta.count for meta, _ in good)
     wrong = msgspec.structs.replace(good[1][0], count=good[1][0].count + 1)
     with pytest.raises(RemoteProtocolError, match="does not hold"):
-        record_runs.of_records([good[0], (wrong, good[1][1])])
+        record_runs.run_from_log([good[0], (wrong, good[1][1])])
     cut = np.frombuffer(bytes(good[1][1])[:-1], np.uint8)
     with pytest.raises(RemoteProtocolError, match="malformed logged payload"):
-        record_runs.of_records([good[0], (good[1][0], cut)])
+        record_runs.run_from_log([good[0], (good[1][0], cut)])
     data = made.data.copy()
     data[int(made.columns[0, C_CHUNK_TABLE]) + 28] = 0  # the count of a chunk
     data.setflags(write=False)

@@ -40,12 +40,12 @@ def test_refusals_take_fixed_memory():
     refuse(refusals, 1, 10)
     for time_ns in range(11, 10_011):
         refuse(refusals, 2, time_ns, amount=2**80)
-    found = refusals.of(2, 0, "api")
+    found = refusals.refusals_of(2, 0, "api")
     assert (found.count, [row.time_ns for row in found.last]) == (10_000, list(range(10_010, 10_000, -1)))
-    assert refusals.of(1, 0, "api").last == [RefusalRow(10, 1, 0, 0, is_reservation=False)]
+    assert refusals.refusals_of(1, 0, "api").last == [RefusalRow(10, 1, 0, 0, is_reservation=False)]
     for account in range(3, limits.REFUSED_ACCOUNTS_MAX + 2):
         refuse(refusals, account, 20_000)
-    found = [refusals.of(account, 0, "api") for account in (1, 2)]
+    found = [refusals.refusals_of(account, 0, "api") for account in (1, 2)]
     assert [(one.count, one.since_ns) for one in found] == [(0, 10), (10_000, 5)]
 
 
@@ -57,7 +57,7 @@ def test_yesterday_is_known_after_hundreds_of_refusals_today():
     refuse(refusals, 1, today - 1, "daily")
     for number in range(500):
         refuse(refusals, 1, today + number, "daily" if number % 5 else "")
-    days = [msgspec.structs.astuple(day) for day in refusals.of(1, 0, "api").days]
+    days = [msgspec.structs.astuple(day) for day in refusals.refusals_of(1, 0, "api").days]
     assert days[:3] == [
         (today + 1, today + 499, 400, "daily", ""),
         (today, today + 495, 100, "", ""),
@@ -105,8 +105,8 @@ def test_a_replica_finds_the_reasons_that_the_leader_has_found(seed):
             run.driver.sync()
             replay(run.driver.wal, replica)
             for account in ACCOUNTS:
-                found = run.partition.refusals.of(account, 0, "api")
-                assert replica.refusals.of(account, 0, "api") == found
+                found = run.partition.refusals.refusals_of(account, 0, "api")
+                assert replica.refusals.refusals_of(account, 0, "api") == found
                 causes.update(row.cap for row in found.last)
             assert replica.digest() == run.partition.digest()
     assert causes >= {"hourly", "member"}
@@ -120,12 +120,12 @@ def test_refusals_outlast_a_crash_behind_a_checkpoint():
     run.wait(HOUR)
     refused_take(run, 1)
     run.driver.sync()
-    before = run.partition.refusals.of(1, 0, "api")
+    before = run.partition.refusals.refusals_of(1, 0, "api")
     assert (before.count, before.since_ns, before.last[0].cap_left) == (2, BASE, 30)
     run.driver.crash()
-    assert run.partition.refusals.of(1, 0, "api") == before
+    assert run.partition.refusals.refusals_of(1, 0, "api") == before
     run.restart()
-    assert run.partition.refusals.of(1, 0, "api") == before
+    assert run.partition.refusals.refusals_of(1, 0, "api") == before
 
 
 def test_a_refusal_counts_once_though_its_leader_steps_down():
@@ -133,10 +133,10 @@ def test_a_refusal_counts_once_though_its_leader_steps_down():
     run.driver.sync()
     refused_take(run, 1)
     run.partition.demote()
-    assert not run.partition.refusals.of(1, 0, "api").count
+    assert not run.partition.refusals.refusals_of(1, 0, "api").count
     run.driver.wal.sync_all()
     replay(run.driver.wal, run.partition)
-    assert run.partition.refusals.of(1, 0, "api").count == 1
+    assert run.partition.refusals.refusals_of(1, 0, "api").count == 1
 
 
 def test_an_erasure_removes_refusals_from_memory_and_checkpoints():
@@ -162,5 +162,5 @@ def test_a_checkpoint_of_an_earlier_release_claims_no_earlier_refusals(monkeypat
     run.wait(HOUR)
     refused_take(run, 1)
     run.restart()
-    found = run.partition.refusals.of(1, 0, "api")
+    found = run.partition.refusals.refusals_of(1, 0, "api")
     assert (found.count, found.since_ns) == (0, run.now)

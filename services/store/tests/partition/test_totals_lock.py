@@ -181,7 +181,7 @@ async def test_a_copy_that_is_far_behind_keeps_no_thread_busy(cluster: Cluster) 
 
     folding.wait_applied = slow
     try:
-        entering = asyncio.ensure_future(enter(folding.held(partition, fold_s=None)))
+        entering = asyncio.ensure_future(enter(folding.lock_totals(partition, fold_s=None)))
         await begun.wait()
         assert folding._free_threads._value == LOCKED_PARTITIONS_MAX
         # A ranking with little time goes on with the records folded so far.

@@ -265,7 +265,10 @@ def test_the_dedup_window_begins_at_the_same_offset_in_any_log(seed: int) -> Non
                 index.append(
                     RecordMeta(1, RecordKind.EVENTS, 1, at, 1, times[at]), segment=at, position=0, length=1
                 )
-            installed = index, WindowTimes(window, own.below(trimmed, max(offset, trimmed.log_start)))
+            installed = (
+                index,
+                WindowTimes(window, own.step_starts_below(trimmed, max(offset, trimmed.log_start))),
+            )
         last = times[offset - 1] if offset else 0
         for now in [last, *rng.integers(last, 4 * window, 30).tolist()]:
             expected = reference.floor(whole, now)
@@ -286,4 +289,4 @@ def test_the_times_of_the_dedup_window_are_bounded() -> None:
             segment=10**6, position=0, length=1,
         )  # fmt: skip
     times = WindowTimes(window)
-    assert len(times.below(index, index.log_end)) <= STEPS + 2
+    assert len(times.step_starts_below(index, index.log_end)) <= STEPS + 2

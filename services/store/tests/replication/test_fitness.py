@@ -337,7 +337,7 @@ async def test_calls_of_a_discarded_copy_are_refused(
     if not recount:
         monkeypatch.setattr(backlog, "RUN_RECORDS_MAX", 1)
         monkeypatch.setattr(logged_runs, "RUN_RECORDS_MAX", 1)
-        monkeypatch.setattr(store.folding, "soon", lambda: None)
+        monkeypatch.setattr(store.folding, "schedule_fold", lambda: None)
         monkeypatch.setattr(store.folding, "committed", lambda *_: None)
         await cluster.append(leader, ids(5, 1_000), (2, 0))
         await cluster.append(leader, ids(5, 2_000), (2, 1))
@@ -365,7 +365,7 @@ async def test_calls_of_a_discarded_copy_are_refused(
         await asked
     assert not node.failed.is_set()
     monkeypatch.undo()
-    store.folding.soon()
+    store.folding.schedule_fold()
     replica = store.replicas[0]
     assert replica.copy_id != copy_id
     await cluster.until(lambda: replica.membership.has(name, replica.copy_id))

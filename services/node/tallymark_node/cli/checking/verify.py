@@ -118,8 +118,8 @@ def verify_directory(data_dir: Path, dedup_window_seconds: int | None, progress:
                     dedup_window_ns=window_ns,
                     scratch=Scratch(
                         RealDisk(Path(folder)),
-                        cell_bytes=memory_budget.cells_of(_HALF) or 0,
-                        alert_bytes=memory_budget.alerts_of(_HALF) or 0,
+                        cell_bytes=memory_budget.cell_budget(_HALF) or 0,
+                        alert_bytes=memory_budget.alert_budget(_HALF) or 0,
                     ),
                 )
                 directory.verify()

@@ -158,7 +158,7 @@ class BillCalls:
         layouts.check_kept(read.accounts)
         horizons = fold.rules.horizons
         found = await BillsPage(partition, self._parts.reads, read, subjects[0], layouts).run(as_of)
-        store.folding.check_kept(partition)
+        store.folding.check_not_discarded(partition)
         if fold.rules.horizons != horizons:
             raise UnavailableError("retention deleted months while the bills were being read: try again")
         if partition.fold is not fold or fold.schemas.changes != schemas:

@@ -50,7 +50,7 @@ from tallymark_store.corrections.settled_events import settled_usage_among
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
 from tallymark_store.ledger.updates.cap_corrections import properties_used_by_caps
-from tallymark_store.partition.withdrawn_takes import undeclared_in
+from tallymark_store.partition.withdrawn_takes import undeclared_dimensions
 
 _ATTEMPTS_MAX: Final = 8  # retries while older SDKs or corrections change the event concurrently
 _RECORD_EVENTS_MAX: Final = (1 + limits.SOURCE_METRICS_MAX) * limits.APPEND_EVENTS_MAX
@@ -302,7 +302,7 @@ class Void:
             for one, part in zip(subtracted, parts, strict=True)
         ]
         if amended is not None:
-            counting = self._store.derived_metrics.counting(event.metric_code)
+            counting = self._store.derived_metrics.derived_codes_of(event.metric_code)
             events.insert(0, amended)
             events += [  # the store copies a new event only to metrics that are still derived
                 msgspec.structs.replace(
@@ -360,7 +360,7 @@ class Void:
 
     def _voiding_copy(self, event: EventRecord, part: str, extra_properties: dict[str, str]) -> Event:
         schemas = self._partition.fold.schemas
-        undeclared = undeclared_in(
+        undeclared = undeclared_dimensions(
             schemas, schemas.slot_of(event.metric_code), event.properties, event.offset
         )
         properties = copy_properties(

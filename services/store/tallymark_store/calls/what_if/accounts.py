@@ -101,7 +101,7 @@ class AccountComparison:
             self._excesses(costs, subscription, what_if) if self._draft.has_caps and what_if.intervals else []
         )
         code = self._ledger.features[self._feature_index].feature.code
-        if self._partition.refusals.of(self._account, self._feature_index, code).count:
+        if self._partition.refusals.refusals_of(self._account, self._feature_index, code).count:
             self.gaps.add(("refused", ""))
         if self._draft.has_longer_window(
             self._feature_index, subscription and subscription[1], len(self._months)

@@ -20,7 +20,7 @@ from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.ended_months import MONTH_NS_MAX, EndedMonths
-from tallymark_store.partition.named_records import named
+from tallymark_store.partition.named_records import records_with_names
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.daily_costs import DailyCosts
 
@@ -87,7 +87,7 @@ class _PageReplay:
             for feature_index in self._affected_features(account):
                 await self._compare_account(account, feature_index)
         gaps = [WhatIfGap(*key, count) for key, count in self._gaps.items()]
-        return WhatIfPage(named(self._partition.judged.names, self._rows), gaps, cursor)
+        return WhatIfPage(records_with_names(self._partition.judged.names, self._rows), gaps, cursor)
 
     def _refresh_draft(self) -> None:
         """Check the leadership, and rebuild the draft if definitions changed. Call it after each `await`."""
@@ -168,7 +168,7 @@ class _PageReplay:
     async def _compare_account(self, account: int, feature_index: int) -> None:
         partition, ledger = self._partition, self._ledger
         if ledger.is_stale(account, feature_index):
-            await self._store.ledger_keeper.wait_exact(partition, [(account, feature_index)])
+            await self._store.ledger_keeper.wait_recounted(partition, [(account, feature_index)])
             self._refresh_draft()
         if feature_index not in ledger.versions.recount_starts:
             return

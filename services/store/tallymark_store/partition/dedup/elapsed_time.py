@@ -23,7 +23,7 @@ class ElapsedTime:
         # STEP_NS_MAX. Both values ascend.
         self._jumps: deque[tuple[int, int]] = deque()
 
-    def note(self, append_ns: int) -> None:
+    def advance_to(self, append_ns: int) -> None:
         """Advance the elapsed time to the append time of the log's next record."""
         step = append_ns - self._last_ns
         if not self._jumps:
@@ -35,7 +35,7 @@ class ElapsedTime:
             self.total_ns += step
         self._last_ns = append_ns
 
-    def before(self, span_ns: int) -> int:
+    def log_time_ago(self, span_ns: int) -> int:
         """Return the latest log time that is certainly at least `span_ns` old, or 0.
 
         Older jumps are forgotten, so later calls must not ask about an earlier point in time.

@@ -227,9 +227,9 @@ class IdFile:
         lows = [0, *sorted_distinct(self._fences[MERGE_BLOCKS::MERGE_BLOCKS]).tolist(), 2**64]
         with contextlib.closing(self.reader()) as reader:
             for low, past in itertools.pairwise(lows):
-                yield self.between(reader, low, past)
+                yield self.read_key_range(reader, low, past)
 
-    def between(self, reader: File, low: int, past: int) -> U64:
+    def read_key_range(self, reader: File, low: int, past: int) -> U64:
         """Read and verify the entries whose key's low half is in [low, past). Return them as words.
 
         Raises:
@@ -481,7 +481,8 @@ class IdMerge:
         self._next += 1
         past = 2**64 if self._next == len(self._lows) else int(self._lows[self._next])
         parts = [
-            file.between(reader, low, past) for file, reader in zip(self._files, self._readers, strict=True)
+            file.read_key_range(reader, low, past)
+            for file, reader in zip(self._files, self._readers, strict=True)
         ]
         ends = np.cumsum([len(part) for part in parts]) // ENTRY_WORDS
         heads = np.concatenate([[0], ends[:-1]]).astype(np.int64)

@@ -292,7 +292,7 @@ class DedupIndex:
         assert log_end >= self.spilled_end, "entries in files are committed"
         arena = self._arena
         lowest = _biased_offset(max(log_end, 0))
-        return sum(core.truncate_ids(arena.native, shard, lowest) for shard in arena.filled())
+        return sum(core.truncate_ids(arena.native, shard, lowest) for shard in arena.nonempty_shards())
 
     def sweep(self, floor_offset: int, max_shards: int, settled_end: int = 0) -> int:
         """Drop the expired and spilled entries of the next `max_shards` shards. Return their number.
@@ -313,7 +313,10 @@ class DedupIndex:
                 continue
             if self.has_renewals and settled_end > self._dropped_end[shard]:
                 core.drop_renewed_ids(
-                    arena.native, shard, _biased_offset(int(self._dropped_end[shard])), _biased_offset(settled_end)
+                    arena.native,
+                    shard,
+                    _biased_offset(int(self._dropped_end[shard])),
+                    _biased_offset(settled_end),
                 )
                 self._dropped_end[shard] = settled_end
             kept = self._count_entries(shard, self.table_low, None)
@@ -332,7 +335,7 @@ class DedupIndex:
         assert min_offset >= self.spilled_end, "these entries are in files"
         arena = self._arena
         low, past = _biased_offset(max(min_offset, self._keep_offset)), _biased_offset(max(max_offset, 0))
-        filled = arena.filled(shard, shard + shards) if low < past else {}
+        filled = arena.nonempty_shards(shard, shard + shards) if low < past else {}
         buffer, end = self._scratch_buffer(sum(filled.values())), 0
         for number in filled:
             end += _SLOT_WORDS * core.collect_ids(arena.native, number, low, past, buffer[end:])
@@ -377,7 +380,7 @@ class DedupIndex:
             a += sums[0]
             b += sums[1]
         in_table: U64 = np.zeros(2, dtype=np.uint64)
-        for shard in arena.filled():
+        for shard in arena.nonempty_shards():
             core.digest_ids(arena.native, shard, low, past, self.has_renewals, in_table)
         a += int(in_table[0])
         b += int(in_table[1])
@@ -425,7 +428,7 @@ class DedupIndex:
         arena = self._arena
         kept = self._scratch_buffer(int(arena.used[shard]))
         count = core.collect_ids(arena.native, shard, _biased_offset(self.table_low), _NEVER, kept)
-        step = arena.size_for(shard, count, spare)
+        step = arena.capacity_index_for(shard, count, spare)
         arena.resize(shard, step)
         core.refill_ids(arena.native, shard, kept, count)
         arena.used[shard] = count
@@ -463,7 +466,7 @@ class WindowTimes:
                 return min(int(self._step_starts[at, 1]), index.log_start)
         return int(index.column("base_offset")[row]) if row < len(times) else index.log_end
 
-    def below(self, index: PartitionIndex, offset: int) -> I64:
+    def step_starts_below(self, index: PartitionIndex, offset: int) -> I64:
         """Return the rows of `_step_starts` that `floor` needs if the log begins at the record `offset`."""
         rows = index.rows_of(index.log_start, offset)[1]
         times, bases = index.column("append_ns", 0, rows), index.column("base_offset", 0, rows)
@@ -478,7 +481,7 @@ class WindowTimes:
 
     def drop(self, index: PartitionIndex, offset: int) -> None:
         """Save each time step's first offset, before the log drops the committed records below `offset`."""
-        self._step_starts = self.below(index, offset)
+        self._step_starts = self.step_starts_below(index, offset)
 
 
 def stored_offsets(entries: npt.NDArray[Any]) -> I64:

@@ -196,7 +196,7 @@ class ProducerWindows:
     def truncate(self, log_end: int) -> None:
         """Forget the chunks of the uncommitted records from `log_end` on, which is a record boundary."""
         assert log_end >= self._committed_end, "committed records are never truncated"
-        for shard in self._arena.filled():
+        for shard in self._arena.nonempty_shards():
             self._rebuild_shard(shard, log_end=log_end)
 
     def entries(self, max_offset: int, now_ns: int | None = None) -> npt.NDArray[Any]:
@@ -206,7 +206,7 @@ class ProducerWindows:
         replica. Without it, the result has all entries in the table, which give the same verdicts. An entry
         that was live at `max_offset` may be missing if later committed records have made it dead.
         """
-        filled = self._arena.filled()
+        filled = self._arena.nonempty_shards()
         out = np.empty(sum(filled.values()), dtype=ENTRY_DTYPE)
         rows = out.view(np.uint64).reshape(-1, CHUNK_WORDS)
         done = 0
@@ -225,7 +225,7 @@ class ProducerWindows:
             out = out[(highest < window) | (out["sequence"] > highest - np.minimum(highest, window))]
         return out[np.lexsort((out["sequence"], out["producer"], out["first_offset"], out["record_base"]))]
 
-    def content_of(self, producer: int, sequence: int) -> tuple[int, int]:
+    def checksum_and_count_of(self, producer: int, sequence: int) -> tuple[int, int]:
         """Return the checksum and the number of events of a remembered chunk. This reads a whole shard."""
         shard = core.chunk_shard(self._arena.native, producer)
         found = np.empty(int(self._arena.used[shard]), dtype=ENTRY_DTYPE)
@@ -245,7 +245,7 @@ class ProducerWindows:
         merged = merged[np.lexsort((merged["first_offset"], merged["record_base"]))]
         # The slot with each producer's highest sequence is built by inserting its chunks in log order, so the
         # table is emptied and refilled.
-        for shard in self._arena.filled():
+        for shard in self._arena.nonempty_shards():
             self._rebuild_shard(shard, log_end=-1)
         rows = merged.view(np.uint64).reshape(-1, CHUNK_WORDS)
         self.insert_slots(rows)
@@ -293,7 +293,7 @@ class ProducerWindows:
             self._scratch = np.empty((used + used // 4, CHUNK_WORDS), dtype=np.uint64)
         kept = self._scratch
         count, heads = self._copy_kept_chunks(shard, kept, log_end)
-        arena.resize(shard, arena.size_for(shard, count + min(count, heads), spare))
+        arena.resize(shard, arena.capacity_index_for(shard, count + min(count, heads), spare))
         arena.used[shard] = core.refill_chunks(arena.native, shard, kept, count)
 
 

@@ -81,14 +81,14 @@ class ShardArena:
         """Return the index in `table` of a shard's first word."""
         return shard * self.stride_words
 
-    def filled(self, first: int = 0, end: int | None = None) -> dict[int, int]:
+    def nonempty_shards(self, first: int = 0, end: int | None = None) -> dict[int, int]:
         """Return the number of used slots for each shard in [first, end) that isn't empty.
 
         Callers skip empty shards, because reading an empty shard would cause a page fault.
         """
         return {shard: used for shard, used in enumerate(self.used[first:end].tolist(), first) if used}
 
-    def size_for(self, shard: int, entries: int, spare: int) -> int:
+    def capacity_index_for(self, shard: int, entries: int, spare: int) -> int:
         """Return the index of a shard's smallest capacity for `entries`, with slack, plus `spare` more.
 
         Raises:
