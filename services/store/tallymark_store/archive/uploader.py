@@ -32,7 +32,7 @@ from tallymark_store.whole_files import read_file, replace_file
 _log = logging.getLogger(__name__)
 
 POLL_S: Final = 5.0  # the pause after a round that had nothing to do
-PROBED_FILES: Final = 3  # before an upload, one of the last this many uploads must still exist
+PROBED_FILES: Final = 3  # the recent uploads to look for before a new upload; one must still exist
 REPLICAS_FILE: Final = "HOMES.json"  # lists this store's replicas that may have remote objects
 
 

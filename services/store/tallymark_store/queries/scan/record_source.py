@@ -41,7 +41,7 @@ class RecordRows(NamedTuple):
     segment: IntArray
     body: IntArray  # position of the body (see `wal.format`) in its segment
     length: IntArray  # length of the body
-    # This column and the next bound the record's event times, inclusive; no time counts as `append_ns`.
+    # Inclusive bounds of the record's event times. An event without a time counts as timed at `append_ns`.
     min_time_ns: IntArray
     max_time_ns: IntArray
 
