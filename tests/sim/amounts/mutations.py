@@ -22,7 +22,7 @@ KILLS = Options(kinds=("kill", "kill_all"))
 
 
 def _lose_amounts_at_a_checkpoint() -> list[Patch]:
-    return [(snapshots, "_amounts_in", lambda _: ({}, TIME_END_NS))]
+    return [(snapshots, "_decode_amount_times", lambda _: ({}, TIME_END_NS))]
 
 
 def _store_a_repeat_after_a_failover() -> list[Patch]:

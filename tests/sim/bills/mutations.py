@@ -47,9 +47,13 @@ def _show_closed_bills_as_they_are_now() -> list[Patch]:
 
 
 def _settle_nothing_by_closing() -> list[Patch]:
-    original = Bills._apply_page
+    original = Bills._apply_closed_page
     return [
-        (Bills, "_apply_page", lambda self, change, *more: original(self, replace(change, settled=[]), *more))
+        (
+            Bills,
+            "_apply_closed_page",
+            lambda self, change, *more: original(self, replace(change, settled=[]), *more),
+        )
     ]
 
 

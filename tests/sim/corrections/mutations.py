@@ -53,8 +53,8 @@ def _lose_events_that_came_during_the_recount() -> list[Patch]:
 
 
 def _leave_sets_as_they_are() -> list[Patch]:
-    original = Fold._replace
-    return [(Fold, "_replace", lambda self, cells, members: original(self, cells, members[:0]))]
+    original = Fold._overwrite_cells
+    return [(Fold, "_overwrite_cells", lambda self, cells, members: original(self, cells, members[:0]))]
 
 
 def _change_sealed_totals() -> list[Patch]:

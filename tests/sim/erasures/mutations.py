@@ -60,7 +60,7 @@ def _keep_values_of_free_dimensions() -> list[Patch]:
 
 
 def _take_old_segments_for_dropped() -> list[Patch]:
-    return [(Purger, "_has_segment", lambda *_: False)]
+    return [(Purger, "_has_segment_up_to", lambda *_: False)]
 
 
 def _leave_old_objects_in_the_bucket() -> list[Patch]:

@@ -41,7 +41,7 @@ def _keep_erased_texts() -> list[Patch]:
 
 
 def _verify_no_files() -> list[Patch]:
-    return [(FileVerifier, "_listed", lambda *_: [])]
+    return [(FileVerifier, "_checkpoint_file_names", lambda *_: [])]
 
 
 def _rewrite_all_months() -> list[Patch]:

@@ -35,15 +35,15 @@ from tallymark_store.checkpoints import container
 FORMAT_VERSION = 3
 # The version of a manifest that lists cell files or alert files, so that releases without them refuse it.
 CELLS_FORMAT_VERSION = 4
-MONTHS_FORMAT_VERSION = 5  # likewise, for a manifest that lists month files
-MONTH_FILES_MAX = 8_192  # per partition, in a snapshot
+MONTHS_FORMAT_VERSION = 5  # the version of a manifest that lists month files
+MONTH_FILES_MAX = 8_192  # the most month files in one partition's snapshot
 CELL_FILES_MAX = 8_192  # per partition; more than twice the number of month keys
 ALERT_FILES_MAX = 2_048  # per partition
-# The limit for cell files, and for alert files, while the log's rules version allows replicas of earlier
-# releases, which refuse snapshots with more files.
+# The most cell files, and the most alert files, that a partition may have while its rules version allows
+# replicas of earlier releases. Those releases refuse a snapshot with more files.
 EARLIER_FILES_MAX = 128
-# Above this many id files, a checkpoint merges them. Without disk space for that, it lists up to twice as
-# many.
+# A checkpoint that has more id files than this merges them. If the disk has no space for the merge, the
+# checkpoint may list up to twice as many.
 ID_FILES_MAX = 32
 MEMBERSHIPS_MAX = 16  # a manifest keeps the latest memberships only
 # Prefixes of file names.
@@ -55,7 +55,7 @@ SPILLED = (CELLS, ALERTS)
 MONTH = "month-"
 TEXTS = "texts-"
 INCOMING = "in-"
-_REPLACEMENT = "-again"  # the suffix of a state file that replaces a damaged file of the same offset
+_REPLACEMENT_SUFFIX = "-again"  # the suffix of a state file that replaces a damaged file of the same offset
 _MANIFEST = "MANIFEST"
 
 
@@ -110,7 +110,7 @@ def state_name(offset: int) -> str:
 def state_names(offset: int) -> tuple[str, str]:
     """Return the two possible names of a state file. The second is for replacing a damaged file."""
     name = state_name(offset)
-    return name, name + _REPLACEMENT
+    return name, name + _REPLACEMENT_SUFFIX
 
 
 def ids_name(start: int, end: int) -> str:
@@ -119,12 +119,12 @@ def ids_name(start: int, end: int) -> str:
 
 
 def cells_name(token: int, number: int) -> str:
-    """Return the name of a cell file. `token` identifies the process, and `number` counts its files."""
+    """Return a cell file's name. `token` identifies the process, and `number` is a sequence number."""
     return f"{CELLS}{token & (2**64 - 1):016x}-{number:08d}"
 
 
 def alerts_name(token: int, number: int) -> str:
-    """Return the name of an alert file. `token` identifies the process, and `number` counts its files."""
+    """Return an alert file's name. `token` identifies the process, and `number` is a sequence number."""
     return f"{ALERTS}{token & (2**64 - 1):016x}-{number:08d}"
 
 
@@ -159,13 +159,13 @@ def read_container(disk: Disk, name: str) -> dict[str, container.Section]:
     Raises:
         CheckpointError: the file is missing or damaged.
     """
-    with _opened(disk, name) as file:
+    with _open_checked(disk, name) as file:
         return container.read_parts(file.read, file.size())[0]
 
 
 def check_container(disk: Disk, name: str) -> None:
     """Verify a file of named parts without keeping its contents. Raises like `read_container`."""
-    with _opened(disk, name) as file:
+    with _open_checked(disk, name) as file:
         container.check(file.read, file.size())
 
 
@@ -178,7 +178,7 @@ def opened_container(disk: Disk, name: str, later: Collection[str]) -> Iterator[
     Raises:
         CheckpointError: the file is missing or damaged, including damage found inside the block.
     """
-    with _opened(disk, name) as file:
+    with _open_checked(disk, name) as file:
         parts, left = container.read_parts(file.read, file.size(), later)
         yield {**parts, **left}
 
@@ -192,7 +192,7 @@ def open_file(disk: Disk, name: str) -> File:
 
 
 @contextlib.contextmanager
-def _opened(disk: Disk, name: str) -> Iterator[File]:
+def _open_checked(disk: Disk, name: str) -> Iterator[File]:
     file = open_file(disk, name)
     try:
         yield file
@@ -242,7 +242,7 @@ def withdraw(disk: Disk) -> None:
 
 
 def unlisted(names: Iterable[str], manifest: Manifest | None, kept: Collection[str] = ()) -> list[str]:
-    """Return the names that are neither in the manifest nor in `kept`, except an incoming snapshot's."""
+    """Return the file names that are neither in the manifest, nor in `kept`, nor an incoming snapshot's."""
     listed = {_MANIFEST, *kept, *([] if manifest is None else files_of(manifest))}
     return [name for name in names if name not in listed and not name.startswith(INCOMING)]
 

@@ -25,11 +25,11 @@ from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)
 
-POLL_S = 0.25  # between checks for due checkpoints
-RETRY_S = 10.0  # after a disk error
-# Between attempts while a partition has `needs_log`, which keeps its log from being dropped.
+POLL_S = 0.25  # the pause between checks for due checkpoints
+RETRY_S = 10.0  # the pause after a disk error
+# The pause between checkpoint attempts for a partition with `needs_log`, whose log can't be dropped.
 NEEDS_LOG_RETRY_NS = 1_000_000_000
-# Below this, replaying the log at startup is faster than a checkpoint at shutdown.
+# With less log than this to replay, skipping the checkpoint at shutdown makes a restart faster.
 STOP_LOG_BYTES = 256 * 1024
 STOP_S = 20.0  # the longest that a shutdown waits for its checkpoints
 
@@ -78,11 +78,11 @@ class Checkpointer:
         self._partitions = PartitionCheckpoints(files, self._ids)
         self._recycler = Recycler(files, expire)
         self._started_ns = self._clock.monotonic_ns()
-        # By partition: the start time and the offset of its last attempt.
-        self._last: dict[int, tuple[int, int]] = {}
+        # By partition: the start time and the offset of its last checkpoint attempt.
+        self._last_attempts: dict[int, tuple[int, int]] = {}
         # By partition: the time since which a due checkpoint has gone unpublished.
         self._due_since_ns: dict[int, int] = {}
-        # By partition with a requested checkpoint: the minimum time since its last checkpoint.
+        # By partition: how long after its last checkpoint a requested checkpoint may be taken.
         self._requested: dict[int, int] = {}
 
     def ask(self, number: int) -> None:
@@ -107,12 +107,12 @@ class Checkpointer:
         while True:
             await poll_interval.pause(POLL_S, self.count)
             await self._manifests.measure()
-            backlogs = self._backlogs()
-            numbers: list[int] | None = self._due(backlogs)
+            backlogs = self._partition_backlogs()
+            numbers: list[int] | None = self._due_partitions(backlogs)
             is_idle = not any(backlog.events for backlog in backlogs.values())
             is_drop_due = not numbers and self._recycler.is_due(is_idle=is_idle)
             if is_drop_due and self._recycler.is_urgent:
-                # All partitions, because any of them may be keeping the log from being dropped.
+                # Checkpoint all partitions, because any of them may keep the log from being dropped.
                 numbers = None
             if numbers or is_drop_due:
                 try:
@@ -129,7 +129,7 @@ class Checkpointer:
         """Take checkpoints at shutdown, to shorten the next start. A failure only makes that start longer."""
         numbers = [
             number
-            for number, backlog in self._backlogs().items()
+            for number, backlog in self._partition_backlogs().items()
             if (backlog.log_bytes + backlog.pending_bytes >= STOP_LOG_BYTES or number in self._requested)
             # A leader without a quorum would wait in vain for its last records to be committed.
             and self._store.partitions[number].judged.end <= self._store.partitions[number].high_watermark
@@ -142,19 +142,19 @@ class Checkpointer:
         except Exception as error:
             _log.warning("no checkpoint could be taken before the stop: %r", error)
 
-    def _backlogs(self) -> dict[int, Backlog]:
+    def _partition_backlogs(self) -> dict[int, Backlog]:
         now_ns = self._clock.monotonic_ns()
         return {
-            number: self._backlog(partition, now_ns)
+            number: self._partition_backlog(partition, now_ns)
             for number, partition in self._store.partitions.items()
             if partition.error is None
         }
 
-    def _backlog(self, partition: Partition, now_ns: int) -> Backlog:
+    def _partition_backlog(self, partition: Partition, now_ns: int) -> Backlog:
         manifest = self._manifests.get(partition.partition)
-        began_ns, tried = self._last.get(partition.partition, (self._started_ns, 0))
+        began_ns, tried = self._last_attempts.get(partition.partition, (self._started_ns, 0))
         offsets = (0 if manifest is None else manifest.offset, tried)
-        # A replica that was reset may be behind its predecessor's checkpoint.
+        # Ignore offsets that the replica hasn't reached: they date from before the replica was reset.
         last = max([offset for offset in offsets if offset <= partition.applied], default=0)
         fold, sizes = partition.fold, self._manifests.sizes(partition.partition)
         return Backlog(
@@ -175,7 +175,7 @@ class Checkpointer:
         row, end = index.row(number), wal.synced_end
         return max((end.segment - row.segment) * wal.segment_bytes + end.position - row.position, 0)
 
-    def _due(self, backlogs: dict[int, Backlog]) -> list[int]:
+    def _due_partitions(self, backlogs: dict[int, Backlog]) -> list[int]:
         """Return the partitions that are due for a checkpoint."""
         self._due_since_ns = {
             number: since for number, since in self._due_since_ns.items() if number in backlogs
@@ -218,8 +218,8 @@ class Checkpointer:
             for number, partition in list(self._store.partitions.items()):
                 if partition.error is not None or (numbers is not None and number not in numbers):
                     continue
-                tried = self._last.get(number, (0, 0))[1]
-                self._last[number] = (self._clock.monotonic_ns(), partition.applied)
+                tried = self._last_attempts.get(number, (0, 0))[1]
+                self._last_attempts[number] = (self._clock.monotonic_ns(), partition.applied)
                 self._due_since_ns.setdefault(number, began_ns)
                 offset, before = partition.applied, self._manifests.get(number)
                 if before is None or before.offset != offset:
@@ -236,7 +236,7 @@ class Checkpointer:
                         failure = error
                     # Keep the checkpoint due even if no further event arrives. The other partitions'
                     # checkpoints may free the space that it needs.
-                    self._last[number] = (self._last[number][0], tried)
+                    self._last_attempts[number] = (self._last_attempts[number][0], tried)
             # Wake the merger even after failures: it reads old files, and so detects damage in them.
             self.merger.wake()
             self.recycled_bytes += await self._recycler.drop(is_repeated=failure is not None)

@@ -53,7 +53,7 @@ class StoredArray:
 
     def __init__(self, read: Read, position: int, entry: _SectionHeader) -> None:
         self.shape = tuple(entry.shape)
-        self.dtype = _dtype(entry.dtype)
+        self.dtype = _parse_dtype(entry.dtype)
         if min(self.shape, default=0) < 0 or math.prod(self.shape) * self.dtype.itemsize != entry.length:
             raise ValueError(f"{entry.length} bytes don't match an array of shape {entry.shape}")
         self._read = read
@@ -68,16 +68,16 @@ class StoredArray:
         """
         assert out.shape == self.shape
         assert out.dtype == self.dtype
-        _read_to(self._read, self._position, self._entry, _raw(out))
+        _read_and_verify_part(self._read, self._position, self._entry, _as_byte_array(out))
 
 
-def _raw(part: Section) -> npt.NDArray[np.uint8]:
+def _as_byte_array(part: Section) -> npt.NDArray[np.uint8]:
     if isinstance(part, bytes):
         return np.frombuffer(part, dtype=np.uint8)
     return np.ascontiguousarray(part).reshape(-1).view(np.uint8)
 
 
-def _checksum_of(raw: bytes | npt.NDArray[np.uint8]) -> int:
+def _crc32c(raw: bytes | npt.NDArray[np.uint8]) -> int:
     """Return the CRC-32C of bytes.
 
     The bytes are processed in pieces, because each call holds the GIL.
@@ -97,11 +97,11 @@ def encode(parts: dict[str, Section]) -> list[bytes | npt.NDArray[np.uint8]]:
     buffers: list[bytes | npt.NDArray[np.uint8]] = []
     for name, part in parts.items():
         if isinstance(part, bytes):
-            described, shape, raw = None, [], part if len(part) <= _SMALL_BYTES else _raw(part)
+            described, shape, raw = None, [], part if len(part) <= _SMALL_BYTES else _as_byte_array(part)
         else:
-            described, shape = _described(part.dtype), list(part.shape)
-            raw = part.tobytes() if part.nbytes <= _SMALL_BYTES else _raw(part)
-        entries.append(_SectionHeader(name, described, shape, len(raw), _checksum_of(raw)))
+            described, shape = _describe_dtype(part.dtype), list(part.shape)
+            raw = part.tobytes() if part.nbytes <= _SMALL_BYTES else _as_byte_array(part)
+        entries.append(_SectionHeader(name, described, shape, len(raw), _crc32c(raw)))
         buffers.append(raw)
     header = msgspec.msgpack.encode(entries)
     head = _HEAD.pack(_MAGIC, len(header), google_crc32c.value(header))
@@ -117,12 +117,12 @@ def encode(parts: dict[str, Section]) -> list[bytes | npt.NDArray[np.uint8]]:
 
 
 @functools.lru_cache(maxsize=256)
-def _described(dtype: np.dtype[Any]) -> Any:
-    assert not any(dtype[name].names for name in dtype.names or ()), "`_dtype` reads no nested fields"
+def _describe_dtype(dtype: np.dtype[Any]) -> Any:
+    assert not any(dtype[name].names for name in dtype.names or ()), "`_parse_dtype` reads no nested fields"
     return np.lib.format.dtype_to_descr(dtype)
 
 
-def _dtype(described: Any) -> np.dtype[Any]:
+def _parse_dtype(described: Any) -> np.dtype[Any]:
     if isinstance(described, list):
         described = [tuple(tuple(x) if isinstance(x, list) else x for x in field) for field in described]
     dtype: np.dtype[Any] = np.dtype(described)
@@ -139,9 +139,9 @@ def read_parts(
     Raises:
         ContainerError: a part that is read is missing or damaged.
     """
-    entries, position = _entries(read, size)
+    entries, position = _read_header(read, size)
     try:
-        return _parts(entries, read, size, position, later)
+        return _read_listed_parts(entries, read, size, position, later)
     except (ValueError, TypeError) as error:
         raise ContainerError(f"the file's header is invalid: {error}") from None
 
@@ -152,14 +152,14 @@ def check(read: Read, size: int) -> None:
     Raises:
         ContainerError: a part is missing or damaged.
     """
-    entries, position = _entries(read, size)
+    entries, position = _read_header(read, size)
     for entry in entries:
-        _read_to(read, position, entry, None)
+        _read_and_verify_part(read, position, entry, None)
         position += entry.length
 
 
-def _entries(read: Read, size: int) -> tuple[list[_SectionHeader], int]:
-    """Return the parts' entries, and the position of the first part."""
+def _read_header(read: Read, size: int) -> tuple[list[_SectionHeader], int]:
+    """Return the header's entry for each part, and the file position of the first part."""
     if size < _HEAD.size:
         raise ContainerError("the file is shorter than its header")
     magic, header_length, checksum = _HEAD.unpack(read(0, _HEAD.size).tobytes())
@@ -172,7 +172,7 @@ def _entries(read: Read, size: int) -> tuple[list[_SectionHeader], int]:
         raise ContainerError(f"the file's header is invalid: {error}") from None
 
 
-def _parts(
+def _read_listed_parts(
     entries: list[_SectionHeader], read: Read, size: int, position: int, later: Collection[str]
 ) -> tuple[dict[str, Section], dict[str, StoredArray]]:
     parts: dict[str, Section] = {}
@@ -182,7 +182,7 @@ def _parts(
             raise ContainerError(f"part {entry.name!r} of the file is damaged")
         if entry.dtype is None:
             raw = np.empty(entry.length, dtype=np.uint8)
-            _read_to(read, position, entry, raw)
+            _read_and_verify_part(read, position, entry, raw)
             parts[entry.name] = raw.tobytes()
         else:
             stored = StoredArray(read, position, entry)
@@ -196,7 +196,9 @@ def _parts(
     return parts, left
 
 
-def _read_to(read: Read, position: int, entry: _SectionHeader, raw: npt.NDArray[np.uint8] | None) -> None:
+def _read_and_verify_part(
+    read: Read, position: int, entry: _SectionHeader, raw: npt.NDArray[np.uint8] | None
+) -> None:
     crc = 0
     for start in range(0, entry.length, _PIECE_BYTES):
         wanted = min(_PIECE_BYTES, entry.length - start)

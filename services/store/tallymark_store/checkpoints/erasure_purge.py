@@ -30,13 +30,13 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-POLL_S: Final = 0.5  # between checks for remaining data
-REST_FIRST_S: Final = 2.0  # between purges, each of which checkpoints all partitions
+POLL_S: Final = 0.5  # the pause between checks for remaining data
+REST_FIRST_S: Final = 2.0  # the first pause between purges, which checkpoint all partitions
 REST_MAX_S: Final = 8.0  # the pause doubles up to this while data remains, such as during a backup
-_LEAVE_S: Final = 2.0  # how long to wait for the log to roll over to its next segment
+_ROLL_WAIT_S: Final = 2.0  # how long to wait for the log to roll over to its next segment
 
 
-class _Boundaries(NamedTuple):
+class _PurgeBoundaries(NamedTuple):
     """The purge boundaries of one replica."""
 
     copy_id: str  # "": the store has no replica
@@ -79,15 +79,15 @@ class Purger:
         self._expire = expire
         self._report = files.store.report
         self._offload = files.store.offload
-        self._boundaries: dict[int, _Boundaries] = {}  # by partition
-        self._due: dict[int, int] = {}  # by partition that may need a purge: its highest boundary
+        self._boundaries: dict[int, _PurgeBoundaries] = {}  # by partition
+        self._due: dict[int, int] = {}  # the partitions that may need a purge, with their highest boundary
         self._problem = ""  # why the last purge failed; "" if it didn't
 
     # ------------------------------------------------------------ remaining data
 
     async def left_of(self, number: int, account: int) -> list[str]:
         """Return descriptions of where this store may still have data of an erased account."""
-        self._note_boundaries(number)
+        self._record_boundaries(number)
         boundaries = self._boundaries[number]
         partition = self._store.partitions.get(number) if boundaries.copy_id else None
         if partition is not None and partition.error is not None:
@@ -96,10 +96,10 @@ class Purger:
         if account not in boundaries.segments or (partition is not None and offset < 0):
             return ["replica, which hasn't applied the erasure yet"]
         try:
-            locations = await self._left_in_files(number, offset, boundaries.segments[account])
+            locations = await self._files_with_erased_data(number, offset, boundaries.segments[account])
         except Exception as error:
             locations = [f"disk, which can't be read: {error}"]
-        if self._boundaries[number] is not boundaries or self._copy_id(number) != boundaries.copy_id:
+        if self._boundaries[number] is not boundaries or self._replica_id(number) != boundaries.copy_id:
             return ["replica, which was reset"]
         if locations:
             self._due[number] = max(self._due.get(number, 0), boundaries.segments[account])
@@ -107,12 +107,12 @@ class Purger:
             [*locations, f"last purge failed: {self._problem}"] if locations and self._problem else locations
         )
 
-    async def _left_in_files(self, number: int, offset: int, segment: int) -> list[str]:
+    async def _files_with_erased_data(self, number: int, offset: int, segment: int) -> list[str]:
         """Return which kinds of files still have data from before an erasure.
 
         `offset` is the erasure's offset, or -1 without a replica. `segment` is its purge boundary.
         """
-        locations = ["log"] if self._has_segment(segment) else []
+        locations = ["log"] if self._has_segment_up_to(segment) else []
         manifest = self._manifests.get(number) if offset >= 0 else None
         names: list[str] = await self._offload(self._manifests.folder(number).list)
         if offset >= 0:
@@ -127,19 +127,19 @@ class Purger:
             ["archive"] if archiver is None else await archiver.locations_awaiting_erasure(number, offset)
         )
 
-    def _has_segment(self, segment: int) -> bool:
+    def _has_segment_up_to(self, segment: int) -> bool:
         """Return whether the log still has this segment or an older segment."""
         return min(self._store.wal.segments.numbers(), default=segment) <= segment
 
-    def _copy_id(self, number: int) -> str:
+    def _replica_id(self, number: int) -> str:
         replica = self._store.replicas.get(number)
         return "" if replica is None else replica.copy_id
 
-    def _note_boundaries(self, number: int) -> None:
+    def _record_boundaries(self, number: int) -> None:
         """Record purge boundaries for the erasures that the partition's replica has folded by now."""
-        copy_id, boundaries = self._copy_id(number), self._boundaries.get(number)
+        copy_id, boundaries = self._replica_id(number), self._boundaries.get(number)
         if boundaries is None or boundaries.copy_id != copy_id:
-            boundaries = self._boundaries[number] = _Boundaries(copy_id, {})
+            boundaries = self._boundaries[number] = _PurgeBoundaries(copy_id, {})
             self._due.pop(number, None)
         accounts = self._requested.get(number, ())
         if len(boundaries.segments) == len(accounts):
@@ -156,7 +156,7 @@ class Purger:
         rest_s = REST_FIRST_S
         while True:
             try:
-                await self._turn_archive_on()
+                await self._enable_archiving()
                 has_purged = await self._purge()
                 self._problem = ""
             except Exception as error:  # the loop must survive any error
@@ -166,7 +166,7 @@ class Purger:
             await asyncio.sleep(rest_s if has_purged else POLL_S)
             rest_s = min(2 * rest_s, REST_MAX_S) if has_purged else REST_FIRST_S
 
-    async def _turn_archive_on(self) -> None:
+    async def _enable_archiving(self) -> None:
         """Enable archiving if it is off.
 
         The log can only be dropped in whole segments, and the other accounts' events must be kept.
@@ -190,17 +190,17 @@ class Purger:
         assert archiver is not None, "the archive was turned on"
         self._expire()  # an abandoned snapshot or backup must not keep files
         for number in sorted(self._requested):
-            self._note_boundaries(number)
+            self._record_boundaries(number)
         left: dict[int, list[str]] = {}
         for number, segment in sorted(self._due.items()):
-            has_replica = bool(self._copy_id(number))
+            has_replica = bool(self._replica_id(number))
             offset = store.partitions[number].fold.erased.end - 1 if has_replica else -1
-            left[number] = await self._left_in_files(number, offset, segment)
+            left[number] = await self._files_with_erased_data(number, offset, segment)
             if not left[number] and self._due.get(number) == segment:
                 del self._due[number]
         locations = {location for found in left.values() for location in found}
         if "log" in locations:
-            await self._leave_segment(max(self._due.values(), default=-1))
+            await self._roll_log_past(max(self._due.values(), default=-1))
             await archiver.archive_all()
         if locations & {"log", "checkpoints"}:
             await self._checkpointer.take()
@@ -209,7 +209,7 @@ class Purger:
                 await archiver.remove_unlisted(number)
         return bool(locations)
 
-    async def _leave_segment(self, segment: int) -> None:
+    async def _roll_log_past(self, segment: int) -> None:
         """Roll the log over to a segment after `segment`, and wait until that is durable.
 
         If the disk is full the log stays in its segment, and a later purge tries again.
@@ -219,7 +219,7 @@ class Purger:
             store.wal.leave_segment()
             store.committer.write_marker()
         try:
-            async with asyncio.timeout(_LEAVE_S):
+            async with asyncio.timeout(_ROLL_WAIT_S):
                 await store.committer.wait_synced(Position(segment + 1, 0))
         except TimeoutError:
             _log.info("the log has not begun its next segment yet")

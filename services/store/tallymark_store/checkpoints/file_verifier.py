@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-FIRST_PASS_S: Final = 900.0  # after startup
-REST_S: Final = 7 * 86_400.0  # between two passes
+FIRST_PASS_S: Final = 900.0  # the delay between startup and the first pass
+REST_S: Final = 7 * 86_400.0  # the pause between two passes
 BYTES_PER_SECOND: Final = 8 * 1024 * 1024
 _READ_ATTEMPTS: Final = 3  # after this many I/O errors, a file counts as damaged
 
@@ -52,7 +52,7 @@ class FileVerifier:
         self._offload = files.store.offload
 
     async def run(self) -> None:
-        """Verify forever."""
+        """Verify all files in one pass after another, forever."""
         await asyncio.sleep(FIRST_PASS_S)
         while True:
             await self.verify_all()
@@ -60,12 +60,14 @@ class FileVerifier:
 
     async def verify_all(self) -> None:
         """Verify each file that exists now, at a limited rate."""
-        checks = [check for partition in self._store.partitions.values() for check in self._checks(partition)]
+        checks = [
+            check for partition in self._store.partitions.values() for check in self._file_checks(partition)
+        ]
         self._rng.shuffle(checks)
         for check in checks:
             try:
                 size = await check()
-            except Exception as error:  # one file must not end the pass
+            except Exception as error:  # an error in one file must not end the pass
                 _log.warning(
                     "a file could not be verified: %r", error, exc_info=not isinstance(error, DiskError)
                 )
@@ -73,10 +75,10 @@ class FileVerifier:
             self.verified_bytes += size
             await asyncio.sleep(size / BYTES_PER_SECOND)
 
-    def _checks(self, partition: Partition) -> list[Callable[[], Awaitable[int]]]:
+    def _file_checks(self, partition: Partition) -> list[Callable[[], Awaitable[int]]]:
         checks: list[Callable[[], Awaitable[int]]] = [
-            partial(self._verify_listed, partition.partition, name)
-            for name in self._listed(partition.partition)
+            partial(self._verify_checkpoint_file, partition.partition, name)
+            for name in self._checkpoint_file_names(partition.partition)
         ]
         archiver = self._archiving.archiver
         if (
@@ -84,30 +86,34 @@ class FileVerifier:
             and (archive := archiver.archives.stable_archive(partition.partition)) is not None
         ):
             files = [file for file in archive.manifest.files if not file.is_remote]
-            checks += [partial(self._verify_archived, archiver, partition.partition, file) for file in files]
+            checks += [
+                partial(self._verify_archive_file, archiver, partition.partition, file) for file in files
+            ]
         return checks
 
-    def _served(self, number: int) -> Partition | None:
+    def _served_partition(self, number: int) -> Partition | None:
         partition = self._store.partitions.get(number)
         return partition if partition is not None and partition.error is None else None
 
-    def _listed(self, number: int) -> list[str]:
+    def _checkpoint_file_names(self, number: int) -> list[str]:
         manifest = self._manifests.get(number)
         return (
             [] if manifest is None else [*manifest.month_files, *manifest.cell_files, *manifest.alert_files]
         )
 
-    async def _verify_listed(self, number: int, name: str) -> int:
+    async def _verify_checkpoint_file(self, number: int, name: str) -> int:
         """Verify a checkpoint's file, unless it was removed meanwhile. Return its size."""
-        partition = self._served(number)
-        if partition is None or name not in self._listed(number):
+        partition = self._served_partition(number)
+        if partition is None or name not in self._checkpoint_file_names(number):
             return 0
         try:
-            size: int = await self._offload(_verify, self._manifests.folder(number), name, number)
+            size: int = await self._offload(_verify_file, self._manifests.folder(number), name, number)
         except DamagedFileError as error:
             # Check again under the lock: a snapshot may have replaced the file, or a checkpoint removed it.
             async with self._manifests.lock:
-                is_in_use = self._served(number) is partition and name in self._listed(number)
+                is_in_use = self._served_partition(
+                    number
+                ) is partition and name in self._checkpoint_file_names(number)
                 if is_in_use and (damage := damage_in_use(partition, error)) is not None:
                     if self._store.can_restore(partition):
                         self._store.report_damage(partition, damage)
@@ -116,11 +122,11 @@ class FileVerifier:
             return 0
         return size
 
-    async def _verify_archived(self, archiver: Archiver, number: int, file: ArchiveFile) -> int:
+    async def _verify_archive_file(self, archiver: Archiver, number: int, file: ArchiveFile) -> int:
         """Verify an archive file, unless it was removed meanwhile. Return its size."""
         from tallymark_store.archive.merge import verify_checksum
 
-        partition, archive = self._served(number), archiver.archives.stable_archive(number)
+        partition, archive = self._served_partition(number), archiver.archives.stable_archive(number)
         if partition is None or archive is None or file not in archive.manifest.files:
             return 0
         try:
@@ -142,7 +148,7 @@ class FileVerifier:
         return file.bytes
 
 
-def _verify(disk: Disk, name: str, number: int) -> int:
+def _verify_file(disk: Disk, name: str, number: int) -> int:
     """Verify a file, and return its size. Raises DamagedFileError, DiskError."""
     # Read the file without mapping it first, because a bad sector in a mapping kills the process.
     for attempt in range(_READ_ATTEMPTS):

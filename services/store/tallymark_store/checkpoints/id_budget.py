@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 
 from tallymark_store.partition.dedup import DedupIndex
 
-_TABLE_BYTES = 48  # the most memory that an id takes in a table
-_DUE_BYTES_MIN = 48 * 1024 * 1024  # smaller tables never trigger an early checkpoint
+_TABLE_BYTES = 48  # the most memory that an id uses in the in-memory hash table
+_DUE_BYTES_MIN = 48 * 1024 * 1024  # in-memory ids below this size never trigger an early checkpoint
 
 
 class IdBudget:
@@ -65,7 +65,7 @@ class IdBudget:
 
 
 def resident_from(limit_bytes: int, files: Sequence[int]) -> int:
-    """Return the index of the oldest id file to load into memory at startup, with all newer files.
+    """Return the index of the oldest id file to load into memory at startup. All newer files are loaded too.
 
     Args:
         limit_bytes: how much memory the ids may take.

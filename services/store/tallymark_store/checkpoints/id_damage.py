@@ -32,9 +32,9 @@ class IdDamage:
         entries: Sequence[Entry],
         error: checkpoint.CheckpointError | DiskError,
     ) -> None:
-        """Find out which of these files caused an error, and report the damage if the replica needs it."""
+        """Find out which of these id files caused `error`, and report it if the replica needs the file."""
         for entry in entries:
-            found = await self._damage(partition, disk, entry, error)
+            found = await self._find_file_damage(partition, disk, entry, error)
             newest = self._manifests.get(partition.partition)
             if (
                 found is not None
@@ -45,7 +45,7 @@ class IdDamage:
             ):
                 self._store.report_damage(partition, damage)
 
-    async def _damage(
+    async def _find_file_damage(
         self, partition: Partition, disk: Disk, entry: Entry, error: checkpoint.CheckpointError | DiskError
     ) -> DamagedFileError | None:
         name, _, _ = entry

@@ -36,8 +36,8 @@ _log = logging.getLogger(__name__)
 
 MERGED_IDS_MAX = 1 << 28
 _MERGING = "-merging"  # the suffix of a merge's unfinished output
-_FILES = 4  # files per merge
-_SMALL_IDS = 1 << 14  # a smaller file counts as having this many ids
+_FILES_PER_MERGE = 4  # the number of files in one merge
+_SMALL_IDS = 1 << 14  # when merges are planned, a smaller file counts as having this many ids
 
 
 def plan_merge(counts: Sequence[int]) -> int:
@@ -51,8 +51,8 @@ def plan_merge(counts: Sequence[int]) -> int:
     """
     best, best_total = -1, MERGED_IDS_MAX + 1
     sizes = [max(count, _SMALL_IDS) for count in counts]
-    for index in range(len(sizes) - _FILES + 1):
-        some = sizes[index : index + _FILES]
+    for index in range(len(sizes) - _FILES_PER_MERGE + 1):
+        some = sizes[index : index + _FILES_PER_MERGE]
         total = sum(some)
         if 2 * max(some) <= total < best_total:
             best, best_total = index, total
@@ -69,7 +69,7 @@ def _may_publish(partition: Partition, manifest: Manifest) -> bool:
     )
 
 
-class _Merge(NamedTuple):
+class _MergePlan(NamedTuple):
     """A planned merge."""
 
     partition: Partition
@@ -113,13 +113,13 @@ class IdMerger:
                     while await self.merge(number):
                         pass
                 except (DiskError, CheckpointError, UnavailableError) as error:
-                    self._give_up(number)
+                    self._record_failed_merge(number)
                     _log.warning("partition %d: files of event ids were not merged: %s", number, error)
                 except Exception:
-                    self._give_up(number)
+                    self._record_failed_merge(number)
                     _log.exception("partition %d: files of event ids were not merged", number)
 
-    def _give_up(self, number: int) -> None:
+    def _record_failed_merge(self, number: int) -> None:
         if number in self._manifests:
             self._failed[number] = self._manifests[number]
 
@@ -134,7 +134,7 @@ class IdMerger:
         owner, plan, merge = object(), None, None
         try:
             async with self._manifests.lock:
-                plan = await self._plan(number, disk)
+                plan = await self._plan_next_merge(number, disk)
                 if plan is None:
                     return False
                 await self._offload(self._reserve.check, disk, plan.written_as, plan.bytes)
@@ -142,8 +142,10 @@ class IdMerger:
                 # Use the dedup window as of the manifest, not as of now: a restart from this checkpoint needs
                 # all ids in that window.
                 floor = plan.partition.dedup_floor(plan.last_append_ns)
-                merge, entry = await self._offload(_begin, disk, plan.inputs, floor, plan.written_as)
-            while await self._offload(_step, disk, merge, plan.written_as):
+                merge, entry = await self._offload(
+                    _begin_merge_or_clean_up, disk, plan.inputs, floor, plan.written_as
+                )
+            while await self._offload(_merge_step_or_clean_up, disk, merge, plan.written_as):
                 pass
             async with self._manifests.lock:
                 await self._publish_output(plan, disk, [entry] if merge.count else [])
@@ -162,7 +164,7 @@ class IdMerger:
                 await self._offload(merge.close)
         return True
 
-    async def _plan(self, number: int, disk: Disk) -> _Merge | None:
+    async def _plan_next_merge(self, number: int, disk: Disk) -> _MergePlan | None:
         manifest, partition = self._manifests.get(number), self._store.partitions.get(number)
         if manifest is None or partition is None or self._failed.get(number) is manifest:
             return None
@@ -176,29 +178,29 @@ class IdMerger:
         index = plan_merge(counts)
         if index < 0:
             return None
-        inputs = manifest.id_files[index : index + _FILES]
+        inputs = manifest.id_files[index : index + _FILES_PER_MERGE]
         # Use a temporary name, because a checkpoint may write a file of the same range meanwhile.
         name = ids_name(inputs[0][1], inputs[-1][2]) + _MERGING
-        return _Merge(
+        return _MergePlan(
             partition,
             manifest.last_append_ns,
             inputs,
             name,
-            sum(counts[index : index + _FILES]) * ID_FILE_BYTES,
+            sum(counts[index : index + _FILES_PER_MERGE]) * ID_FILE_BYTES,
         )
 
-    def _is_current(self, partition: Partition) -> bool:
+    def _is_current_replica(self, partition: Partition) -> bool:
         return self._store.partitions.get(partition.partition) is partition
 
-    async def _publish_output(self, plan: _Merge, disk: Disk, merged: list[Entry]) -> None:
-        """Publish the newest manifest with the output in place of the inputs, if it still lists them."""
+    async def _publish_output(self, plan: _MergePlan, disk: Disk, merged: list[Entry]) -> None:
+        """Republish the newest manifest with the merged file replacing its inputs, if it still has them."""
         partition, inputs = plan.partition, plan.inputs
-        if not self._is_current(partition):
+        if not self._is_current_replica(partition):
             # The replica was replaced. The folder's files and manifest now belong to its successor.
             return
         await self._manifests.resolve_failed_publish(partition)
         manifest = self._manifests.get(partition.partition)
-        if not self._is_current(partition) or manifest is None:
+        if not self._is_current_replica(partition) or manifest is None:
             return
         if not _may_publish(partition, manifest):
             return
@@ -220,11 +222,13 @@ class IdMerger:
             await self._manifests.remove_unlisted(partition)
 
 
-def _begin(disk: Disk, inputs: Sequence[Entry], floor: int, name: str) -> tuple[IdMerge, Entry]:
+def _begin_merge_or_clean_up(
+    disk: Disk, inputs: Sequence[Entry], floor: int, name: str
+) -> tuple[IdMerge, Entry]:
     with NO_RESERVE.removed_on_failure(disk, name):
         return begin_merge(disk, inputs, floor, name)
 
 
-def _step(disk: Disk, merge: IdMerge, name: str) -> bool:
+def _merge_step_or_clean_up(disk: Disk, merge: IdMerge, name: str) -> bool:
     with NO_RESERVE.removed_on_failure(disk, name):
         return merge_step(merge)

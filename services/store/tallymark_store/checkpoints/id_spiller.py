@@ -43,8 +43,8 @@ class IdSpilling:
         """
         dedup = partition.judged.dedup
         before = dedup.spilled_end
-        await self._spill(partition, manifest)
-        # Sweeping frees the memory of ids that have left the dedup window, were renewed, or were spilled.
+        await self._spill_oldest_ids(partition, manifest)
+        # Sweeping frees the memory of ids that have expired, were spilled, or have a newer entry.
         floor = partition.committed_dedup_floor()
         if dedup.spilled_end > before or floor > dedup.keep_offset or dedup.has_renewals:
             at_once, pause_s = dedup.shards_per_iteration(), dedup.pause_s()
@@ -52,7 +52,7 @@ class IdSpilling:
                 dedup.sweep(floor, at_once, manifest.offset)
                 await asyncio.sleep(pause_s)
 
-    async def _spill(self, partition: Partition, manifest: Manifest) -> None:
+    async def _spill_oldest_ids(self, partition: Partition, manifest: Manifest) -> None:
         dedup, disk = partition.judged.dedup, self._manifests.folder(partition.partition)
         end = dedup.spilled_end
         resident = [entry for entry in manifest.id_files if entry[2] > end]
@@ -64,7 +64,7 @@ class IdSpilling:
                 end = self._budget.spill_end(dedup, indexes, list(zip(ends, counts, strict=True)))
             if end == 0:
                 return
-            # Update the list even if no more ids are spilled, to release files that have left the window.
+            # Reopen the list of files even if no more ids are spilled, to release files of expired ids.
             listed = [entry for entry in manifest.id_files if entry[1] < end]
             files = await self._offload(open_ids, disk, listed, dedup.files)
         except (CheckpointError, DiskError) as error:

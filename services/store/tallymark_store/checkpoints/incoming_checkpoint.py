@@ -43,7 +43,7 @@ _ALERTS = re.compile(r"alerts-[0-9a-f]{16}-\d{8,19}")
 _MONTHS = re.compile(r"(month|texts)-\d{4}-\d\d-\d{20}-\d{1,6}")
 
 
-class _Complete(msgspec.Struct, frozen=True):
+class _CompleteMarker(msgspec.Struct, frozen=True):
     manifest: checkpoint.Manifest
     files: list[tuple[str, int, int]]  # name, size and CRC-32C, in the offer's order
 
@@ -57,12 +57,12 @@ def incoming_name(index: int) -> str:
 
 
 def manifest_of(offer: Offer) -> checkpoint.Manifest:
-    """Return the manifest of the checkpoint that another store offers.
+    """Return the manifest of the snapshot that another store offers to send.
 
     Raises:
         RemoteProtocolError: the offer describes no checkpoint.
     """
-    _check_numbers(offer)
+    _check_offer_limits(offer)
     (state, _, _), *others = offer.files
     if state not in checkpoint.state_names(offer.offset):
         raise RemoteProtocolError(f"a snapshot of offset {offer.offset} is offered without its state")
@@ -71,7 +71,7 @@ def manifest_of(offer: Offer) -> checkpoint.Manifest:
     cell_files: list[str] = []
     alert_files: list[str] = []
     month_files = list(dict.fromkeys(name for name, _, _ in others if _MONTHS.fullmatch(name)))
-    # Month files must come last. In any other order, the loop meets a month file and refuses it.
+    # Month files must come last. If one comes earlier, this loop refuses the offer.
     for name, _, _ in others[: len(others) - len(month_files)]:
         if _CELLS.fullmatch(name) and not alert_files and name not in cell_files:
             cell_files.append(name)
@@ -102,7 +102,7 @@ def manifest_of(offer: Offer) -> checkpoint.Manifest:
     return checkpoint.with_month_files(manifest, month_files)
 
 
-def _check_numbers(offer: Offer) -> None:
+def _check_offer_limits(offer: Offer) -> None:
     if not 0 < len(offer.files) <= FILES_MAX or not offer.members or offer.offset <= 0:
         raise RemoteProtocolError("a snapshot is offered without files or members, or with too many")
     if (
@@ -141,7 +141,7 @@ def check_offered(disk: Disk, offer: Offer) -> None:
 
 
 def staged(manifest: checkpoint.Manifest) -> checkpoint.Manifest:
-    """Return the manifest with its files' temporary names."""
+    """Return a copy of the manifest that lists each file under its temporary name."""
     names = (incoming_name(index) for index, _ in enumerate(checkpoint.files_of(manifest)))
     return msgspec.structs.replace(
         manifest,
@@ -169,7 +169,7 @@ def clear(disk: Disk) -> None:
 
 def complete(disk: Disk, manifest: checkpoint.Manifest, offer: Offer) -> None:
     """Durably write `in-COMPLETE`, which says that all files are received, synced and verified."""
-    note = msgspec.msgpack.encode(_Complete(manifest, list(offer.files)))
+    note = msgspec.msgpack.encode(_CompleteMarker(manifest, list(offer.files)))
     checkpoint.replace_container(disk, _COMPLETE, {"complete": note})
 
 
@@ -199,7 +199,7 @@ def finish(disk: Disk, partition: int, offset: int) -> checkpoint.Manifest | Non
         return None
     try:
         part = checkpoint.read_container(disk, _COMPLETE).get("complete")
-        found = msgspec.msgpack.decode(part if isinstance(part, bytes) else b"", type=_Complete)
+        found = msgspec.msgpack.decode(part if isinstance(part, bytes) else b"", type=_CompleteMarker)
         if (found.manifest.partition, found.manifest.offset) != (partition, offset):
             return None
         names = disk.list()

@@ -51,7 +51,7 @@ def check_files(disk: Disk, manifest: checkpoint.Manifest) -> None:
 
 
 def opener_of(name: str) -> Callable[[Disk, str, int], Any]:
-    """Return the function that opens a listed cell file, alert records or month records."""
+    """Return the function that opens the cell file, alert file or month file with this name."""
     if name.startswith((checkpoint.MONTH, checkpoint.TEXTS)):
         return open_month_file
     return open_alerts if name.startswith(checkpoint.ALERTS) else open_cells

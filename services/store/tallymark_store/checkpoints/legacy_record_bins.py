@@ -27,13 +27,13 @@ class RecordBins:
     def __init__(self, file: File) -> None:
         self._file = file
         self._count = 0  # the total number of records
-        # By bin: each run's first record and length.
-        self._runs: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
+        # By bin: the index of the first record and the record count of each of its ranges in the file.
+        self._ranges: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
 
     @property
     def numbers(self) -> list[int]:
-        """The bins that have records, ascending."""
-        return sorted(self._runs)
+        """The numbers of the bins that have records, ascending."""
+        return sorted(self._ranges)
 
     def add(self, numbers: Ints, records: Ints) -> None:
         """Append each record to the bin given by the same row of `numbers`. Raises DiskError."""
@@ -41,16 +41,16 @@ class RecordBins:
         self._file.write(self._count * CELL_BYTES, [records[order].reshape(-1).view(np.uint8)])
         found, counts = np.unique(numbers, return_counts=True)
         for number, count in zip(found.tolist(), counts.tolist(), strict=True):
-            self._runs[number].append((self._count, count))
+            self._ranges[number].append((self._count, count))
             self._count += count
 
     def count(self, number: int) -> int:
         """Return how many records a bin has."""
-        return sum(count for _, count in self._runs[number])
+        return sum(count for _, count in self._ranges[number])
 
     def pieces(self, number: int) -> Iterator[Ints]:
         """Yield the records of a bin. Raises DiskError."""
-        for first, count in self._runs[number]:
+        for first, count in self._ranges[number]:
             yield (
                 self._file.read(first * CELL_BYTES, count * CELL_BYTES).view(np.int64).reshape(-1, Cell.WORDS)
             )

@@ -21,7 +21,7 @@ from tallymark_store.partition.outcomes import Outcomes
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.refusals import Refusals
 
-# These parts are nearly all of a state file, so they are read directly into the fold's arrays.
+# These parts make up nearly all of a state file, so they are read directly into the fold's arrays.
 _TABLES = frozenset({"fold.cells", "fold.members", "fold.threshold_rows", "fold.alerts"})
 
 
@@ -81,7 +81,7 @@ def restore(
         partition.judged.ledger = restored_ledger(state, partition.salt)
     except (KeyError, ValueError, TypeError, msgspec.DecodeError, RemoteProtocolError) as error:
         raise checkpoint.CheckpointError(f"the state file holds no valid grants: {error}") from None
-    try:  # a checkpoint of an earlier release has no refusals
+    try:  # a checkpoint of an earlier release lacks the part "refusals"
         partition.judged.refusals = (
             Refusals.decode(state["refusals"]) if "refusals" in state else Refusals(manifest.last_append_ns)
         )

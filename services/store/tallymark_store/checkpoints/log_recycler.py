@@ -106,31 +106,33 @@ class Recycler:
             0 if self._archiving.archiver is None else self._archiving.archiver.counters.events_archived
         )
         if is_repeated:
-            self._archived = -1  # no real count, so `is_due` sees a change
+            self._archived = -1  # an impossible count, so that `is_due` sees a change
         is_sound = all(partition.error is None for partition in self._store.partitions.values())
-        # If the log is damaged, keep the old start state, so that every startup rereads the log and reports
-        # the damage. The exception is a discarded replica, whose records must go.
+        # If the log is damaged, keep the old `wal_start` file, so that every startup rereads the log and
+        # reports the damage. The exception is a discarded replica, whose records must be removed.
         if not is_sound and not self._store.replicating.discarded:
             return 0
         wal = self._store.wal
-        floor = self._trim() if self._archiving.drops_log else 0
+        floor = self._trim_indexes() if self._archiving.drops_log else 0
         start = wal.snapshot()
         await self._store.committer.wait_synced(start.position)
         await self._offload(wal_start.write_wal_start, self._disk, start)
         removed: int = await self._offload(wal.remove_segments_before, floor) if floor else 0
         return removed
 
-    def _trim(self) -> int:
+    def _trim_indexes(self) -> int:
         """Remove unneeded records from the indexes, and return the lowest segment that is still needed."""
         self._expire()
         wal = self._store.wal
-        needed = {number: self._pins.lowest(number, self._needed(number)) for number in wal.partitions}
+        needed = {
+            number: self._pins.lowest(number, self._first_needed_offset(number)) for number in wal.partitions
+        }
         floor = recycle_floor(wal.partitions, needed, wal.synced_end.segment)
         trim_log(wal, self._store.partitions, floor)
         return floor
 
-    def _needed(self, number: int) -> int:
-        """Return the lowest offset of a partition that its checkpoint or its archive doesn't cover."""
+    def _first_needed_offset(self, number: int) -> int:
+        """Return the first offset that is missing from a partition's checkpoint or from its archive."""
         if number in self._store.replicating.discarded:
             return self._store.wal.log_end(number)
         manifest, partition = self._manifests.get(number), self._store.partitions[number]

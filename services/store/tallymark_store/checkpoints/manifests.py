@@ -52,7 +52,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
         self._offload = offload
         # By partition: a manifest whose publication failed. The disk has either this manifest or the old one.
         self._in_doubt: dict[int, tuple[Partition, checkpoint.Manifest]] = {}
-        # By partition: the manifest that was last measured, and the bytes of its files by name.
+        # By partition: the manifest whose file sizes were last read, and those sizes by file name.
         self._sizes: dict[int, tuple[checkpoint.Manifest, dict[str, int]]] = {}
 
     def __getitem__(self, number: int) -> checkpoint.Manifest:
@@ -68,7 +68,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
         """Return the folder of a partition's checkpoint."""
         return self._disk.at(folder(number))
 
-    def _is_current(self, partition: Partition) -> bool:
+    def _is_current_replica(self, partition: Partition) -> bool:
         return self._partitions.get(partition.partition) is partition
 
     # ------------------------------------------------------------ sizes
@@ -84,7 +84,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
                 names = checkpoint.files_of(manifest)
                 self._sizes[number] = (
                     manifest,
-                    await self._offload(_sizes_of, self.folder(number), names, known),
+                    await self._offload(_read_file_sizes, self.folder(number), names, known),
                 )
 
     def sizes(self, number: int) -> Mapping[str, int]:
@@ -113,7 +113,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
             self._in_doubt[number] = partition, manifest
             self._pins.pin(partition, number, checkpoint.files_of(manifest))
             raise
-        if not self._is_current(partition):
+        if not self._is_current_replica(partition):
             # An incoming snapshot and spilled files may already belong to the new replica.
             checkpoint.discard(disk, keeps_incoming=True, keeps_spilled=True)
             return False
@@ -140,7 +140,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
         if found == written and found != self._newest.get(number):
             if publisher is not partition:  # the replica was reset in the meantime
                 checkpoint.discard(disk, keeps_incoming=True, keeps_spilled=True)
-            elif self._is_current(partition):
+            elif self._is_current_replica(partition):
                 self._newest[number] = written
         del self._in_doubt[number]
         self._pins.unpin(publisher)
@@ -175,7 +175,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
                 await self._offload(incoming_checkpoint.publish, disk, manifest)
         except (DiskError, checkpoint.CheckpointError) as caught:
             error = caught
-        if not self._is_current(partition):
+        if not self._is_current_replica(partition):
             checkpoint.discard(disk, keeps_spilled=True)
             raise UnavailableError(f"this replica of partition {number} was discarded")
         if error is not None:
@@ -196,7 +196,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
         with contextlib.suppress(DiskError):
             # List the folder first, so that files created from now on aren't candidates.
             names: list[str] = await self._offload(disk.list)
-            if not self._is_current(partition):
+            if not self._is_current_replica(partition):
                 return
             manifest, fold = self._newest.get(number), partition.fold
             needed = {
@@ -238,7 +238,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
         self._newest.pop(number, None)
 
 
-def _sizes_of(disk: Disk, names: list[str], known: Mapping[str, int]) -> dict[str, int]:
+def _read_file_sizes(disk: Disk, names: list[str], known: Mapping[str, int]) -> dict[str, int]:
     sizes = {name: known[name] for name in names if name in known}
     for name in names:
         if name not in sizes:  # a newer checkpoint may have removed the file

@@ -35,7 +35,7 @@ class MonthFileWriter:
         self._open: tuple[PacedFile, MonthFileEncoder] | None = None
 
     def add(self, kind: int, account: int, records: list[bytes]) -> None:
-        """Add all records of a kind and an account, in the file's order. Raises DiskError."""
+        """Add an account's records of one kind. Call it in order of kind and account. Raises DiskError."""
         if self._open is None:
             paced = PacedFile(self._stack.enter_context(contextlib.closing(self._disk.create(self._name))))
             self._open = paced, MonthFileEncoder(self._partition, self._month, paced.write)
@@ -61,12 +61,14 @@ def write_months(disk: Disk, partition: int, offset: int, flush: Flush) -> dict[
     Return the files of all months.
 
     Raises:
-        DiskError: the disk refuses; nothing that was written stays.
+        DiskError: a disk operation failed. The files written so far are removed.
         MonthFileDamagedError: a file that may have texts of an erased account is damaged.
     """
     found = {group: list(files) for group, files in flush.files.items()}
     changed = flush.changed_groups()
-    kept_counts = {group: _kept_count(found.get(group, ()), size) for group, size in changed.items()}
+    kept_counts = {
+        group: _count_unmerged_files(found.get(group, ()), size) for group, size in changed.items()
+    }
     purged = {group for group, files in found.items() if any(map(flush.has_erased_texts, files))}
     kept_counts |= dict.fromkeys(purged, 0)
     if not kept_counts:
@@ -85,7 +87,10 @@ def write_months(disk: Disk, partition: int, offset: int, flush: Flush) -> dict[
             for entry in flush.entries(group, files[kept_count:]):
                 writer.add(*entry)
             has_records = writer.finish()
-        return [*files[:kept_count], *([_opened(disk, name, partition, group)] if has_records else [])]
+        return [
+            *files[:kept_count],
+            *([_open_written_file(disk, name, partition, group)] if has_records else []),
+        ]
 
     try:
         for group, kept_count in sorted(kept_counts.items()):
@@ -106,8 +111,8 @@ def write_months(disk: Disk, partition: int, offset: int, flush: Flush) -> dict[
     return {group: files for group, files in found.items() if files}
 
 
-def _kept_count(files: Sequence[MonthFile], new_bytes: int) -> int:
-    """Return how many of a month's oldest files stay out of the merge with its new records."""
+def _count_unmerged_files(files: Sequence[MonthFile], new_bytes: int) -> int:
+    """Return how many of a month's oldest files are too large to be merged with its new records."""
     count = len(files)
     while count and files[count - 1].record_bytes <= max(2 * new_bytes, SMALL_BYTES):
         count -= 1
@@ -115,7 +120,7 @@ def _kept_count(files: Sequence[MonthFile], new_bytes: int) -> int:
     return count
 
 
-def _opened(disk: Disk, name: str, partition: int, group: FileGroup) -> MonthFile:
+def _open_written_file(disk: Disk, name: str, partition: int, group: FileGroup) -> MonthFile:
     try:
         return open_month_file(disk, name, partition)
     except checkpoint.CheckpointError as error:

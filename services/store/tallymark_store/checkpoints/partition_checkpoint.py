@@ -39,7 +39,7 @@ from tallymark_store.wal import DamagedError
 
 _log = logging.getLogger(__name__)
 
-_RELEASE_FROM_BYTES = 8 * 1024 * 1024  # release freed memory after a checkpoint if the cells take this much
+_RELEASE_FROM_BYTES = 8 * 1024 * 1024  # if the cells are this large, return freed memory to the system
 FULL_WAIT_S = 2.0  # how long a checkpoint waits for commits before it checks whether the log is full
 
 
@@ -47,10 +47,10 @@ class _LeadershipGivenUpError(UnavailableError):
     """Records that the checkpoint waited for will never be committed."""
 
 
-class _State(NamedTuple):
+class _CopiedState(NamedTuple):
     """A partition's state at one offset, except for its event ids."""
 
-    manifest: checkpoint.Manifest  # still without the state file and the id files
+    manifest: checkpoint.Manifest  # doesn't list the state file and the id files yet
     parts: dict[str, container.Section]
     id_floor: int  # ids of events below this offset have left the dedup window
     fold: Fold  # the fold that was copied
@@ -75,9 +75,9 @@ class PartitionCheckpoints:
         """
         try:
             try:
-                await self._take(partition)
+                await self._take_checkpoint(partition)
             except _LeadershipGivenUpError:
-                await self._take(partition)  # all remaining records are committed now
+                await self._take_checkpoint(partition)  # all remaining records are committed now
             if partition.fold.state.cell_bytes() >= _RELEASE_FROM_BYTES:
                 # Otherwise `malloc` would keep the memory of the copied state.
                 await self._offload(release_memory)
@@ -88,7 +88,7 @@ class PartitionCheckpoints:
                 raise
             _log.info("no checkpoint of partition %d: %s", partition.partition, error)
 
-    async def _take(self, partition: Partition) -> None:
+    async def _take_checkpoint(self, partition: Partition) -> None:
         number, store, manifests = partition.partition, self._store, self._manifests
         await publish_late(self._files, partition)
         await manifests.resolve_failed_publish(partition)
@@ -101,17 +101,17 @@ class PartitionCheckpoints:
         if is_renewed and previous is not None:
             previous = without_resident_ids(previous, partition.judged.dedup.spilled_end)
         generation = store.generation(number)
-        state = await self._gather(partition)
+        state = await self._copy_state(partition)
         if partition.error is not None:
             return
-        state = await self._write_months(partition, state)
+        state = await self._write_month_files(partition, state)
         offset = state.manifest.offset
-        ids = await self._gather_ids(partition, previous.offset if previous else 0, offset)
+        ids = await self._copy_event_ids(partition, previous.offset if previous else 0, offset)
         seen = partition.judged.end
-        written = await self._write(partition, previous, state, ids, damaged_state_file)
+        written = await self._write_files(partition, previous, state, ids, damaged_state_file)
         if written is None:
             return
-        await self._wait_seen(partition, seen, generation)
+        await self._wait_committed_or_resign(partition, seen, generation)
         await store.committer.wait_durable(partition, offset)
         if not await manifests.publish(partition, written):
             return
@@ -120,7 +120,7 @@ class PartitionCheckpoints:
         await manifests.remove_unlisted(partition)
         await self._ids.enforce_budget(partition, written)
 
-    async def _gather(self, partition: Partition) -> _State:
+    async def _copy_state(self, partition: Partition) -> _CopiedState:
         replica = self._store.replicas.get(partition.partition)
         async with self._store.folding.lock_totals(partition) as run:
             memberships = [] if replica is None else replica.memberships_below(partition.applied)
@@ -131,9 +131,9 @@ class PartitionCheckpoints:
             parts |= totals_parts(await run(partial(snapshot_of, fold)))
         parts["outcomes"] = await self._offload(encode_outcomes)
         self._store.folding.check_not_discarded(partition)
-        return _State(manifest, parts, id_floor, fold, flush)
+        return _CopiedState(manifest, parts, id_floor, fold, flush)
 
-    async def _write_months(self, partition: Partition, state: _State) -> _State:
+    async def _write_month_files(self, partition: Partition, state: _CopiedState) -> _CopiedState:
         """Write the new month records to files, and switch the fold to reading them from there.
 
         Return the state that lists the files.
@@ -152,7 +152,7 @@ class PartitionCheckpoints:
         names = [file.name for file in listed(files)]
         return state._replace(manifest=checkpoint.with_month_files(state.manifest, names))
 
-    async def _gather_ids(self, partition: Partition, since: int, offset: int) -> npt.NDArray[Any]:
+    async def _copy_event_ids(self, partition: Partition, since: int, offset: int) -> npt.NDArray[Any]:
         """Return the remembered ids of events in [since, offset)."""
         parts = []
         dedup = partition.judged.dedup
@@ -160,17 +160,17 @@ class PartitionCheckpoints:
         for shard in range(0, SHARD_COUNT, at_once):
             parts.append(dedup.entries(shard, since, offset, shards=at_once).view(np.uint64))
             await asyncio.sleep(pause_s)
-        # Concatenate as plain integers: for structured arrays numpy compares the fields of each array. A
-        # million ids take 30 ms.
+        # Concatenate as plain integers, because numpy would compare the fields of every structured array.
+        # Concatenating a million ids takes 30 ms.
         joined = transient_rows(np.uint64, sum(map(len, parts)))
         await self._offload(np.concatenate, parts, 0, joined)
         return joined.view(ENTRY_DTYPE)
 
-    async def _write(
+    async def _write_files(
         self,
         partition: Partition,
         previous: checkpoint.Manifest | None,
-        state: _State,
+        state: _CopiedState,
         ids: npt.NDArray[Any],
         damaged_state_file: str,
     ) -> checkpoint.Manifest | None:
@@ -200,10 +200,10 @@ class PartitionCheckpoints:
                 return None
             # Merging id files found the damage, but all ids that are still needed are in memory.
             _log.warning("rewriting all event ids of partition %d: %s", number, error)
-        return await write(None, await self._gather_ids(partition, state.id_floor, state.manifest.offset))
+        return await write(None, await self._copy_event_ids(partition, state.id_floor, state.manifest.offset))
 
-    async def _wait_seen(self, partition: Partition, seen: int, generation: int) -> None:
-        """Wait until the records below `seen`, the judge's offset at collection time, are committed.
+    async def _wait_committed_or_resign(self, partition: Partition, seen: int, generation: int) -> None:
+        """Wait until the records below `seen`, the judge's offset when the state was copied, are committed.
 
         If this log is full, the followers' logs may be full too and unable to accept these records. Each
         store would then wait for the others, and none would drop any log. To break that deadlock the leader

@@ -42,7 +42,7 @@ _log = logging.getLogger(__name__)
 
 
 class Recovered(msgspec.Struct, frozen=True):
-    """The state that a start has recovered."""
+    """The state that was recovered at startup."""
 
     wal: Wal
     partitions: dict[int, Partition]
@@ -109,7 +109,7 @@ def recover(
         report(f"{finding.file} at {finding.position}: {finding.sentence}; no record was lost")
     id_bytes_each = min(START_ID_BYTES if id_bytes is None else id_bytes, START_ID_BYTES) // partition_count
 
-    def recovered(number: int) -> _Found:
+    def recovered(number: int) -> _RecoveredPartition:
         partition = Partition(number, dedup_window_ns=dedup_window_ns, indexes=wal.partitions, salt=salt)
         return _recover_partition(disk, wal, recovery, partition, report, committed_end, id_bytes_each)
 
@@ -145,7 +145,9 @@ def _offsets_to_replay(disk: Disk, wal: Wal, number: int) -> int:
     return wal.log_end(number) - (0 if manifest is None else manifest.offset)
 
 
-_Found = tuple[Partition, checkpoint.Manifest | None, int]  # the int is the number of replayed records
+_RecoveredPartition = tuple[
+    Partition, checkpoint.Manifest | None, int
+]  # the int is the number of replayed records
 
 
 def _recover_partition(
@@ -156,17 +158,19 @@ def _recover_partition(
     report: Callable[[str], None],
     committed_end: Callable[[Wal, int, checkpoint.Manifest | None], int] | None,
     id_bytes: int,
-) -> _Found:
+) -> _RecoveredPartition:
     number = partition.partition
     if recovery.is_damaged(number):
-        partition.error = _damage_error(number, recovery)
+        partition.error = _log_damage_error(number, recovery)
         report(partition.error.message)
         partition.high_watermark = 0
         return partition, None, 0
     manifest: checkpoint.Manifest | None = None
     replayed = 0
     try:
-        partition, manifest = _load(disk, partition, report, id_bytes, is_of_other_log=recovery.start_ignored)
+        partition, manifest = _load_checkpoint(
+            disk, partition, report, id_bytes, is_of_other_log=recovery.start_ignored
+        )
         upto = None
         if committed_end is not None:
             upto = max(committed_end(wal, number, manifest), partition.applied)
@@ -186,11 +190,13 @@ def _recover_partition(
     except DamagedError as error:
         if not isinstance(error, _UnreadableError):  # an unreadable file gets another try at the next start
             wal.mark_damaged(number)
-        partition.error = _error(f"{error.message}; {DAMAGE_ADVICE}")
+        partition.error = _damaged_wire_error(f"{error.message}; {DAMAGE_ADVICE}")
         report(partition.error.message)
     except RemoteProtocolError as error:
         # The checksums are correct but the content is invalid: a later release or a bug wrote it.
-        partition.error = _error(f"partition {number} cannot be read back: {error.message}; {DAMAGE_ADVICE}")
+        partition.error = _damaged_wire_error(
+            f"partition {number} cannot be read back: {error.message}; {DAMAGE_ADVICE}"
+        )
         report(partition.error.message)
     partition.high_watermark = partition.applied
     return partition, manifest, replayed
@@ -202,33 +208,33 @@ _LOST_STATE_ADVICE = (
 )
 
 
-def _error(message: str) -> WireError:
+def _damaged_wire_error(message: str) -> WireError:
     return WireError(int(ErrorCode.PARTITION_DAMAGED), False, message)
 
 
-def _damage_error(number: int, recovery: Recovery) -> WireError:
+def _log_damage_error(number: int, recovery: Recovery) -> WireError:
     damage = recovery.damages.get(number)
     if damage is None:
-        return _error(
+        return _damaged_wire_error(
             f"partition {number} may have been in a part of the log that cannot be read any more; "
             f"{DAMAGE_ADVICE}"
         )
-    return _error(
+    return _damaged_wire_error(
         f"partition {number} is damaged from offset {damage.offset} on: {damage.file} at byte "
         f"{damage.position}: {damage.sentence}; {DAMAGE_ADVICE}"
     )
 
 
-def _load(
+def _load_checkpoint(
     root: Disk, partition: Partition, report: Callable[[str], None], id_bytes: int, *, is_of_other_log: bool
 ) -> tuple[Partition, checkpoint.Manifest | None]:
     number = partition.partition
     disk = root.at("checkpoints").at(folder(number))
     start = partition.index.log_start
     try:
-        manifest = _newest(root, disk, number, start, report)
+        manifest = _find_usable_manifest(root, disk, number, start, report)
         if manifest is None:
-            _remove_unlisted(disk, None)
+            _remove_unlisted_files(disk, None)
             return partition, None
         if is_of_other_log:
             # The checkpoint probably belongs to that other log too. Refuse it rather than risk silently wrong
@@ -243,7 +249,7 @@ def _load(
                 partition=number,
             )
         restore(partition, disk, manifest, id_bytes)
-        _remove_unlisted(disk, manifest)
+        _remove_unlisted_files(disk, manifest)
     except (DamagedError, MemoryError):
         raise
     except Exception as error:
@@ -270,7 +276,7 @@ def _load(
     return partition, manifest
 
 
-def _newest(
+def _find_usable_manifest(
     root: Disk, disk: Disk, number: int, start: int, report: Callable[[str], None]
 ) -> checkpoint.Manifest | None:
     """Return the newest checkpoint's manifest, or None. The checkpoint must reach the log's start.
@@ -289,7 +295,7 @@ def _newest(
         manifest = None
     if start > 0 and manifest is None:
         if incoming_checkpoint.has_complete_marker(disk):
-            _finish_archive(root, number, start, report)
+            _publish_received_archive(root, number, start, report)
         manifest = incoming_checkpoint.finish(disk, number, start)
         if manifest is None:
             raise DamagedError(
@@ -301,7 +307,7 @@ def _newest(
     return manifest
 
 
-def _finish_archive(root: Disk, number: int, start: int, report: Callable[[str], None]) -> None:
+def _publish_received_archive(root: Disk, number: int, start: int, report: Callable[[str], None]) -> None:
     """Publish the archive that was received with a snapshot, if there is one.
 
     The snapshot's checkpoint is published last.
@@ -315,7 +321,7 @@ def _finish_archive(root: Disk, number: int, start: int, report: Callable[[str],
         incoming_archive.remove_incoming(disk)
 
 
-def _remove_unlisted(disk: Disk, manifest: checkpoint.Manifest | None) -> None:
+def _remove_unlisted_files(disk: Disk, manifest: checkpoint.Manifest | None) -> None:
     """Remove the previous process's leftover files, which the newest checkpoint doesn't list."""
     try:
         if names := checkpoint.unlisted(disk.list(), manifest):

@@ -25,18 +25,18 @@ from typing import Final
 
 import msgspec
 
-STATE_DIVISOR: Final = 10  # a checkpoint is due once the log is 1/10 of the state's size
-PENDING_BYTES: Final = 64 * 1024 * 1024  # the unwritten month records of all partitions
+STATE_DIVISOR: Final = 10  # a checkpoint is due once the new log is 1/10 of the state's size
+PENDING_BYTES: Final = 64 * 1024 * 1024  # a checkpoint may be due from this size of unwritten month records
 _SPACING_NS: Final = 60_000_000_000
-_SPACINGS: Final = 60  # at most this many checkpoints per interval, so a long interval means few checkpoints
+_SPACINGS: Final = 60  # the log's size triggers at most this many checkpoints per configured interval
 
 
 class Backlog(msgspec.Struct, frozen=True):
     """The work that has built up since a partition's last checkpoint."""
 
-    events: int  # since the last checkpoint or attempt
-    waited_ns: int  # since that checkpoint or attempt began
-    cells: int  # in memory
+    events: int  # the number of events since the last checkpoint or attempt
+    waited_ns: int  # the time since that checkpoint or attempt began
+    cells: int  # the number of cells in memory
     log_bytes: int = 0  # the size of the shared log from the first record after the checkpoint
     state_bytes: int = 0  # the size of the checkpoint's state file
     pending_bytes: int = 0  # the size of the month records that aren't in files yet

@@ -60,7 +60,7 @@ class SpillMerger:
         self._on_unavailable = on_unavailable
         self._offload = offload
         self._polls = 0
-        # For each failed merge: the poll at which to retry, the number of failures, and its record count.
+        # For each failed merge: the poll at which to retry, the number of failures, and the merge's size.
         self._failures: dict[_Key, tuple[int, int, int]] = {}
 
     async def merge(self, partitions: Sequence[Partition]) -> None:
@@ -77,16 +77,20 @@ class SpillMerger:
 
     async def _merge_cells(self, partition: Partition, key: _Key) -> None:
         spilled = partition.fold.state.spilled
-        while old := _next_cells(spilled):
+        while old := _next_cell_files_to_merge(spilled):
             count = sum(file.records for file in old)
-            if not await self._attempt(key, count, partial(self._write_merged_cells, partition, old)):
+            if not await self._merge_with_backoff(
+                key, count, partial(self._write_merged_cells, partition, old)
+            ):
                 return
 
     async def _merge_alerts(self, partition: Partition, key: _Key) -> None:
         files = partition.fold.alerts.files
-        while old := _next_alerts(files.files):
+        while old := _next_alert_files_to_merge(files.files):
             count = old[-1].end - old[0].start
-            if not await self._attempt(key, count, partial(self._write_merged_alerts, partition, old)):
+            if not await self._merge_with_backoff(
+                key, count, partial(self._write_merged_alerts, partition, old)
+            ):
                 return
 
     async def _write_merged_cells(self, partition: Partition, old: Sequence[SpilledFile]) -> None:
@@ -106,7 +110,7 @@ class SpillMerger:
     # ------------------------------------------------------------ ended months
 
     async def compact_old_months(self, partition: Partition, cut: Ints) -> None:
-        """Compact the files of the months that a cutoff from `Ages.cut` has spilled.
+        """Compact the files of the months that are old enough to be spilled under the cutoff `cut`.
 
         Raises:
             DiskError: a disk operation failed. Files that were already finished are kept.
@@ -117,18 +121,18 @@ class SpillMerger:
             async with self._writer.cells_by_month(partition, unsorted) as written:
                 state.replace_files(unsorted, *written)
         if state.has_dropped:
-            await self._remove_dropped(partition)
+            await self._remove_expired_groups(partition)
         for key, files in state.spilled.by_month().items():
             if cell_months.is_old(key, cut) and (old := files_to_compact(files)):
                 await self._write_merged_cells(partition, old)
         await partition.totals_lock.wait()
         alerts.files.remove_below(alerts.first)
-        for month in _by_month(alerts.files.files):
+        for month in _group_by_month(alerts.files.files):
             is_small = month[-1].end - month[0].start <= MERGED_ALERTS_MAX
             if len(month) > 1 and is_small and month[0].month < cut[Cutoff.PERIODS_UNTIL]:
                 await self._write_merged_alerts(partition, month)
 
-    async def _remove_dropped(self, partition: Partition) -> None:
+    async def _remove_expired_groups(self, partition: Partition) -> None:
         """Remove the cell groups below the retention floors from the files.
 
         All files of a month are processed together, so that a group with copies in several files is counted
@@ -153,8 +157,10 @@ class SpillMerger:
 
     # ------------------------------------------------------------ failures
 
-    async def _attempt(self, key: _Key, records: int, merge: Callable[[], Awaitable[None]]) -> bool:
-        """Run a merge, unless one that was no larger has failed recently. Return whether it ran."""
+    async def _merge_with_backoff(
+        self, key: _Key, records: int, merge: Callable[[], Awaitable[None]]
+    ) -> bool:
+        """Run a merge, unless a merge of the same or a smaller size just failed. Return whether it ran."""
         retry_poll, failures, failed_records = self._failures.get(key, (0, 0, 0))
         if self._polls < retry_poll and records >= failed_records:
             return False
@@ -168,8 +174,8 @@ class SpillMerger:
         return True
 
 
-def _next_cells(spilled: SpilledFiles) -> list[SpilledFile]:
-    """Return the cell files to merge next: the smallest mergeable run of any month."""
+def _next_cell_files_to_merge(spilled: SpilledFiles) -> list[SpilledFile]:
+    """Return the cell files to merge next: of all months, the smallest mergeable adjacent files."""
     is_crowded = len(spilled.files) >= checkpoint.CELL_FILES_MAX // 2
     if spilled.month_files_max < spilled_files.MERGED_FILES and not is_crowded:
         return []
@@ -180,13 +186,13 @@ def _next_cells(spilled: SpilledFiles) -> list[SpilledFile]:
     return min(runs, key=lambda run: sum(file.records for file in run), default=[])
 
 
-def _next_alerts(files: Sequence[AlertFile]) -> list[AlertFile]:
+def _next_alert_files_to_merge(files: Sequence[AlertFile]) -> list[AlertFile]:
     """Return the files of alert records to merge next.
 
     Files of different months are merged only if there are too many files.
     """
     is_crowded = len(files) >= checkpoint.ALERT_FILES_MAX // 2
-    for some in [files] if is_crowded else _by_month(files):
+    for some in [files] if is_crowded else _group_by_month(files):
         if len(some) >= spilled_files.MERGED_FILES and (
             run := mergeable(
                 some,
@@ -199,7 +205,7 @@ def _next_alerts(files: Sequence[AlertFile]) -> list[AlertFile]:
     return []
 
 
-def _by_month(files: Sequence[AlertFile]) -> list[list[AlertFile]]:
+def _group_by_month(files: Sequence[AlertFile]) -> list[list[AlertFile]]:
     return [list(same) for _, same in itertools.groupby(files, lambda file: file.month)]
 
 

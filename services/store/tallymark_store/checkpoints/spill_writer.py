@@ -1,4 +1,4 @@
-"""Writes new cell files and alert files, and pins each until the fold has taken it over.
+"""Writes new cell files and alert files, and pins each file until the fold uses it.
 
 Both spilling and merging write such files while the store is serving.
 """
@@ -56,7 +56,7 @@ class SpillWriter:
         self._token = token
         self._reserve = DiskReserve(reserve_bytes)
         self._offload = offload
-        self._count = 0  # the number of names issued
+        self._count = 0  # the number of file names issued so far
 
     def check(self, partition: Partition) -> None:
         """Check that the partition's replica wasn't replaced during an await.
@@ -86,7 +86,7 @@ class SpillWriter:
                 file.warm_up()
             return file
 
-        return self._written(partition, cells_name, write, *arguments)
+        return self._write_pinned_file(partition, cells_name, write, *arguments)
 
     @contextlib.asynccontextmanager
     async def cells_by_month(
@@ -104,14 +104,14 @@ class SpillWriter:
                 bins.add(cell_months.keys_of_records(records), records)
 
         async with contextlib.AsyncExitStack() as stack:
-            disk, name = self._disk.at(folder(number)), self._name(cells_name)
+            disk, name = self._disk.at(folder(number)), self._next_file_name(cells_name)
             stack.enter_context(self._pins.pinned(number, [name]))
             scratch = await self._offload(disk.create, name)
             bins, written, unwanted = RecordBins(scratch), [], [name]
             try:
                 await wait_despite_cancel(self._offload(fill, disk, name, bins))
                 for key in bins.numbers:
-                    new, count = self._name(cells_name), bins.count(key)
+                    new, count = self._next_file_name(cells_name), bins.count(key)
                     stack.enter_context(self._pins.pinned(number, [new]))
                     unwanted.append(new)
                     arguments = bins.pieces(key), count, count, self._reserve
@@ -123,12 +123,12 @@ class SpillWriter:
                 self.check(partition)
                 raise
             finally:
-                await self._offload(_discard, disk, scratch, unwanted)
+                await self._offload(_close_and_remove, disk, scratch, unwanted)
             await partition.totals_lock.wait()
             self.check(partition)
             yield written
 
-    def _name(self, name_of: Callable[[int, int], str]) -> str:
+    def _next_file_name(self, name_of: Callable[[int, int], str]) -> str:
         self._count += 1
         return name_of(self._token, self._count)
 
@@ -139,10 +139,10 @@ class SpillWriter:
 
         The obligations and errors are those of `cells`.
         """
-        return self._written(partition, alerts_name, write_alerts, *arguments)
+        return self._write_pinned_file(partition, alerts_name, write_alerts, *arguments)
 
     @contextlib.asynccontextmanager
-    async def _written(
+    async def _write_pinned_file(
         self,
         partition: Partition,
         name_of: Callable[[int, int], str],
@@ -150,7 +150,7 @@ class SpillWriter:
         *arguments: Any,
     ) -> AsyncIterator[F]:
         number = partition.partition
-        name = self._name(name_of)
+        name = self._next_file_name(name_of)
         with self._pins.pinned(number, [name]):
             try:
                 disk = self._disk.at(folder(number))
@@ -158,14 +158,14 @@ class SpillWriter:
                 await partition.totals_lock.wait()
                 self.check(partition)
             except DamagedError:
-                # A reset of the replica also makes files disappear. That isn't damage, least of all to the
-                # new replica.
+                # Files also disappear when the replica is reset. Check for that first, so that the new
+                # replica isn't reported as damaged.
                 self.check(partition)
                 raise
             yield file
 
 
-def _discard(disk: Disk, scratch: File, names: list[str]) -> None:
+def _close_and_remove(disk: Disk, scratch: File, names: list[str]) -> None:
     """Close a temporary file, and remove files.
 
     A file that can't be removed now is removed later, as an unlisted file.

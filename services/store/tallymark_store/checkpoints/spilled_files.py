@@ -62,7 +62,7 @@ def write_cells(
     """
     reserve.check(disk, name, cell_files.file_bytes_max(record_count, group_count))
     buffers = cell_files.encode(partition, records, record_count, group_count)
-    return _write(disk, name, partition, buffers, open_cells, reserve)
+    return _write_and_open(disk, name, partition, buffers, open_cells, reserve)
 
 
 def write_alerts(
@@ -79,12 +79,12 @@ def write_alerts(
     Raises like `write_cells`.
     """
     reserve.check(disk, name, alert_files.file_bytes(count))
-    return _write(
+    return _write_and_open(
         disk, name, partition, alert_files.encode(partition, start, parts, count), open_alerts, reserve
     )
 
 
-def _write(
+def _write_and_open(
     disk: Disk,
     name: str,
     partition: int,
@@ -109,20 +109,20 @@ def _write(
 
 def open_cells(disk: Disk, name: str, partition: int) -> SpilledFile:
     """Open a cell file. Raises CheckpointError if it is missing or damaged."""
-    return _open(disk, name, lambda file: SpilledFile(name, file.map(), partition, file.read))
+    return _open_and_parse(disk, name, lambda file: SpilledFile(name, file.map(), partition, file.read))
 
 
 def open_alerts(disk: Disk, name: str, partition: int) -> AlertFile:
     """Open a file of alert records. Raises CheckpointError if it is missing or damaged."""
-    return _open(disk, name, lambda file: AlertFile(name, file.map(), partition, file.read))
+    return _open_and_parse(disk, name, lambda file: AlertFile(name, file.map(), partition, file.read))
 
 
 def open_month_file(disk: Disk, name: str, partition: int) -> MonthFile:
     """Open a month file. Raises CheckpointError if it is missing or damaged."""
-    return _open(disk, name, lambda file: MonthFile(name, file.map(), partition))
+    return _open_and_parse(disk, name, lambda file: MonthFile(name, file.map(), partition))
 
 
-def _open(disk: Disk, name: str, kind: Callable[[File], F]) -> F:
+def _open_and_parse(disk: Disk, name: str, kind: Callable[[File], F]) -> F:
     file = open_file(disk, name)
     try:
         return kind(file)
@@ -135,7 +135,7 @@ def _open(disk: Disk, name: str, kind: Callable[[File], F]) -> F:
 def mergeable(
     files: Sequence[F], size: Callable[[F], int], *, files_max: int = 2**63, total_max: int = 2**63
 ) -> list[F]:
-    """Return a run of adjacent files to merge, or no files if too few have similar sizes.
+    """Return adjacent files to merge, or an empty list if too few adjacent files have similar sizes.
 
     A merged file is about as large as its older neighbours or larger, so a record is rewritten once each time
     the data grows by the factor `MERGED_FILES`.
@@ -147,10 +147,10 @@ def mergeable(
         total_max: the most records that a merged file may have.
     """
     runs = [files[first : first + MERGED_FILES] for first in range(len(files) - MERGED_FILES + 1)]
-    alike = [run for run in runs if _is_alike([size(file) for file in run], total_max)]
+    alike = [run for run in runs if _are_mergeable_sizes([size(file) for file in run], total_max)]
     if not alike and len(files) >= files_max // 2:
         alike = runs
-    # Smallest run first, so that small merges continue when the disk has no space for a large one.
+    # Choose the smallest merge, so that small merges continue when the disk has no space for a large one.
     return list(min(alike, key=lambda run: sum(size(file) for file in run), default=[]))
 
 
@@ -168,5 +168,5 @@ def files_to_compact(files: Sequence[SpilledFile]) -> list[SpilledFile]:
     return list(files[:end])
 
 
-def _is_alike(sizes: list[int], total_max: int) -> bool:
+def _are_mergeable_sizes(sizes: list[int], total_max: int) -> bool:
     return max(sizes) <= _SIZE_FACTOR_MAX * max(min(sizes), 1) and sum(sizes) <= total_max

@@ -46,16 +46,16 @@ from tallymark_store.wal import DamagedError
 
 _log = logging.getLogger(__name__)
 
-POLL_S = 0.25  # between checks of memory use
-RETRY_S = 10.0  # after a disk error
+POLL_S = 0.25  # the pause between checks of memory use
+RETRY_S = 10.0  # the pause after a disk error
 SPILL_TO = 0.8  # the fraction of the budget to spill down to
-HOT_ALERTS = 1 << 16  # this many of a partition's newest records stay in memory, if they fit
-_CELLS_FRACTION_MIN = 0.25  # the fraction of the budget that cells keep, however much sets and files use
+HOT_ALERTS = 1 << 16  # the most alert records of a partition that a spill leaves in memory
+_CELLS_FRACTION_MIN = 0.25  # cells may always use this fraction of the budget, whatever sets and files use
 GROWTH = 1.05  # if spilling couldn't reach the budget, retry once usage has grown by this factor
-WAITS_MAX = 240  # or after this many polls, because periods may have ended meanwhile
+WAITS_MAX = 240  # retry such a spill after this many polls at the latest: periods may have ended
 SLICE_ROWS = 1 << 15  # rows scanned per iteration of the event loop
 SLICE_RECORDS = 1 << 14  # records evicted per iteration of the event loop
-AGING_RETRY_NS = 60_000_000_000  # after a disk error while spilling by age
+AGING_RETRY_NS = 60_000_000_000  # the pause after a disk error while spilling by age
 
 
 class Aging(NamedTuple):
@@ -116,7 +116,7 @@ class Spilling:
         self._budget_bytes = budget_bytes
         self._alert_budget_bytes = alert_budget_bytes
         self._on_damage = on_damage
-        self._stuck_bytes = 0  # the usage after a spill that couldn't reach the budget, else 0
+        self._stuck_bytes = 0  # the memory in use after a spill that couldn't reach the budget, else 0
         self._waits = 0  # polls skipped since that spill
         self._has_too_many_files = False  # whether a spill stopped because a partition has too many files
 
@@ -125,7 +125,12 @@ class Spilling:
         while True:
             await pace.pause(POLL_S, self.spilled_groups + self.spilled_alerts + self.merger.count)
             has_failed = False
-            for step in (self.enforce_budget, self.enforce_alert_budget, self._spill_by_age, self._merge):
+            for step in (
+                self.enforce_budget,
+                self.enforce_alert_budget,
+                self._spill_by_age,
+                self._merge_files,
+            ):
                 try:  # one step's failure doesn't skip the others
                     async with self._lock:
                         await step()
@@ -138,10 +143,10 @@ class Spilling:
             if has_failed:
                 await asyncio.sleep(RETRY_S)
 
-    async def _merge(self) -> None:
-        await self.merger.merge(self._served())
+    async def _merge_files(self) -> None:
+        await self.merger.merge(self._served_partitions())
 
-    def _served(self) -> list[Partition]:
+    def _served_partitions(self) -> list[Partition]:
         return [partition for partition in self._partitions.values() if partition.error is None]
 
     def _on_unavailable(self, partition: Partition, error: UnavailableError) -> None:
@@ -154,13 +159,13 @@ class Spilling:
         """Change the budgets, which shrink as the unspillable state grows."""
         self._budget_bytes, self._alert_budget_bytes = cell_bytes, alert_bytes
 
-    async def _each(self, work: Callable[[Partition], Awaitable[None]]) -> None:
+    async def _for_each_partition(self, work: Callable[[Partition], Awaitable[None]]) -> None:
         """Run `work` for each served partition.
 
         A DiskError is raised only after all partitions were tried.
         """
         refused: DiskError | None = None
-        for partition in self._served():
+        for partition in self._served_partitions():
             try:
                 await work(partition)
             except DiskError as error:
@@ -192,7 +197,7 @@ class Spilling:
         async def spill_old(partition: Partition) -> None:
             number, fold = partition.partition, partition.fold
             if fold.rules.version < rules.V13_FILES_BY_MONTH or (
-                number in self._aged and not _has_dropped(fold)
+                number in self._aged and not _has_expired_data_in_files(fold)
             ):
                 return
             before = fold.state.spilled.names, fold.alerts.files.names
@@ -202,7 +207,7 @@ class Spilling:
                 aging.on_shrunk(number)
 
         try:
-            await self._each(spill_old)
+            await self._for_each_partition(spill_old)
         except DiskError as error:  # not re-raised, so that spilling for the budget doesn't pause
             _log.warning("ended months could not be spilled: %s", error)
             self._aging_retry_ns = aging.clock.monotonic_ns() + AGING_RETRY_NS
@@ -223,8 +228,8 @@ class Spilling:
             self._writer.check(partition)
             fold.state.replace_files([file], changed or file)
 
-    def _files_max(self, partition: Partition, files_max: int) -> int:
-        """Return the limit on files of one kind, so that every other store accepts the snapshot."""
+    def _file_count_limit(self, partition: Partition, files_max: int) -> int:
+        """Return how many cell files or alert files a partition may have for others to accept a snapshot."""
         is_mixed = self._aging is not None and partition.fold.rules.version < rules.V13_FILES_BY_MONTH
         return min(files_max, checkpoint.EARLIER_FILES_MAX) if is_mixed else files_max
 
@@ -241,8 +246,8 @@ class Spilling:
             return
         cells, sets = self._memory_used()
         taken = cells + sets
-        # By warm files.
-        in_use = sum(partition.fold.state.spilled.memory_bytes for partition in self._served())
+        # The memory used by the indexes and filters of warm cell files.
+        in_use = sum(partition.fold.state.spilled.memory_bytes for partition in self._served_partitions())
         budget = max(self._budget_bytes - in_use, int(_CELLS_FRACTION_MIN * self._budget_bytes))
         if taken <= budget:
             return
@@ -254,13 +259,13 @@ class Spilling:
         # Large sets of running periods can't be spilled. Don't make up for them by spilling active cells.
         least = min(_CELLS_FRACTION_MIN * self._budget_bytes, budget)
         fraction = 1.0 - max(SPILL_TO * budget / taken, min(least / max(cells, 1), 1.0))
-        await self._each(lambda partition: self.spill(partition, fraction))
+        await self._for_each_partition(lambda partition: self.spill(partition, fraction))
         left = sum(self._memory_used())
         self._stuck_bytes = left if left > budget and not self._has_too_many_files else 0
 
     def _memory_used(self) -> tuple[int, int]:
         """Return the bytes of memory used by cells, and by sets."""
-        folds = [partition.fold for partition in self._served()]
+        folds = [partition.fold for partition in self._served_partitions()]
         return sum(fold.state.cell_bytes() for fold in folds), sum(fold.state.set_bytes() for fold in folds)
 
     async def spill(self, partition: Partition, fraction: float) -> None:
@@ -284,43 +289,43 @@ class Spilling:
         set_sizes = np.zeros(0, dtype=np.int32)
         for counted in cold_groups.set_sizes(fold):
             set_sizes = counted
-            await self._pause(partition)
+            await self._yield_to_event_loop(partition)
         row = 0
         while row < fold.state.cell_rows:
             batch = SpillBatch(cut, fold.state.cell_rows, BATCH_RECORDS)
             while row < fold.state.cell_rows:
                 end = min(row + SLICE_ROWS, fold.state.cell_rows)
                 row = cold_groups.collect(fold, batch, row, end, set_sizes)
-                await self._pause(partition)
+                await self._yield_to_event_loop(partition)
                 if row < end:
                     break  # the batch is full
             if not batch.group_count:
                 continue
             months = await self._offload(batch.months)
-            if len(fold.state.spilled.files) + len(months) > self._files_max(
+            if len(fold.state.spilled.files) + len(months) > self._file_count_limit(
                 partition, checkpoint.CELL_FILES_MAX
             ):
                 self._has_too_many_files = True  # the next poll continues, once files have been merged
                 return
             for _ in cold_groups.collect_sets(fold, batch):
-                await self._pause(partition)
+                await self._yield_to_event_loop(partition)
             for groups in months:
                 arguments = batch.sorted_records(groups), int(groups[:, CellGroup.LENGTH].sum()), len(groups)
                 async with self._writer.cells(partition, *arguments, is_warm=is_warm) as file:
                     if fold.state.floors is not floors:
                         return  # the file may have groups that retention deleted meanwhile
                     fold.state.add_file(file)
-            await self._evict(partition, batch)
+            await self._evict_batch(partition, batch)
 
-    async def _pause(self, partition: Partition) -> None:
+    async def _yield_to_event_loop(self, partition: Partition) -> None:
         """Yield to the event loop. Raises UnavailableError if the replica was discarded meanwhile."""
         await asyncio.sleep(0)
         self._writer.check(partition)
 
-    async def _evict(self, partition: Partition, batch: SpillBatch) -> None:
+    async def _evict_batch(self, partition: Partition, batch: SpillBatch) -> None:
         fold = partition.fold
-        # Hold off rankings until the whole batch is evicted. If one ran between every two slices, memory
-        # would be freed very slowly.
+        # Block ranking queries until the whole batch is evicted. If a ranking ran between every two
+        # steps, memory would be freed very slowly.
         async with partition.totals_lock.exclusive():
             first = 0
             while first < batch.group_count:
@@ -339,7 +344,7 @@ class Spilling:
 
         Raises like `enforce_budget`.
         """
-        budget, served = self._alert_budget_bytes, self._served()
+        budget, served = self._alert_budget_bytes, self._served_partitions()
         if budget is None or sum(partition.fold.alerts.record_bytes() for partition in served) <= budget:
             return
         hot = hot_alerts(budget, len(served))
@@ -348,13 +353,13 @@ class Spilling:
             alerts = partition.fold.alerts
             await self._spill_alerts(partition, alerts.count - alerts.files.end - hot)
 
-        await self._each(spill)
+        await self._for_each_partition(spill)
 
     async def _spill_alerts(self, partition: Partition, count: int) -> bool:
-        """Spill the `count` oldest records. Return False if `count` isn't positive or files are too many."""
+        """Spill the `count` oldest alerts. Return False if `count` <= 0 or there are too many files."""
         self._writer.check(partition)
         fold = partition.fold
-        if count <= 0 or len(fold.alerts.files.files) >= self._files_max(
+        if count <= 0 or len(fold.alerts.files.files) >= self._file_count_limit(
             partition, checkpoint.ALERT_FILES_MAX
         ):
             return False
@@ -365,7 +370,7 @@ class Spilling:
         return True
 
 
-def _has_dropped(fold: Fold) -> bool:
+def _has_expired_data_in_files(fold: Fold) -> bool:
     """Return whether any file must still be removed or rewritten for retention."""
     files = fold.alerts.files.files
     return fold.state.has_dropped or (bool(files) and files[0].end <= fold.alerts.first)

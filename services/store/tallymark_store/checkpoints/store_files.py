@@ -1,4 +1,4 @@
-"""The objects that all work on a running store's files needs: checkpoints, snapshots and backups."""
+"""The objects shared by all work on a running store's files: checkpoints, snapshots and backups."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ WAL_STARTS = ("wal-start", "wal-start-copy")
 
 
 def write_wal_start(disk: Disk, start: WalStart) -> None:
-    """Durably save a synced state of the log as the starting point of the next recovery.
+    """Durably save a synced state of the log, from which the next recovery starts reading.
 
     Segments that the previous state needs may be removed only afterwards.
     """

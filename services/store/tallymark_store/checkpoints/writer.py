@@ -45,15 +45,15 @@ def write(
             which lists other cell files.
 
     Raises:
-        DiskError: the disk refuses; nothing that was written stays.
+        DiskError: a disk operation failed. The files written so far are removed.
         CheckpointError: an id file to be merged is damaged. Write again, with `previous` None and all ids.
     """
-    with _nothing_left_on_failure(disk):
+    with _remove_new_files_on_failure(disk):
         since = previous.offset if previous else 0
         listed = [entry for entry in (previous.id_files if previous else []) if entry[2] > id_floor]
         if len(new_ids):
             name = checkpoint.ids_name(since, manifest.offset)
-            with _replacing(disk, name) as temporary:
+            with _atomic_write_name(disk, name) as temporary:
                 write_id_file(disk, temporary, new_ids, since, manifest.offset)
             listed.append((name, since, manifest.offset))
         state_file, other = checkpoint.state_names(manifest.offset)
@@ -61,19 +61,19 @@ def write(
             state_file = other
         elif previous is not None and previous.state_file == state_file and not damaged_state_file:
             return previous
-        with _replacing(disk, state_file) as temporary:
+        with _atomic_write_name(disk, state_file) as temporary:
             checkpoint.write_container(disk, temporary, state)
         # Merge last, with the space that remains: many id files are better than no checkpoint, as long as a
         # snapshot can still carry them.
         most = checkpoint.ID_FILES_MAX
-        if len(listed) > most and (len(listed) > 2 * most or _has_space(disk, listed)):
+        if len(listed) > most and (len(listed) > 2 * most or _has_space_to_merge(disk, listed)):
             listed = merged(disk, listed, id_floor)
         disk.sync_dir()
         return msgspec.structs.replace(manifest, state_file=state_file, id_files=listed)
 
 
 @contextlib.contextmanager
-def _nothing_left_on_failure(disk: Disk) -> Iterator[None]:
+def _remove_new_files_on_failure(disk: Disk) -> Iterator[None]:
     """If the `with` block fails, remove the state and id files that it wrote.
 
     The disk may be nearly full, and files that no manifest lists would stay until a checkpoint succeeds.
@@ -90,7 +90,7 @@ def _nothing_left_on_failure(disk: Disk) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _replacing(disk: Disk, name: str) -> Iterator[str]:
+def _atomic_write_name(disk: Disk, name: str) -> Iterator[str]:
     """Yield the name under which to write a file.
 
     If the file exists, the name is temporary, and the new file replaces the old file once it is complete.
@@ -103,6 +103,6 @@ def _replacing(disk: Disk, name: str) -> Iterator[str]:
     disk.rename(temporary, name)
 
 
-def _has_space(disk: Disk, entries: list[Entry]) -> bool:
+def _has_space_to_merge(disk: Disk, entries: list[Entry]) -> bool:
     """Return whether the merged file would fit on the disk, and leave as much space again for the log."""
     return disk.free_bytes() >= 2 * ID_FILE_BYTES * sum(id_counts(disk, entries))

@@ -6,7 +6,7 @@ The totals and their changes:
     rules             the versioned rules by which a log's events are judged and folded
     state             the arrays of cells, sets and thresholds that the core updates
     level_cells       the sum of all changes of an amount over time
-    month_records     closed bills and the ledger's past, by month and account
+    month_records     closed bills and the ledger's ended months, by month and account
     erased_accounts   the set of erased accounts
     erased_values     removing the text of erased accounts from the dimensions
     retention         deleting the months before a horizon

@@ -77,7 +77,7 @@ def count_dropped(partition: int, files: Sequence[SpilledFile], floors: Ints) ->
     """Count the contents of one month's files that lie below the floors. Raises DamagedError."""
     cells = members = kept = 0
     for records in merged_records(partition, files):
-        dropped = records[_are_dropped(records, floors)]
+        dropped = records[_are_below_floors(records, floors)]
         more_cells, more_members = cell_groups.counts_of(dropped)
         cells, members, kept = cells + more_cells, members + more_members, kept + len(records) - len(dropped)
     return Dropped(cells, members, kept)
@@ -86,11 +86,11 @@ def count_dropped(partition: int, files: Sequence[SpilledFile], floors: Ints) ->
 def kept_records(partition: int, files: Sequence[SpilledFile], floors: Ints) -> Iterator[Ints]:
     """Yield the merged records of the files, except those below the floors. Raises DamagedError."""
     for records in merged_records(partition, files):
-        if len(kept := records[~_are_dropped(records, floors)]):
+        if len(kept := records[~_are_below_floors(records, floors)]):
             yield kept
 
 
-def _are_dropped(records: Ints, floors: Ints) -> npt.NDArray[np.bool_]:
+def _are_below_floors(records: Ints, floors: Ints) -> npt.NDArray[np.bool_]:
     """Return which records lie below the floors, as the core's `is_below_floors` does."""
     slots, starts = records[:, Cell.KEY] & 0xFFFFFFFF, records[:, Cell.START]
     is_own = starts < OWN_MONTHS_END

@@ -30,7 +30,7 @@ _HIGHEST = 2**63 - 1
 
 
 def coldest(fold: Fold, fraction: float, log_time_ns: int) -> Ints:
-    """Return a cutoff that spills about this fraction of the cells.
+    """Return a cutoff that selects about this fraction of the cells for spilling.
 
     Cells of ended days and periods go before cells of running ones, and the least recently changed go first.
     """
@@ -61,7 +61,7 @@ def coldest(fold: Fold, fraction: float, log_time_ns: int) -> Ints:
 
 
 def cutoff_for_ended(log_time_ns: int) -> Ints:
-    """Return the cutoff that spills every day and period that has ended."""
+    """Return the cutoff that selects every ended day and period for spilling."""
     cut = _empty_cutoff(log_time_ns)
     cut[Cutoff.OVER] = _HIGHEST
     return cut
@@ -74,7 +74,7 @@ def _empty_cutoff(log_time_ns: int) -> Ints:
 
 
 def set_sizes(fold: Fold) -> Iterator[npt.NDArray[np.int32]]:
-    """Count each set's entries, indexed by its cell's row. Each step yields the same array."""
+    """Count each set's entries in steps. Each step yields the same array of counts, indexed by cell row."""
     sizes = np.zeros(fold.state.cell_rows, dtype=np.int32)
     yield sizes
     for first in range(0, fold.state.member_rows, _ENTRIES_AT_ONCE):
@@ -118,7 +118,7 @@ def collect_sets(fold: Fold, batch: SpillBatch) -> Iterator[None]:
 
 
 def evict(fold: Fold, batch: SpillBatch, first: int, end: int) -> int:
-    """Evict groups [first, end) of a written spill batch, unless they changed. Return how many."""
+    """Remove groups [first, end) of a written batch from memory, unless they changed. Return the count."""
     assert not fold.state.held, HELD
     evicted = core.evict_groups(
         fold.state.arrays.native, fold.schemas.arrays.native, batch.groups, first,

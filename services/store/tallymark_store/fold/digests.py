@@ -25,28 +25,28 @@ def digest_of(fold: Fold) -> int:
     """
     without_alerts = fold.state.counters.copy()
     without_alerts[Counters.ALERTS] = 0
-    total = _part_digest(fold, fold.state.arrays.replace(counters=without_alerts)) + fold.alerts.first
+    total = _digest_arrays(fold, fold.state.arrays.replace(counters=without_alerts)) + fold.alerts.first
     total += fold.month_records.digest()
     for copy in spilled_copies(fold):
-        total += _part_digest(fold, copy)
+        total += _digest_arrays(fold, copy)
     counters: Ints = np.zeros(Counters.WORDS, dtype=np.int64)
     for position, rows in fold.alerts.parts(fold.alerts.first, fold.alerts.count):
         counters[[Counters.ALERT_BASE, Counters.ALERTS]] = position, len(rows)
         copy = fold.state.arrays.replace(alerts=np.array(rows), counters=counters)
-        total += _part_digest(fold, copy)
+        total += _digest_arrays(fold, copy)
     for slot in range(fold.schemas.count):
         state = encode_record(fold.schemas.record(slot)) + repr(fold.schemas.declared(slot)).encode()
-        total += _hash(state)
+        total += _hash64(state)
     for encoded in filter(None, (fold.corrections.encoded(), fold.bills.encoded())):
-        total += _hash(encoded)
+        total += _hash64(encoded)
     if len(fold.state.floors):
-        total += _hash(fold.state.floors.tobytes())
+        total += _hash64(fold.state.floors.tobytes())
     if fold.erased.end:
-        total += _hash(fold.erased.table().tobytes())
+        total += _hash64(fold.erased.table().tobytes())
     return total & (2**64 - 1)
 
 
-def _part_digest(fold: Fold, state: StateArrays) -> int:
+def _digest_arrays(fold: Fold, state: StateArrays) -> int:
     return core.digest_state(state.native, fold.dimensions.arrays.native, fold.schemas.uids)
 
 
@@ -56,8 +56,8 @@ def rules_digest_of(fold: Fold) -> int:
     `digest_of` leaves these out, because any start of a store may begin a new history.
     """
     state = encode_rules(fold.rules) + repr(fold.alerts.positions.starts).encode()
-    return _hash(state)
+    return _hash64(state)
 
 
-def _hash(data: bytes) -> int:
+def _hash64(data: bytes) -> int:
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little")

@@ -51,7 +51,7 @@ class Erased:
         return int(self.offsets_of(np.array([account], np.uint64))[0]) if self.end else -1
 
     def offsets_of(self, accounts: Words) -> Ints:
-        """Return `offset_of` for many accounts."""
+        """Return the offset of each account's erasure, or -1 for an account that isn't erased."""
         if not self.end:
             return np.full(len(accounts), -1, np.int64)
         indexes = np.minimum(self.accounts.searchsorted(accounts), len(self.accounts) - 1)

@@ -60,13 +60,13 @@ def erase(
     def scan() -> None:
         try:
             fold.erasure_result = without_erased_values(
-                fold.dimensions, fold.partition, lambda: _kept_combos(fold, erased)
+                fold.dimensions, fold.partition, lambda: _combos_still_in_use(fold, erased)
             )
         except DamagedError as error:
             fold.erasure_result = error
 
     if fold.erasure_result is None:
-        if not may_wait and _are_free(fold.dimensions).any():
+        if not may_wait and _unerased_free_value_mask(fold.dimensions).any():
             raise WouldScanError(scan)
         scan()
     result, fold.erasure_result = fold.erasure_result, None
@@ -76,8 +76,8 @@ def erase(
     fold.dimensions = result
     fold.erased = fold.month_records.erased = erased
     if fold.changes_from_ns < TIME_END_NS:
-        # No event can reduce an erased account's amounts, so they end here. The end allows for a last change
-        # with an event time in the future.
+        # An erased account gets no more events that could reduce its levels, so end its amounts over time
+        # now. The end is late enough to include a last change with an event time in the future.
         fold.amounts_end = dict.fromkeys(accounts, append_ns + limits.TIME_FUTURE_NS_MAX + 1) | {
             **fold.amounts_end
         }
@@ -89,14 +89,14 @@ def erase(
 def without_erased_values(
     dimensions: Dimensions, partition: int, kept_combos: Callable[[], Ints]
 ) -> Dimensions:
-    """Return dimensions with placeholders for the free values that no kept combination uses.
+    """Return the dimensions with placeholders for the free dimensions' values that only erased accounts use.
 
     `kept_combos` returns the combinations used by accounts that aren't erased. It is called only if there are
     free values.
     """
     arrays = dimensions.arrays
     values = arrays.values[: int(dimensions.counters[DimensionCounters.VALUES])]
-    is_free = _are_free(dimensions)
+    is_free = _unerased_free_value_mask(dimensions)
     if not is_free.any():
         return dimensions
     is_used = np.zeros(VALUES + len(values), np.bool_)
@@ -120,10 +120,10 @@ def without_erased_values(
             while numbers_of(text, owner):  # an event happens to use the placeholder as its value
                 text += b"+"
             replacements |= dict.fromkeys(equal, text)
-    return _with_texts(dimensions, replacements) if replacements else dimensions
+    return _replace_value_texts(dimensions, replacements) if replacements else dimensions
 
 
-def _are_free(dimensions: Dimensions) -> npt.NDArray[np.bool_]:
+def _unerased_free_value_mask(dimensions: Dimensions) -> npt.NDArray[np.bool_]:
     """Return a mask of the values of free dimensions that aren't replaced yet."""
     arrays = dimensions.arrays
     values = arrays.values[: int(dimensions.counters[DimensionCounters.VALUES])]
@@ -132,7 +132,7 @@ def _are_free(dimensions: Dimensions) -> npt.NDArray[np.bool_]:
     return is_free
 
 
-def _kept_combos(fold: Fold, erased: Erased) -> Ints:
+def _combos_still_in_use(fold: Fold, erased: Erased) -> Ints:
     """Return the combinations used by accounts that aren't erased.
 
     The result is complete only for metrics with free dimensions.
@@ -155,7 +155,7 @@ def combos_of_others(rows: Ints, erased: Erased) -> Ints:
     return found
 
 
-def _with_texts(dimensions: Dimensions, texts: dict[int, bytes]) -> Dimensions:
+def _replace_value_texts(dimensions: Dimensions, texts: dict[int, bytes]) -> Dimensions:
     """Return a copy of the dimensions in which the values numbered in `texts` have these texts.
 
     Reads that are under way keep the old object.

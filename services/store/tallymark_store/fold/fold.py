@@ -66,7 +66,7 @@ from tallymark_store.wal.pages import PageCheck
 Ints = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]
 
-# A payload's metric table: its entry count, start and end.
+# The indexes in a payload's `columns` that give its metric table's entry count, start and end.
 _METRIC_TABLE = [C_METRICS, C_METRIC_ENDS, C_PROPERTY_ENDS]
 _MEMO_MIN = 64
 _MEMO_MAX = 1 << 18
@@ -123,7 +123,7 @@ class Fold:
         `hash_seed` affects only the layout of hash tables.
         """
         if content is None:
-            content = _empty(partition, hash_seed)
+            content = _empty_fold_content(partition, hash_seed)
         self.partition = partition
         self.applied = content.applied
         self.schemas = content.schemas
@@ -140,8 +140,8 @@ class Fold:
         self.group_lister = GroupLister()
         self.bills = content.bills or Bills()
         self.month_records = MonthRecords(erased=content.erased)
-        self._loads = load_slots(self.schemas)
-        self._with_levels = self.bills.levels.slots(self.schemas)
+        self._load_slots = load_slots(self.schemas)
+        self._level_slots = self.bills.levels.slots(self.schemas)
         self.rules = content.rules
         enable_level_cells(self, self.rules)
         # A cache from a payload's property sets to their combinations: the core's `tm_memo`.
@@ -181,13 +181,13 @@ class Fold:
         before = [] if slot < 0 else self.schemas.record(slot).parts
         slot = self.schemas.put(record, offset)
         if is_part(record.schema.code) or record.parts:
-            self._loads = load_slots(self.schemas)
+            self._load_slots = load_slots(self.schemas)
         if before != record.parts and not record.deleted:
             flag_load_switch(
                 self.bills.flags, self.schemas, (before, record.parts), self.rules.bills_offset, offset
             )
         if self.bills.levels.metrics:
-            self._with_levels = self.bills.levels.slots(self.schemas)
+            self._level_slots = self.bills.levels.slots(self.schemas)
             if record.uid in self.bills.levels.metrics:
                 switched = [
                     one for one in (*before, *record.parts) if (one in before) != (one in record.parts)
@@ -204,7 +204,7 @@ class Fold:
         assert not self.state.held, HELD
         assert offset >= self.applied, "records are applied in log order, once"
         version, self.rules = self.rules.version, self.rules.after(change, offset, append_ns)
-        # Older adjustments ignored joins: review them.
+        # Adjustments made before version 12 ignored joined accounts, so flag the open ones for review.
         if version < V12_PLANS_AND_BILLS <= self.rules.version:
             for _, one in self.corrections.adjustments.values():
                 if one.settlement is None:
@@ -214,10 +214,10 @@ class Fold:
         if isinstance(change, BeginHistory):
             self.alerts.positions.begin(change.name, change.began_ns, self.alerts.count)
         if isinstance(change, DeleteMonths):
-            self._delete_months()
+            self._delete_expired_months()
         self.applied = offset + 1
 
-    def _delete_months(self) -> None:
+    def _delete_expired_months(self) -> None:
         horizons = self.rules.horizons
         drop_cells(self.state, self.schemas, retention.cutoffs_of(horizons, self.schemas))
         if horizons.month:
@@ -233,34 +233,36 @@ class Fold:
         if isinstance(change, Settle):
             self.adjustments.settle(dict.fromkeys(change.ids), change.settlement, append_ns)
         elif isinstance(change, Step):
-            self._replace(unpacked(change.cells, Cell.WORDS), unpacked(change.members, CountedMember.WORDS))
+            self._overwrite_cells(
+                unpacked(change.cells, Cell.WORDS), unpacked(change.members, CountedMember.WORDS)
+            )
             self.corrections.apply_step(change, append_ns)
             made = [
                 AdjustmentLine("", one, change.terms.name, change.is_revert, 0, uid=uid)
                 for uid, one in change.adjustments
             ]
             self.adjustments.add(made, (self.partition, offset), append_ns)
-            self.bills.apply_step(change, offset, self._changed_until(change))
+            self.bills.apply_step(change, offset, self._last_changed_line_start(change))
             if change.times and not {change.uid, *change.uids}.isdisjoint(self.bills.levels.metrics):
                 self.bills.levels.note_change(change.accounts, change.times[0], offset)
         elif isinstance(change, LevelsWatch | LevelsRestored):
             self.bills.levels.apply(change)
-            self._with_levels = self.bills.levels.slots(self.schemas)
+            self._level_slots = self.bills.levels.slots(self.schemas)
         else:
             self.bills.apply(
                 change, self.adjustments, self.month_records, (self.partition, offset), append_ns
             )
         self.applied = offset + 1
 
-    def _changed_until(self, step: Step) -> int:
-        """Return a time such that the step changes no bill line that starts later."""
+    def _last_changed_line_start(self, step: Step) -> int:
+        """Return the latest start time of a bill line that a correction's step may change."""
         slots = [self.schemas.slot_of_uid(uid) for uid in (step.uid, *step.uids)]
         is_carried = any(slot < 0 or carries_over(self.schemas.record(slot).schema) for slot in slots)
         if step.times is None or is_carried or self._rules.version < V13_MONTH_RECORDS:
             return TIME_END_NS
         return step.times[1]
 
-    def _replace(self, cells: Ints, members: Ints) -> None:
+    def _overwrite_cells(self, cells: Ints, members: Ints) -> None:
         """Overwrite cells and set entries with their recounted values."""
         done = 0
         while done < len(cells):
@@ -338,9 +340,11 @@ class Fold:
                 f"the event batch at offset {base_offset} names a metric that isn't in the log"
             )
         if check is not None and self.state.spilled.files:
-            self._check_groups(check, core.list_event_reads, data, columns, verdicts, append_ns, metric_slots)
-        sets, property_bytes = _properties_in(columns, len(metric_slots))
-        self._make_room(n, per_event, widest, sets, property_bytes)
+            self._check_needed_groups(
+                check, core.list_event_reads, data, columns, verdicts, append_ns, metric_slots
+            )
+        sets, property_bytes = _property_set_sizes(columns, len(metric_slots))
+        self._reserve_capacity(n, per_event, widest, sets, property_bytes)
         position = 0
         while True:
             position = core.fold_events(
@@ -356,34 +360,34 @@ class Fold:
                 break
             if self.state.counters[Counters.NEED]:
                 self.state.reload_group(self.dimensions.combo_count)
-                self._make_room(n, per_event, widest, sets, property_bytes)
-        if self._concerns_bills(metric_slots):
+                self._reserve_capacity(n, per_event, widest, sets, property_bytes)
+        if self._may_affect_bills(metric_slots):
             self._flag_late_events((data, columns, verdicts), base_offset, append_ns)
-        if self._with_levels and not self._with_levels.isdisjoint(metric_slots.tolist()):
+        if self._level_slots and not self._level_slots.isdisjoint(metric_slots.tolist()):
             self.bills.levels.note_batch(
-                self._with_levels, self.schemas, (data, columns), base_offset, append_ns
+                self._level_slots, self.schemas, (data, columns), base_offset, append_ns
             )
         self.applied = base_offset + n
 
     def _flag_late_events(self, batch: tuple[Bytes, Ints, Bytes | None], offset: int, append_ns: int) -> None:
         has_ends = self._rules.version >= V13_MONTH_RECORDS
         flag_late_events(
-            self.bills.flags, self.schemas, self._loads, batch, offset, append_ns, has_ends=has_ends
+            self.bills.flags, self.schemas, self._load_slots, batch, offset, append_ns, has_ends=has_ends
         )
 
-    def _check_groups(self, check: PageCheck, want: Callable[..., int], *arguments: object) -> None:
+    def _check_needed_groups(self, check: PageCheck, want: Callable[..., int], *arguments: object) -> None:
         natives = self.schemas.arrays.native, self.state.arrays.native, self.billings.native
         self.group_lister.check(check, self.state.spilled, want, *arguments, *natives)
 
-    def _concerns_bills(self, slots: Ints) -> bool:
-        """Return whether events since the last call may affect closed bills or belong to a load."""
+    def _may_affect_bills(self, slots: Ints) -> bool:
+        """Return whether the events folded since the last call may affect closed bills or be a load's."""
         until_ns = self.bills.flags.until_ns
         if until_ns and self.state.counters.item(Counters.EARLIEST) < until_ns:
             self.state.counters[Counters.EARLIEST] = TIME_END_NS
             return True
         return (
-            bool(self._loads)
-            and not self._loads.isdisjoint(slots.tolist())
+            bool(self._load_slots)
+            and not self._load_slots.isdisjoint(slots.tolist())
             and self._rules.version >= V12_PLANS_AND_BILLS
         )
 
@@ -426,13 +430,15 @@ class Fold:
                         "isn't in the log"
                     )
             if width:
-                more_sets, more_bytes = _properties_in(columns[number], len(slots))
+                more_sets, more_bytes = _property_set_sizes(columns[number], len(slots))
                 sets, property_bytes = max(sets, more_sets), property_bytes + more_bytes
         batches[:, Batch.SLOTS : Batch.SLOTS_END + 1] = slots_from
         metric_slots = np.concatenate(tables)
         if check is not None and self.state.spilled.files:
-            self._check_groups(check, core.list_run_reads, data, batches, len(batches), columns, metric_slots)
-        self._make_room(int(columns[:, C_EVENTS].sum()), per_event, widest, sets, property_bytes)
+            self._check_needed_groups(
+                check, core.list_run_reads, data, batches, len(batches), columns, metric_slots
+            )
+        self._reserve_capacity(int(columns[:, C_EVENTS].sum()), per_event, widest, sets, property_bytes)
         count = len(batches)
         position = np.zeros(2, dtype=np.int64)  # the indexes of the next batch and of its next event
         while True:
@@ -448,16 +454,18 @@ class Fold:
                 break
             if self.state.counters[Counters.NEED]:
                 self.state.reload_group(self.dimensions.combo_count)
-                self._make_room(int(columns[:, C_EVENTS].sum()), per_event, widest, sets, property_bytes)
-        if self._concerns_bills(metric_slots):
+                self._reserve_capacity(
+                    int(columns[:, C_EVENTS].sum()), per_event, widest, sets, property_bytes
+                )
+        if self._may_affect_bills(metric_slots):
             for batch_row, own in zip(batches.tolist(), columns, strict=True):
                 verdicts = data[batch_row[Batch.VERDICTS] : batch_row[Batch.VERDICTS_END]]
                 batch = data, own, verdicts if len(verdicts) else None
                 self._flag_late_events(batch, batch_row[Batch.BASE_OFFSET], batch_row[Batch.APPEND_NS])
-        if self._with_levels and not self._with_levels.isdisjoint(metric_slots.tolist()):
+        if self._level_slots and not self._level_slots.isdisjoint(metric_slots.tolist()):
             for batch_row, own in zip(batches.tolist(), columns, strict=True):
                 self.bills.levels.note_batch(
-                    self._with_levels,
+                    self._level_slots,
                     known,
                     (data, own),
                     batch_row[Batch.BASE_OFFSET],
@@ -465,7 +473,7 @@ class Fold:
                 )
         self.applied = int(batches[-1, Batch.BASE_OFFSET] + columns[-1, C_EVENTS])
 
-    def _make_room(self, n: int, per_event: int, widest: int, sets: int, property_bytes: int) -> None:
+    def _reserve_capacity(self, n: int, per_event: int, widest: int, sets: int, property_bytes: int) -> None:
         """Reserve capacity for everything that `n` events can add, because the core can't grow arrays.
 
         `per_event` is the most thresholds and `widest` the most dimensions of any metric in the payloads.
@@ -500,14 +508,14 @@ class Fold:
         )
 
 
-def _empty(partition: int, seed: int) -> FoldContent:
+def _empty_fold_content(partition: int, seed: int) -> FoldContent:
     """Return the totals of an empty log."""
     schemas, state = SchemaTable(), FoldState(SpilledFiles(partition), seed=seed)
     alerts = AlertRecords(state, schemas, AlertFiles(partition), AlertPositions())
     return FoldContent(0, FIRST, schemas, [], Dimensions(seed=seed), state, alerts, Corrections())
 
 
-def _properties_in(columns: Ints, metrics: int) -> tuple[int, int]:
+def _property_set_sizes(columns: Ints, metrics: int) -> tuple[int, int]:
     """Return a payload's number of property sets, and the most bytes that they can add to dimensions."""
     size = int(columns[C_ACCOUNT] - columns[C_PROPERTY_BYTES]) * metrics
     return int(columns[C_PROPERTY_SETS]), size

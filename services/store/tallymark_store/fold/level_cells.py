@@ -45,15 +45,15 @@ def enable_level_cells(fold: FoldCells, rules: LogRules) -> None:
     slots = [slot for slot in range(fold.schemas.count) if has_levels(fold, slot)]
     if not slots or levels_until_ns(fold) or state.counters[Counters.CHANGES_FROM] == TIME_END_NS:
         return
-    _add(fold, None, state.cell_rows)
+    _add_to_level_cells(fold, None, state.cell_rows)
     # Most cells are day cells, which are needed only for metrics with dimensions.
     days = [day_kind(slot) for slot in slots if fold.schemas.record(slot).schema.filters]
     for kind in sorted([*days, *(period_kind(slot) for slot in slots)]):
         for copy in spilled_copies(fold, kind):
-            _add(fold, copy.cells, int(copy.counters[Counters.CELLS]))
+            _add_to_level_cells(fold, copy.cells, int(copy.counters[Counters.CELLS]))
 
 
-def _add(fold: FoldCells, cells: Ints | None, count: int) -> None:
+def _add_to_level_cells(fold: FoldCells, cells: Ints | None, count: int) -> None:
     """Add the first `count` cells to their level cells.
 
     If `cells` is None, the cells in memory are used. Their array may be reallocated between steps.

@@ -43,8 +43,8 @@ class RecordKind(enum.IntEnum):
     LEDGER_MONTH = 8
 
 
-# These records hold customers' texts. They go to separate files, so that an erasure never rewrites a file
-# with quantities.
+# These records hold texts that could identify an account. They go to separate files, so that an erasure never
+# rewrites a file with quantities.
 TEXT_KINDS: Final = frozenset({RecordKind.BILL_TEXTS, RecordKind.ADJUSTMENT_TEXTS})
 
 
@@ -56,11 +56,11 @@ class FileGroup(NamedTuple):
 
 
 def group_of(file: MonthFile) -> FileGroup:
-    """Return the group of a file."""
+    """Return the key of the month files with which this file may be merged."""
     return FileGroup(file.month, file.kinds[0] in TEXT_KINDS)
 
 
-class _NewRecords:
+class _UnwrittenRecords:
     """The records of one kind and month that aren't in a file yet."""
 
     def __init__(self) -> None:
@@ -77,14 +77,16 @@ class _NewRecords:
             yield accounts[position], self.by_account[accounts[position]]
 
 
-_Generation = dict[tuple[int, int], _NewRecords]  # the records added between two flushes, by kind and month
+_Generation = dict[
+    tuple[int, int], _UnwrittenRecords
+]  # the records added between two flushes, by kind and month
 
 
 class Flush(NamedTuple):
     """A fixed view of the month records, for the thread that writes the new records to files."""
 
     files: Mapping[FileGroup, Sequence[MonthFile]]  # the oldest first
-    generations: Sequence[_Generation]  # of new records, the oldest first
+    generations: Sequence[_Generation]  # the unwritten records, the oldest generation first
     erased: Erased
     erased_before: Erased  # the accounts whose texts are already gone from the files
 
@@ -109,9 +111,9 @@ class Flush(NamedTuple):
         )
 
     def entries(self, group: FileGroup, files: Sequence[MonthFile]) -> Iterator[tuple[int, int, list[bytes]]]:
-        """Yield the kind, account and records of each entry of a group's new file.
+        """Yield the kind, account and records of each entry of a new month file.
 
-        The new file combines `files`, which are the group's newest, with the group's new records.
+        The new file combines `files`, which are the newest of the `FileGroup`, with its unwritten records.
         """
         erased = frozenset(self.erased.accounts.tolist() if group.has_texts else ())
         kinds = {kind for file in files for kind in file.kinds} | {
@@ -124,7 +126,7 @@ class Flush(NamedTuple):
             key = kind, group.month
             sources = [file.entries_of(kind) for file in files]
             sources += [generation[key].entries() for generation in self.generations if key in generation]
-            yield from ((kind, *entry) for entry in _merged(sources) if entry[0] not in erased)
+            yield from ((kind, *entry) for entry in _merge_by_account(sources) if entry[0] not in erased)
 
 
 class MonthRecords:
@@ -164,7 +166,7 @@ class MonthRecords:
             return
         new = self._generations[-1].get((kind, month))
         if new is None:
-            new = self._generations[-1][kind, month] = _NewRecords()
+            new = self._generations[-1][kind, month] = _UnwrittenRecords()
             self._months.pop(kind, None)
         for account, record in zip(accounts, records, strict=True):
             new.by_account[account] = [*new.by_account.get(account, ()), record]
@@ -175,12 +177,12 @@ class MonthRecords:
     def drop_before(self, month: int) -> None:
         """Delete the records of all earlier months. The next checkpoint removes their files."""
         self._dropped_before = max(self._dropped_before, month)
-        self._use(
+        self._set_contents(
             {group: files for group, files in self._files.items() if group.month >= month},
             [{key: new for key, new in one.items() if key[1] >= month} for one in self._generations],
         )
 
-    def _use(self, files: dict[FileGroup, list[MonthFile]], generations: list[_Generation]) -> None:
+    def _set_contents(self, files: dict[FileGroup, list[MonthFile]], generations: list[_Generation]) -> None:
         self._files, self._generations = files, generations
         self.pending_bytes = sum(new.size for generation in generations for new in generation.values())
         self._cache.clear()
@@ -200,11 +202,11 @@ class MonthRecords:
         if kind in TEXT_KINDS and self.erased.offset_of(account) >= 0:
             return []
         blocks = [
-            self._read(file, block)
-            for file in self._files_of(kind, month)
+            self._read_cached_block(file, block)
+            for file in self._files_with_kind(kind, month)
             for block in file.blocks(kind, account, account)
         ]
-        blocks += [new.by_account for new in self._new_of(kind, month)]
+        blocks += [new.by_account for new in self._unwritten_records(kind, month)]
         return [record for block in blocks for record in block.get(account, ())]
 
     def scan(self, kind: RecordKind, month: int, after: int = -1) -> Iterator[Entry]:
@@ -212,8 +214,10 @@ class MonthRecords:
 
         On the event loop, call `load` first.
         """
-        sources = [self._entries_of(file, kind, after) for file in self._files_of(kind, month)]
-        entries = _merged([*sources, *(new.entries(after) for new in self._new_of(kind, month))])
+        sources = [self._scan_file(file, kind, after) for file in self._files_with_kind(kind, month)]
+        entries = _merge_by_account(
+            [*sources, *(new.entries(after) for new in self._unwritten_records(kind, month))]
+        )
         if kind in TEXT_KINDS and self.erased.end:
             return (entry for entry in entries if self.erased.offset_of(entry[0]) < 0)
         return entries
@@ -234,22 +238,24 @@ class MonthRecords:
         these months have no files, the call doesn't yield to the event loop.
         """
         kinds = [kind] if isinstance(kind, RecordKind) else list(kind)
-        wanted = [(file, one) for month in months for one in kinds for file in self._files_of(one, month)]
+        wanted = [
+            (file, one) for month in months for one in kinds for file in self._files_with_kind(one, month)
+        ]
         if wanted and first_account <= last_account:
-            await offload(_load, wanted, max(first_account, 0), last_account, count)
+            await offload(_prefetch_blocks, wanted, max(first_account, 0), last_account, count)
 
-    def _files_of(self, kind: RecordKind, month: int) -> list[MonthFile]:
+    def _files_with_kind(self, kind: RecordKind, month: int) -> list[MonthFile]:
         files = self._files.get(FileGroup(month, kind in TEXT_KINDS), ())
         return [file for file in files if kind in file.kinds]
 
-    def _new_of(self, kind: RecordKind, month: int) -> list[_NewRecords]:
+    def _unwritten_records(self, kind: RecordKind, month: int) -> list[_UnwrittenRecords]:
         return [generation[kind, month] for generation in self._generations if (kind, month) in generation]
 
-    def _entries_of(self, file: MonthFile, kind: int, after: int) -> Iterator[Entry]:
+    def _scan_file(self, file: MonthFile, kind: int, after: int) -> Iterator[Entry]:
         for block in file.blocks(kind, after + 1) if after < limits.ACCOUNT_ID_MAX else ():
-            yield from (entry for entry in self._read(file, block).items() if entry[0] > after)
+            yield from (entry for entry in self._read_cached_block(file, block).items() if entry[0] > after)
 
-    def _read(self, file: MonthFile, block: int) -> Block:
+    def _read_cached_block(self, file: MonthFile, block: int) -> Block:
         # Pop and reinsert are each atomic, which matters because a thread may read the records too.
         found = self._cache.pop((file, block), None) or file.read(block)
         self._cache[file, block] = found
@@ -279,11 +285,11 @@ class MonthRecords:
         return Flush(dict(self._files), generations, self.erased, self._erased_in_files)
 
     def end_flush(self, flush: Flush, files: Mapping[FileGroup, Sequence[MonthFile]]) -> None:
-        """Switch to the files that a flush wrote, and free the flushed records. Skip this if it failed."""
+        """Switch to the files that a flush wrote, and free the flushed records. Call it only on success."""
         self._erased_in_files = flush.erased
         if flush.generations or files != flush.files:
             kept = {group: list(own) for group, own in files.items() if group.month >= self._dropped_before}
-            self._use(kept, self._generations[-1:])
+            self._set_contents(kept, self._generations[-1:])
 
     def memory_bytes(self) -> int:
         """Return the approximate memory used by new records, cached blocks and open files."""
@@ -306,11 +312,11 @@ class MonthRecords:
 
 
 def listed(files: Mapping[FileGroup, Sequence[MonthFile]]) -> list[MonthFile]:
-    """Return files in the order of a manifest."""
+    """Return the month files in the order in which a manifest lists them."""
     return [file for group in sorted(files) for file in files[group]]
 
 
-def _merged(sources: Sequence[Iterator[Entry]]) -> Iterator[Entry]:
+def _merge_by_account(sources: Sequence[Iterator[Entry]]) -> Iterator[Entry]:
     """Merge sorted sources by account, concatenating each account's records in source order."""
     if len(sources) == 1:
         yield from sources[0]
@@ -319,6 +325,8 @@ def _merged(sources: Sequence[Iterator[Entry]]) -> Iterator[Entry]:
         yield account, [record for _, records in entries for record in records]
 
 
-def _load(wanted: Sequence[tuple[MonthFile, int]], first: int, last: int, count: int | None) -> None:
+def _prefetch_blocks(
+    wanted: Sequence[tuple[MonthFile, int]], first: int, last: int, count: int | None
+) -> None:
     for file, kind in wanted:
         file.load(kind, first, last, count)

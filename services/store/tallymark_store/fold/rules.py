@@ -62,7 +62,7 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.horizons import NO_HORIZONS, Horizons
 
 # Each constant is the first version with the named behaviour. One version can have several names.
-V2_HISTORIES: Final = 2  # histories, and ordering by order time (`event_order`)
+V2_HISTORIES: Final = 2  # also ordering by order time (`event_order`)
 V3_ACCOUNT_NAMES: Final = 3
 V4_FEATURES: Final = 4
 V5_METRIC_PARTS: Final = 5
@@ -74,11 +74,11 @@ V9_MONTHLY_USAGE: Final = 9  # also billing days and retired thresholds
 V10_CORRECTIONS: Final = 10
 V10_ERASURES: Final = 10
 V11_AMOUNTS_OVER_TIME: Final = 11  # also minima and averages
-# An amendment that is refused because its period is sealed becomes an adjustment.
+# An amendment that is rejected because its period is sealed becomes an adjustment.
 V11_LATE_AMENDMENTS: Final = 11
 V12_PLANS_AND_BILLS: Final = 12  # also recounts of the ledger, and caps
 V13_EXACT_CAPS: Final = 13  # caps of different shapes never share a count
-V13_TERMS: Final = 13  # an allowance belongs to a paid term
+V13_TERMS: Final = 13  # an allowance belongs to a subscription's paid term
 V13_LEVEL_CELLS: Final = 13
 V13_FILES_BY_MONTH: Final = 13  # every replica accepts snapshots with separate cell files for each month
 V13_MONTH_RECORDS: Final = 13
@@ -110,7 +110,7 @@ class BeginHistory(
     """The log was restored to an earlier state, and continues from there."""
 
     name: int  # the new history's random name, above 0
-    began_ns: int  # by the leader's clock
+    began_ns: int  # when the history began, by the leader's clock
     epoch: int  # the epoch in which the history began
     restored_ns: int = -1  # the append time at the restored log's end; -1: no `EndRestore` is needed
 
@@ -164,8 +164,8 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     # features by then.
     terms_ns: int = NEVER
     uncounted_from: int = NEVER  # the first offset from which audit entries of grants are in no cell
-    horizons: Horizons = NO_HORIZONS  # the horizons for reads; they never move back
-    announced: Horizons = NO_HORIZONS  # the horizons for changes; never before `horizons`
+    horizons: Horizons = NO_HORIZONS  # the horizons that apply to reads; they never move back
+    announced: Horizons = NO_HORIZONS  # the horizons that apply to changes; never before `horizons`
     announced_ns: int = 0  # the append time of the last announcement
 
     @property
@@ -178,7 +178,7 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         return next((former.partition for former in self.predecessors if offset < former.end), partition)
 
     def origins(self, partition: int, offsets: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-        """Return `origin` for many offsets."""
+        """Return the partition that first stored the event at each of these offsets."""
         numbers = np.array([*(former.partition for former in self.predecessors), partition])
         return numbers[np.searchsorted([former.end for former in self.predecessors], offsets, side="right")]
 
@@ -199,10 +199,10 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
             )
         if change.version <= self.version:
             return self
-        return self._raised_to(change.version, offset, append_ns)
+        return self._upgrade_to_version(change.version, offset, append_ns)
 
-    def _raised_to(self, version: int, offset: int, append_ns: int) -> LogRules:
-        """Return the rules of a higher version, noting where each newly reached version begins."""
+    def _upgrade_to_version(self, version: int, offset: int, append_ns: int) -> LogRules:
+        """Return the rules upgraded to `version`, recording where each newly reached version begins."""
         changes = {
             "ordered_from": min(self.ordered_from, offset + 1),
             "ordered_since": min(self.ordered_since, append_ns),

@@ -42,10 +42,10 @@ from tallymark_store.fold.tables.growing_arrays import StoredTable
 Ints = npt.NDArray[np.int64]
 
 SNAPSHOT_VERSION = 1
-SPILLED_VERSION = 2  # the snapshot also needs cell files or alert files
+SPILLED_VERSION = 2  # the version of a snapshot that also needs cell files or alert files
 # Added to either version if the log has RULES records, so that older releases refuse the snapshot.
 RULES_VERSIONS = 2
-# Also added, for the same reason, once for each rules version in `_LATER` that the log has reached.
+# Added to the snapshot's version once for each rules version in `_LATER` that the log has reached.
 LATER_VERSIONS = 2
 _LATER = (
     V3_ACCOUNT_NAMES,
@@ -58,7 +58,7 @@ _LATER = (
 _CELLS, _MEMBERS, _ALERTS = range(3)  # the order of the spilled counts in `fold_meta`
 
 
-def _versions_of(rules: LogRules) -> int:
+def _snapshot_version_increment(rules: LogRules) -> int:
     return LATER_VERSIONS * len([version for version in _LATER if rules.version >= version])
 
 
@@ -71,7 +71,7 @@ def meta_of(
     """
     version = SNAPSHOT_VERSION if is_whole else SPILLED_VERSION
     if rules != FIRST:
-        version += RULES_VERSIONS + _versions_of(rules)
+        version += RULES_VERSIONS + _snapshot_version_increment(rules)
     return np.array([version, partition, applied, *filed], dtype=np.int64)
 
 
@@ -139,7 +139,7 @@ def restore_fold(
         version, number, applied, *spilled_counts = np.asarray(parts["fold_meta"]).tolist()
         schema_records = msgspec.msgpack.decode(bytes(parts["fold_schemas"]), type=list[tuple[int, bytes]])
         tables = [
-            _table_of(parts[name], width)
+            _part_as_table(parts[name], width)
             for name, width in (
                 ("cells", Cell.WORDS), ("members", Member.WORDS), ("threshold_rows", 2),
                 ("alerts", Alert.WORDS),
@@ -149,7 +149,7 @@ def restore_fold(
         if version > RULES_VERSIONS:
             version -= RULES_VERSIONS
             rules = decode_rules(bytes(parts["fold_rules"]))
-            version -= _versions_of(rules)
+            version -= _snapshot_version_increment(rules)
             starts = bytes(parts["alert_positions"])
             positions = AlertPositions(msgspec.msgpack.decode(starts, type=list[tuple[int, int, int]]))
         if version not in (SNAPSHOT_VERSION, SPILLED_VERSION):
@@ -174,8 +174,8 @@ def restore_fold(
         for offset, encoded in schema_records:
             schemas.put(shared_record(encoded), offset)
         erased = Erased.of_table(parts["erased"]) if "erased" in parts else NOBODY
-        amounts_end, changes_from_ns = _amounts_in(parts)
-        floors, has_dropped = _floors_in(parts, schemas.count)
+        amounts_end, changes_from_ns = _decode_amount_times(parts)
+        floors, has_dropped = _decode_floors(parts, schemas.count)
         dimensions = Dimensions.restore(parts, seed=hash_seed)
         if not dimensions.is_consistent:
             raise ValueError("a combination refers to a missing value")
@@ -209,7 +209,7 @@ def restore_fold(
     return Fold(partition, content=content)
 
 
-def _amounts_in(parts: dict[str, Any]) -> tuple[dict[int, int], int]:
+def _decode_amount_times(parts: dict[str, Any]) -> tuple[dict[int, int], int]:
     """Return `Fold.amounts_end`, and the time of the earliest change of an amount. Raises ValueError."""
     if "amounts" not in parts:
         return {}, TIME_END_NS
@@ -219,7 +219,7 @@ def _amounts_in(parts: dict[str, Any]) -> tuple[dict[int, int], int]:
     return dict(ends), from_ns
 
 
-def _floors_in(parts: dict[str, Any], metrics: int) -> tuple[Ints, bool]:
+def _decode_floors(parts: dict[str, Any], metrics: int) -> tuple[Ints, bool]:
     """Return `FoldState.floors` and `FoldState.has_dropped`. Raises ValueError."""
     if "cell_floors" not in parts:
         return NO_FLOORS, False
@@ -231,7 +231,7 @@ def _floors_in(parts: dict[str, Any], metrics: int) -> tuple[Ints, bool]:
     return np.array(rows, dtype=np.int64), has_dropped
 
 
-def _table_of(part: Any, width: int) -> Ints | StoredTable:
+def _part_as_table(part: Any, width: int) -> Ints | StoredTable:
     """Return a part of a snapshot as a table of `width` columns. Raises ValueError if it isn't one."""
     if not isinstance(part, np.ndarray) and hasattr(part, "read_to"):
         if part.dtype != np.int64 or part.shape[1:] != (width,):

@@ -26,7 +26,7 @@ _HIGHEST = 2**63 - 1
 
 
 class FoldCells(Protocol):
-    """The parts of a `Fold` that make up its cells."""
+    """The attributes of a `Fold` that are needed to read its cells."""
 
     state: FoldState
     schemas: SchemaTable
@@ -55,7 +55,7 @@ def spilled_copies(
         if not newer.is_warm and older.month in (newer.month, UNSORTED):
             newer.warm_up()
             spilled.note_warm(newer)
-    copy = _copy_state(fold, min(longest, _COPIED_RECORDS))
+    copy = _allocate_scan_buffers(fold, min(longest, _COPIED_RECORDS))
     for number, file, (start, stop) in zip(numbers, files, ranges, strict=True):
         record = start
         while record < stop:
@@ -75,7 +75,7 @@ def spilled_copies(
             mappings.release_pages(file.data)
 
 
-def _copy_state(fold: FoldCells, cells: int) -> StateArrays:
+def _allocate_scan_buffers(fold: FoldCells, cells: int) -> StateArrays:
     """Return unindexed state arrays with capacity for `cells` copied records, for scans."""
     rows = np.empty((limits.THRESHOLD_POSITIONS_MAX * cells, 2), dtype=np.int64)
     return fold.state.arrays.replace(

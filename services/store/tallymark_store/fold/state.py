@@ -87,11 +87,11 @@ class FoldState:
         self._seed = seed
         self.cell_index = Index()
         self.member_index = Index()
-        self.arrays = self._arrays()
+        self.arrays = self._build_arrays()
         if saved is not None:
-            self._fill(saved)
+            self._load_saved_tables(saved)
 
-    def _arrays(self) -> StateArrays:
+    def _build_arrays(self) -> StateArrays:
         return StateArrays(
             self.cells.array,
             self.cell_index.table,
@@ -107,7 +107,7 @@ class FoldState:
             self._seed,
         )
 
-    def _fill(self, saved: SavedTables) -> None:
+    def _load_saved_tables(self, saved: SavedTables) -> None:
         """Load a snapshot's tables, and build their indexes."""
         for number, (arena, table) in enumerate(zip(self._arenas, saved.tables, strict=True)):
             arena.fill(table)
@@ -123,7 +123,7 @@ class FoldState:
         slots = self.alerts.array[: int(self.counters[Counters.ALERTS]), Alert.METRIC] & 0xFFFFFFFF
         entries = -1
         if is_sound and slots.max(initial=-1) < saved.metrics:
-            entries = core.check_references(self._arrays().native, saved.metrics, saved.combinations)
+            entries = core.check_references(self._build_arrays().native, saved.metrics, saved.combinations)
         if entries < 0:
             raise RemoteProtocolError(
                 f"malformed snapshot of partition {self.spilled.partition}: a cell or set refers to a "
@@ -131,7 +131,7 @@ class FoldState:
             )
         self.cell_index = Index(entries)
         self.member_index = Index(self.member_rows)
-        self.arrays = self._arrays()
+        self.arrays = self._build_arrays()
         cell, member = 0, 0
         while cell < self.cell_rows:
             cell = core.reindex_cells(self.arrays.native, cell)
@@ -150,7 +150,7 @@ class FoldState:
         cells, members, rows, alerts = self.counters[: Counters.ALERTS + 1].tolist()
         crossings = thresholds_each * events
         needed = (cells + 2 * events, members + events, rows + crossings, alerts + crossings)
-        if self.spilled.files:  # an event may reload the group of its period and a small group of its day
+        if self.spilled.files:  # an event may reload the cell groups of its period and its day
             needed = (
                 needed[0] + 3 * events,
                 needed[1] + 2 * events,
@@ -162,19 +162,19 @@ class FoldState:
             self._capacity = tuple(count + _SPARE_ROWS for count in needed)
             moves = [arena.ensure(count) for arena, count in zip(self._arenas, self._capacity, strict=True)]
             if any(moves):
-                self.arrays = self._arrays()
+                self.arrays = self._build_arrays()
             self.cell_index.advise()
             self.member_index.advise()
 
     def enlarge_indexes(self) -> None:
         """Enlarge the indexes that the core has reported as full."""
         if self.cell_index.make_room() | self.member_index.make_room():
-            self.arrays = self._arrays()
+            self.arrays = self._build_arrays()
 
     # ------------------------------------------------------------ files
 
     def reload_group(self, combinations: int) -> None:
-        """Reload the spilled cell group that the core stopped for.
+        """Reload the spilled cell group that the core needs in order to continue.
 
         `combinations` is the number of interned combinations, for validation.
 
@@ -191,7 +191,7 @@ class FoldState:
         has_moved |= self.rows.ensure(int(self.counters[Counters.ROWS]) + limits.THRESHOLD_POSITIONS_MAX)
         has_moved |= self.members.ensure(self.member_rows + cell_groups.MEMBERS_PER_RECORD * length)
         if has_moved:
-            self.arrays = self._arrays()
+            self.arrays = self._build_arrays()
         done = 0
         while True:
             done = core.load_group(self.arrays.native, number, record, length, done, combinations)
@@ -205,13 +205,13 @@ class FoldState:
         """Add a new cell file whose groups are still in memory. Call `cold_groups.evict` next."""
         assert not self.held, HELD
         self.spilled.add(file)
-        self.arrays = self._arrays()
+        self.arrays = self._build_arrays()
 
     def replace_files(self, old: Sequence[SpilledFile], *new: SpilledFile) -> None:
         """Replace adjacent cell files with their merged files; see `SpilledFiles.replace`."""
         assert not self.held, HELD
         self.spilled.replace(old, new)
-        self.arrays = self._arrays()
+        self.arrays = self._build_arrays()
 
     def raise_floors(self, floors: Ints) -> None:
         """Raise the floors: delete the groups below them in memory, and hide those in files.
@@ -224,10 +224,10 @@ class FoldState:
         self.cell_index.check()
         self.member_index.check()
         self.floors, self.has_dropped = floors, True
-        self.arrays = self._arrays()
+        self.arrays = self._build_arrays()
 
     def note_dropped(self, cells: int, members: int) -> None:
-        """Subtract cells and set entries below the floors from the spilled counts, once no file has them."""
+        """Reduce the counts of spilled cells and set entries, after retention removed these from files."""
         self.counters[[Counters.SPILLED, Counters.SPILLED_MEMBERS]] -= cells, members
 
     # ------------------------------------------------------------ snapshots
@@ -235,7 +235,7 @@ class FoldState:
     def used_rows(self) -> tuple[Ints, Ints, Ints]:
         """Return copies of the cells, the entries of sets and the rows of thresholds, without freed rows."""
         cells = transient_rows(np.int64, self.cell_count - self.spilled_cell_count, columns=Cell.WORDS)
-        members = transient_rows(np.int64, self._live_members, columns=Member.WORDS)
+        members = transient_rows(np.int64, self._set_entries_in_memory, columns=Member.WORDS)
         rows = np.empty((int(self.counters[Counters.ROWS]), 2), dtype=np.int64)
         new_rows = np.empty(self.cell_rows, dtype=np.uint32)
         return cells, members, rows[: core.copy_used_rows(self.arrays.native, cells, members, rows, new_rows)]
@@ -272,7 +272,7 @@ class FoldState:
 
     @property
     def member_rows(self) -> int:
-        """The number of rows for entries, freed ones included."""
+        """The number of rows for set entries, freed ones included."""
         return int(self.counters[Counters.MEMBERS])
 
     def cell_bytes(self) -> int:
@@ -281,17 +281,17 @@ class FoldState:
 
     def set_bytes(self) -> int:
         """Return the bytes of memory used by set entries, including their index entries."""
-        return self._live_members * (MEMBER_BYTES + _INDEX_BYTES)
+        return self._set_entries_in_memory * (MEMBER_BYTES + _INDEX_BYTES)
 
     @property
-    def _live_members(self) -> int:
+    def _set_entries_in_memory(self) -> int:
         return self.member_count - int(self.counters[Counters.SPILLED_MEMBERS])
 
     def memory_bytes(self) -> int:
         """Return the bytes of memory that the state uses, with its files' indexes and filters."""
         return (
             (self.cell_count - self.spilled_cell_count) * CELL_BYTES
-            + self._live_members * MEMBER_BYTES
+            + self._set_entries_in_memory * MEMBER_BYTES
             + int(self.counters[Counters.ROWS]) * self.rows.row_bytes
             + int(self.counters[Counters.ALERTS]) * self.alerts.row_bytes
             + self.spilled.memory_bytes

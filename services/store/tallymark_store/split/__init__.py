@@ -8,5 +8,5 @@
     month_records     splits the month files
     account_state     splits names, grants, corrections and erasures
 
-The first successor keeps the source partition's number, and inherits its alerts.
+The first successor keeps the old partition's number, and inherits its alerts.
 """

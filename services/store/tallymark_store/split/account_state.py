@@ -26,7 +26,7 @@ from tallymark_store.partition.refusals import Refusals
 from tallymark_store.split.successors import UNKNOWN, Mask, Owners, Successors
 from tallymark_store.split.totals import gathered_texts
 
-# The candidate numbers of one name's hash differ by less than this. Unrelated names' numbers rarely do.
+# Names whose hashes collide get account numbers less than this far apart. Other names rarely do.
 _COLLISION_DISTANCE: Final = 1 << 20
 
 
@@ -52,32 +52,34 @@ class AccountState:
         self._names = names.table()
         _check_hash_collisions(names, successors.new_count)
         tables = {
-            name: parts[name]["account"] for name in parts if name.removeprefix("ledger.") in _OF_ACCOUNTS
+            name: parts[name]["account"] for name in parts if name.removeprefix("ledger.") in _ACCOUNT_TABLES
         }
         tables |= {"names": self._names.numbers, "erased": fold.erased.accounts}
         self._row_successors = {name: successors.of(accounts) for name, accounts in tables.items()}
 
     def parts_of(self, successor: int) -> dict[str, Section | None]:
-        """Return a successor's checkpoint parts that differ from the source's. None marks a part to omit."""
+        """Return the checkpoint parts in which a successor differs from the old partition. None: omit it."""
         erased = self._fold.erased.table()[self._row_successors["erased"] == successor]
-        corrections = self._corrections_of(successor)
+        corrections = self._split_corrections(successor)
         bills = self._fold.bills.subset(
             lambda accounts: self._successors.of(accounts) == successor, corrections.adjustments
         )
         return {
-            **self._names_of(successor),
-            **self._ledger_of(successor),
-            "refusals": Refusals.decode(self._parts["refusals"]).encode(partial(self._owns, successor)),
+            **self._split_names(successor),
+            **self._split_ledger(successor),
+            "refusals": Refusals.decode(self._parts["refusals"]).encode(
+                partial(self._owns_account, successor)
+            ),
             "fold.corrections": corrections.encoded() or None,
             "fold.bills": bills.encoded() or None,
             "fold.erased": erased if len(erased) else None,
-            "fold.amounts": self._amounts_of(successor),
+            "fold.amounts": self._split_amount_ends(successor),
         }
 
-    def _owns(self, successor: int, account: int) -> bool:
+    def _owns_account(self, successor: int, account: int) -> bool:
         return self._successors.of_one(account) == successor
 
-    def _names_of(self, successor: int) -> dict[str, Section | None]:
+    def _split_names(self, successor: int) -> dict[str, Section | None]:
         table, is_own = self._names, self._row_successors["names"] == successor
         lengths = np.diff(table.ends, prepend=0)
         texts, ends = gathered_texts(
@@ -86,15 +88,17 @@ class AccountState:
         own = AccountNames(Table(table.numbers[is_own], ends, texts.tobytes()))
         return {**{name: None for name in self._parts if name.startswith("names.")}, **own.parts()}
 
-    def _amounts_of(self, successor: int) -> bytes | None:
+    def _split_amount_ends(self, successor: int) -> bytes | None:
         if "fold.amounts" not in self._parts:
             return None
-        ends = sorted(item for item in self._fold.amounts_end.items() if self._owns(successor, item[0]))
+        ends = sorted(
+            item for item in self._fold.amounts_end.items() if self._owns_account(successor, item[0])
+        )
         return msgspec.msgpack.encode((ends, self._fold.changes_from_ns))
 
     # ------------------------------------------------------------ the ledger
 
-    def _ledger_of(self, successor: int) -> dict[str, Section | None]:
+    def _split_ledger(self, successor: int) -> dict[str, Section | None]:
         parts = self._parts
         is_own = {
             name: row_successors == successor
@@ -107,12 +111,12 @@ class AccountState:
         if "ledger.subscriptions" in parts:
             subscriptions = Subscriptions(bytes(parts["ledger.subscriptions"]))
             own["ledger.subscriptions"] = (
-                subscriptions.encode(self._fold.applied, partial(self._owns, successor)) or None
+                subscriptions.encode(self._fold.applied, partial(self._owns_account, successor)) or None
             )
         if "ledger.caps" in parts:
             own["ledger.caps"] = (
                 AccountCaps(bytes(parts["ledger.caps"])).encode(
-                    self._fold.applied, partial(self._owns, successor)
+                    self._fold.applied, partial(self._owns_account, successor)
                 )
                 or None
             )
@@ -123,27 +127,29 @@ class AccountState:
             )
             own["ledger.counts"], own["ledger.count_texts"] = to_checkpoint(counts), texts
         if "ledger.grants" in own:
-            _renumber(own["ledger.grants"], "next", is_own["ledger.grants"])
-            own["ledger.reservations"] = self._reservations_of(successor)
+            _renumber_row_links(own["ledger.grants"], "next", is_own["ledger.grants"])
+            own["ledger.reservations"] = self._split_reservations(successor)
         if "ledger.months" in own:
-            _renumber(own["ledger.months"], "next", is_own["ledger.months"])
+            _renumber_row_links(own["ledger.months"], "next", is_own["ledger.months"])
             side_rows = parts["ledger.annexes"]
             side_rows = own["ledger.annexes"] = side_rows[is_own["ledger.grants"][side_rows["row"]]]
             side_rows["row"] = is_own["ledger.grants"].cumsum()[side_rows["row"]] - 1
-            _renumber(side_rows, "month", is_own["ledger.months"])
+            _renumber_row_links(side_rows, "month", is_own["ledger.months"])
         if "ledger.usages" in own:
-            _renumber(own["ledger.usages"], "next", is_own["ledger.usages"])
-            _renumber(own["ledger.annexes"], "usage", is_own["ledger.usages"])
+            _renumber_row_links(own["ledger.usages"], "next", is_own["ledger.usages"])
+            _renumber_row_links(own["ledger.annexes"], "usage", is_own["ledger.usages"])
             notes = Notes(bytes(parts["ledger.notes"])).all
             own["ledger.notes"] = msgspec.msgpack.encode(
-                [one for one in notes if self._owns(successor, one.account)]
+                [one for one in notes if self._owns_account(successor, one.account)]
             )
         if "ledger.shed" in parts:
             summaries = ShedSummaries(bytes(parts["ledger.shed"]))
-            own["ledger.shed"] = summaries.encode(self._fold.applied, partial(self._owns, successor)) or None
+            own["ledger.shed"] = (
+                summaries.encode(self._fold.applied, partial(self._owns_account, successor)) or None
+            )
         return own
 
-    def _reservations_of(self, successor: int) -> bytes:
+    def _split_reservations(self, successor: int) -> bytes:
         encoded = self._parts["ledger.reservations"]
         listed = msgspec.msgpack.decode(encoded) if encoded else []
         row_successors = self._successors.of(np.array([account for account, *_ in listed], np.uint64))
@@ -152,24 +158,24 @@ class AccountState:
 
     # ------------------------------------------------------------ corrections
 
-    def _corrections_of(self, successor: int) -> Corrections:
+    def _split_corrections(self, successor: int) -> Corrections:
         old = self._fold.corrections
         return Corrections(
             {
-                key: self._correction_of(successor, one)
+                key: self._split_correction(successor, one)
                 for key, one in old.by_name.items()
-                if (account := one.terms.choice.account_id) is None or self._owns(successor, account)
+                if (account := one.terms.choice.account_id) is None or self._owns_account(successor, account)
             },
-            old.excluded[self._may_own(successor, old.excluded)],
+            old.excluded[self._may_own_events(successor, old.excluded)],
             {
                 name: found
                 for name, found in old.adjustments.items()
-                if self._owns(successor, found[1].change.account_id)
+                if self._owns_account(successor, found[1].change.account_id)
             },
-            {key: amount for key, amount in old.refunded.items() if self._owns(successor, key[0])},
+            {key: amount for key, amount in old.refunded.items() if self._owns_account(successor, key[0])},
         )
 
-    def _correction_of(self, successor: int, old: Correction) -> Correction:
+    def _split_correction(self, successor: int, old: Correction) -> Correction:
         """Return a correction restricted to a successor's events, with `terms.until` by new partition."""
         successors, until = self._successors, old.terms.until
         numbers = (
@@ -191,25 +197,25 @@ class AccountState:
                 account: old.accounts[account]
                 for account in accounts[successors.of(accounts) == successor].tolist()
             },
-            covered=old.covered[self._may_own(successor, old.covered)],
+            covered=old.covered[self._may_own_events(successor, old.covered)],
             values=values[successors.of(values[:, SealedValue.ACCOUNT]) == successor].reshape(-1),
-            due=old.due[self._may_own(successor, old.due)],
-            replaced=replaced[self._may_own(successor, replaced[:, 0])].reshape(-1),
-            kept_out=old.kept_out[self._may_own(successor, old.kept_out)],
+            due=old.due[self._may_own_events(successor, old.due)],
+            replaced=replaced[self._may_own_events(successor, replaced[:, 0])].reshape(-1),
+            kept_out=old.kept_out[self._may_own_events(successor, old.kept_out)],
         )
 
-    def _may_own(self, successor: int, offsets: Ints) -> Mask:
+    def _may_own_events(self, successor: int, offsets: Ints) -> Mask:
         """Return a mask of the offsets whose events belong to a successor, or whose owner is unknown."""
         return np.isin(self._owners.of(offsets), (successor, UNKNOWN))
 
 
 # The ledger's tables that have an `account` column.
-_OF_ACCOUNTS: Final = frozenset(
+_ACCOUNT_TABLES: Final = frozenset(
     {"grants", "months", "usages", "postings", "billings", "counts", "opening_grants", "opening_months"}
 )
 
 
-def _renumber(rows: Rows, field: str, is_kept: Mask) -> None:
+def _renumber_row_links(rows: Rows, field: str, is_kept: Mask) -> None:
     """Renumber a field of row references (row + 1, or 0 for none) for a table reduced to its kept rows."""
     rows[field] = np.concatenate(([0], is_kept.cumsum()))[rows[field]]
 

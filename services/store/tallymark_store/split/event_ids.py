@@ -19,7 +19,7 @@ from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE, ENTRY_WORDS, Id
 from tallymark_store.partition.dedup.id_index import stored_offsets
 from tallymark_store.split.successors import UNKNOWN, Owners, Successors
 
-_MERGED_FILES = 8  # how many of its newest files are merged if a successor has too many
+_MERGED_FILES = 8  # if a successor has too many id files, this many of the newest are merged
 
 
 class IdSplit:
@@ -41,7 +41,7 @@ class IdSplit:
         self._owners = owners
 
     def add(self, file: IdFile) -> None:
-        """Split the next id file. Its events must be split already. Raises IdFileError, DiskError."""
+        """Split the next id file, after its events' archive files. Raises IdFileError, DiskError."""
         counts = np.zeros(1 + len(self._disks), np.int64)  # element 0: the ids that every successor gets
         for words in file.pieces():
             row_successors = self._owners.of(stored_offsets(words.view(ENTRY_DTYPE)))
@@ -67,7 +67,7 @@ class IdSplit:
                 self.files[successor].append((name, file.start, file.end))
 
     def limit_files(self) -> None:
-        """Merge the files of any successor that has reached the most id files that a checkpoint can list.
+        """Merge id files of each successor that has as many as a checkpoint can list.
 
         Raises CheckpointError, DiskError.
         """

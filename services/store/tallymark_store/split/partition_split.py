@@ -1,16 +1,16 @@
-"""Splits one source partition: keeps a replica that follows its log, and writes the successors' files.
+"""Splits one old partition: keeps a replica that follows its log, and writes the successors' files.
 
 Each step may take long. Run the steps in a thread, one at a time:
 
-    add_archived    once for each file of the source archive
-    begin           starts from the source checkpoint
+    add_archived    once for each file of the old archive
+    begin           starts from the old checkpoint
     apply           applies log records; called repeatedly
     split_cold      once: writes the cells of past periods and days to the successors
     flush           writes raw events and event ids to the successors; `apply` calls it when many are pending
     finish          writes the successors' checkpoints and manifests; repeat it after further records
 
 `finish` therefore writes only the active state, however old the partition is. A successor gets no records of
-the source log: its own log begins at the end of the checkpoint.
+the old log: its own log begins at the end of the checkpoint.
 """
 
 from __future__ import annotations
@@ -56,9 +56,9 @@ from tallymark_store.wal import RecordMeta, WalConfig, open_wal
 
 _WAL: Final = WalConfig(segment_bytes=8 * 1024 * 1024)
 _SYNC_BYTES: Final = 4 * 1024 * 1024  # log bytes written between two syncs
-_FLUSH_OFFSETS: Final = 4 * SLICE_EVENTS  # bounds the ids in memory, and the log on the disk
+_FLUSH_OFFSETS: Final = 4 * SLICE_EVENTS  # flush after this many offsets, to limit memory and disk use
 # The checkpoint parts that every successor gets unchanged. `finish` asserts that all others are split.
-_COMMON: Final = (
+_UNSPLIT_PARTS: Final = (
     "windows", "outcomes", "times", "keeps-chunks", "fold.fold_schemas", "fold.cell_floors",
     "ledger.features", "ledger.posted", "ledger.zones",
     "ledger.versions",
@@ -81,14 +81,14 @@ class PartitionSplit:
 
     Args:
         successors: the partition's successors.
-        scratch: an empty folder for the temporary replica of the source partition.
+        scratch: an empty folder for the temporary replica of the old partition.
         store: the new store's folder, which has no files of these successors yet.
         dedup_window_ns: the cluster's deduplication window.
         rng: generates ids and names.
 
     Attributes:
-        archive_folder: where the caller puts each source archive file before `add_archived`.
-        checkpoint_folder: where the caller puts the source checkpoint's files before `begin`.
+        archive_folder: where the caller puts each old archive file before `add_archived`.
+        checkpoint_folder: where the caller puts the old checkpoint's files before `begin`.
         partition: the temporary replica.
     """
 
@@ -113,7 +113,7 @@ class PartitionSplit:
         self._ids = IdSplit(successors, self._checkpoints, self._owners)
         self._totals = TotalsSplit(successors, self._checkpoints)
         self._months = MonthsSplit(successors, self._checkpoints)
-        self._archive = archives.Manifest(number, "")  # events are split up to its end offset
+        self._archive = archives.Manifest(number, "")  # the raw events below its end offset are split
         self._split_ids_end = 0  # the successors have the event ids below this offset
 
     def close(self) -> None:
@@ -131,7 +131,7 @@ class PartitionSplit:
     def begin(
         self, manifest: checkpoint.Manifest | None, archive: archives.Manifest | None, log_start: RecordEnd
     ) -> None:
-        """Load the checkpoint. Without an archive, raw events begin with the log.
+        """Load the old partition's checkpoint. If it has no archive, its raw events begin at `log_start`.
 
         Raises:
             CheckpointError, RemoteProtocolError: the checkpoint is damaged.
@@ -262,8 +262,10 @@ class PartitionSplit:
         for successor, totals in enumerate(self._totals.split_memory(fold, snapshot)):
             number, disk = self._successors.numbers[successor], self._checkpoints[successor]
             copy = copies[number]
-            own = {name: parts[name] for name in _COMMON if name in parts}
-            changed = accounts.parts_of(successor) | totals_parts(self._fold_parts(number, totals, snapshot))
+            own = {name: parts[name] for name in _UNSPLIT_PARTS if name in parts}
+            changed = accounts.parts_of(successor) | totals_parts(
+                self._successor_fold_parts(number, totals, snapshot)
+            )
             assert not parts.keys() - own.keys() - changed.keys(), (
                 "every part of a checkpoint is split or shared"
             )
@@ -286,7 +288,7 @@ class PartitionSplit:
                 checkpoint.remove(disk, earlier)
             self._raw_events.publish(successor, self._archive, copy.copy_id)
 
-    def _fold_parts(
+    def _successor_fold_parts(
         self, number: int, totals: SuccessorTotals, snapshot: Mapping[str, Any]
     ) -> dict[str, Any]:
         """Return a successor's parts of the fold's snapshot, except the parts that `AccountState` splits."""
@@ -295,7 +297,7 @@ class PartitionSplit:
         rules = msgspec.structs.replace(fold.rules, predecessors=predecessors)
         alerts, positions, spilled_alerts = snapshot["alerts"], fold.alerts.positions, fold.alerts.files.end
         if number != fold.partition:
-            # Start a new alert history with a random name, so that two moves of the same source cluster never
+            # Start a new alert history with a random name, so that two moves of the same old cluster never
             # give their alerts the same ids.
             alerts, positions, spilled_alerts = alerts[:0], AlertPositions(), 0
             positions.begin(new_history_name(self._rng), self.partition.judged.last_append_ns, 0)

@@ -56,7 +56,7 @@ class ArchiveSplit:
         self._owners.note(start, owners)
 
     def publish(self, successor: int, old: manifests.Manifest, copy_id: str) -> None:
-        """Write a successor's manifest, with the offset range and the gaps of the source manifest `old`."""
+        """Write a successor's archive manifest, with the offset range and gaps of the `old` manifest."""
         manifest = msgspec.structs.replace(
             old,
             partition=self._successors.numbers[successor],

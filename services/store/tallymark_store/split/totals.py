@@ -1,6 +1,6 @@
 """Splits a partition's totals: cells, sets, thresholds, and the dimension values that they use.
 
-The source partition's cell files are split once, while the source cluster is still serving. The cutover
+The old partition's cell files are split once, while the old cluster is still serving. The cutover
 splits only the cells in memory, which supersede older cells in the files, as in any store.
 
 An undeclared ("free") dimension value that only erased accounts of a successor use has its text replaced in
@@ -45,9 +45,9 @@ class _CellFiles(NamedTuple):
     """A successor's cell files."""
 
     names: list[str]  # one for each month
-    # The source's numbers of the combinations in these files, ascending. The new number is the index + 1.
+    # The old numbers of the combinations in these files, ascending. The new number is the index + 1.
     combos: Ints
-    combos_of_others: Ints  # those of `combos` that accounts which aren't erased use
+    combos_of_others: Ints  # the `combos` that are used by accounts that aren't erased
     cells: int
     members: int
 
@@ -57,7 +57,7 @@ class SuccessorTotals(NamedTuple):
 
     tables: dict[str, npt.NDArray[Any]]  # parts of the fold's snapshot
     cell_files: list[str]
-    spilled: tuple[int, int]  # the numbers of cells and of set members that are only in files
+    spilled: tuple[int, int]  # the numbers of cells and of set entries that are only in files
 
 
 class TotalsSplit:
@@ -90,18 +90,18 @@ class TotalsSplit:
                     row_successors = self._successors.of(records[:, Cell.ACCOUNT]).astype(np.int64)
                     bins.add(row_successors * KEY_COUNT + keys_of_records(records), records)
             for successor, numbers in itertools.groupby(bins.numbers, lambda number: number // KEY_COUNT):
-                self._cell_files[successor] = self._write_files(successor, bins, list(numbers))
+                self._cell_files[successor] = self._write_cell_files(successor, bins, list(numbers))
         scratch.remove(_RECORDS)
 
     def follow_erasures(self, fold: Fold, scratch: Disk) -> None:
-        """Split the files again if accounts were erased since, and the files have combinations.
+        """Split the cell files again if they have dimension values and more accounts have been erased.
 
         Raises as `split_files`.
         """
         if fold.erased is not self._erased and any(len(cell_files.combos) for cell_files in self._cell_files):
             self.split_files(fold, scratch)
 
-    def _write_files(self, successor: int, bins: RecordBins, months: list[int]) -> _CellFiles:
+    def _write_cell_files(self, successor: int, bins: RecordBins, months: list[int]) -> _CellFiles:
         combos, of_others, cells, members = _NO_COMBOS, _NO_COMBOS, 0, 0
         for records in itertools.chain.from_iterable(map(bins.pieces, months)):
             kinds = cell_groups.combos_of(records)
@@ -111,7 +111,7 @@ class TotalsSplit:
             cells, members = cells + more_cells, members + more_members
         names = [checkpoint.cells_name(0, month % KEY_COUNT) for month in months]
         for name, month in zip(names, months, strict=True):
-            renumbered = (_with_combos(records.copy(), combos) for records in bins.pieces(month))
+            renumbered = (_renumber_combos(records.copy(), combos) for records in bins.pieces(month))
             count = bins.count(month)
             write_cells(
                 self._disks[successor], name, self._successors.numbers[successor], renumbered, count, count
@@ -124,7 +124,7 @@ class TotalsSplit:
         """Yield each successor's totals, given the fold's snapshot. Raises DamagedError."""
         cells, members = snapshot["cells"], snapshot["members"]
         row_successors = self._successors.of(cells[:, Cell.ACCOUNT])
-        hidden = _hidden_in_files(fold)
+        hidden = _count_superseded_in_files(fold)
         new_rows = np.zeros(len(cells), np.int64)  # each cell's row in its successor's table
         of_cells = self._successors.rows(row_successors)
         of_members = self._successors.rows(row_successors[members[:, Member.OWNER] & _LOW])
@@ -135,20 +135,20 @@ class TotalsSplit:
             own, own_members = cells[rows], members[entries]
             owner_words = own_members[:, Member.OWNER]
             own_members[:, Member.OWNER] = owner_words & ~_LOW | new_rows[owner_words & _LOW]
-            _relink_days(own, new_rows)
+            _relink_day_cells(own, new_rows)
             threshold_rows = snapshot["threshold_rows"][close_threshold_gaps(own)]
             kinds = cell_groups.combos_of(own)
             combos = np.concatenate(
                 (cell_files.combos, np.setdiff1d(kinds[cell_groups.has_combo(kinds)], cell_files.combos))
             )
-            dimensions = _dimensions_of(snapshot, combos, is_first=number == fold.partition)
+            dimensions = _reduce_dimensions(snapshot, combos, is_first=number == fold.partition)
             if fold.erased.end:
                 kept = sorted_distinct(cell_files.combos_of_others, combos_of_others(own, fold.erased))
-                dimensions = _only_with_texts_of(
+                dimensions = _erase_unused_values(
                     1 + np.flatnonzero(np.isin(combos, kept)), dimensions, number
                 )
             tables = {
-                "cells": _with_combos(own, combos),
+                "cells": _renumber_combos(own, combos),
                 "members": own_members,
                 "threshold_rows": threshold_rows,
             }
@@ -157,10 +157,11 @@ class TotalsSplit:
             yield SuccessorTotals(tables | dimensions, cell_files.names, spilled)
 
 
-def _hidden_in_files(fold: Fold) -> Ints:
-    """Count the cells and set members in files that cell groups in memory supersede. Raises DamagedError.
+def _count_superseded_in_files(fold: Fold) -> Ints:
+    """Count the spilled cells and set entries that have a newer copy in memory. Raises DamagedError.
 
-    The result has a pair of counts for each snapshot row, at the row at which a cell group begins.
+    The result has a pair of counts for each cell of the snapshot. A cell group's counts are at its first
+    cell.
     """
     counts = np.zeros((fold.state.cell_rows, 2), np.int64)
     if fold.state.spilled.files and not core.count_shadowed_groups(
@@ -171,7 +172,7 @@ def _hidden_in_files(fold: Fold) -> Ints:
     return used
 
 
-def _with_combos(cells: Ints, combos: Ints) -> Ints:
+def _renumber_combos(cells: Ints, combos: Ints) -> Ints:
     """Renumber the cells' combinations in place. `combos` lists the old numbers in their new order."""
     old = cell_groups.combos_of(cells)
     rows = np.flatnonzero(cell_groups.has_combo(old))
@@ -181,15 +182,17 @@ def _with_combos(cells: Ints, combos: Ints) -> Ints:
     return cells
 
 
-def _relink_days(cells: Ints, new_rows: Ints) -> None:
+def _relink_day_cells(cells: Ints, new_rows: Ints) -> None:
     """Update the links between day cells to their new row numbers, in place."""
     links = cells[:, Cell.LINKS]
     linked = np.flatnonzero((cell_groups.combos_of(cells) != PERIOD) & (links & _LOW != 0))
     links[linked] = links[linked] & ~_LOW | new_rows[(links[linked] & _LOW) - 1] + 1
 
 
-def _dimensions_of(snapshot: Mapping[str, Any], used: Ints, *, is_first: bool) -> dict[str, npt.NDArray[Any]]:
-    """Return a snapshot's dimension tables, reduced to the `used` combinations and their free values."""
+def _reduce_dimensions(
+    snapshot: Mapping[str, Any], used: Ints, *, is_first: bool
+) -> dict[str, npt.NDArray[Any]]:
+    """Return a snapshot's dimension tables without the combinations and free values that aren't `used`."""
     keys, values = snapshot["dimension_keys"].copy(), snapshot["dimension_values"]
     combos = snapshot["combos"][np.concatenate(([NO_COMBO], used))]
     is_kept = np.concatenate(
@@ -210,10 +213,10 @@ def _dimensions_of(snapshot: Mapping[str, Any], used: Ints, *, is_first: bool) -
     return {"dimension_keys": keys, "combos": combos, "dimension_values": values, "dimension_pool": pool}
 
 
-def _only_with_texts_of(
+def _erase_unused_values(
     combos: Ints, dimensions: dict[str, npt.NDArray[Any]], partition: int
 ) -> dict[str, npt.NDArray[Any]]:
-    """Return a successor's dimension tables, with the free values erased that `combos` don't use."""
+    """Return a successor's dimension tables, with placeholders for free values that `combos` don't use."""
     if len(combos) == len(dimensions["combos"]) - 1:
         return dimensions
     return without_erased_values(Dimensions.restore(dimensions), partition, lambda: combos).snapshot()

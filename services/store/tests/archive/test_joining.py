@@ -288,7 +288,7 @@ def test_a_start_removes_an_incoming_archive_of_another_snapshot() -> None:
     manifests.publish(disk, good)
     incoming_archive.mark_complete(disk, Manifest(0, "x", 30))
     reports: list[str] = []
-    recovery._finish_archive(root, 0, 40, reports.append)
+    recovery._publish_received_archive(root, 0, 40, reports.append)
     assert disk.list() == [manifests.NAME]
     assert manifests.load(disk) == good
     assert "is skipped: the received archive ends at offset 30" in reports[0]

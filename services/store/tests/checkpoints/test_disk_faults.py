@@ -411,7 +411,7 @@ async def test_a_merge_that_fails_touches_no_file_of_a_checkpoint(
 
     async def slow(call: Any, *args: Any) -> Any:
         nonlocal is_first
-        if call is id_merger._step and is_first:
+        if call is id_merger._merge_step_or_clean_up and is_first:
             is_first = False
             node.store.partitions[0].needs_log = True
             await taker(cluster).take([0])

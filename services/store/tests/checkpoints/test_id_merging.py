@@ -366,7 +366,7 @@ async def test_a_checkpoint_during_a_merge_leaves_its_file(cluster: Cluster) -> 
 
     async def slow(call: Any, *args: Any) -> Any:
         nonlocal is_first
-        if call is id_merger._step and is_first:
+        if call is id_merger._merge_step_or_clean_up and is_first:
             is_first = False
             await checkpointed(cluster, range(4, 6))
         return await offload(call, *args)

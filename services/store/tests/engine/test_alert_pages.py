@@ -141,13 +141,13 @@ def test_alerts_outside_the_filter_make_no_python_objects(monkeypatch: pytest.Mo
     """A page of a long history is therefore quick."""
     fold, records = filled(random.Random(3))
     made = []
-    make = AlertRecords._alert
+    make = AlertRecords._decode_alert
 
     def counting(self: AlertRecords, position: int, row: list[int], data: bytes) -> AlertRecord:
         made.append(position)
         return make(self, position, row, data)
 
-    monkeypatch.setattr(AlertRecords, "_alert", counting)
+    monkeypatch.setattr(AlertRecords, "_decode_alert", counting)
     wanted = [record for record in records if record.account_id == 7][:2]
     page = Reads(fold, MemorySource(0)).alerts(StoreAlerts(0, limit=2, account_ids=[7]))
     assert page.alerts == wanted

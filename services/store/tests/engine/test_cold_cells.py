@@ -49,7 +49,7 @@ def damage_others(years: Years, wanted: list[WantedGroups]) -> int:
     listed = {
         (view.ctypes.data, block)
         for units in wanted
-        for view, starts, ends in units._pages()._parts
+        for view, starts, ends in units._pages_to_load()._parts
         for start, end in zip(starts.tolist(), ends.tolist(), strict=True)
         for block in range(start, end, BLOCK_BYTES)
     }
@@ -197,14 +197,14 @@ async def test_appends_and_checkpoints_go_on_while_threads_scan_for_an_erasure(
 
     All replicas end as a recount of their logs does.
     """
-    may_go_on, kept_combos = threading.Event(), erased_values._kept_combos
+    may_go_on, kept_combos = threading.Event(), erased_values._combos_still_in_use
 
     def slowly(*args: Any) -> Any:
         assert threading.current_thread() is not threading.main_thread()
         may_go_on.wait(30)
         return kept_combos(*args)
 
-    monkeypatch.setattr(erased_values, "_kept_combos", slowly)
+    monkeypatch.setattr(erased_values, "_combos_still_in_use", slowly)
     monkeypatch.setattr(spiller, "POLL_S", 0.01)
     cluster = Cluster(lease_ttl_s=3.0, ages=Ages(interval_ns=10**7))
     await cluster.create(MetricSchema(code="sum", agg_type=AggType.SUM, filters=[DimensionFilter(key="k")]))

@@ -196,7 +196,7 @@ def test_a_fold_without_reserved_memory_has_the_same_state(monkeypatch: pytest.M
     """Its arrays are copied when they grow, and its indexes are rebuilt."""
     log = random_log(7, 600)
     usual = run(Fold(0), log)
-    monkeypatch.setattr(Arena, "_reserve", lambda self, rows: False)
+    monkeypatch.setattr(Arena, "_reserve_address_range", lambda self, rows: False)
     many = [("batch", 10_000, [event(i, "plain", time=BASE) for i in range(30_000)], None, BASE)]
     fallback = run(Fold(0), log)
     assert digest_of(fallback) == digest_of(usual)
@@ -393,7 +393,7 @@ def test_300_dimension_values_in_one_shard_are_restored(
 ) -> None:
     """The same or another hash seed restores them, and the fold goes on."""
     if not reserved:
-        monkeypatch.setattr(Arena, "_reserve", lambda self, rows: False)
+        monkeypatch.setattr(Arena, "_reserve_address_range", lambda self, rows: False)
     values = values_hashed_to_shard(seed, 300)
     schema = MetricSchema(code="m", agg_type=AggType.COUNT, filters=[DimensionFilter(key="k")])
     log: list[tuple[Any, ...]] = [
@@ -455,7 +455,7 @@ def test_300_unique_values_in_one_shard_are_restored(
 ) -> None:
     """They are members of one set."""
     if not reserved:
-        monkeypatch.setattr(Arena, "_reserve", lambda self, rows: False)
+        monkeypatch.setattr(Arena, "_reserve_address_range", lambda self, rows: False)
     members = members_hashed_to_shard(seed, 300)
     schema = MetricSchema(code="m", agg_type=AggType.COUNT_UNIQUE)
     log: list[tuple[Any, ...]] = [
@@ -481,7 +481,7 @@ def test_300_accounts_in_one_shard_are_restored(
 ) -> None:
     """The accounts' period cells, day cells or heads of days share a shard of the index."""
     if not reserved:
-        monkeypatch.setattr(Arena, "_reserve", lambda self, rows: False)
+        monkeypatch.setattr(Arena, "_reserve_address_range", lambda self, rows: False)
     schema = MetricSchema(
         code="m", agg_type=AggType.COUNT, filters=[DimensionFilter(key="k")], period_type=PeriodType.CALENDAR
     )

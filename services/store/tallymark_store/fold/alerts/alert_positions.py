@@ -28,8 +28,8 @@ POSITIONS_PER_S: Final = 1 << 21
 class HistoryStart(NamedTuple):
     """The point at which a history's alert records begin."""
 
-    number: int  # of the history's first record
-    position: int  # of the history's first record
+    number: int  # of the first alert record in the history
+    position: int  # of the first alert record in the history
     name: int  # 0: the partition's first history, which has no name
 
 
@@ -69,20 +69,20 @@ class AlertPositions:
             self.starts.pop()  # the previous history raised no alert
         self.starts.append(HistoryStart(count, position, name))
 
-    def _start_of(self, number: int) -> HistoryStart:
+    def _history_start_for(self, number: int) -> HistoryStart:
         if not self.starts:
             return _FIRST
-        at = bisect_right(self.starts, number, key=_number)
+        at = bisect_right(self.starts, number, key=_first_number)
         return self.starts[at - 1] if at else _FIRST
 
     def position(self, number: int) -> int:
         """Return the position of a record, or of the next record to be raised."""
-        start = self._start_of(number)
+        start = self._history_start_for(number)
         return start.position + number - start.number
 
     def number(self, position: int) -> int:
         """Return the number of the first record at a position or above it."""
-        at = bisect_right(self.starts, position, key=_position)
+        at = bisect_right(self.starts, position, key=_first_position)
         start = self.starts[at - 1] if at else _FIRST
         number = start.number + position - start.position
         return min(number, self.starts[at].number) if at < len(self.starts) else number
@@ -92,18 +92,18 @@ class AlertPositions:
 
         Positions have no gap within a history. `count` is the total number of records.
         """
-        at = bisect_right(self.starts, number, key=_number)
+        at = bisect_right(self.starts, number, key=_first_number)
         return self.starts[at].number if at < len(self.starts) else count
 
     def suffix(self, number: int) -> str:
         """Return the suffix of a record's id: the name of the record's history."""
-        name = self._start_of(number).name
+        name = self._history_start_for(number).name
         return f"-{name:x}" if name else ""
 
 
-def _number(start: HistoryStart) -> int:
+def _first_number(start: HistoryStart) -> int:
     return start.number
 
 
-def _position(start: HistoryStart) -> int:
+def _first_position(start: HistoryStart) -> int:
     return start.position

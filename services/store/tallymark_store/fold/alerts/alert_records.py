@@ -31,7 +31,7 @@ from tallymark_store.fold.tables.thresholds import ALERT_BYTES
 
 Ints = npt.NDArray[np.int64]
 
-# Kinds of a feature's alerts, as the core stores them in place of a threshold index.
+# The kinds of a feature's alerts. The core stores the kind in the field for the threshold's index.
 _BELOW_ALERT, _CAP_ALERT, _PACE_ALERT = 2, 3, 4
 
 
@@ -87,7 +87,7 @@ class AlertRecords:
         return self.positions.position(self.count)
 
     @property
-    def _table(self) -> Ints:
+    def _memory_rows(self) -> Ints:
         """The alert records that are in memory."""
         table: Ints = self._state.alerts.array[: int(self._state.counters[Counters.ALERTS])]
         return table
@@ -98,8 +98,8 @@ class AlertRecords:
 
     def oldest(self, count: int) -> Ints:
         """Return the oldest records in memory, to be spilled. Further folding doesn't change them."""
-        assert 0 < count <= len(self._table), "these records are in memory"
-        return self._table[:count]
+        assert 0 < count <= len(self._memory_rows), "these records are in memory"
+        return self._memory_rows[:count]
 
     def drop_before(self, time_ns: int) -> None:
         """Delete the records raised before an instant.
@@ -115,7 +115,7 @@ class AlertRecords:
 
         Return 0 if that month isn't before `until_ns`, which is the start of a month.
         """
-        times = self._table[:, Alert.APPEND_NS]
+        times = self._memory_rows[:, Alert.APPEND_NS]
         if not len(times) or times[0] >= until_ns:
             return 0
         end_ns = month_start(month_start(int(times[0])) + 32 * DAY_NS)
@@ -126,7 +126,7 @@ class AlertRecords:
         assert not self._state.held, HELD
         # Copy the remaining records first, because they are moved to the front of the same array.
         count = file.end - file.start
-        left = self._table[count:].copy()
+        left = self._memory_rows[count:].copy()
         self.files.add(file)
         self._state.alerts.array[: len(left)] = left
         self._state.counters[Counters.ALERTS] = len(left)
@@ -145,7 +145,7 @@ class AlertRecords:
         base = self.files.end
         if end > base:
             first = max(start, base)
-            yield first, self._table[first - base : end - base]
+            yield first, self._memory_rows[first - base : end - base]
 
     def find(
         self,
@@ -171,30 +171,30 @@ class AlertRecords:
             return list(range(start, min(start + limit, max(end, start))))
         found: list[int] = []
         for number, table in self.parts(start, end):
-            matching = self._matching(table, account, slot, choice)
+            matching = self._matching_rows(table, account, slot, choice)
             found += (number + matching[: limit - len(found)]).tolist()
             if len(found) == limit:
                 break
         return found
 
-    def _matching(
+    def _matching_rows(
         self, table: Ints, account: int | None, slot: int | None, choice: AlertChoice | None
     ) -> Ints:
-        """Return which rows of a table of alert records match."""
+        """Return the indexes of the alert records in `table` that pass all filters."""
         wanted: npt.NDArray[np.bool_] | None = None
         if account is not None:
             wanted = table[:, Alert.ACCOUNT] == signed(account)
         if slot is not None:
-            wanted = _both(wanted, table[:, Alert.METRIC] & 0xFFFFFFFF == slot)
+            wanted = _intersect_masks(wanted, table[:, Alert.METRIC] & 0xFFFFFFFF == slot)
         if choice is not None and choice.accounts:
-            wanted = _both(wanted, np.isin(table[:, Alert.ACCOUNT], choice.account_words))
+            wanted = _intersect_masks(wanted, np.isin(table[:, Alert.ACCOUNT], choice.account_words))
         if choice is not None and choice.metric_codes:
             slots = [
                 slot
                 for slot in range(self._schemas.count)
                 if self._schemas.record(slot).schema.code in choice.metric_codes
             ]
-            wanted = _both(wanted, np.isin(table[:, Alert.METRIC] & 0xFFFFFFFF, slots))
+            wanted = _intersect_masks(wanted, np.isin(table[:, Alert.METRIC] & 0xFFFFFFFF, slots))
         return np.arange(len(table)) if wanted is None else np.flatnonzero(wanted)
 
     def at(self, numbers: Sequence[int]) -> list[AlertRecord]:
@@ -211,18 +211,18 @@ class AlertRecords:
             for first, table in self.parts(int(spilled[0]), int(spilled[-1]) + 1):
                 here = spilled[(spilled >= first) & (spilled < first + len(table))]
                 try:
-                    found += self._alerts_of(here, table[here - first])
+                    found += self._decode_alerts(here, table[here - first])
                 except IndexError:
                     raise damage(self.files.partition, "one of its files of alert records") from None
             wanted = wanted[len(spilled) :]
-        return found + self._alerts_of(wanted, self._table[wanted - base])
+        return found + self._decode_alerts(wanted, self._memory_rows[wanted - base])
 
-    def _alerts_of(self, numbers: Ints, rows: Ints) -> list[AlertRecord]:
+    def _decode_alerts(self, numbers: Ints, rows: Ints) -> list[AlertRecord]:
         # In little-endian order, the bytes of two adjacent words are the encoding of a 128-bit number.
         rows = rows.astype("<i8", copy=False)
         data = rows.tobytes()
         return [
-            self._alert(number, row, data[k * ALERT_BYTES : (k + 1) * ALERT_BYTES])
+            self._decode_alert(number, row, data[k * ALERT_BYTES : (k + 1) * ALERT_BYTES])
             for k, (number, row) in enumerate(zip(numbers.tolist(), rows.tolist(), strict=True))
         ]
 
@@ -237,19 +237,19 @@ class AlertRecords:
         number = self.files.at_time(time_ns)
         if number < base:
             return max(number, self.first)
-        times = self._table[:, Alert.APPEND_NS]
+        times = self._memory_rows[:, Alert.APPEND_NS]
         return max(
             base + bisect_left(range(len(times)), time_ns, key=lambda row: int(times[row])), self.first
         )
 
-    def _alert(self, number: int, row: list[int], data: bytes) -> AlertRecord:
+    def _decode_alert(self, number: int, row: list[int], data: bytes) -> AlertRecord:
         slot, index = row[Alert.METRIC] & 0xFFFFFFFF, row[Alert.METRIC] >> 32
         record = self._schemas.record(slot)
         first_multiple = data[8 * Alert.FIRST_MULTIPLE_LO : 8 * Alert.FIRST_MULTIPLE_HI + 8]
         last_multiple = data[8 * Alert.LAST_MULTIPLE_LO : 8 * Alert.LAST_MULTIPLE_HI + 8]
         balance, label, runs_out_ns = None, 0, 0
         if kind_of(record.schema.code) is MetricKind.ALERTS:
-            threshold, balance = _feature_threshold_of(row)
+            threshold, balance = _decode_feature_alert(row)
             first_multiple = last_multiple = int128.to_bytes(1)
             if index == _PACE_ALERT:
                 runs_out_ns = row[Alert.FIRST_MULTIPLE_LO]
@@ -280,7 +280,7 @@ class AlertRecords:
         )
 
 
-def _feature_threshold_of(row: list[int]) -> tuple[AlertThreshold, tuple[int, int]]:
+def _decode_feature_alert(row: list[int]) -> tuple[AlertThreshold, tuple[int, int]]:
     """Decode a feature's alert record: its threshold, and the amounts that are included and left.
 
     The core writes the row in `record_feature_alert`.
@@ -298,6 +298,8 @@ def _feature_threshold_of(row: list[int]) -> tuple[AlertThreshold, tuple[int, in
     return AlertThreshold(code=f"{setting}%", value=value), (included, left)
 
 
-def _both(one: npt.NDArray[np.bool_] | None, other: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
+def _intersect_masks(
+    one: npt.NDArray[np.bool_] | None, other: npt.NDArray[np.bool_]
+) -> npt.NDArray[np.bool_]:
     """Return the intersection of two masks. None counts as all true."""
     return other if one is None else one & other

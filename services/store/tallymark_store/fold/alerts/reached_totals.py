@@ -14,7 +14,7 @@ class ReachedTotals(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     The fold compares the totals with the metric's thresholds, and raises the alerts.
     """
 
-    uid: int  # of the metric
+    uid: int  # the metric's uid
     time_ns: int  # any instant within the period
     totals: bytes  # rows of `layouts.Reached`, encoded by `correction_steps.packed`
     is_own: bool = False  # whether the period is each account's billing month, not the metric's period

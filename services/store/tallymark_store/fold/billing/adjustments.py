@@ -33,8 +33,8 @@ from tallymark_store.fold.month_records import MonthRecords, RecordKind
 ADJUSTMENT_KINDS: Final = (RecordKind.ADJUSTMENT, RecordKind.ADJUSTMENT_TEXTS)
 
 
-class _Bills(Protocol):
-    """The fields of `bills.Bills` that concern adjustments."""
+class _AdjustmentFields(Protocol):
+    """The fields of `bills.Bills` that hold data of adjustments."""
 
     closed: ClosedBills
     details: dict[str, AdjustmentDetails]
@@ -42,16 +42,16 @@ class _Bills(Protocol):
     differences: dict[str, list[PlanLine]]
 
 
-class _Record(msgspec.Struct, array_like=True, gc=False):
+class _AdjustmentRecord(msgspec.Struct, array_like=True, gc=False):
     """The month record of a settled adjustment, without the texts that an erasure removes."""
 
     line: AdjustmentLine
     # The creation time of the correction that caused the adjustment, if the correction was limited to this
-    # account. The correction's name is then stored in `_Texts`, not in `line`.
+    # account. The correction's name is then stored in `_AdjustmentTexts`, not in `line`.
     correction_ns: int | None
 
 
-class _Texts(msgspec.Struct, array_like=True, gc=False):
+class _AdjustmentTexts(msgspec.Struct, array_like=True, gc=False):
     """The texts of a settled adjustment that an erasure removes."""
 
     id: str
@@ -60,8 +60,8 @@ class _Texts(msgspec.Struct, array_like=True, gc=False):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_record = msgspec.msgpack.Decoder(_Record).decode
-_decode_texts = msgspec.msgpack.Decoder(_Texts).decode
+_decode_record = msgspec.msgpack.Decoder(_AdjustmentRecord).decode
+_decode_texts = msgspec.msgpack.Decoder(_AdjustmentTexts).decode
 
 
 class Adjustments:
@@ -75,7 +75,7 @@ class Adjustments:
     """
 
     def __init__(
-        self, corrections: Corrections, bills: _Bills, records: MonthRecords, *, has_records: bool
+        self, corrections: Corrections, bills: _AdjustmentFields, records: MonthRecords, *, has_records: bool
     ) -> None:
         self.has_records = has_records
         self.by_account = corrections.adjustment_ids
@@ -104,7 +104,7 @@ class Adjustments:
                 self._bills.differences[name] = line.plans
             if line.settlement:
                 settled.append(name)
-        self._store(settled)
+        self._move_to_month_records(settled)
 
     def settle(
         self, bills: Mapping[str, tuple[int, int] | None], settlement: Settlement, append_ns: int
@@ -123,12 +123,12 @@ class Adjustments:
                 if bill is not None:
                     self._bills.settled[name] = bill
                 ids.append(name)
-        self._store(ids)
+        self._move_to_month_records(ids)
 
-    def _store(self, ids: Iterable[str]) -> None:
+    def _move_to_month_records(self, ids: Iterable[str]) -> None:
         """Move settled adjustments to month records, if the log's rules version has month records."""
-        lines = [self._take_out(name) for name in ids] if self.has_records else []
-        causes = self._own_corrections({line.change.account_id for line in lines if line.correction})
+        lines = [self._pop_adjustment(name) for name in ids] if self.has_records else []
+        causes = self._account_correction_times({line.change.account_id for line in lines if line.correction})
         for line in lines:
             account, details = line.change.account_id, line.details
             correction_ns = causes.get((account, line.correction))
@@ -137,16 +137,18 @@ class Adjustments:
                 correction=line.correction if correction_ns is None else "",
                 details=details and without_free_values(details),
             )
-            record = _encode(_Record(bare, correction_ns))
-            texts = _encode(_Texts(line.id, line.correction, None if details is None else details.groups))
-            for month in _months_of(line):
+            record = _encode(_AdjustmentRecord(bare, correction_ns))
+            texts = _encode(
+                _AdjustmentTexts(line.id, line.correction, None if details is None else details.groups)
+            )
+            for month in _storage_months(line):
                 self._records.add(RecordKind.ADJUSTMENT, month, account, record)
                 if bare != line:
                     self._records.add(RecordKind.ADJUSTMENT_TEXTS, month, account, texts)
             if details is not None:
                 self._bills.closed.note_end(account, line.change.end_ns)
 
-    def _take_out(self, name: str) -> AdjustmentLine:
+    def _pop_adjustment(self, name: str) -> AdjustmentLine:
         line, bills = self.in_memory(name), self._bills
         assert line is not None, "the adjustment was just settled"
         own = self.by_account[line.change.account_id]
@@ -157,7 +159,7 @@ class Adjustments:
             by_id.pop(name, None)
         return line
 
-    def _own_corrections(self, accounts: Collection[int]) -> dict[tuple[int | None, str], int]:
+    def _account_correction_times(self, accounts: Collection[int]) -> dict[tuple[int | None, str], int]:
         """Return the creation time of each correction limited to one of `accounts`, by account and name."""
         return {
             (one.terms.choice.account_id, one.terms.name): one.created_ns
@@ -166,12 +168,12 @@ class Adjustments:
         }
 
     def settled_in_memory(self) -> Iterator[str]:
-        """Yield the ids of settled adjustments that are still in memory from before rules version 13."""
+        """Yield the ids of adjustments that were settled before rules version 13 and are still in memory."""
         return (name for name, (_, one) in self._corrections.adjustments.items() if one.settlement)
 
     def shed(self, count: int) -> None:
-        """Move up to `count` adjustments of `settled_in_memory` to month records."""
-        self._store(list(islice(self.settled_in_memory(), count)))
+        """Move up to `count` settled adjustments from memory to month records."""
+        self._move_to_month_records(list(islice(self.settled_in_memory(), count)))
 
     def erase(self, accounts: Iterable[int]) -> None:
         """Replace the values of free dimensions in these accounts' in-memory adjustments."""
@@ -211,9 +213,9 @@ class Adjustments:
             return []
         texts = map(_decode_texts, self._records.of(RecordKind.ADJUSTMENT_TEXTS, month, account))
         by_id = {one.id: one for one in texts}
-        return [self._with_texts(record, by_id.get(record.line.id)) for record in records]
+        return [self._restore_texts(record, by_id.get(record.line.id)) for record in records]
 
-    def _with_texts(self, record: _Record, texts: _Texts | None) -> AdjustmentLine:
+    def _restore_texts(self, record: _AdjustmentRecord, texts: _AdjustmentTexts | None) -> AdjustmentLine:
         line = record.line
         if texts is not None:
             details = line.details and msgspec.structs.replace(line.details, groups=texts.groups)
@@ -221,7 +223,7 @@ class Adjustments:
         if record.correction_ns is None:
             return line
         # The account was erased, which renamed the correction. Find the new name by the creation time.
-        causes = self._own_corrections({line.change.account_id})
+        causes = self._account_correction_times({line.change.account_id})
         names = (name for (_, name), created_ns in causes.items() if created_ns == record.correction_ns)
         return msgspec.structs.replace(line, correction=next(names, ""))
 
@@ -232,7 +234,7 @@ def id_order(name: str) -> tuple[int, int]:
     return int(offset), int(number)
 
 
-def _months_of(line: AdjustmentLine) -> list[int]:
+def _storage_months(line: AdjustmentLine) -> list[int]:
     """Return the months under which a settled adjustment is stored."""
     months = {month_number(line.created_ns), month_number(line.change.end_ns - 1)}
     if line.bill is not None and line.settlement is not None:

@@ -21,8 +21,8 @@ Texts = dict[int, list[str]]  # the values of free dimensions, by account
 class Page(msgspec.Struct, frozen=True, array_like=True):
     """A compressed batch of closed bills of one month."""
 
-    data: bytes  # the `LineSource`s and the bills
-    texts: bytes  # `Texts`; `data` refers to each value by its index in the account's list
+    data: bytes  # the compressed `LineSource`s and bills
+    texts: bytes  # compressed `Texts`; `data` refers to each value by its index in the account's list
     closed_ns: int = 0
 
 
@@ -41,7 +41,7 @@ class EncodedBill(NamedTuple):
     account: int
     start_ns: int
     end_ns: int
-    record: bytes  # the time of the closing, the sources, and the bill
+    record: bytes  # the time of the closing, the `LineSource`s, and the bill
     texts: bytes  # the bill's end, and its values of free dimensions; empty if there are none
 
 
@@ -65,12 +65,12 @@ def page_of(sources: list[LineSource], bills: Sequence[BillInfo], is_erased: Cal
             own = texts.setdefault(bill.account_id, [])
             indexes = {text: str(index) for index, text in enumerate(own)}
             usage = [
-                _stored_line(line, free.get(line.uid), indexes) if line.groups or line.shares else line
+                _line_without_texts(line, free.get(line.uid), indexes) if line.groups or line.shares else line
                 for line in usage
             ]
             own[:] = indexes
         if any(line.shares for line in features):
-            features = [_without_names(line) for line in features]
+            features = [_without_account_names(line) for line in features]
         plans = bill.plans if bill.keeps_plans else []
         if any(line.account for line in plans):
             plans = [msgspec.structs.replace(line, account="") for line in plans]
@@ -81,18 +81,18 @@ def page_of(sources: list[LineSource], bills: Sequence[BillInfo], is_erased: Cal
             )
         )
     texts = {account: own for account, own in texts.items() if own and not is_erased(account)}
-    return Page(zlib.compress(_encode((sources, stored)), 1), _packed(texts))
+    return Page(zlib.compress(_encode((sources, stored)), 1), _compress_texts(texts))
 
 
-def _stored_line(line: UsageLine, free: list[bool] | None, indexes: dict[str, str]) -> UsageLine:
+def _line_without_texts(line: UsageLine, free: list[bool] | None, indexes: dict[str, str]) -> UsageLine:
     if free and line.groups:
         groups = with_values(line.groups, free, lambda text: indexes.setdefault(text, str(len(indexes))))
         line = msgspec.structs.replace(line, groups=groups)
-    named: UsageLine = _without_names(line)
+    named: UsageLine = _without_account_names(line)
     return named
 
 
-def _without_names(line: Any) -> Any:
+def _without_account_names(line: Any) -> Any:
     if not line.shares:
         return line
     return msgspec.structs.replace(
@@ -101,7 +101,7 @@ def _without_names(line: Any) -> Any:
 
 
 def with_values(rows: Iterable[Any], free: list[bool], replace: Callable[[str], str]) -> list[Any]:
-    """Return copies of the rows, with `replace` applied to each value of a free dimension in `group`."""
+    """Return copies of the rows, with `replace` applied to the free dimensions' values in `row.group`."""
     indexes, known, found = (
         [index for index, is_free in enumerate(free) if is_free],
         dict[str, GroupValue](),
@@ -118,24 +118,24 @@ def with_values(rows: Iterable[Any], free: list[bool], replace: Callable[[str], 
     return found
 
 
-def _packed(texts: Texts) -> bytes:
+def _compress_texts(texts: Texts) -> bytes:
     return zlib.compress(_encode(texts), 1) if texts else b""
 
 
-def _texts_of(page: Page) -> Texts:
+def _decompress_texts(page: Page) -> Texts:
     found: Texts = _decode_texts(zlib.decompress(page.texts)) if page.texts else {}
     return found
 
 
 def with_texts_of(page: Page, keeps: Callable[[int], bool]) -> Page:
-    """Return a copy of the page with the values of free dimensions only for accounts that pass `keeps`."""
-    texts = {account: own for account, own in _texts_of(page).items() if keeps(account)}
-    return msgspec.structs.replace(page, texts=_packed(texts))
+    """Return a copy of the page that has free dimension values only for the accounts that `keeps` accepts."""
+    texts = {account: own for account, own in _decompress_texts(page).items() if keeps(account)}
+    return msgspec.structs.replace(page, texts=_compress_texts(texts))
 
 
 def encoded_bills(page: Page) -> list[EncodedBill]:
     """Return the bills of a page, in its order."""
-    (sources, bills), texts = _decode_page(zlib.decompress(page.data)), _texts_of(page)
+    (sources, bills), texts = _decode_page(zlib.decompress(page.data)), _decompress_texts(page)
     found = []
     for bill in bills:
         head = _decode_head(bill)
@@ -154,8 +154,8 @@ class BillDecoder:
 
     def __init__(self) -> None:
         self.sources: dict[int, LineSource] = {}
-        # Maps an encoded list of sources, which many bills have in common, to `LineSource.free` by metric
-        # uid. Metrics without free dimensions are left out.
+        # A cache by encoded list of `LineSource`s, which many bills have in common: `LineSource.free` by
+        # metric uid. Metrics without free dimensions are omitted.
         self._free: dict[bytes, dict[int, list[bool]]] = {}
 
     def bill(self, records: Iterable[bytes], texts: Iterable[bytes], end_ns: int) -> BillInfo | None:
@@ -163,12 +163,14 @@ class BillDecoder:
         for closed_ns, sources, bill in map(_decode_record, records):
             if bill.end_ns == end_ns:
                 usage = bill.usage
-                if free := self._free_of(bytes(sources)):
-                    usage = _with_texts(usage, free, dict(map(_decode_texts_record, texts)).get(end_ns))
+                if free := self._free_dimension_flags(bytes(sources)):
+                    usage = _restore_free_values(
+                        usage, free, dict(map(_decode_texts_record, texts)).get(end_ns)
+                    )
                 return msgspec.structs.replace(bill, usage=usage, closed_ns=closed_ns)
         return None
 
-    def _free_of(self, encoded: bytes) -> dict[int, list[bool]]:
+    def _free_dimension_flags(self, encoded: bytes) -> dict[int, list[bool]]:
         if encoded not in self._free:
             sources = _decode_sources(encoded)
             for source in sources:
@@ -177,7 +179,7 @@ class BillDecoder:
         return self._free[encoded]
 
 
-def _with_texts(
+def _restore_free_values(
     lines: list[UsageLine], free: Mapping[int, list[bool]], texts: list[str] | None
 ) -> list[UsageLine]:
     def text_of(index: str) -> str:

@@ -33,7 +33,7 @@ from tallymark_store.fold.month_records import MonthRecords
 
 T = TypeVar("T")
 
-_LONGEST_NS: Final = 35 * DAY_NS  # the maximum length of a bill's line
+_LINE_NS_MAX: Final = 35 * DAY_NS  # the longest time that a bill's line can cover
 
 
 class PostponedAdjustment(msgspec.Struct, frozen=True, array_like=True):
@@ -42,9 +42,9 @@ class PostponedAdjustment(msgspec.Struct, frozen=True, array_like=True):
     Until then, later events can still change the correction's effect on the line.
     """
 
-    uid: int  # of the metric
+    uid: int  # the metric's uid
     last_ns: int  # the time of the last corrected event
-    flag: ReviewFlag  # to be set later; it starts at the first corrected event whose line is still open
+    flag: ReviewFlag  # the flag to set later; it starts at the first corrected event in an open line
 
 
 class Bills(msgspec.Struct):
@@ -58,9 +58,9 @@ class Bills(msgspec.Struct):
     details: dict[str, AdjustmentDetails] = {}  # by adjustment id; only for adjustments made by reviews
     settled: dict[str, tuple[int, int]] = {}  # by adjustment id: the account and end of the settling bill
     levels: StaleLevels = msgspec.field(default_factory=StaleLevels)
-    # From rules version 13 on:
+    # The following fields are used from rules version 13 on.
     differences: dict[str, list[PlanLine]] = {}  # by adjustment id: the adjustment's plan lines
-    awaited: dict[int, list[PostponedAdjustment]] = {}  # by account
+    awaited: dict[int, list[PostponedAdjustment]] = {}  # the postponed adjustments, by account
 
     def apply(
         self,
@@ -75,10 +75,12 @@ class Bills(msgspec.Struct):
         if isinstance(change, BillsWatch):
             flags.until_ns = max(flags.until_ns, change.until_ns)
         elif isinstance(change, ClosedPage):
-            self._apply_page(change, adjustments, records, append_ns)
-            self._flag_again(change, [account for account, _ in change.bills], change.as_of, offset)
+            self._apply_closed_page(change, adjustments, records, append_ns)
+            self._flag_changed_since_read(
+                change, [account for account, _ in change.bills], change.as_of, offset
+            )
         elif isinstance(change, ClosingEnd):
-            self._flag_again(change, list(flags.accounts), change.began, offset)
+            self._flag_changed_since_read(change, list(flags.accounts), change.began, offset)
             if adjustments.has_records:
                 flags.forget(change.began)
                 change = msgspec.structs.replace(change, joined=[])
@@ -111,7 +113,7 @@ class Bills(msgspec.Struct):
         if left:
             self.awaited[account] = left
 
-    def _apply_page(
+    def _apply_closed_page(
         self, change: ClosedPage, adjustments: Adjustments, records: MonthRecords, append_ns: int
     ) -> None:
         page = msgspec.structs.replace(change.page, closed_ns=append_ns)
@@ -124,14 +126,14 @@ class Bills(msgspec.Struct):
             bills.setdefault(name, (account, end_ns))
         adjustments.settle(bills, Settlement("bill", month_name(change.month)), append_ns)
 
-    def _flag_again(
+    def _flag_changed_since_read(
         self, change: ClosedPage | ClosingEnd, accounts: list[int], as_of: int, offset: int
     ) -> None:
         """Flag the accounts whose usage may have changed after their bills were read for closing.
 
         Joined accounts are always flagged, because this partition can't see whether their usage changed.
         """
-        since_ns = max(month_bounds(change.month).start_ns - _LONGEST_NS, 0)
+        since_ns = max(month_bounds(change.month).start_ns - _LINE_NS_MAX, 0)
         self.flags.flag_again([None, *accounts], as_of, since_ns, offset)
         for account in change.joined:
             self.flags.flag(account, ReviewFlag(since_ns, TIME_END_NS), offset, is_effect=True)
@@ -194,19 +196,19 @@ class Bills(msgspec.Struct):
         others = self.details, self.levels.metrics, self.awaited, self.closed.ends
         if self.flags == ReviewFlags() and not any(others):
             return b""
-        fields = _fields(self, ("differences", "awaited"))
-        fields["closed"] = _fields(self.closed, ("spans", "ends"))
-        fields["marks"] = _fields(self.flags, ("ends", "forgotten"))
+        fields = _fields_to_encode(self, ("differences", "awaited"))
+        fields["closed"] = _fields_to_encode(self.closed, ("spans", "ends"))
+        fields["marks"] = _fields_to_encode(self.flags, ("ends", "forgotten"))
         return msgspec.msgpack.encode(fields, enc_hook=np.ndarray.tobytes)
 
     @classmethod
     def decoded(cls, data: bytes) -> Bills:
         """Decode the result of `encoded`. Raises ValueError."""
-        return msgspec.msgpack.decode(data, type=cls, dec_hook=_entries_of) if data else cls()
+        return msgspec.msgpack.decode(data, type=cls, dec_hook=_decode_page_entries) if data else cls()
 
 
-def _fields(state: msgspec.Struct, later: Collection[str]) -> dict[str, Any]:
-    """Return a struct's fields, omitting the `later` fields (added in rules version 13) while empty.
+def _fields_to_encode(state: msgspec.Struct, later: Collection[str]) -> dict[str, Any]:
+    """Return a struct's fields by name. Empty fields named in `later` (new in rules version 13) are omitted.
 
     A replica of an older release, which lacks these fields, then computes the same digest.
     """
@@ -214,5 +216,5 @@ def _fields(state: msgspec.Struct, later: Collection[str]) -> dict[str, Any]:
     return {name: value for name, value in fields if value or name not in later}
 
 
-def _entries_of(_kind: Any, data: bytes) -> npt.NDArray[Any]:
+def _decode_page_entries(_kind: Any, data: bytes) -> npt.NDArray[Any]:
     return np.frombuffer(data, ENTRY)

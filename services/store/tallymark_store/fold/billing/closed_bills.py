@@ -1,4 +1,4 @@
-"""Tracks which of a partition's bills are closed, so that the question never needs a file.
+"""Tracks which of a partition's bills are closed, so that checking a bill never reads a file.
 
 The bills themselves are month records. A **closing** is one run that closes a month for all accounts. Its
 final record (`ClosingEnd`) proves that all bills it covers are closed, so bills without lines or adjustments
@@ -60,7 +60,7 @@ class ClosedBills(LegacyPages):
     """A fold's index of closed bills. Arrays and pages are replaced, never modified in place."""
 
     closings: dict[int, list[Closing]] = msgspec.field(default_factory=dict)  # by month
-    # From rules version 13 on:
+    # The following fields are used from rules version 13 on.
     spans: bytes = b""  # rows of `_SPAN`: the bills in month records that no closing covers
     # By account: the latest end of any of its bills or adjusted lines in month records.
     ends: dict[int, int] = msgspec.field(default_factory=dict)
@@ -80,11 +80,11 @@ class ClosedBills(LegacyPages):
             self.note_end(bill.account, bill.end_ns)
         new = np.array([(bill.account, bill.start_ns, bill.end_ns, month) for bill in bills], _SPAN)
         for closing in self.closings.get(month, ()):
-            new = _uncovered(new, closing.end)
+            new = _spans_outside_closing(new, closing.end)
         if len(new):
             spans = np.frombuffer(self.spans, _SPAN)
             near = account_slice(spans, int(new["account"].min()), int(new["account"].max()))
-            merged = _merged(np.concatenate((spans[near], new)))
+            merged = _merge_adjacent_spans(np.concatenate((spans[near], new)))
             self.spans = b"".join((spans[: near.start].data, merged.data, spans[near.stop :].data))
 
     def note_end(self, account: int, end_ns: int) -> None:
@@ -94,7 +94,7 @@ class ClosedBills(LegacyPages):
     def add_closing(self, end: ClosingEnd, append_ns: int) -> None:
         """Apply the final record of a closing."""
         self.closings[end.month] = [*self.closings.get(end.month, ()), Closing(end, append_ns)]
-        self.spans = _uncovered(np.frombuffer(self.spans, _SPAN), end).tobytes()
+        self.spans = _spans_outside_closing(np.frombuffer(self.spans, _SPAN), end).tobytes()
 
     def subset(self, is_own: Callable[[npt.NDArray[np.uint64]], Mask], ends: dict[int, int]) -> ClosedBills:
         """Return the index for a subset of the accounts, for a move to more partitions.
@@ -129,17 +129,17 @@ class ClosedBills(LegacyPages):
         return is_covered or self.is_listed(account, bill.month, bill.end_ns)
 
     def is_listed(self, account: int, month: int, end_ns: int) -> bool:
-        """Return whether a span or a page entry contains the bill that ends at `end_ns`.
+        """Return whether the bill that ends at `end_ns` is recorded as closed in `spans` or `entries`.
 
         Other bills are closed only if a closing covers them.
         """
         if end_ns <= self.ends.get(account, 0) and any(
-            start < end_ns <= end for _, start, end, _ in self._spans_of(account)
+            start < end_ns <= end for _, start, end, _ in self._account_spans(account)
         ):
             return True
         return month in self.entries and end_ns in self.between(month, account, account)["end_ns"].tolist()
 
-    def _spans_of(self, account: int) -> list[tuple[int, int, int, int]]:
+    def _account_spans(self, account: int) -> list[tuple[int, int, int, int]]:
         spans = np.frombuffer(self.spans, _SPAN)
         found: list[tuple[int, int, int, int]] = spans[account_slice(spans, account, account)].tolist()
         return found
@@ -150,7 +150,7 @@ class ClosedBills(LegacyPages):
             *self.closings,
             *(month for month in self.entries if len(self.between(month, account, account))),
         }
-        for _, start_ns, end_ns, _ in self._spans_of(account):
+        for _, start_ns, end_ns, _ in self._account_spans(account):
             first = max(month_number(start_ns - MARGIN_NS), FIRST_MONTH)
             named.update(range(first, month_number(end_ns + MARGIN_NS) + 1))
         for month in sorted(named, reverse=True):
@@ -179,15 +179,15 @@ class ClosedBills(LegacyPages):
         del self.pages[kept:]
 
 
-def _uncovered(spans: Rows, end: ClosingEnd) -> Rows:
-    """Return the spans, except those that the closing covers whatever the account's billing day is."""
+def _spans_outside_closing(spans: Rows, end: ClosingEnd) -> Rows:
+    """Return the spans without those that this closing is certain to cover, whatever the billing day."""
     is_covered = (spans["month"] == end.month) & (spans["end_ns"] <= end.ended_ns) & end.has_calendar
     is_covered &= ~np.isin(spans["account"], np.array(end.skipped, np.uint64))
     found: Rows = spans[~is_covered]
     return found
 
 
-def _merged(spans: Rows) -> Rows:
+def _merge_adjacent_spans(spans: Rows) -> Rows:
     """Sort spans, and merge each account's adjacent spans."""
     spans = spans[np.lexsort((spans["start_ns"], spans["account"]))]
     follows = (spans["account"][1:] == spans["account"][:-1]) & (

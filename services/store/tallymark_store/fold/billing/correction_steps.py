@@ -33,7 +33,7 @@ class Use:
 
 
 class Charged:
-    """Columns of a table of changes to the usage of recounted features (the ledger's `Charge`)."""
+    """Columns of a table of usage changes for features that the ledger recounts; see its `Charge`."""
 
     ACCOUNT, FEATURE, SOURCE, TIME, PRECEDES_FEATURE, COST = range(6)
     WORDS = 6
@@ -56,11 +56,11 @@ class SealedValue:
 class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, omit_defaults=True):
     """One step of a correction: applies or reverts the correction for a batch of accounts."""
 
-    uid: int  # of the metric
+    uid: int  # the metric's uid
     terms: CorrectionTerms
     is_revert: bool = False
     is_last: bool = False  # whether this step handles the last remaining accounts
-    # The metric uids and the time range of the events that the correction covers or has stored as
+    # The metric uids and the time range of the events that the correction applies to, and of their
     # replacements.
     uids: list[int] = []
     times: tuple[int, int] | None = None
@@ -69,7 +69,7 @@ class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, 
     covered: bytes = b""  # offsets of the events that the correction applies to
     values: bytes = b""  # rows of `SealedValue`
     due: bytes = b""  # offsets of covered events whose replacements aren't stored yet
-    # Pairs of offsets: a covered event and its replacement, or -1 if the replacement was refused.
+    # Pairs of offsets: a covered event and its replacement, or -1 if the replacement was rejected.
     replaced: bytes = b""
     kept_out: bytes = b""  # offsets of events that are excluded permanently
     # Changes to the totals.
@@ -78,10 +78,10 @@ class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, 
     cells: bytes = b""  # the recounted cells, as rows of `layouts.Cell`
     members: bytes = b""  # the recounted entries of sets, as rows of `layouts.CountedMember`
     adjustments: list[tuple[int, TotalChange]] = []  # each with the uid of its metric
-    # Joined accounts with sealed events. A later review creates the adjustments of their joined lines.
+    # Joined accounts with corrected events in sealed periods. A later review creates their adjustments.
     deferred: list[int] = []
-    # Sealed events of metrics whose lines span several periods, as account, metric uid, and first and last
-    # event time. See `bills.PostponedAdjustment`. From rules version 13 on.
+    # Corrected events in sealed periods whose bill line spans several periods: account, metric uid, and first
+    # and last event time. See `bills.PostponedAdjustment`. Used from rules version 13 on.
     awaited: list[tuple[int, int, int, int]] = []
     charged: bytes = b""  # rows of `Charged`
     capped: bytes = b""  # rows of `Capped`
@@ -90,7 +90,7 @@ class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, 
     given_back: bytes = b""  # rows of `Use` to refund
     used_again: bytes = b""  # rows of `Use` to charge again
     refunded: Charges = []  # the entries of `Corrections.refunded` for this step's accounts
-    refunds: Charges = []  # the ledger's changes to those entries in the previous step
+    refunds: Charges = []  # what the ledger added to `Corrections.refunded` in the previous step
 
 
 class Settle(msgspec.Struct, frozen=True, tag="settle", forbid_unknown_fields=True):
@@ -120,11 +120,11 @@ class LinesFinal(msgspec.Struct, frozen=True, tag="lines_final", forbid_unknown_
 class ShedBills(msgspec.Struct, frozen=True, tag="shed_bills", forbid_unknown_fields=True):
     """Moves closed bills and settled adjustments from before rules version 13 to month records."""
 
-    pages: int  # the maximum number to move
-    adjustments: int  # the maximum number to move
+    pages: int  # the most to move with this record
+    adjustments: int  # the most to move with this record
 
 
-class _OfBills(msgspec.Struct, frozen=True, tag="bills", forbid_unknown_fields=True):
+class _WrappedBillsChange(msgspec.Struct, frozen=True, tag="bills", forbid_unknown_fields=True):
     """Wraps a `BillsChange`, which encodes as an array, so that it fits a union of map-encoded records."""
 
     change: BillsChange
@@ -136,13 +136,13 @@ CorrectionChange = (
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(
-    Step | Settle | ClosedPage | LinesFinal | ShedBills | _OfBills | LevelsWatch | LevelsRestored
+    Step | Settle | ClosedPage | LinesFinal | ShedBills | _WrappedBillsChange | LevelsWatch | LevelsRestored
 ).decode
 
 
 def encode_correction(change: CorrectionChange) -> bytes:
     """Return the payload of a CORRECTION record."""
-    return _encode(_OfBills(change) if isinstance(change, BillsChange) else change)
+    return _encode(_WrappedBillsChange(change) if isinstance(change, BillsChange) else change)
 
 
 def decode_correction(payload: bytes) -> CorrectionChange:
@@ -152,10 +152,10 @@ def decode_correction(payload: bytes) -> CorrectionChange:
         RemoteProtocolError: a later release has written the record, or its bytes are damaged.
     """
     try:
-        change: CorrectionChange | _OfBills = _decode(payload)
+        change: CorrectionChange | _WrappedBillsChange = _decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise RemoteProtocolError(f"this software can't read a record of a correction: {error}") from error
-    return change.change if isinstance(change, _OfBills) else change
+    return change.change if isinstance(change, _WrappedBillsChange) else change
 
 
 def packed(numbers: npt.ArrayLike) -> bytes:

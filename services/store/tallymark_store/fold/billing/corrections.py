@@ -25,7 +25,7 @@ NO_OFFSETS: Final[Ints] = np.zeros(0, np.int64)
 
 
 class Correction(msgspec.Struct, frozen=True):
-    """A correction's state in one partition. Fields without a comment accumulate those of its `Step`s."""
+    """A correction's state in one partition. Uncommented fields accumulate the `Step` fields of that name."""
 
     uid: int
     terms: CorrectionTerms
@@ -44,19 +44,19 @@ class Correction(msgspec.Struct, frozen=True):
 
     @property
     def sealed_values(self) -> Ints:
-        """`values` as a table."""
+        """`values` as rows of `SealedValue`."""
         return self.values.reshape(-1, SealedValue.WORDS)
 
     @property
     def pairs(self) -> Ints:
-        """`replaced` as a table, without the events whose replacement was refused."""
+        """`replaced` as rows of (event offset, replacement offset), without the rejected replacements."""
         pairs = self.replaced.reshape(-1, 2)
         found: Ints = pairs[pairs[:, 1] >= 0]
         return found
 
     @property
     def refused(self) -> int:
-        """The number of covered events whose replacement was refused and that got no sealed value either."""
+        """The number of covered events whose replacement was rejected and that have no `SealedValue` row."""
         pairs = self.replaced.reshape(-1, 2)
         return len(np.setdiff1d(pairs[pairs[:, 1] < 0, 0], self.sealed_values[:, SealedValue.OFFSET]))
 
@@ -94,7 +94,7 @@ class Corrections(msgspec.Struct, dict=True):
 
     by_name: dict[tuple[int, str], Correction] = {}  # by metric uid and name, oldest first
     excluded: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS, name="out")  # sorted offsets of events
-    # Metric uid and adjustment by id, oldest first. `adjustments.Adjustments` maintains this dict.
+    # By adjustment id, oldest first: the metric's uid and the adjustment. `Adjustments` maintains this dict.
     adjustments: dict[str, tuple[int, AdjustmentInfo]] = {}
     # The overage and credits refunded for events whose grant windows the ledger no longer has, by account,
     # feature uid and start of the month.
@@ -165,7 +165,7 @@ class Corrections(msgspec.Struct, dict=True):
                 )
 
     def causes(self, offsets: Ints) -> dict[int, tuple[str, int]]:
-        """Explain which of these events are excluded, and why.
+        """Return which of these events are excluded from the totals, and by which correction.
 
         The result maps an offset to the correction's name and the offset of the event's replacement, or -1.
         """
@@ -180,8 +180,8 @@ class Corrections(msgspec.Struct, dict=True):
         amending = [correction for correction in self if len(correction.replaced)]
         parents = np.concatenate([NO_OFFSETS.reshape(0, 2), *(correction.pairs for correction in amending)])
         parents = parents[parents[:, 1].argsort()]
-        # A replacement may have been amended again. Follow each chain backwards, so that every earlier
-        # version points to the newest replacement by a correction that isn't reverted.
+        # A replacement may have been amended again. Follow the replacements backwards, so that every earlier
+        # version of an event points to its newest replacement from a correction that isn't reverted.
         for correction in amending:
             pairs = NO_OFFSETS.reshape(0, 2) if correction.reverted_ns else correction.pairs[::-1]
             while len(pairs):
@@ -197,12 +197,12 @@ class Corrections(msgspec.Struct, dict=True):
     def encoded(self) -> bytes:
         """Encode the state for checkpoints and digests. An empty state encodes as no bytes."""
         has_state = self.by_name or self.adjustments or self.refunded or len(self.excluded)
-        return msgspec.msgpack.encode(self, enc_hook=_bytes_of) if has_state else b""
+        return msgspec.msgpack.encode(self, enc_hook=_encode_int_array) if has_state else b""
 
     @classmethod
     def decoded(cls, data: bytes) -> Corrections:
         """Decode the result of `encoded`. Raises ValueError."""
-        return msgspec.msgpack.decode(data, type=cls, dec_hook=_numbers_of) if data else cls()
+        return msgspec.msgpack.decode(data, type=cls, dec_hook=_decode_int_array) if data else cls()
 
 
 def excluded_offsets(corrections: Iterable[Correction]) -> Ints:
@@ -232,9 +232,9 @@ def without(ascending: Ints, offsets: Ints) -> Ints:
     return np.delete(ascending, ascending.searchsorted(offsets)) if len(offsets) else ascending
 
 
-def _bytes_of(numbers: Ints) -> bytes:
+def _encode_int_array(numbers: Ints) -> bytes:
     return numbers.astype("<i8").tobytes()
 
 
-def _numbers_of(_kind: Any, data: bytes) -> Ints:
+def _decode_int_array(_kind: Any, data: bytes) -> Ints:
     return np.frombuffer(data, "<i8")

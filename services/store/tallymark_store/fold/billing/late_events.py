@@ -57,8 +57,8 @@ def flag_late_events(
 ) -> None:
     """Flag the accounts with late events in a batch, and record each load's earliest event time.
 
-    `batch` is the payload, its columns and its verdicts. `has_ends` says whether the log's rules version has
-    `ReviewFlags.ends`.
+    `batch` is the payload, its columns and its verdicts. `has_ends` says whether a flag may have an end time
+    (`ReviewFlags.ends`), which depends on the log's rules version.
     """
     data, columns, verdicts = batch
     slots, metrics, times = (

@@ -1,4 +1,4 @@
-"""Bills that were closed before rules version 13, which has month records.
+"""Bills that were closed before rules version 13 introduced month records.
 
 These bills stay in memory as the log's pages, until the leader writes a `ShedBills` record.
 """
@@ -22,7 +22,7 @@ NO_ENTRIES: Final[Rows] = np.zeros(0, ENTRY)
 
 
 class LegacyPages(msgspec.Struct):
-    """The fields and methods of `ClosedBills` for these bills."""
+    """The base class of `ClosedBills`, which holds the bills closed before rules version 13."""
 
     pages: list[Page] = []
     entries: dict[int, Rows] = {}  # by month: a row of `ENTRY` for each bill in `pages`

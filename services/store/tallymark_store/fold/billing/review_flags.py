@@ -24,9 +24,9 @@ class FlagState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     flag: ReviewFlag = _NO_FLAG
     is_due: bool = False
-    cause_offset: int = -1  # the offset of the flag's latest cause
+    cause_offset: int = -1  # the offset of the latest record that set the flag (its cause)
     review_offset: int = -1  # the offset of the latest record that a review wrote
-    seen_below: int = 0  # a review has seen all causes below this offset
+    seen_below: int = 0  # a review has seen the changes of all records below this offset
 
 
 _UNFLAGGED = FlagState()
@@ -43,7 +43,7 @@ class ReviewFlags(msgspec.Struct, dict=True):
     # By flagged account: lines that start after this time are unchanged. Without an entry, any later line may
     # have changed.
     ends: dict[int, int] = {}
-    forgotten: int = 0  # causes and reviews below this offset may be missing from `accounts`
+    forgotten: int = 0  # `accounts` may lack accounts last flagged and reviewed below this offset
 
     @cached_property
     def due_accounts(self) -> set[int]:
@@ -65,8 +65,8 @@ class ReviewFlags(msgspec.Struct, dict=True):
             account: None flags all accounts.
             flag: describes the change.
             offset: the offset of the record that causes the flag.
-            is_effect: whether the record may be a consequence of the account's previous cause. The flag then
-                keeps the name of that cause's correction.
+            is_effect: whether the record may result from the change that last flagged the account. The flag
+                then keeps the name of that change's correction.
             until_ns: lines that start after this time are unaffected. Only from rules version 13 on.
         """
         known = self.of_all if account is None else self.accounts.get(account, _UNFLAGGED)
@@ -79,14 +79,14 @@ class ReviewFlags(msgspec.Struct, dict=True):
             until_ns = max(until_ns, self.ends.pop(account, TIME_END_NS) if known.is_due else 0)
             if until_ns < TIME_END_NS:
                 self.ends[account] = until_ns
-        self._put(account, FlagState(flag, True, offset, known.review_offset, known.seen_below))
+        self._set_flag_state(account, FlagState(flag, True, offset, known.review_offset, known.seen_below))
 
     def extend(self, account: int, until_ns: int, offset: int) -> None:
         """Extend an account's flag, if it is set, to the lines that start up to `until_ns`."""
         if self.ends.get(account, TIME_END_NS) < until_ns:
             self.flag(account, self.accounts[account].flag, offset, until_ns=until_ns)
 
-    def _put(self, account: int | None, state: FlagState) -> None:
+    def _set_flag_state(self, account: int | None, state: FlagState) -> None:
         if account is None:
             self.of_all = state
             return
@@ -104,14 +104,14 @@ class ReviewFlags(msgspec.Struct, dict=True):
             if known.cause_offset >= as_of:
                 again = msgspec.structs.replace(known.flag, since_ns=min(since_ns, known.flag.since_ns))
                 self.flag(account, again, offset)
-        if as_of < self.forgotten:  # another closing has since dropped the entries that would tell
+        if as_of < self.forgotten:  # a later closing dropped the entries that show which accounts changed
             self.flag(None, ReviewFlag(since_ns, since_ns), offset)
 
     def forget(self, offset: int) -> None:
-        """Drop the entries of unflagged accounts whose last cause and last review are below `offset`."""
+        """Drop the entries of unflagged accounts that were last flagged and reviewed below `offset`."""
         if (
             not self.of_all.is_due and offset > self.forgotten
-        ):  # the flag of all accounts needs each `seen_below`
+        ):  # while all accounts are flagged, each account's `seen_below` is needed
             self.forgotten = offset
             self.accounts = {
                 account: one
@@ -120,25 +120,25 @@ class ReviewFlags(msgspec.Struct, dict=True):
             }
 
     def seen_of(self, account: int) -> int:
-        """Return an offset below which a review or a closing has seen all causes of an account."""
+        """Return an offset below which a review or closing has seen every change that flagged an account."""
         return max(self.accounts.get(account, _UNFLAGGED).seen_below, self.forgotten)
 
     def due(self, account: int) -> ReviewFlag | None:
         """Return an account's flag combined with the flag of all accounts, or None if neither applies."""
         own, of_all = self.accounts.get(account, _UNFLAGGED), self.of_all
-        if self._is_among_all(own):
+        if self._global_flag_applies(own):
             return joint_flag(own.flag, of_all.flag) if own.is_due else of_all.flag
         return own.flag if own.is_due else None
 
-    def _is_among_all(self, own: FlagState) -> bool:
+    def _global_flag_applies(self, own: FlagState) -> bool:
         return self.of_all.is_due and self.of_all.cause_offset >= own.seen_below
 
     def ends_of(self, accounts: Iterable[int]) -> dict[int, int]:
-        """Return these accounts' entries of `ends`, unless the flag of all accounts applies to them."""
+        """Return the end times of these accounts' flags, except where the flag for all accounts applies."""
         return {
             account: self.ends[account]
             for account in accounts
-            if account in self.ends and not self._is_among_all(self.accounts[account])
+            if account in self.ends and not self._global_flag_applies(self.accounts[account])
         }
 
     def is_any_due(self) -> bool:
@@ -158,23 +158,23 @@ class ReviewFlags(msgspec.Struct, dict=True):
             )
 
     def note_adjustment(self, account: int, as_of: int, offset: int) -> None:
-        """Flag an account again if its adjustment was computed before the flag's latest cause.
+        """Flag an account again if a record flagged it after its new adjustment was computed (`as_of`).
 
-        A concurrent review may have seen that cause but not the adjustment, and must not clear the flag. Only
-        from rules version 13 on.
+        A concurrent review may have seen that record but not the adjustment, and must not clear the flag.
+        This applies from rules version 13 on.
         """
         cause_offset = max(self.accounts.get(account, _UNFLAGGED).cause_offset, self.of_all.cause_offset)
         if cause_offset >= as_of and (flag := self.due(account)) is not None:
             self.flag(account, flag, offset, until_ns=self.ends_of([account]).get(account, TIME_END_NS))
 
     def clear(self, change: ReviewFlagsClear, offset: int) -> None:
-        """Apply the record with which a review clears flags. A flag with a newer cause stays set."""
+        """Apply a review's record that clears flags. A flag that was set again since the review stays set."""
         for kept in change.kept:
             self.flag(kept, self.of_all.flag, offset)
         for account in [None] if change.accounts is None else change.accounts:
             known = self.of_all if account is None else self.accounts.get(account, _UNFLAGGED)
             is_due = known.is_due and known.cause_offset >= change.as_of
-            self._put(
+            self._set_flag_state(
                 account,
                 FlagState(
                     known.flag, is_due, known.cause_offset, offset, max(known.seen_below, change.as_of)

@@ -1,7 +1,7 @@
 """Tracks the accounts whose levels a backdated change may have shifted.
 
-A level is stored as a change: its difference from the amount before. A change with an earlier time therefore
-shifts every later level, until the leader restores those levels.
+A level that a client sets is stored as a change: its difference from the amount before. A change with an
+earlier time therefore shifts every later level, until the leader repairs those levels.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from tallymark_protocol.chunks.single_events import account_numbers, metric_numb
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.metrics.schemas import SchemaTable
 
-LEVEL: Final = "tallymark.level"  # the property in which a change carries the level that was set
+LEVEL: Final = "tallymark.level"  # the event property that holds the level which the client set
 _LEVEL_BYTES: Final = LEVEL.encode()
 
 
 class LevelsWatch(msgspec.Struct, frozen=True, tag="levels_watch", forbid_unknown_fields=True):
-    """Announces that levels are set for a metric from this record on."""
+    """Announces that from this record on, clients may set a metric's level instead of sending changes."""
 
     uid: int
 
 
 class LevelsRestored(msgspec.Struct, frozen=True, tag="levels_restored", forbid_unknown_fields=True):
-    """Reports that the leader has restored the levels affected by these accounts and loads, up to `as_of`."""
+    """Reports that the leader has repaired the levels shifted by these accounts and loads below `as_of`."""
 
     as_of: int
     accounts: list[int]
@@ -38,7 +38,7 @@ class LevelsRestored(msgspec.Struct, frozen=True, tag="levels_restored", forbid_
 
 
 class StaleLevels(msgspec.Struct):
-    """A fold's list of the levels that the leader has yet to restore."""
+    """A fold's list of the shifted levels that the leader has yet to repair."""
 
     metrics: list[int] = []  # the uids of the metrics for which levels are set
     # By account: the earliest event time that changed, and the offset of the latest change.
@@ -58,7 +58,7 @@ class StaleLevels(msgspec.Struct):
                     del stale[key]
 
     def slots(self, schemas: SchemaTable) -> frozenset[int]:
-        """Return the slots whose events can shift a level: the watched metrics and their voided events."""
+        """Return the slots whose events can shift a level: those of `metrics` and of their voided events."""
         own = {slot for uid in self.metrics if (slot := schemas.slot_of_uid(uid)) >= 0}
         return frozenset(
             own | {one.slot for slot in own for one in schemas.parts_of(slot) if one.part.subtracts}
@@ -77,7 +77,7 @@ class StaleLevels(msgspec.Struct):
         offset: int,
         append_ns: int,
     ) -> None:
-        """Record the accounts that have backdated events of the watched `slots` in a batch."""
+        """Record the accounts that have backdated events in a batch, for the metrics in `slots`."""
         data, columns = batch
         if (
             columns[C_EVENTS] <= 2

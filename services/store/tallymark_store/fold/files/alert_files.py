@@ -66,7 +66,7 @@ class AlertFile:
         head = data if read is None else read(0, _HEADER.size)
         start, count, first_ns, last_ns, sums_crc, _, _ = _HEADER.unpack(name, head, partition)
         sums_at = _HEADER.size + ALERT_BYTES * count
-        if start < 0 or count < 1 or len(data) != sums_at + 4 * _sum_count(count):
+        if start < 0 or count < 1 or len(data) != sums_at + 4 * _block_count(count):
             raise SpilledFileError(f"file {name} has {len(data)} bytes, but its header gives another length")
         sums = (data[sums_at:] if read is None else read(sums_at, len(data) - sums_at)).tobytes()
         if google_crc32c.value(sums) != sums_crc:
@@ -79,7 +79,7 @@ class AlertFile:
         self.month = month_start(last_ns)
         self.memory_bytes = len(sums)
         self._partition = partition
-        self._sums = np.frombuffer(sums, dtype="<u4")
+        self._checksums = np.frombuffer(sums, dtype="<u4")
         self._records: Bytes = data[_HEADER.size : sums_at]
 
     def rows(self, start: int, end: int) -> Ints:
@@ -90,16 +90,16 @@ class AlertFile:
         """
         first, stop = start - self.start, end - self.start
         self.load(start, end)  # otherwise the copies below would wait for the disk while holding the GIL
-        for at in range(first // BLOCK_RECORDS, _sum_count(stop)):
+        for at in range(first // BLOCK_RECORDS, _block_count(stop)):
             part = self._records[at * BLOCK_RECORDS * ALERT_BYTES : (at + 1) * BLOCK_RECORDS * ALERT_BYTES]
-            if google_crc32c.value(part.tobytes()) != int(self._sums[at]):
+            if google_crc32c.value(part.tobytes()) != int(self._checksums[at]):
                 raise damage(self._partition, self.name)
         found = self._records[first * ALERT_BYTES : stop * ALERT_BYTES].tobytes()
         return np.frombuffer(found, dtype="<i8").astype(np.int64, copy=False).reshape(-1, Alert.WORDS)
 
     def load(self, start: int, end: int) -> None:
         """Load the blocks with this file's records in [start, end) into the page cache."""
-        first, stop = max(start - self.start, 0) // BLOCK_RECORDS, _sum_count(max(end - self.start, 0))
+        first, stop = max(start - self.start, 0) // BLOCK_RECORDS, _block_count(max(end - self.start, 0))
         blocks = self._records[first * BLOCK_RECORDS * ALERT_BYTES : stop * BLOCK_RECORDS * ALERT_BYTES]
         if not is_loaded(blocks):
             load_pages([blocks])
@@ -116,10 +116,10 @@ class AlertFile:
 
     def damage(self) -> Iterator[int]:
         """Verify every block. Yield the file position of each damaged block, and -1 for each intact block."""
-        for at in range(_sum_count(self.end - self.start)):
+        for at in range(_block_count(self.end - self.start)):
             start = at * BLOCK_RECORDS * ALERT_BYTES
             part = self._records[start : start + BLOCK_RECORDS * ALERT_BYTES]
-            is_sound = google_crc32c.value(part.tobytes()) == int(self._sums[at])
+            is_sound = google_crc32c.value(part.tobytes()) == int(self._checksums[at])
             yield -1 if is_sound else _HEADER.size + start
 
 
@@ -232,10 +232,10 @@ class AlertFiles:
 
 def file_bytes(count: int) -> int:
     """Return the size of a file with `count` records."""
-    return _HEADER.size + ALERT_BYTES * count + 4 * _sum_count(count)
+    return _HEADER.size + ALERT_BYTES * count + 4 * _block_count(count)
 
 
-def _sum_count(records: int) -> int:
+def _block_count(records: int) -> int:
     return -(-records // BLOCK_RECORDS)
 
 
@@ -244,7 +244,7 @@ def encode(partition: int, start: int, parts: Iterator[Ints], count: int) -> Ite
 
     The file has `count` records, numbered from `start`.
     """
-    sums = np.zeros(_sum_count(count), dtype="<u4")
+    sums = np.zeros(_block_count(count), dtype="<u4")
     waiting = np.zeros((0, Alert.WORDS), dtype=np.int64)
     first_ns = last_ns = done = 0
     for part in parts:

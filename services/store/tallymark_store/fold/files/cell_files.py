@@ -42,12 +42,12 @@ Ints = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]
 
 VERSION = 1
-# The largest cell group that can be spilled, in records. That is a set of about 130,000 entries.
+# The most records that a spilled cell group can have: enough for a set of about 130,000 entries.
 GROUP_RECORDS_MAX = 1 << 16
 BATCH_RECORDS = 1 << 18  # records per spill batch: 24 MiB
 _WRITTEN_RECORDS = 1 << 17  # records packed at a time
 _CHECKED_BLOCKS = 1 << 12  # blocks checked at a time
-_FILTER_BITS = 12  # per cell group
+_FILTER_BITS = 12  # bits of the file's filter for each cell group
 _HEADER = Header(b"TMKCELLS", VERSION, "QQQQqqqqII")
 _HIGHEST = 2**63 - 1
 _TABLES = [CellFileView.INDEX, CellFileView.FILTER]
@@ -99,7 +99,7 @@ class SpilledFile:
         self._partition = partition
         # The start, end and checksum of the index and of the filter.
         self._tables = (index_at, filter_at, index_crc), (filter_at, len(data), filter_crc)
-        self._copies: list[list[Bytes]] = []  # in-memory copies of both, once the file is warm
+        self._copies: list[list[Bytes]] = []  # in-memory copies of the index and filter of a warm file
         self._starts: list[tuple[int, int]] = [(starts[0], starts[2]), (starts[1], starts[3])]
         keys = {
             cell_months.key_of(is_period, start)
@@ -184,7 +184,7 @@ class SpilledFile:
         return lowest < end and first <= highest and lowest <= highest
 
     def records_of(self, kind: int) -> tuple[int, int]:
-        """Return the range of the records of a kind (see `cell_groups`). Raises DamagedError."""
+        """Return the range of the records of a `day_kind` or `period_kind`. Raises DamagedError."""
         first, end = core.first_record_of_kind(self.row, kind), core.first_record_of_kind(self.row, kind + 1)
         if first < 0 or end < 0:
             raise damage(self._partition, self.name)
@@ -206,9 +206,9 @@ class SpilledFiles:
 
     def __init__(self, partition: int, files: Sequence[SpilledFile] = ()) -> None:
         self.partition = partition
-        self._use(list(files))
+        self._set_files(list(files))
 
-    def _use(self, files: list[SpilledFile]) -> None:
+    def _set_files(self, files: list[SpilledFile]) -> None:
         keys: list[int] = []  # the month keys of the sorted files
         for file in files:
             if file.month == UNSORTED or (keys and file.month < keys[-1]):
@@ -259,7 +259,7 @@ class SpilledFiles:
     def add(self, file: SpilledFile) -> None:
         """Add a new file, newer than all others."""
         at = 0 if file.month == UNSORTED else bisect_left(self._keys, file.month)
-        self._use([*self.files[:at], file, *self.files[at:]])
+        self._set_files([*self.files[:at], file, *self.files[at:]])
 
     def replace(self, old: Sequence[SpilledFile], new: Sequence[SpilledFile]) -> None:
         """Replace adjacent files with new files that contain the same cell groups.
@@ -271,7 +271,7 @@ class SpilledFiles:
         files = [*self.files[:at], *new, *self.files[at + len(old) :]]
         if list(old) == self.unsorted:
             files.sort(key=lambda file: file.month)
-        self._use(files)
+        self._set_files(files)
 
     def damaged(self, number: int = -1) -> DamagedError:
         """Return the error for the damaged file with this index. Omit the index if it is unknown."""
@@ -280,7 +280,7 @@ class SpilledFiles:
 
 
 class TotalsDamagedError(DamagedError):
-    """A cell file or alert records is damaged. The log may still have the events to rebuild it."""
+    """A cell file or alert file is damaged. The log may still have the events to rebuild it."""
 
 
 def damage(partition: int, name: str) -> TotalsDamagedError:
@@ -310,9 +310,9 @@ class SpillBatch:
         self.group_count = 0
 
     def end_of_slice(self, first: int, records: int) -> int:
-        """Return the end of a run of groups that starts at `first` and has about `records` records.
+        """Return the end index of the cell groups from `first` on that have about `records` records in all.
 
-        The run has at least one group.
+        The range has at least one cell group.
         """
         starts = self.groups[: self.group_count, CellGroup.FIRST]
         return max(int(starts.searchsorted(starts[first] + records)), first + 1)
@@ -325,7 +325,7 @@ class SpillBatch:
         return np.split(groups[order], np.flatnonzero(np.diff(keys[order])) + 1)
 
     def sorted_records(self, groups: Ints | None = None) -> Iterator[Ints]:
-        """Yield the records of all groups, or of one element of `months`, in file order and in batches."""
+        """Yield the records of these cell groups (by default, of all) in file order and in batches."""
         if groups is None:
             groups = self.groups[: self.group_count]
         order = np.lexsort(
@@ -389,13 +389,13 @@ def encode(
         core.pack_groups(records, len(records), blocks, first, figures, index, lines, len(lines))
         count += len(records)
         last = blocks[full:].copy()
-        yield BLOCK_BYTES * (1 + first), _raw(blocks[:full])
+        yield BLOCK_BYTES * (1 + first), _as_byte_array(blocks[:full])
     block_count, used = divmod(count, BLOCK_RECORDS)
     if used:
         core.finish_last_block(last, block_count, figures)
         block_count += 1
-        yield BLOCK_BYTES * block_count, _raw(last)
-    index_bytes, filter_bytes = _raw(index[:block_count]), _raw(lines)
+        yield BLOCK_BYTES * block_count, _as_byte_array(last)
+    index_bytes, filter_bytes = _as_byte_array(index[:block_count]), _as_byte_array(lines)
     yield BLOCK_BYTES * (1 + block_count), index_bytes
     yield BLOCK_BYTES * (1 + block_count) + len(index_bytes), filter_bytes
     starts = figures[CellFileStats.FIRST_START : CellFileStats.FIRST_START + 4].tolist()
@@ -406,7 +406,7 @@ def encode(
     yield 0, np.frombuffer(header.ljust(BLOCK_BYTES, b"\0"), dtype=np.uint8)
 
 
-def _raw(words: npt.NDArray[Any]) -> Bytes:
+def _as_byte_array(words: npt.NDArray[Any]) -> Bytes:
     return words.reshape(-1).view(np.uint8)
 
 

@@ -1,7 +1,7 @@
 """The on-disk format of spilled cell groups.
 
 A **cell group** is the fold's whole state for one account and metric in one billing period or one day. It is
-spilled and reloaded as a whole. In a file it is a run of records laid out like cells, twelve 64-bit words
+spilled and reloaded as a whole. In a file it is consecutive records laid out like cells, twelve 64-bit words
 each (see `cells`). The first three words identify the group. A day's records are its head cell, with its
 flags, and then the cells of the other combinations. A period's records are:
 
@@ -44,12 +44,12 @@ BLOCK_RECORDS = 42
 
 
 def day_kind(slot: int) -> int:
-    """Return the kind of a metric's day groups. A kind is the first sort key of a file."""
+    """Return the kind of a metric's cell groups for days: the number by which a file is sorted first."""
     return 2 * slot
 
 
 def period_kind(slot: int) -> int:
-    """Return the kind of a metric's period groups."""
+    """Return the kind of a metric's cell groups for periods; see `day_kind`."""
     return 2 * slot + 1
 
 

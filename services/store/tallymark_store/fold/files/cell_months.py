@@ -68,12 +68,12 @@ class Ages(msgspec.Struct, frozen=True):
     A month is spilled as a whole, so its file is written once.
     """
 
-    days_ns: int = 7 * DAY_NS  # by then most late events have arrived, and the month is closed
-    periods_ns: int = 35 * DAY_NS  # also for sets, thresholds and alert records
+    days_ns: int = 7 * DAY_NS  # for day cells: by then most late events have arrived, and bills are closed
+    periods_ns: int = 35 * DAY_NS  # for period cells, sets, thresholds and alert records
     interval_ns: int = DAY_NS  # how often old groups that late events reloaded are spilled again
 
     def cut(self, now_ns: int) -> Ints:
-        """Return the cutoff that spills the cell groups that are old enough at `now_ns`."""
+        """Return the cutoff that selects the cell groups that are old enough to spill at `now_ns`."""
         cut = np.zeros(Cutoff.WORDS, dtype=np.int64)
         cut[Cutoff.DAYS_BEFORE] = month_start(now_ns - self.days_ns)
         cut[Cutoff.PERIODS_UNTIL] = until_ns = month_start(now_ns - self.periods_ns)
@@ -82,7 +82,7 @@ class Ages(msgspec.Struct, frozen=True):
 
 
 def is_old(key: int, cut: Ints) -> bool:
-    """Return whether a cutoff from `Ages.cut` spills the month with this key."""
+    """Return whether the month with this key is old enough to be spilled under the cutoff `cut`."""
     is_period, _, end = bounds_of(key)
     if end <= OWN_MONTHS_END:
         return end - _LOWEST <= int(cut[Cutoff.OWN_MONTHS_BEFORE])

@@ -37,7 +37,7 @@ from tallymark_store.fold.files.file_headers import Header, SpilledFileError
 Bytes = npt.NDArray[np.uint8]
 Block = dict[int, list[bytes]]  # records by account, in the order of the accounts
 
-BLOCK_BYTES: Final = 16 * 1024  # of records, before compression
+BLOCK_BYTES: Final = 16 * 1024  # the size of a block's records, before compression
 _HEADER: Final = Header(b"TMKMONTH", 1, "QQQQQII")
 # The index is stored column by column, so that a search touches few pages.
 _KIND, _LAST_ACCOUNT, _ACCOUNT_COUNT, _START, _END, _CRC = range(6)
@@ -104,15 +104,15 @@ class MonthFile:
         self._is_index_checked = False
         release_pages(data)
 
-    def _index(self) -> npt.NDArray[np.uint64]:
+    def _verified_index(self) -> npt.NDArray[np.uint64]:
         raw = self._data[self._index_at :]
         if not self._is_index_checked:
             if google_crc32c.value(raw.tobytes()) != self._index_crc:
-                raise self._damaged()
+                raise self._damage_error()
             self._is_index_checked = True
         return raw.view("<u8").reshape(_COLUMNS, -1)
 
-    def _damaged(self) -> MonthFileDamagedError:
+    def _damage_error(self) -> MonthFileDamagedError:
         return MonthFileDamagedError(self._partition, self.name, self.month)
 
     def blocks(self, kind: int, first_account: int = 0, last_account: int | None = None) -> range:
@@ -120,7 +120,7 @@ class MonthFile:
 
         Raises MonthFileDamagedError.
         """
-        index = self._index()
+        index = self._verified_index()
         start, end = index[_KIND].searchsorted(np.array([kind, kind + 1], np.uint64)).tolist()
         lasts = index[_LAST_ACCOUNT, start:end]
         if last_account is not None:
@@ -134,7 +134,7 @@ class MonthFile:
         """
         load_pages([self._data[self._index_at :]])
         blocks = self.blocks(kind, first_account, last_account)
-        rows = self._index()[:, blocks.start : blocks.stop]
+        rows = self._verified_index()[:, blocks.start : blocks.stop]
         if count is not None:
             # Allow two extra blocks: the first block may contain only one wanted account, and a scan reads
             # one account ahead.
@@ -142,20 +142,20 @@ class MonthFile:
         if rows.size:
             load_pages([self._data[int(rows[_START, 0]) : int(rows[_END, -1])]])
 
-    def _compressed(self, block: int) -> bytes:
+    def _read_compressed_block(self, block: int) -> bytes:
         """Read and verify a block. Raises MonthFileDamagedError."""
-        start, end, checksum = self._index()[_START:, block].tolist()
+        start, end, checksum = self._verified_index()[_START:, block].tolist()
         data = self._data[start:end].tobytes()
         if google_crc32c.value(data) != checksum:
-            raise self._damaged()
+            raise self._damage_error()
         return data
 
     def read(self, block: int) -> Block:
         """Return the records of a block. Raises MonthFileDamagedError."""
         try:
-            found: Block = _decode_block(zlib.decompress(self._compressed(block)))
+            found: Block = _decode_block(zlib.decompress(self._read_compressed_block(block)))
         except (zlib.error, msgspec.DecodeError):
-            raise self._damaged() from None
+            raise self._damage_error() from None
         return found
 
     def entries(self) -> Iterator[tuple[int, int, list[bytes]]]:
@@ -184,14 +184,14 @@ class MonthFile:
         self._is_index_checked = False
         load_pages([self._data])
         try:
-            starts = self._index()[_START].tolist()
+            starts = self._verified_index()[_START].tolist()
         except MonthFileDamagedError:
             yield self._index_at
             return
-        yield starts[0] if self._data[int(self._index()[_END, -1]) : self._index_at].any() else -1
+        yield starts[0] if self._data[int(self._verified_index()[_END, -1]) : self._index_at].any() else -1
         for block, start in enumerate(starts):
             try:
-                self._compressed(block)
+                self._read_compressed_block(block)
             except MonthFileDamagedError:
                 yield start
         release_pages(self._data)
@@ -206,23 +206,23 @@ class MonthFileEncoder:
     def __init__(self, partition: int, month: int, write: Callable[[int, bytes], None]) -> None:
         self._partition, self._month, self._write = partition, month, write
         self._position = _HEADER.size
-        self._rows: list[tuple[int, ...]] = []  # of the index
+        self._rows: list[tuple[int, ...]] = []  # the rows of the file's index
         self._block: Block = {}
         self._block_bytes = self._record_bytes = self._digest = 0
         self._last = (-1, -1)  # the kind and account added last
 
     def add(self, kind: int, account: int, records: list[bytes]) -> None:
-        """Add all records of a kind and an account."""
+        """Add an account's records of one kind. Call it in order of kind and account."""
         assert (kind, account) > self._last, "records come in the file's order"
         if kind != self._last[0] or self._block_bytes >= BLOCK_BYTES:
-            self._end_block()
+            self._flush_block()
         size = sum(map(len, records)) + 8 * len(records)
         self._block[account], self._last = records, (kind, account)
         self._block_bytes += size
         self._record_bytes += size
         self._digest += digest_of_records(kind, self._month, account, records)
 
-    def _end_block(self) -> None:
+    def _flush_block(self) -> None:
         if not self._block:
             return
         data, start = zlib.compress(_encode_block(self._block), 3), self._position
@@ -236,7 +236,7 @@ class MonthFileEncoder:
 
         The caller writes the header last, so a file without a header is incomplete.
         """
-        self._end_block()
+        self._flush_block()
         assert self._rows, "a file has records"
         index, padding = np.array(self._rows, "<u8").T.tobytes(), -self._position % 8
         self._write(self._position, bytes(padding) + index)

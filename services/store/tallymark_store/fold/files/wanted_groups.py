@@ -46,7 +46,8 @@ class WantedGroups:
             return False
         files = (self._files[number] for number in set(self._rows[:, 0].tolist()))
         return (
-            all(file.is_warm or is_loaded(file.mapped_index) for file in files) and self._pages().are_loaded()
+            all(file.is_warm or is_loaded(file.mapped_index) for file in files)
+            and self._pages_to_load().are_loaded()
         )
 
     def load(self) -> None:
@@ -54,9 +55,9 @@ class WantedGroups:
 
         Call it in a thread.
         """
-        self._pages().load()
+        self._pages_to_load().load()
 
-    def _pages(self) -> Pages:
+    def _pages_to_load(self) -> Pages:
         blocks = np.empty((len(self._rows), 2), np.int64)
         core.blocks_of_groups(self._table, self._rows, len(self._rows), blocks)
         pages, numbers = Pages(), self._rows[:, 0]
@@ -76,7 +77,7 @@ class GroupLister:
     def check(
         self, check: PageCheck, spilled: SpilledFiles, want: Callable[..., int], *arguments: Any
     ) -> None:
-        """Call `check` with the groups listed by `want`, one of the core's `want_…` functions.
+        """Call `check` with the cell groups listed by `want`, one of the core's `list_…_reads` functions.
 
         An exception from `check` propagates.
         """
@@ -91,7 +92,7 @@ class GroupLister:
     def check_period(
         self, check: PageCheck, spilled: SpilledFiles, arguments: tuple[int, int, int, int, int]
     ) -> None:
-        """Like `check`, for the core's `want_period`, which takes addresses instead of arrays."""
+        """Like `check`, for the core's `list_period_reads`, which takes addresses instead of arrays."""
         if count := core.list_period_reads(*arguments, self._few.address, _FEW):
             check(WantedGroups(spilled, self._few.array.reshape(-1, _WORDS)[:count].copy()))
 

@@ -30,7 +30,7 @@ from tallymark_store.fold.tables.hash_index import Index
 Rows = npt.NDArray[Any]
 
 BILLING: Final = np.dtype([*V12_ROW.descr, ("clock_ns", "<i8")])
-OWN_MONTH: Final = -(2**63)  # added to the start in a billing month's cell, to tell it from a period's
+OWN_MONTH: Final = -(2**63)  # added to a billing month's start, to tell its cell from a period's cell
 _ROWS_RESERVED: Final = 1 << 26
 _NO_ZONES: Final = (np.zeros(0, np.int64), np.zeros(0, np.int64))
 
@@ -52,12 +52,12 @@ class BillingDays:
         self._salt = salt
         # Each zone with the offset of the record that introduced it.
         self._zones: list[tuple[int, ZoneTable]] = []
-        self._zone_tables = _NO_ZONES  # `zone_starts` and `zones` of the core
+        self._zone_tables = _NO_ZONES  # the arrays `zone_starts` and `zones` of `tm_billings`
         self._found = np.empty(8, np.int64)  # the core's output buffer for `rows_of`
         self._accounts = 0, np.zeros(0, np.uint64)  # the cached `accounts`, with the row count at that time
         # The last result of `months_of`, which a replay calls repeatedly.
         self._last: tuple[int, AccountMonths] | None = None
-        # Created with the first row:
+        # These three are created when the first row is added:
         self._rows: Arena
         self._cache: Arena
         self._index: Index
@@ -101,11 +101,11 @@ class BillingDays:
         if not rows:
             return NO_BILLINGS
         own = self._rows.array[rows[0] : rows[0] + 1] if len(rows) == 1 else self._rows.array[rows]
-        self._last = account, _months_of(own, self._zones, self._upgraded_ns)
+        self._last = account, _months_from_rows(own, self._zones, self._upgraded_ns)
         return self._last[1]
 
     def snapshot(self, account: int | None = None) -> Callable[[int], AccountMonths]:
-        """Return a `months_of` that later changes don't affect, for a thread. `account` limits it."""
+        """Return a thread-safe `months_of` that ignores later changes, for all accounts or just `account`."""
         rows = self.rows if account is None else self.rows[self.rows_of(account)]
         rows, zones, upgraded_ns = (
             rows[rows["account"].argsort(kind="stable")],
@@ -117,24 +117,24 @@ class BillingDays:
         @functools.lru_cache(maxsize=1_024)
         def months_of(number: int) -> AccountMonths:
             first, end = (accounts.searchsorted(np.uint64(number), side=side) for side in ("left", "right"))
-            return _months_of(rows[first:end], zones, upgraded_ns) if first < end else NO_BILLINGS
+            return _months_from_rows(rows[first:end], zones, upgraded_ns) if first < end else NO_BILLINGS
 
         return months_of if len(rows) else lambda _: NO_BILLINGS
 
     def use_rules(self, rules: LogRules) -> None:
-        """Adopt the log's rules, which say from when billing days set before version 12 have cells."""
+        """Adopt the log's rules. Billing days set before version 12 have cells only since that upgrade."""
         if self._upgraded_ns != rules.bills_ns:
             self._upgraded_ns, self._last = rules.bills_ns, None
             if self.native is not None:
-                self._renew_native()
+                self._rebuild_native_struct()
 
     def follow(self, ahead: BillingDays, end_offset: int) -> None:
         """Copy the rows of the records below `end_offset` from the ledger's instance, which is ahead."""
-        if self.count < (count := ahead._below(end_offset)):
+        if self.count < (count := ahead._count_rows_below(end_offset)):
             self._zones += [
                 (offset, zone) for offset, zone in ahead._zones[len(self._zones) :] if offset < end_offset
             ]
-            self._extend(ahead.rows[self.count : count])
+            self._append_rows(ahead.rows[self.count : count])
 
     def zone_for_record(self, zone: ZoneTable) -> ZoneTable | int:
         """Return a zone for a `SetBilling` record: its index if the log has it already, else the zone."""
@@ -168,9 +168,9 @@ class BillingDays:
             raise RemoteProtocolError(
                 f"the record at offset {offset} names a time zone that isn't in the log"
             )
-        self._extend(np.array([(account, offset, from_ns, zone, day, set_ns, clock_ns)], BILLING))
+        self._append_rows(np.array([(account, offset, from_ns, zone, day, set_ns, clock_ns)], BILLING))
 
-    def _extend(self, rows: Rows) -> None:
+    def _append_rows(self, rows: Rows) -> None:
         if self.native is None:
             self._rows, self._index = Arena(BILLING, reserve_rows=_ROWS_RESERVED), Index()
             self._cache = Arena(np.dtype([("start", "<i8"), ("end", "<i8")]), reserve_rows=_ROWS_RESERVED)
@@ -181,10 +181,10 @@ class BillingDays:
         self._rows.array[self.count : end], self._last = rows, None
         while self.count < end:
             self._index.make_room()
-            self._renew_native()
+            self._rebuild_native_struct()
             self.count = core.index_billings(self.native, self.count, end)
 
-    def _renew_native(self) -> None:
+    def _rebuild_native_struct(self) -> None:
         if len(self._zone_tables[0]) != len(self._zones):
             tables = [[len(zone.instants), *zone.instants, *zone.offsets] for _, zone in self._zones]
             starts = np.cumsum([0, *map(len, tables[:-1])], dtype=np.int64)
@@ -200,7 +200,7 @@ class BillingDays:
         )
         self.address = self.native.address
 
-    def _below(self, offset: int) -> int:
+    def _count_rows_below(self, offset: int) -> int:
         """Return the number of rows whose records are below `offset`."""
         count = self.count
         while count and self._rows.array[count - 1]["offset"] >= offset:
@@ -209,7 +209,7 @@ class BillingDays:
 
     def roll_back(self, applied: int) -> None:
         """Roll back the records at or after offset `applied`."""
-        kept = self._below(applied)
+        kept = self._count_rows_below(applied)
         if kept < self.count:
             core.unindex_billings(self.native, kept, self.count)
             self.count, self._accounts, self._last = kept, (0, np.zeros(0, np.uint64)), None
@@ -218,7 +218,7 @@ class BillingDays:
 
     def parts(self, applied: int) -> dict[str, Rows | bytes]:
         """Return the checkpoint parts for the records below `applied`. Without rows there are no parts."""
-        rows = self.rows[: self._below(applied)]
+        rows = self.rows[: self._count_rows_below(applied)]
         zones = [(offset, zone) for offset, zone in self._zones if offset < applied]
         if not len(rows):
             return {}
@@ -241,10 +241,10 @@ class BillingDays:
             or any(zone.problem() for _, zone in self._zones)
         ):
             raise ValueError("the billing days don't fit their zones")
-        self._extend(rows)
+        self._append_rows(rows)
 
 
-def _months_of(rows: Rows, zones: list[tuple[int, ZoneTable]], upgraded_ns: int) -> AccountMonths:
+def _months_from_rows(rows: Rows, zones: list[tuple[int, ZoneTable]], upgraded_ns: int) -> AccountMonths:
     billings: list[Billing] = []
     for _, _, from_ns, zone, day, set_ns, clock_ns in rows.tolist():
         billings = [one for one in billings if one.from_ns < from_ns]

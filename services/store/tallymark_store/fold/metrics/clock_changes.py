@@ -42,16 +42,16 @@ def combined_boundaries(known: Ints, new: Ints, from_ns: int) -> Ints:
         return new
     # A new boundary less than half a day or period after a kept boundary is that same boundary, shifted.
     gap = (int(known[-2]) - int(known[0])) // max(len(known) - 2, 1) // 2
-    following = _next_start(new, kept, gap)
+    following = _next_boundary_index(new, kept, gap)
     if new[following] < from_ns:
         # This boundary is in the past only under the new rules. Events after it were already counted in the
         # previous cell, so the boundary keeps its old time.
         kept = known[: passed + 1]
-        following = _next_start(new, kept, gap)
+        following = _next_boundary_index(new, kept, gap)
     return np.concatenate((kept[kept < TIME_END_NS], new[following:]))
 
 
-def _next_start(new: Ints, kept: Ints, gap: int) -> int:
+def _next_boundary_index(new: Ints, kept: Ints, gap: int) -> int:
     """Return the index of the first new boundary more than `gap` after the last kept boundary.
 
     If there is none, return the index of the end of time.

@@ -10,7 +10,7 @@ stay in `other`.
 
 Property sets are resolved once per payload, metric and set: a small direct-mapped cache in front of the
 tables maps (metric, set) to a combination. A combination gets a number only when a day cell needs it, so the
-refused 10,001st combination of a day uses no memory.
+excess 10,001st combination of a day uses no memory.
 """
 
 from __future__ import annotations
@@ -90,9 +90,9 @@ class Dimensions:
         self.counters: Ints = np.zeros(DimensionCounters.WORDS, dtype=np.int64)
         self.counters[DimensionCounters.COMBINATIONS] = 1  # number 0 stands for metrics without dimensions
         self._values_of: dict[int, GroupValue] = {}
-        self.arrays = self._arrays()
+        self.arrays = self._build_arrays()
 
-    def _arrays(self) -> DimensionArrays:
+    def _build_arrays(self) -> DimensionArrays:
         return DimensionArrays(
             self._dimensions,
             self._combos.array,
@@ -113,7 +113,7 @@ class Dimensions:
 
     @property
     def memory_bytes(self) -> int:
-        """Bytes in use."""
+        """The bytes of memory used by the values, the combinations and their indexes."""
         return (
             self._combos.row_bytes * int(self.counters[DimensionCounters.COMBINATIONS])
             + self._values.row_bytes * int(self.counters[DimensionCounters.VALUES])
@@ -124,7 +124,7 @@ class Dimensions:
 
     @property
     def is_consistent(self) -> bool:
-        """Return whether every code of every combination refers to an existing value."""
+        """Whether every combination refers only to dimension values that exist."""
         codes = self._combos.array[: self.combo_count, C_CODES:]
         return bool(
             codes.max(initial=0) < VALUES + int(self.counters[DimensionCounters.VALUES])
@@ -138,13 +138,13 @@ class Dimensions:
         has_moved |= self._values.ensure(counters[DimensionCounters.VALUES] + values)
         has_moved |= self._pool.ensure(counters[DimensionCounters.POOL_BYTES] + pool_bytes + 8)
         if has_moved:
-            self.arrays = self._arrays()
+            self.arrays = self._build_arrays()
         self.make_room()
 
     def make_room(self) -> None:
         """Enlarge the indexes that the core has reported as full."""
         if self._combo_index.make_room() | self._value_index.make_room():
-            self.arrays = self._arrays()
+            self.arrays = self._build_arrays()
 
     def put(self, schemas: SchemaTable, slot: int) -> None:
         """Intern the keys and declared values of a new or updated metric."""
@@ -154,7 +154,7 @@ class Dimensions:
             grown = np.zeros(((slot + 1) * WIDTH, Dimension.WORDS), dtype=np.int64)
             grown[: len(self._dimensions)] = self._dimensions
             self._dimensions = grown
-            self.arrays = self._arrays()
+            self.arrays = self._build_arrays()
             self.ensure(0, 0, sum(len(f.key.encode()) for f in filters))
             for d, dimension in enumerate(filters):
                 key = np.frombuffer(dimension.key.encode(), dtype=np.uint8)
@@ -248,7 +248,7 @@ class Dimensions:
         return [self.group_value(codes[C_CODES + d]) for d in dimensions]
 
     def groups(self, combos: Ints, dimensions: list[int]) -> Iterator[list[GroupValue]]:
-        """Yield the result of `group` for each combination."""
+        """Yield each combination's values in the given dimensions."""
         if not dimensions:
             return ([] for _ in combos)
         codes = self._combos.array.take(combos, axis=0).T.tolist()
@@ -290,11 +290,11 @@ class Dimensions:
         self.counters[:] = (len(combos), len(values), len(pool))
         self._combo_index = Index(len(combos))
         self._value_index = Index(len(values))
-        self.arrays = self._arrays()
-        self._reindex()
+        self.arrays = self._build_arrays()
+        self._rebuild_indexes()
         return self
 
-    def _reindex(self) -> None:
+    def _rebuild_indexes(self) -> None:
         """Rebuild the empty indexes, growing them whenever a shard fills up."""
         combo, value = 1, 0  # combination 0 has no entry
         while combo < self.combo_count:

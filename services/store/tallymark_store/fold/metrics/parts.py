@@ -33,7 +33,7 @@ def switched(
         open_ns: the start of the first billing period that isn't sealed.
         sealing_ns: the time that decides which periods are sealed, if accounts have billing days; else None.
     """
-    found = {part.uid: _ended(part, open_ns) for part in known}
+    found = {part.uid: _truncate_part(part, open_ns) for part in known}
     before = {part.uid: part for part in known}
     for part in counting:
         old = before.get(part.uid)
@@ -45,14 +45,18 @@ def switched(
             spans = [*ended, open_ns, TIME_END_NS] if has_gap else [*ended[:-1], TIME_END_NS]
         found[part.uid] = msgspec.structs.replace(part, spans=spans)
     counts = {part.uid for part in counting}
-    parts = [_with_switch(found[uid], before.get(uid), uid in counts, sealing_ns) for uid in sorted(found)]
+    parts = [
+        _with_updated_switches(found[uid], before.get(uid), uid in counts, sealing_ns)
+        for uid in sorted(found)
+    ]
     return [part for part in parts if part.spans or part.switches]
 
 
-def _with_switch(part: Part, old: Part | None, counts: bool, sealing_ns: int | None) -> Part:
-    """Return the part with its `switches`, which alternate between starting and ceasing to count.
+def _with_updated_switches(part: Part, old: Part | None, counts: bool, sealing_ns: int | None) -> Part:
+    """Return the part with updated `switches`: the times at which it alternately starts and stops counting.
 
-    A switch is a sealing time, or `~bound` for a boundary that is the same for all accounts.
+    A switch is the time that decided which periods were sealed, or `~bound` if all accounts switch at
+    `bound`.
     """
     switches = [] if old is None else old.switches or [~bound for bound in old.spans if bound < TIME_END_NS]
     if sealing_ns is None:
@@ -77,7 +81,7 @@ def for_account(part: Part, open_since: Callable[[int], int]) -> Part:
     return msgspec.structs.replace(part, spans=spans)
 
 
-def _ended(part: Part, open_ns: int) -> Part:
+def _truncate_part(part: Part, open_ns: int) -> Part:
     """Return the part with its time ranges cut off at `open_ns`."""
     spans: list[int] = []
     for start, end in zip(part.spans[::2], part.spans[1::2], strict=True):

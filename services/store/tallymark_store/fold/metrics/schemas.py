@@ -109,15 +109,15 @@ class SchemaArrays(ArrayGroup):
 
 def period_bounds(arrays: SchemaArrays, slot: int, time: int) -> tuple[int, int]:
     """Return the billing period [start, end) of a slot that contains `time` (0 <= time)."""
-    return _interval(arrays, slot, time, is_day=False)
+    return _day_or_period_bounds(arrays, slot, time, is_day=False)
 
 
 def day_bounds(arrays: SchemaArrays, slot: int, time: int) -> tuple[int, int]:
     """Return the day [start, end) of a slot's zone that contains `time` (0 <= time)."""
-    return _interval(arrays, slot, time, is_day=True)
+    return _day_or_period_bounds(arrays, slot, time, is_day=True)
 
 
-def _interval(arrays: SchemaArrays, slot: int, time: int, *, is_day: bool) -> tuple[int, int]:
+def _day_or_period_bounds(arrays: SchemaArrays, slot: int, time: int, *, is_day: bool) -> tuple[int, int]:
     found = np.empty(2, dtype=np.int64)
     core.day_or_period_bounds(arrays.native, int(slot), int(time), is_day, found)
     start, end = found.tolist()
@@ -126,7 +126,7 @@ def _interval(arrays: SchemaArrays, slot: int, time: int, *, is_day: bool) -> tu
 
 # Cached: a zone's 107,000 days take 0.1 s to compute, and every partition needs the same table.
 @functools.lru_cache(maxsize=64)
-def _table(
+def _compute_boundaries(
     period: tuple[PeriodType, int] | None, name: str, instants: tuple[int, ...], offsets: tuple[int, ...]
 ) -> Ints:
     zone = ZoneTable(name=name, instants=list(instants), offsets=list(offsets))
@@ -136,7 +136,7 @@ def _table(
     return table
 
 
-def _are_intervals(boundaries: Ints, starts: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
+def _match_adjacent_boundaries(boundaries: Ints, starts: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
     """Return whether each range [starts, ends) reaches from one boundary to the next."""
     # The index -1 wraps around to the last boundary, which can't equal the start.
     index = boundaries[:-1].searchsorted(starts, side="right") - 1
@@ -144,20 +144,20 @@ def _are_intervals(boundaries: Ints, starts: Ints, ends: Ints) -> npt.NDArray[np
     return found
 
 
-def _lengthened(array: npt.NDArray[Any], rows: int) -> npt.NDArray[Any]:
+def _append_zero_rows(array: npt.NDArray[Any], rows: int) -> npt.NDArray[Any]:
     """Return a copy of an array with `rows` rows of zeros appended."""
     longer = np.zeros((len(array) + rows, *array.shape[1:]), array.dtype)
     longer[: len(array)] = array
     return longer
 
 
-def _role_of(code: str) -> int:
+def _role_for_code(code: str) -> int:
     if kind_of(code) is MetricKind.ALERTS:
         return ROLE_ALERTS
     return ROLE_OVERAGE if kind_of(code) is MetricKind.OVERAGE else ROLE_USAGE
 
 
-def _months_mode_of(schema: MetricSchema) -> int:
+def _billing_month_mode(schema: MetricSchema) -> int:
     if not is_joinable(schema.code) and not is_part(schema.code):  # the metric appears on no bill
         return MONTHS_IGNORED
     return MONTHS_BILLED if is_monthly(schema) else MONTHS_COUNTED
@@ -187,7 +187,7 @@ class SchemaTable:
     def __init__(self) -> None:
         self.count = 0  # the number of slots
         self.changes = 0  # how often `put` was called
-        self.carries_over = False  # whether any metric's amount carries over between periods
+        self.carries_over = False  # whether any metric's level carries over from one period to the next
         self.has_grace = False  # whether any metric seals its periods
         self.may_alert = False  # whether an event of any metric can raise an alert
         self._alerts_each: dict[int, int] = {}  # by slot: the most alert records that one event can raise
@@ -211,14 +211,14 @@ class SchemaTable:
         # The same locations, by period and zone.
         self._tables: dict[tuple[Any, ...], tuple[int, int, int]] = {}
         self._bounds_key: tuple[Hashable, ...] = ()  # the keys of the tables in `bounds`, in their order
-        # By slot: the columns from `Metric.PERIOD_KIND` on under the zone's current rules. Only slots whose
-        # cells have different boundaries have an entry.
+        # By slot: the period and day columns of `layouts.Metric` under the time zone's current rules. A slot
+        # has an entry only if the boundaries of its cells differ from these.
         self._calendars: dict[int, Ints] = {}
-        self._calendar: SchemaArrays | None = None  # `arrays` with those columns, built on first use
+        self._calendar: SchemaArrays | None = None  # the cache of the property `calendar`
         # The cache of `metrics_of`. The key is a payload's metric count (two bytes) and its metric table.
         self.known_metrics: dict[bytes, PayloadMetrics] = {}
-        self._parts: dict[int, tuple[SlotPart, ...]] = {}  # see `parts_of`; by slot
-        self._with_equal_parts: dict[int, bool] = {}  # see `has_cells_of_parts`; by slot
+        self._parts: dict[int, tuple[SlotPart, ...]] = {}  # the cache of `parts_of`, by slot
+        self._with_equal_parts: dict[int, bool] = {}  # the cache of `has_cells_of_parts`, by slot
 
     # ------------------------------------------------------------ writing
 
@@ -237,11 +237,11 @@ class SchemaTable:
         self._calendar = None
         slot = self._slot_of_uid.get(record.uid, -1)
         if slot < 0:
-            slot = self._add(record, offset)
+            slot = self._add_metric(record, offset)
         elif record.deleted:
             self._records[slot] = msgspec.structs.replace(self._records[slot], deleted=True)
         elif record.version >= self._records[slot].version:
-            self._update(slot, record, offset)
+            self._update_metric(slot, record, offset)
         else:
             return slot
         self._alerts_each[slot] = len(self._records[slot].schema.thresholds)
@@ -262,16 +262,16 @@ class SchemaTable:
             del self._slot_of_code[code]
         return slot
 
-    def _add(self, record: MetricRecord, offset: int) -> int:
+    def _add_metric(self, record: MetricRecord, offset: int) -> int:
         schema = record.schema
         slot = self.count
         calendar, old = self._add_calendar(schema, record.zone), self.arrays
         self.arrays = SchemaArrays(
-            _lengthened(old.slots, 1),
+            _append_zero_rows(old.slots, 1),
             old.bounds,
-            _lengthened(old.cache, 1),
-            _lengthened(old.uids, 1),
-            _lengthened(old.thresholds, limits.THRESHOLD_POSITIONS_MAX),
+            _append_zero_rows(old.cache, 1),
+            _append_zero_rows(old.uids, 1),
+            _append_zero_rows(old.thresholds, limits.THRESHOLD_POSITIONS_MAX),
         )
         self.arrays.uids[slot] = record.uid
         row = self.arrays.slots[slot]
@@ -279,8 +279,8 @@ class SchemaTable:
         row[Metric.UNIQUE_TYPE] = int(schema.unique_type)
         row[Metric.DIMENSIONS] = len(schema.filters)
         row[Metric.GRACE_NS] = -1 if schema.grace_seconds is None else schema.grace_seconds * 10**9
-        row[Metric.ROLE] = _role_of(schema.code)
-        row[Metric.MONTHS] = _months_mode_of(schema)
+        row[Metric.ROLE] = _role_for_code(schema.code)
+        row[Metric.MONTHS] = _billing_month_mode(schema)
         row[Metric.CARRIES_OVER] = schema.carries_over
         row[Metric.IS_AUDIT_LOG] = schema.code == AUDIT_CODE
         row[Metric.PERIOD_KIND :] = calendar
@@ -297,7 +297,7 @@ class SchemaTable:
         self._records[slot] = msgspec.structs.replace(record, zone_from_ns=None)
         return slot
 
-    def _update(self, slot: int, record: MetricRecord, offset: int) -> None:
+    def _update_metric(self, slot: int, record: MetricRecord, offset: int) -> None:
         first = self._records[slot]
         old, new = first.schema, record.schema
         has_other_grace = old.grace_seconds not in {None, new.grace_seconds}
@@ -321,10 +321,10 @@ class SchemaTable:
         zone = first.zone
         if record.zone_from_ns is not None and record.zone != zone:
             zone = record.zone
-            self._change_clocks(slot, old, zone, record.zone_from_ns)
+            self._apply_new_zone_rules(slot, old, zone, record.zone_from_ns)
         self._records[slot] = msgspec.structs.replace(record, zone=zone, zone_from_ns=None)
 
-    def _change_clocks(self, slot: int, schema: MetricSchema, zone: ZoneTable, from_ns: int) -> None:
+    def _apply_new_zone_rules(self, slot: int, schema: MetricSchema, zone: ZoneTable, from_ns: int) -> None:
         """Apply a zone's new rules to the days and periods that begin at or after `from_ns`."""
         row = self.arrays.slots[slot]
         calendar = self._add_calendar(schema, zone)
@@ -333,9 +333,9 @@ class SchemaTable:
             columns = slice(kind - Metric.PERIOD_KIND, last + 1 - Metric.PERIOD_KIND)
             if np.array_equal(row[Metric.PERIOD_KIND :][columns], calendar[columns]):
                 continue
-            new = self._boundaries(calendar[columns])
+            new = self._boundary_table(calendar[columns])
             boundaries = combined_boundaries(
-                self._boundaries(row[Metric.PERIOD_KIND :][columns]), new, from_ns
+                self._boundary_table(row[Metric.PERIOD_KIND :][columns]), new, from_ns
             )
             if boundaries is not new:
                 cells[columns] = (
@@ -348,18 +348,18 @@ class SchemaTable:
         if not np.array_equal(cells, calendar):
             self._calendars[slot] = calendar
 
-    def _boundaries(self, columns: Ints) -> Ints:
-        """Return the boundaries described by a slot's day or period columns: starts, then the end of time."""
+    def _boundary_table(self, columns: Ints) -> Ints:
+        """Return the boundaries that a slot's day or period columns describe: starts, then TIME_END_NS."""
         kind, first, count, _ = columns.tolist()
         if kind != K_TABLE:
             # Days are the only fixed-length kind that depends on the zone, and their length is fixed only in
             # UTC.
             assert (kind, first) == (K_FIXED, DAY_NS), "only days and tables change with a zone's clocks"
-            return _table(None, UTC.name, tuple(UTC.instants), tuple(UTC.offsets))
+            return _compute_boundaries(None, UTC.name, tuple(UTC.instants), tuple(UTC.offsets))
         return self.arrays.bounds[first : first + count + 1]
 
     def _add_calendar(self, schema: MetricSchema, zone: ZoneTable) -> Ints:
-        """Add a zone's boundaries to `bounds`, and return a slot's columns from `Metric.PERIOD_KIND` on."""
+        """Add a time zone's boundaries to `bounds`. Return the period and day columns of a `Metric` row."""
         row = np.zeros(Metric.WORDS, dtype=np.int64)
         utc = not zone.instants and zone.offsets == [0]
         if schema.period_type == PeriodType.LIFETIME:
@@ -372,12 +372,12 @@ class SchemaTable:
             row[Metric.PERIOD_KIND] = K_TABLE
             days = schema.period_type == PeriodType.DAY
             period = None if days else (PeriodType(schema.period_type), schema.billing_cycle_day)
-            row[Metric.PERIOD_FIRST : Metric.PERIOD_STEP + 1] = self._add_table(period, zone)
+            row[Metric.PERIOD_FIRST : Metric.PERIOD_STEP + 1] = self._add_zone_boundaries(period, zone)
         if utc:
             row[Metric.DAY_FIRST] = DAY_NS
         else:
             row[Metric.DAY_KIND] = K_TABLE
-            row[Metric.DAY_FIRST : Metric.DAY_STEP + 1] = self._add_table(None, zone)
+            row[Metric.DAY_FIRST : Metric.DAY_STEP + 1] = self._add_zone_boundaries(None, zone)
         return row[Metric.PERIOD_KIND :]
 
     def _put_thresholds(self, slot: int, thresholds: list[AlertThreshold]) -> None:
@@ -402,10 +402,12 @@ class SchemaTable:
             row[Threshold.RETIRED] = int(threshold.retired)
         self.arrays.slots[slot, Metric.THRESHOLDS] = len(thresholds)
 
-    def _add_table(self, period: tuple[PeriodType, int] | None, zone: ZoneTable) -> tuple[int, int, int]:
+    def _add_zone_boundaries(
+        self, period: tuple[PeriodType, int] | None, zone: ZoneTable
+    ) -> tuple[int, int, int]:
         key = (period, zone.name, tuple(zone.instants), tuple(zone.offsets))
         if key not in self._tables:
-            self._tables[key] = self._add_bounds(_table(*key), key)
+            self._tables[key] = self._add_bounds(_compute_boundaries(*key), key)
         return self._tables[key]
 
     def _add_bounds(self, table: Ints, key: Hashable) -> tuple[int, int, int]:
@@ -467,18 +469,18 @@ class SchemaTable:
         Don't change the result, because it is cached.
         """
         start, end = int(columns[payload.C_METRIC_ENDS]), int(columns[payload.C_PROPERTY_ENDS])
-        # The bytes are the codes' end positions and the codes. The count in front makes the key unambiguous.
+        # The metric table holds the codes and their end positions. The count makes the key unambiguous.
         key = int(columns[payload.C_METRICS]).to_bytes(2, "little") + data[start:end].tobytes()
         found = self.known_metrics.get(key)
         if found is None:
-            found = self._look_up(self.resolve_codes(payload.metric_codes(data, columns)))
+            found = self._build_payload_metrics(self.resolve_codes(payload.metric_codes(data, columns)))
             if len(self.known_metrics) >= _CACHED_TABLES_MAX:
                 self.known_metrics.clear()
             if len(key) <= _CACHED_TABLE_BYTES_MAX:
                 self.known_metrics[key] = found
         return found
 
-    def _look_up(self, slots: Ints) -> PayloadMetrics:
+    def _build_payload_metrics(self, slots: Ints) -> PayloadMetrics:
         known = [slot for slot in slots.tolist() if slot >= 0]
         return PayloadMetrics(
             slots,
@@ -496,7 +498,7 @@ class SchemaTable:
         return self._records[slot]
 
     def role_of(self, slot: int) -> int:
-        """Return a metric's `ROLE_` value."""
+        """Return whether a metric's events are usage, overage or alerts, as a `ROLE_…` constant."""
         return int(self.arrays.slots[slot, Metric.ROLE])
 
     def counts_months(self, slot: int) -> bool:
@@ -504,7 +506,7 @@ class SchemaTable:
         return bool(self.arrays.slots[slot, Metric.MONTHS] != MONTHS_IGNORED)
 
     def parts_for(self, slot: int, months: AccountMonths) -> tuple[SlotPart, ...]:
-        """Return `parts_of` with the ranges of time in which the parts count for an account."""
+        """Return a metric's parts, each with the time ranges in which it counts for one account."""
         parts, record = self.parts_of(slot), self._records[slot]
         if not months.billings:
             return parts
@@ -586,7 +588,7 @@ class SchemaTable:
         return period_bounds(self.calendar, slot, time_ns)
 
     def has_moved(self, slot: int) -> bool:
-        """Return whether any past cell of a slot has different boundaries than the zone's current rules."""
+        """Return whether a metric has past cells whose boundaries differ from its zone's current rules."""
         return slot in self._calendars
 
     def moved_periods(self, slot: int, starts: Ints, ends: Ints) -> Ints:
@@ -596,7 +598,7 @@ class SchemaTable:
         if np.array_equal(calendar, cells):
             return np.zeros(0, dtype=np.int64)
         is_period, is_cell = (
-            _are_intervals(self._boundaries(one), starts, ends) for one in (calendar, cells)
+            _match_adjacent_boundaries(self._boundary_table(one), starts, ends) for one in (calendar, cells)
         )
         return np.flatnonzero(is_period & ~is_cell)
 

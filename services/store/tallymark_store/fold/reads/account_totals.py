@@ -25,7 +25,7 @@ from tallymark_store.fold.tables.cells import fired_thresholds
 Ints = npt.NDArray[np.int64]
 
 _WORD: Final = 2**64 - 1
-_GROUPS_FIRST: Final = 64  # the initial capacity of a merge, in groups; a power of two
+_GROUPS_FIRST: Final = 64  # the result rows first allocated when day cells are merged; a power of two
 
 
 class DayRow(NamedTuple):
@@ -47,11 +47,11 @@ class DayRows(NamedTuple):
     overflowed: list[int]
 
 
-# The result of `core.running_total`: the period's start and end, then the cell's words from `COUNT` on.
+# The output of `core.running_total`: the period's start and end, then the cell's fields from `Cell.COUNT` on.
 _TotalWords: Final = ctypes.c_int64 * (2 + Cell.LINKS + 1 - Cell.COUNT)
 
 _CellWords: Final = ctypes.c_int64 * (Cell.LINKS + 1 - Cell.COUNT)
-_CELL: Final = struct.Struct(f"{Cell.LINKS + 1 - Cell.COUNT}q")  # reads those words faster than ctypes does
+_CELL: Final = struct.Struct(f"{Cell.LINKS + 1 - Cell.COUNT}q")  # unpacks `_CellWords` faster than ctypes
 
 
 def period_stats(fold: Fold, account: int, slot: int, time_ns: int) -> tuple[Stats | None, int, int]:
@@ -103,7 +103,7 @@ class RunningAmount(NamedTuple):
     start_ns: int
     end_ns: int
     opening: int  # the amount at the period's start
-    changes: Changes  # those with an event time in the period
+    changes: Changes  # the changes with an event time in the period
     last_ns: int  # the time of the latest change
     alert_flags: int
     earlier_events: int  # the number of the changes that make up `opening`

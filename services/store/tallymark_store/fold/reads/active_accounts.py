@@ -22,7 +22,7 @@ from tallymark_store.fold.tables.state_arrays import StateArrays
 
 Accounts = npt.NDArray[np.uint64]
 
-# Below every period's start, and above the stored starts of billing months.
+# A start time that is below every period's start, but above the negative stored starts of billing months.
 _FIRST_START: Final = OWN_MONTH // 2
 
 

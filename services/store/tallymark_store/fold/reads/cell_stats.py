@@ -1,4 +1,4 @@
-"""Decodes the statistics of a query result from the words of one cell or of several merged cells."""
+"""Decodes the statistics of a query result from the 64-bit fields of one cell or of merged cells."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def cell_stats(schemas: SchemaTable, slot: int, cell: Ints) -> Stats:
 
 
 def stats_of(agg: Aggregation, words: list[int], alert_flags: int = 0) -> Stats:
-    """Decode a cell's words: count, sum (two words), min, max, and the last value, time and offset."""
+    """Decode a cell's int64 fields: count, sum (low, high), min, max, and the last value, time and offset."""
     count, lo, hi, low, high, last, time, offset = words
     if agg.counts_distinct:
         return Stats(count=count, unique=lo, alert_flags=alert_flags)
@@ -63,12 +63,12 @@ def stats_of(agg: Aggregation, words: list[int], alert_flags: int = 0) -> Stats:
 
 
 def stats_of_merged(agg: Aggregation, merged: Ints) -> list[Stats]:
-    """Return `stats_of` for each row of `layouts.Merged`. All rows have events."""
+    """Decode the statistics in each row of `layouts.Merged`. Every row must have events."""
     if agg.is_over_time or not agg.has_values:
         return [stats_of(agg, words) for words in merged[:, Merged.COUNT :].tolist()]
     return list(itertools.starmap(Stats, _MERGED.iter_unpack(merged.data.cast("B")))) if len(merged) else []
 
 
 def moment_of(lo: int, mid: int, hi: int) -> int:
-    """Join the three signed words of the core's `tm_moment_sum`."""
+    """Combine three int64 words into a 192-bit moment: the sum of value times event time."""
     return hi << 128 | (mid & _WORD) << 64 | lo & _WORD

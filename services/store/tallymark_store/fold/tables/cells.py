@@ -17,12 +17,12 @@ This is `tm_cell` in the core. An `Index` finds a cell by a hash of words 0 to 2
 A **period cell** has the combination PERIOD. Its last word holds threshold state. In the low half, bits 0 to
 7 and 16 to 31 record which thresholds have fired, and bits 8 to 15 hold the number of thresholds in the
 cell's threshold row. The high half is one plus the position of that row. In a period cell of a COUNT_UNIQUE
-metric, `count` is the number of operations and `sum` is the number of members.
+metric, `count` is the number of operations and `sum` is the size of the set.
 
 A **day cell** has the combination's number (0 for metrics without dimensions). The first cell for an account,
 metric and day is the **head** of a chain that links all combinations of that day through `next` (one plus a
 row number). The head's aux holds the flag HEAD, the length of the chain, and the flag OVERFLOW if a
-combination was refused because the chain was full. If the metric has dimensions, the head has a second index
+combination was omitted because the chain was full. If the metric has dimensions, the head has a second index
 entry under the combination HEAD_KEY, so that a query can read a day without knowing its combinations.
 
 A cell remains, with a count of 0, when corrections remove all of its events.
@@ -47,7 +47,7 @@ HEAD_KEY = 0xFFFFFFFE  # used only for index lookups, never stored in a cell
 PERIOD = 0xFFFFFFFF
 FREE = -1  # the key of a freed row; no slot has this key
 
-HEAD = 1 << 30  # in aux
+HEAD = 1 << 30  # a flag in a day cell's `aux` field
 OVERFLOW = 1 << 31
 LENGTH_MASK = HEAD - 1
 

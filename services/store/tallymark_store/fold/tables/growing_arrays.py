@@ -22,7 +22,7 @@ from tallymark_runtime.system import system_calls
 
 _HUGE_PAGE = 2 * 1024 * 1024
 _HUGE_FROM = 8 * 1024 * 1024
-_HUGE_STEP = 32 * 1024 * 1024  # bytes advised at a time
+_HUGE_STEP = 32 * 1024 * 1024  # huge pages are requested for this many bytes at a time
 
 
 class StoredTable(Protocol):
@@ -70,8 +70,8 @@ class Arena:
         self._map: mmap.mmap | None = None
         self._advised = _HUGE_FROM  # the page size is already chosen for the bytes below this position
         self.array: npt.NDArray[Any]
-        if not (reserve_rows and self._reserve(reserve_rows)):
-            self.array = self._allocate(initial_rows)
+        if not (reserve_rows and self._reserve_address_range(reserve_rows)):
+            self.array = self._allocate_rows(initial_rows)
 
     @property
     def reserved(self) -> bool:
@@ -85,7 +85,7 @@ class Arena:
         """
         moves = rows > len(self.array)
         if moves:
-            larger = self._allocate(max(rows, 2 * len(self.array)))
+            larger = self._allocate_rows(max(rows, 2 * len(self.array)))
             larger[: len(self.array)] = self.array
             self.array = larger
             self._map = None
@@ -106,12 +106,12 @@ class Arena:
             table.read_to(self.array[:rows])
 
     def advise(self, start_row: int, end_row: int) -> None:
-        """Ask for huge pages up to `end_row`, if there are enough rows from `start_row` on."""
+        """Request huge pages up to `end_row`, if the rows from `start_row` on are large enough for them."""
         end = end_row * self.row_bytes
         if self._map is None or end <= self._advised or end - start_row * self.row_bytes < _HUGE_FROM:
             return
         target = min(math.ceil(end / _HUGE_STEP) * _HUGE_STEP, len(self._map))
-        self._advise(self._advised, target)
+        self._madvise_huge_pages(self._advised, target)
         self._advised = target
 
     def advise_range(self, start_row: int, end_row: int) -> None:
@@ -119,16 +119,16 @@ class Arena:
         start = math.ceil(start_row * self.row_bytes / _HUGE_PAGE) * _HUGE_PAGE
         end = end_row * self.row_bytes // _HUGE_PAGE * _HUGE_PAGE
         if self._map is not None and end > start:
-            self._advise(start, end)
+            self._madvise_huge_pages(start, end)
 
-    def _advise(self, start: int, end: int) -> None:
+    def _madvise_huge_pages(self, start: int, end: int) -> None:
         if self._map is not None and not system_calls.advise(
             self._map, system_calls.HUGE_PAGES, start, end - start
         ):
             # The operating system has no huge pages, and they are only an optimisation.
             self._advised = len(self._map)
 
-    def _reserve(self, rows: int) -> bool:
+    def _reserve_address_range(self, rows: int) -> bool:
         length = math.ceil(rows * self.row_bytes / _HUGE_PAGE) * _HUGE_PAGE
         try:
             self._map = system_calls.reserve(length)
@@ -138,6 +138,6 @@ class Arena:
         self.array = flat if self._columns == 1 else flat.reshape(rows, self._columns)
         return True
 
-    def _allocate(self, rows: int) -> npt.NDArray[Any]:
+    def _allocate_rows(self, rows: int) -> npt.NDArray[Any]:
         shape = (rows,) if self._columns == 1 else (rows, self._columns)
         return np.zeros(shape, dtype=self._dtype)

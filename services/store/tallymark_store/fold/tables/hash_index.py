@@ -29,7 +29,7 @@ SHARD_BITS = 6
 SHARDS = 1 << SHARD_BITS
 ROWS_MAX = 2**32 - 2  # entries hold the row number plus one in 32 bits
 STEP_MAX = 8  # entries that the core may add between two checks of FULL
-_CAPACITY_FIRST = 8 * STEP_MAX  # large enough that growing by a quarter makes space for two steps
+_CAPACITY_FIRST = 8 * STEP_MAX  # growing by a quarter then adds room for 2 * STEP_MAX entries
 _CAPACITY_SMALL = 1 << 11  # at this size, growing all shards takes under a millisecond
 _CAPACITY_LARGE = 1 << 16
 # The maximum entries per shard in a reserved address range: 1.4 billion rows in all. It is deliberately not a
@@ -45,10 +45,10 @@ _HUGE_CAPACITY = 1 << 20  # the shard size (8 MiB) from which huge pages are wor
 # Columns of an index's `shards` array. The extra row SHARDS describes the whole index.
 CAPACITY = 0
 COUNT = 1
-STRIDE = 0  # in row SHARDS
-FULL = 1  # in row SHARDS: 1 when a shard is due to grow
+STRIDE = 0  # a column of the extra row: the distance between shards
+FULL = 1  # a column of the extra row: 1 when a shard is due to grow
 
-_BROKEN = 2  # in the column FULL: the core didn't find an entry that must exist
+_BROKEN = 2  # a value of FULL: the core didn't find an entry that must exist
 
 
 class Index:
@@ -89,12 +89,12 @@ class Index:
 
     @property
     def memory_bytes(self) -> int:
-        """Bytes of the entries in use or free for growth."""
+        """The bytes of memory allocated for entries, whether used or not."""
         return 8 * int(self.shards[:SHARDS, CAPACITY].sum())
 
     @property
     def is_full(self) -> bool:
-        """Whether the core waits for `make_room`."""
+        """Whether the core has stopped because a shard must grow; see `make_room`."""
         return bool(self.shards[SHARDS, FULL])
 
     def make_room(self) -> bool:
@@ -114,7 +114,7 @@ class Index:
                 continue
             larger = capacity + capacity // 4
             if larger > self.shards[SHARDS, STRIDE]:
-                self._widen(larger)
+                self._move_to_larger_table(larger)
                 moved = True
             base = shard * int(self.shards[SHARDS, STRIDE])
             entries = self.table[base : base + capacity].copy()
@@ -126,7 +126,7 @@ class Index:
         """Fail if the core has reported a missing entry, because the state is then corrupt."""
         assert self.shards[SHARDS, FULL] != _BROKEN, "each row has an entry, and each shard has room"
 
-    def _widen(self, capacity: int) -> None:
+    def _move_to_larger_table(self, capacity: int) -> None:
         """Move the shards to a new table in which each can hold `capacity` entries."""
         old = self.table.reshape(SHARDS, -1)
         self._make_table(capacity)

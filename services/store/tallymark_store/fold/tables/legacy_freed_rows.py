@@ -22,9 +22,9 @@ def link_freed_rows(cells: Ints, members: Ints, rows: Ints, counters: Ints) -> b
 
     `cells` and `members` include the freed rows. Return False if a cell refers to a missing threshold row.
     """
-    free = _linked(cells, cells[:, Cell.KEY] == FREE, Cell.ACCOUNT)
+    free = _build_free_list(cells, cells[:, Cell.KEY] == FREE, Cell.ACCOUNT)
     counters[[Counters.FREE_CELLS, Counters.FREE_CELL]] = free
-    free = _linked(members, members[:, Member.OWNER] == FREE_MEMBER, Member.LO)
+    free = _build_free_list(members, members[:, Member.OWNER] == FREE_MEMBER, Member.LO)
     counters[[Counters.FREE_MEMBERS, Counters.FREE_MEMBER]] = free
     old_rows = close_threshold_gaps(cells)
     if old_rows.max(initial=-1) >= int(counters[Counters.ROWS]):
@@ -53,7 +53,7 @@ def close_threshold_gaps(cells: Ints) -> Ints:
     return old_rows
 
 
-def _linked(table: Ints, is_free: npt.NDArray[np.bool_], word: int) -> tuple[int, int]:
+def _build_free_list(table: Ints, is_free: npt.NDArray[np.bool_], word: int) -> tuple[int, int]:
     """Chain a table's freed rows into a list through the column `word`.
 
     Return how many there are, and the head of their list.

@@ -17,7 +17,7 @@ class StateArrays(ArrayGroup):
         cells: rows of `layouts.Cell`.
         table: the cells' index; `shards` describes its shards.
         members: rows of `layouts.Member`, the entries of sets.
-        member_table: the members' index; `member_shards` describes its shards.
+        member_table: the index of set entries; `member_shards` describes its shards.
         rows: int64[n, 2], the totals at which thresholds fire next.
         alerts: rows of `layouts.Alert`.
         counters: `layouts.Counters`.

@@ -1,7 +1,7 @@
 """The sets of COUNT_UNIQUE metrics: one table from (period cell, value) to the latest operation.
 
 If a value has several operations in one period, the latest wins, as ordered by `event_order`. ADD (and NONE)
-make the value a member; REMOVE doesn't. Late and reordered operations therefore produce the same set. A
+put the value in the set; REMOVE does not. Late and reordered operations therefore produce the same set. A
 removed value keeps its entry, because an older ADD may still arrive.
 
 An entry is 40 bytes (five 64-bit words). Entries are stored in one dense array::
