@@ -319,7 +319,7 @@ def _make_checkpointing(
         alert_budget_bytes=memory_budget.alert_budget(config.memory_bytes),
         token=opened.token,
         on_damage=files.store.report_damage,
-        aging=Aging(config.ages, ports.clock, checkpointer.note_shrunk),
+        aging=Aging(config.ages, ports.clock, checkpointer.request_after_shrink),
         offload=ports.offload,
         reserve_bytes=config.wal.segment_bytes,
     )
@@ -399,7 +399,7 @@ def _make_calls(
             backups,
             WithdrawalCalls(store, ports.rng),
             BillCalls(parts, read_calls, levels),
-            RetentionCalls(parts, config.retention, checkpointer.ask),
+            RetentionCalls(parts, config.retention, checkpointer.request_checkpoint),
         ],
     )
     return calls, read_threads, threshold_watch, recounts, levels

@@ -21,7 +21,7 @@ from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.checkpoints import checkpoint, writer
 from tallymark_store.checkpoints.checkpoint_contents import judge_parts, totals_parts, without_resident_ids
 from tallymark_store.checkpoints.id_budget import IdBudget
-from tallymark_store.checkpoints.id_files import id_counts, merged, open_ids
+from tallymark_store.checkpoints.id_files import id_counts, merge_id_files, open_ids
 from tallymark_store.checkpoints.id_merger import plan_merge
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.month_writer import write_months
@@ -290,7 +290,7 @@ class Driver:
             return False
         listed = list(manifest.id_files)
         floor = partition.dedup_floor(manifest.last_append_ns)
-        entries = merged(disk, listed[first : first + 4], floor)
+        entries = merge_id_files(disk, listed[first : first + 4], floor)
         disk.sync_dir()
         listed[first : first + 4] = entries
         self.publish(number, msgspec.structs.replace(manifest, id_files=listed))

@@ -23,29 +23,29 @@ _OPTIONS = Options(kinds=("kill", "storm", "end_lease"), mean_ms=300, parts=True
 
 
 def _reopen_sealed_periods() -> list[Patch]:
-    original = fold_parts.switched
+    original = fold_parts.next_version_parts
 
     def switched(known: list[Part], counting: list[Part], *_: int) -> list[Part]:
         return original(known, counting, 0)
 
-    return [(control_records, "switched", switched)]
+    return [(control_records, "next_version_parts", switched)]
 
 
 def _count_whatever_counts_once() -> list[Patch]:
-    original = fold_parts.switched
+    original = fold_parts.next_version_parts
 
     def switched(known: list[Part], counting: list[Part], *times: int) -> list[Part]:
         uids = {part.uid for part in counting}
         return original(known, counting + [part for part in known if part.uid not in uids], *times)
 
-    return [(control_records, "switched", switched)]
+    return [(control_records, "next_version_parts", switched)]
 
 
 def _forget_ended_parts() -> list[Patch]:
     def switched(_: list[Part], counting: list[Part], open_ns: int, *_more: int) -> list[Part]:
         return [msgspec.structs.replace(part, spans=[open_ns, TIME_END_NS]) for part in counting]
 
-    return [(control_records, "switched", switched)]
+    return [(control_records, "next_version_parts", switched)]
 
 
 def _add_what_is_subtracted() -> list[Patch]:

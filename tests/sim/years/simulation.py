@@ -171,7 +171,7 @@ class YearSimulation(RoundSimulation, Members):
             mock.patch.object(memory_budget, "unspillable_limit", side_effect=lambda _: self._limit_bytes),
             told("starting_points", recounts, "build_shedding"),
             told("deletions", MonthRecords, "drop_before"),
-            told("found_by_verifier", file_verifier, "damage_in_use"),
+            told("found_by_verifier", file_verifier, "replica_damage_error"),
         ):
             yield
 

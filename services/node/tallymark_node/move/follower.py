@@ -187,7 +187,7 @@ class Follower:
                 )
                 await _in_thread(split.add_archived, listed)
             await self._read_log(split, pin_set)
-            await _in_thread(split.split_cold)
+            await _in_thread(split.split_past_periods)
             on_failure.pop_all()
         self._split = split
         return split

@@ -159,7 +159,7 @@ def _stored_bills_end_ns(partition: Partition, account: int, from_ns: int) -> in
     if from_ns >= fold.bills.flags.until_ns:
         return 0
     ends = [one.change.end_ns for one in fold.adjustments.of(account) if one.details is not None]
-    return max([fold.bills.closed.stored_until(account), *ends])
+    return max([fold.bills.closed.latest_stored_end(account), *ends])
 
 
 def _covering_cutoff_ns(partition: Partition, account: int, billing: Billing) -> int:

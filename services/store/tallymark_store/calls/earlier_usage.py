@@ -34,7 +34,7 @@ def may_have_usage(
         return True
     unfolded = Window(account, (from_ns, TIME_END_NS), (partition.applied, partition.log_end))
     has_unfolded = partition.applied < partition.log_end and reads.of(partition).raw.may_have_events(unfolded)
-    for slot in filter(fold.schemas.counts_months, range(fold.schemas.count)):
+    for slot in filter(fold.schemas.has_billing_month_cells, range(fold.schemas.count)):
         time_ns = from_ns
         for _ in range(_PERIODS_MAX):
             stats, _, time_ns = period_stats(fold, account, slot, max(time_ns, 0))
@@ -60,7 +60,7 @@ def sealed_usage_until(partition: Partition, account: int, from_ns: int, sealing
     Raises DamagedError.
     """
     fold, found = partition.fold, 0
-    for slot in filter(fold.schemas.counts_months, range(fold.schemas.count)):
+    for slot in filter(fold.schemas.has_billing_month_cells, range(fold.schemas.count)):
         record, time_ns = fold.schemas.record(slot), max(from_ns, 0)
         open_ns = fold.billings.months_of(account).open_since(record.schema, record.zone, sealing_ns)
         while time_ns < open_ns:

@@ -26,7 +26,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.retention import NOTICE_NS, Retention, horizons_by_age
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.calls.leader_parts import LeaderParts
-from tallymark_store.fold.billing.late_events import earliest_of_load
+from tallymark_store.fold.billing.late_events import earliest_load_event_ns
 from tallymark_store.fold.retention import used_months
 from tallymark_store.fold.rules import V13_RETENTION, AnnounceHorizons, DeleteMonths
 from tallymark_store.partition.partition import Partition
@@ -172,5 +172,5 @@ def _check_loads_unsealed(partition: Partition, call: LoadsCheck) -> None:
     fold = partition.fold
     for slot in map(fold.schemas.slot_of, call.versions):
         if slot >= 0:
-            since_ns = earliest_of_load(fold.bills.flags, fold.schemas, fold.rules, slot)
+            since_ns = earliest_load_event_ns(fold.bills.flags, fold.schemas, fold.rules, slot)
             partition.judged.rules.announced.check_change(since_ns, f"the load {call.name!r}")

@@ -60,7 +60,7 @@ def _accounts_in_memory(fold: Fold, others: list[Accounts]) -> Accounts:
 def _add_accounts_of_file(found: Accounts, file: SpilledFile, metrics: int) -> Accounts:
     parts, accounts = [found], np.empty(_RECORDS_PER_READ, np.uint64)
     for slot in range(metrics):
-        start, end = file.records_of(2 * slot + 1)
+        start, end = file.record_range(2 * slot + 1)
         for first in range(start, end, _RECORDS_PER_READ):
             count = core.accounts_of_records(file.row, first, min(first + _RECORDS_PER_READ, end), accounts)
             parts.append(accounts[:count].copy())

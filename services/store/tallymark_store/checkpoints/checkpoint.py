@@ -170,7 +170,7 @@ def check_container(disk: Disk, name: str) -> None:
 
 
 @contextlib.contextmanager
-def opened_container(disk: Disk, name: str, later: Collection[str]) -> Iterator[dict[str, Any]]:
+def open_container(disk: Disk, name: str, later: Collection[str]) -> Iterator[dict[str, Any]]:
     """Open a file of named parts.
 
     The parts named in `later` are `StoredArray`s, which must be read inside the `with` block.
@@ -241,7 +241,7 @@ def withdraw(disk: Disk) -> None:
     disk.sync_dir()
 
 
-def unlisted(names: Iterable[str], manifest: Manifest | None, kept: Collection[str] = ()) -> list[str]:
+def unlisted_files(names: Iterable[str], manifest: Manifest | None, kept: Collection[str] = ()) -> list[str]:
     """Return the file names that are neither in the manifest, nor in `kept`, nor an incoming snapshot's."""
     listed = {_MANIFEST, *kept, *([] if manifest is None else files_of(manifest))}
     return [name for name in names if name not in listed and not name.startswith(INCOMING)]

@@ -85,11 +85,11 @@ class Checkpointer:
         # By partition: how long after its last checkpoint a requested checkpoint may be taken.
         self._requested: dict[int, int] = {}
 
-    def ask(self, number: int) -> None:
+    def request_checkpoint(self, number: int) -> None:
         """Request a checkpoint as soon as the partition has a new record, so that files can be deleted."""
         self._requested[number] = 0
 
-    def note_shrunk(self, number: int) -> None:
+    def request_after_shrink(self, number: int) -> None:
         """Make a partition's checkpoint due early, because its state has shrunk.
 
         Late events can shrink the state repeatedly, so these checkpoints keep a minimum spacing.

@@ -118,7 +118,7 @@ class Purger:
         if offset >= 0:
             # Cell files and alert files contain only numbers, so they need no purge.
             incoming = [name for name in names if name.startswith(checkpoint.INCOMING)]
-            unlisted = checkpoint.unlisted(names, manifest)
+            unlisted = checkpoint.unlisted_files(names, manifest)
             names = incoming + [name for name in unlisted if not name.startswith(checkpoint.SPILLED)]
         if names or (offset >= 0 and (manifest is None or manifest.offset <= offset)):
             locations.append("checkpoints")

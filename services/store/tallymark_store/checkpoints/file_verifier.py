@@ -18,8 +18,13 @@ from typing import TYPE_CHECKING, Final
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.archive.manifest import ArchiveError
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.checkpoints.incoming_checkpoint import measure
-from tallymark_store.checkpoints.integrity import DamagedFileError, check_blocks, damage_in_use, opener_of
+from tallymark_store.checkpoints.incoming_checkpoint import size_and_checksum
+from tallymark_store.checkpoints.integrity import (
+    DamagedFileError,
+    check_blocks,
+    opener_of,
+    replica_damage_error,
+)
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
@@ -114,7 +119,7 @@ class FileVerifier:
                 is_in_use = self._served_partition(
                     number
                 ) is partition and name in self._checkpoint_file_names(number)
-                if is_in_use and (damage := damage_in_use(partition, error)) is not None:
+                if is_in_use and (damage := replica_damage_error(partition, error)) is not None:
                     if self._store.can_restore(partition):
                         self._store.report_damage(partition, damage)
                     else:
@@ -153,7 +158,7 @@ def _verify_file(disk: Disk, name: str, number: int) -> int:
     # Read the file without mapping it first, because a bad sector in a mapping kills the process.
     for attempt in range(_READ_ATTEMPTS):
         try:
-            size, _ = measure(disk, name)
+            size, _ = size_and_checksum(disk, name)
         except checkpoint.CheckpointError as error:
             raise DamagedFileError(name, str(error)) from None
         except DiskError as error:

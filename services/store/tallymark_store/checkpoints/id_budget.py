@@ -64,7 +64,7 @@ class IdBudget:
         return end
 
 
-def resident_from(limit_bytes: int, files: Sequence[int]) -> int:
+def first_resident_file(limit_bytes: int, files: Sequence[int]) -> int:
     """Return the index of the oldest id file to load into memory at startup. All newer files are loaded too.
 
     Args:

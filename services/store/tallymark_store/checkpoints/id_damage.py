@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.id_files import Entry
-from tallymark_store.checkpoints.integrity import DamagedFileError, check_ids, damage_in_use
+from tallymark_store.checkpoints.integrity import DamagedFileError, check_ids, replica_damage_error
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.partition.partition import Partition
 
@@ -41,7 +41,7 @@ class IdDamage:
                 and newest is not None
                 and entry in newest.id_files
                 and self._store.partitions.get(partition.partition) is partition
-                and (damage := damage_in_use(partition, found)) is not None
+                and (damage := replica_damage_error(partition, found)) is not None
             ):
                 self._store.report_damage(partition, damage)
 

@@ -89,7 +89,7 @@ def merge_step(merge: IdMerge) -> bool:
         raise CheckpointError(str(error)) from None
 
 
-def merged(disk: Disk, entries: Sequence[Entry], id_floor: int) -> list[Entry]:
+def merge_id_files(disk: Disk, entries: Sequence[Entry], id_floor: int) -> list[Entry]:
     """Merge adjacent files in one call. Return the output's entry, or no entry if no id remains."""
     merge, entry = begin_merge(disk, entries, id_floor)
     try:

@@ -122,7 +122,7 @@ def _check_offer_limits(offer: Offer) -> None:
 # ------------------------------------------------------------ files
 
 
-def measure(disk: Disk, name: str) -> tuple[int, int]:
+def size_and_checksum(disk: Disk, name: str) -> tuple[int, int]:
     """Read a whole file, and return its size and CRC-32C.
 
     Raises CheckpointError if it is missing.
@@ -136,11 +136,11 @@ def measure(disk: Disk, name: str) -> tuple[int, int]:
 def check_offered(disk: Disk, offer: Offer) -> None:
     """Verify that the received files have the offer's sizes and checksums. Raises CheckpointError."""
     for index, (_, size, crc) in enumerate(offer.files):
-        if measure(disk, incoming_name(index)) != (size, crc):
+        if size_and_checksum(disk, incoming_name(index)) != (size, crc):
             raise checkpoint.CheckpointError(f"file {index} of the snapshot doesn't match the offer")
 
 
-def staged(manifest: checkpoint.Manifest) -> checkpoint.Manifest:
+def with_temporary_names(manifest: checkpoint.Manifest) -> checkpoint.Manifest:
     """Return a copy of the manifest that lists each file under its temporary name."""
     names = (incoming_name(index) for index, _ in enumerate(checkpoint.files_of(manifest)))
     return msgspec.structs.replace(
@@ -205,7 +205,7 @@ def finish(disk: Disk, partition: int, offset: int) -> checkpoint.Manifest | Non
         names = disk.list()
         for index, (name, size, crc) in enumerate(found.files):
             incoming = incoming_name(index)
-            if measure(disk, incoming if incoming in names else name) != (size, crc):
+            if size_and_checksum(disk, incoming if incoming in names else name) != (size, crc):
                 return None
         publish(disk, found.manifest)
     except (checkpoint.CheckpointError, msgspec.DecodeError):

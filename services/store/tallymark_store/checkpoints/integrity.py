@@ -77,7 +77,7 @@ def check_ids(disk: Disk, entry: Entry) -> None:
         raise DamagedFileError(entry[0], str(error)) from None
 
 
-def damage_in_use(partition: Partition, error: checkpoint.CheckpointError) -> DamagedError | None:
+def replica_damage_error(partition: Partition, error: checkpoint.CheckpointError) -> DamagedError | None:
     """Return the error to report for a damaged file, or None if the replica can do without the file.
 
     If memory has all of the file's contents, this sets `needs_log`, which makes a new checkpoint due at once.

@@ -8,7 +8,7 @@ import numpy as np
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.checkpoints.id_budget import resident_from
+from tallymark_store.checkpoints.id_budget import first_resident_file
 from tallymark_store.checkpoints.id_files import id_counts, open_ids, read_ids
 from tallymark_store.checkpoints.spilled_files import open_alerts, open_cells, open_month_file
 from tallymark_store.fold.month_records import MonthRecords
@@ -42,7 +42,7 @@ def restore(
         RemoteProtocolError: a file's checksums are correct, but its content is invalid.
     """
     number = partition.partition
-    with checkpoint.opened_container(disk, manifest.state_file, later=_TABLES) as state:
+    with checkpoint.open_container(disk, manifest.state_file, later=_TABLES) as state:
         fold_parts = {
             name.removeprefix("fold."): part for name, part in state.items() if name.startswith("fold.")
         }
@@ -99,7 +99,7 @@ def _restore_ids(
 ) -> None:
     dedup, id_files = partition.judged.dedup, manifest.id_files
     counts = id_counts(disk, id_files)
-    resident = 0 if id_bytes is None else resident_from(id_bytes, counts)
+    resident = 0 if id_bytes is None else first_resident_file(id_bytes, counts)
     if resident:
         dedup.spill(id_files[resident - 1][2], open_ids(disk, id_files[:resident]))
     if not id_files:

@@ -125,7 +125,8 @@ class Recycler:
         self._expire()
         wal = self._store.wal
         needed = {
-            number: self._pins.lowest(number, self._first_needed_offset(number)) for number in wal.partitions
+            number: self._pins.lowest_needed_offset(number, self._first_needed_offset(number))
+            for number in wal.partitions
         }
         floor = recycle_floor(wal.partitions, needed, wal.synced_end.segment)
         trim_log(wal, self._store.partitions, floor)

@@ -205,7 +205,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
                 *fold.month_records.names,
                 *self._pins.files(number),
             }
-            left = checkpoint.unlisted(names, manifest, needed)
+            left = checkpoint.unlisted_files(names, manifest, needed)
             if manifest is None:
                 # The folder may hold a checkpoint that only another release can read. Keep it as a fallback
                 # in case the log is damaged.

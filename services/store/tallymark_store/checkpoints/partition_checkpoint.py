@@ -26,10 +26,10 @@ from tallymark_store.checkpoints import checkpoint, container, writer
 from tallymark_store.checkpoints.checkpoint_contents import judge_parts, totals_parts, without_resident_ids
 from tallymark_store.checkpoints.id_spiller import IdSpilling
 from tallymark_store.checkpoints.month_writer import write_months
-from tallymark_store.checkpoints.snapshot_publisher import publish_late
+from tallymark_store.checkpoints.snapshot_publisher import retry_snapshot_publish
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.fold import Fold
-from tallymark_store.fold.month_records import Flush, listed
+from tallymark_store.fold.month_records import Flush, files_in_manifest_order
 from tallymark_store.fold.snapshots import snapshot_of
 from tallymark_store.fold.tables.growing_arrays import transient_rows
 from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE
@@ -90,7 +90,7 @@ class PartitionCheckpoints:
 
     async def _take_checkpoint(self, partition: Partition) -> None:
         number, store, manifests = partition.partition, self._store, self._manifests
-        await publish_late(self._files, partition)
+        await retry_snapshot_publish(self._files, partition)
         await manifests.resolve_failed_publish(partition)
         previous = manifests.get(number)
         is_renewed = partition.needs_log  # the last checkpoint's files may be damaged
@@ -149,7 +149,7 @@ class PartitionCheckpoints:
                 raise
             await partition.totals_lock.wait()
             state.fold.month_records.end_flush(flush, files)
-        names = [file.name for file in listed(files)]
+        names = [file.name for file in files_in_manifest_order(files)]
         return state._replace(manifest=checkpoint.with_month_files(state.manifest, names))
 
     async def _copy_event_ids(self, partition: Partition, since: int, offset: int) -> npt.NDArray[Any]:

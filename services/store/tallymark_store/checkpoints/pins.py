@@ -49,7 +49,7 @@ class Pins:
         finally:
             self.unpin(owner)
 
-    def lowest(self, number: int, offset: int) -> int:
+    def lowest_needed_offset(self, number: int, offset: int) -> int:
         """Return the lowest pinned offset of a partition's log, or `offset` if that is lower."""
         starts = [pin.log_start for pin in self._pins.values() if pin.partition == number]
         return min([offset, *(start for start in starts if start is not None)])

@@ -324,7 +324,7 @@ def _publish_received_archive(root: Disk, number: int, start: int, report: Calla
 def _remove_unlisted_files(disk: Disk, manifest: checkpoint.Manifest | None) -> None:
     """Remove the previous process's leftover files, which the newest checkpoint doesn't list."""
     try:
-        if names := checkpoint.unlisted(disk.list(), manifest):
+        if names := checkpoint.unlisted_files(disk.list(), manifest):
             checkpoint.remove(disk, names)
     except DiskError as error:
         _log.warning("leftover files could not be removed: %s", error)

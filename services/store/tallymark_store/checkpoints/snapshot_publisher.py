@@ -27,7 +27,7 @@ async def publish_snapshot(
     return await files.manifests.publish_snapshot(partition, manifest)
 
 
-async def publish_late(files: StoreFiles, partition: Partition) -> None:
+async def retry_snapshot_publish(files: StoreFiles, partition: Partition) -> None:
     """Retry publishing the snapshot that a replica installed, if an earlier attempt failed.
 
     Hold `Manifests.lock`, and call this before writing or removing any checkpoint file: new files could have

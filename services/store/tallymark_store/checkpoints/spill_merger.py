@@ -19,7 +19,7 @@ from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints import checkpoint, spilled_files
 from tallymark_store.checkpoints.spill_writer import SpillWriter
-from tallymark_store.checkpoints.spilled_files import Ints, files_to_compact, mergeable
+from tallymark_store.checkpoints.spilled_files import Ints, choose_files_to_merge, files_to_compact
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import cell_floors
 from tallymark_store.fold.files import cell_months
@@ -141,7 +141,7 @@ class SpillMerger:
         number, state = partition.partition, partition.fold.state
         floors = state.floors
         for key, files in state.spilled.by_month().items():
-            if not cell_floors.may_have_dropped(key, floors):
+            if not cell_floors.may_have_expired_groups(key, floors):
                 continue
             dropped = await self._offload(cell_floors.count_dropped, number, files, floors)
             await partition.totals_lock.wait()
@@ -152,7 +152,7 @@ class SpillMerger:
                 records, count = cell_floors.kept_records(number, files, floors), dropped.kept_records
                 async with self._writer.cells(partition, records, count, count) as file:
                     state.replace_files(files, file)
-            state.note_dropped(dropped.cells, dropped.members)
+            state.reduce_spilled_counts(dropped.cells, dropped.members)
         state.has_dropped = state.floors is not floors
 
     # ------------------------------------------------------------ failures
@@ -180,7 +180,7 @@ def _next_cell_files_to_merge(spilled: SpilledFiles) -> list[SpilledFile]:
     if spilled.month_files_max < spilled_files.MERGED_FILES and not is_crowded:
         return []
     months = spilled.by_month().values()
-    runs = [run for files in months if (run := mergeable(files, lambda file: file.records))]
+    runs = [run for files in months if (run := choose_files_to_merge(files, lambda file: file.records))]
     if not runs and is_crowded:
         runs = [files for files in months if len(files) > 1]
     return min(runs, key=lambda run: sum(file.records for file in run), default=[])
@@ -194,7 +194,7 @@ def _next_alert_files_to_merge(files: Sequence[AlertFile]) -> list[AlertFile]:
     is_crowded = len(files) >= checkpoint.ALERT_FILES_MAX // 2
     for some in [files] if is_crowded else _group_by_month(files):
         if len(some) >= spilled_files.MERGED_FILES and (
-            run := mergeable(
+            run := choose_files_to_merge(
                 some,
                 lambda file: file.end - file.start,
                 files_max=checkpoint.ALERT_FILES_MAX,

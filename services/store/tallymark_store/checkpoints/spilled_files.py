@@ -132,7 +132,7 @@ def _open_and_parse(disk: Disk, name: str, kind: Callable[[File], F]) -> F:
         file.close()
 
 
-def mergeable(
+def choose_files_to_merge(
     files: Sequence[F], size: Callable[[F], int], *, files_max: int = 2**63, total_max: int = 2**63
 ) -> list[F]:
     """Return adjacent files to merge, or an empty list if too few adjacent files have similar sizes.

@@ -216,14 +216,14 @@ class Spilling:
         """Spill and compact a partition's old months, and keep only the recent months' files warm."""
         fold = partition.fold
         await self.spill_below(partition, cut, is_warm=False)
-        while count := fold.alerts.oldest_month(int(cut[Cutoff.PERIODS_UNTIL])):
+        while count := fold.alerts.count_in_oldest_month(int(cut[Cutoff.PERIODS_UNTIL])):
             if not await self._spill_alerts(partition, count):
                 break
         await self.merger.compact_old_months(partition, cut)
         for file in list(fold.state.spilled.files):
             if file.is_warm != cell_months.is_old(file.month, cut):
                 continue
-            changed = await self._offload(file.cooled if file.is_warm else file.warm_up)
+            changed = await self._offload(file.cold_copy if file.is_warm else file.warm_up)
             await partition.totals_lock.wait()
             self._writer.check(partition)
             fold.state.replace_files([file], changed or file)
@@ -276,7 +276,8 @@ class Spilling:
             UnavailableError: the replica was discarded meanwhile.
         """
         await self.spill_below(
-            partition, cold_groups.coldest(partition.fold, fraction, partition.judged.last_append_ns)
+            partition,
+            cold_groups.coldest_cells_cutoff(partition.fold, fraction, partition.judged.last_append_ns),
         )
 
     async def spill_below(self, partition: Partition, cut: cold_groups.Ints, *, is_warm: bool = True) -> None:
@@ -347,7 +348,7 @@ class Spilling:
         budget, served = self._alert_budget_bytes, self._served_partitions()
         if budget is None or sum(partition.fold.alerts.record_bytes() for partition in served) <= budget:
             return
-        hot = hot_alerts(budget, len(served))
+        hot = alerts_kept_in_memory(budget, len(served))
 
         async def spill(partition: Partition) -> None:
             alerts = partition.fold.alerts
@@ -376,6 +377,6 @@ def _has_expired_data_in_files(fold: Fold) -> bool:
     return fold.state.has_dropped or (bool(files) and files[0].end <= fold.alerts.first)
 
 
-def hot_alerts(budget_bytes: int, partitions: int) -> int:
+def alerts_kept_in_memory(budget_bytes: int, partitions: int) -> int:
     """Return how many of a partition's newest alert records stay in memory during a spill."""
     return min(HOT_ALERTS, budget_bytes // (2 * max(partitions, 1) * ALERT_BYTES))

@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.checkpoints import checkpoint, container
-from tallymark_store.checkpoints.id_files import ID_FILE_BYTES, Entry, id_counts, merged
+from tallymark_store.checkpoints.id_files import ID_FILE_BYTES, Entry, id_counts, merge_id_files
 from tallymark_store.partition.dedup import write_id_file
 
 
@@ -67,7 +67,7 @@ def write(
         # snapshot can still carry them.
         most = checkpoint.ID_FILES_MAX
         if len(listed) > most and (len(listed) > 2 * most or _has_space_to_merge(disk, listed)):
-            listed = merged(disk, listed, id_floor)
+            listed = merge_id_files(disk, listed, id_floor)
         disk.sync_dir()
         return msgspec.structs.replace(manifest, state_file=state_file, id_files=listed)
 

@@ -128,7 +128,7 @@ class AdjustmentLists:
             for account in accounts:
                 found += [
                     one
-                    for one in self._adjustments.recorded(month, account)
+                    for one in self._adjustments.settled_in_month(month, account)
                     if one.uid == self._uid and month_number(one.created_ns) == month
                 ]
                 await self._turns.step()

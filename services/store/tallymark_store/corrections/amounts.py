@@ -54,7 +54,7 @@ async def amounts_before_and_after(
     record, touched = schemas.record(slot), sorted({period for _, period in keys})
     periods, months = touched, reader.metrics.months_of(keys[0][0])  # the same for all accounts in `keys`
     period_of = partial(reader.metrics.period_of, slot, keys[0][0])
-    parts = schemas.parts_for(slot, months)
+    parts = schemas.parts_for_account(slot, months)
     if record.schema.carries_over:
         periods, turns = touched[:1], Turns()
         while periods[-1][1] <= max(now_ns, touched[-1][0]):
@@ -107,7 +107,7 @@ async def unsealed_amounts(
                 part, spans=[bound for one in clipped(ranges, part.spans)[0] for bound in one]
             ),
         )
-        for own, part in schemas.parts_for(slot, months)
+        for own, part in schemas.parts_for_account(slot, months)
     ]
     cuts = [*asked, *(bound for _, part in parts for bound in part.spans)]
     timeline = Timeline(record.schema, record.zone, call.buckets, reader.now_ns, cuts=cuts, months=months)

@@ -126,7 +126,7 @@ class AffectedMetrics:
             return slot
         owner, part = self._parts.get(slot, (-1, None))
         if part is not None and part.switches:
-            part = dict(self.schemas.parts_for(owner, self.months_of(account)))[slot]
+            part = dict(self.schemas.parts_for_account(owner, self.months_of(account)))[slot]
         return owner if part is not None and counts_at(part, time_ns) else -1
 
     def load_name(self, slot: int) -> str:

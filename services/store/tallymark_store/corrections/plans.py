@@ -29,7 +29,7 @@ from tallymark_store.fold.billing.corrections import (
     Corrections,
     are_among,
     excluded_offsets,
-    without,
+    sorted_difference,
 )
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.fold.tables.cells import signed
@@ -240,7 +240,7 @@ class Planner:
                 change.events += events
                 change.values += [self._amended_row(one, amendment, time_ns) for one in events]
         values = {row[SealedValue.OFFSET]: row for change in changes.values() for row in change.values}
-        covered = without(self._covered, np.array(list(values), np.int64))
+        covered = sorted_difference(self._covered, np.array(list(values), np.int64))
         return CorrectionPlan(
             changes, self.overlay, _build_overlay(self._wanted, covered, self._values | values)
         )
@@ -449,7 +449,9 @@ def _amended_values(corrections: Iterable[Correction]) -> dict[int, list[int]]:
 
 def _covered_offsets(corrections: Iterable[Correction]) -> Ints:
     """Return the offsets that any correction covers without giving them a `SealedValue`."""
-    covered = [without(one.covered, one.sealed_values[:, SealedValue.OFFSET]) for one in corrections]
+    covered = [
+        sorted_difference(one.covered, one.sealed_values[:, SealedValue.OFFSET]) for one in corrections
+    ]
     return sorted_distinct(NO_OFFSETS, *covered)
 
 

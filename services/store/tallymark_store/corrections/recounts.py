@@ -217,7 +217,7 @@ def _affected_cells(
                 period, day = schemas.period_of(slot, time_ns), schemas.day_of(slot, time_ns)
             account = event.account_id
             month = months.get(account, (0, 0))
-            if not month[0] <= time_ns < month[1] and schemas.counts_months(slot):
+            if not month[0] <= time_ns < month[1] and schemas.has_billing_month_cells(slot):
                 own = metrics.months_of(account).cell_month(time_ns)
                 month = months[account] = (0, 0) if own is None else (own.start_ns, own.end_ns)
             if month[0] < month[1]:

@@ -99,7 +99,7 @@ async def counted_totals(
     totals = {key: NetTotals(rules) for key in keys}
     accounts, periods = sorted({account for account, _ in keys}), sorted({period for _, period in keys})
     only = accounts[0] if len(accounts) == 1 else None
-    parts = metrics.schemas.parts_for(slot, metrics.months_of(accounts[0]))
+    parts = metrics.schemas.parts_for_account(slot, metrics.months_of(accounts[0]))
     for part_slot, part in [(slot, None), *sorted(parts, key=lambda one: one.part.subtracts)]:
         pieces, numbers = (periods, range(len(periods))) if part is None else clipped(periods, part.spans)
         if pieces:

@@ -55,7 +55,7 @@ from tallymark_store.corrections.totals import changed_totals
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.billing.correction_steps import Ints, Step, packed
-from tallymark_store.fold.billing.corrections import Correction, merged, without
+from tallymark_store.fold.billing.corrections import Correction, sorted_difference, sorted_union
 from tallymark_store.fold.rules import V11_LATE_AMENDMENTS, V12_PLANS_AND_BILLS, V13_TERMS
 from tallymark_store.partition.named_records import records_with_names
 from tallymark_store.queries.raw_reads import Window
@@ -367,7 +367,9 @@ class CorrectionRun:
         partition = self._partition
         taken = [item for change in plan.changes.values() for item in change.taken_out]
         back = [item for change in plan.changes.values() for item in change.put_back]
-        skipped = without(merged(partition.fold.corrections.excluded, _offsets_of(taken)), _offsets_of(back))
+        skipped = sorted_difference(
+            sorted_union(partition.fold.corrections.excluded, _offsets_of(taken)), _offsets_of(back)
+        )
         recounts = await recount_cells(reader, taken + back, skipped)
         counted, batches = reader.end, list(_account_batches(plan.changes))
         effects = LedgerEffects(

@@ -235,7 +235,7 @@ def _new_alerts(partition: Partition, position: int) -> _NewAlerts:
     number = max(positions.number(position), fold.alerts.first)
     if number > count:  # the caller has seen more records than this replica has folded
         return _NewAlerts(partition, position, position, number, 0)
-    end = positions.run_end(number, count)
+    end = positions.history_end(number, count)
     return _NewAlerts(partition, position, positions.position(number), number, end - number)
 
 

@@ -34,7 +34,7 @@ from tallymark_store.engine.legacy_versions import accepts_zone_updates, require
 from tallymark_store.fold import rules
 from tallymark_store.fold.alerts.reached_totals import ReachedTotals, encode_reached
 from tallymark_store.fold.billing.correction_steps import CorrectionChange, encode_correction
-from tallymark_store.fold.metrics.parts import switched
+from tallymark_store.fold.metrics.parts import next_version_parts
 from tallymark_store.ledger.records import LedgerChange, encode_ledger_change
 from tallymark_store.partition import judge
 from tallymark_store.partition.account_names import NamesChange, encode_names
@@ -155,7 +155,9 @@ class ControlRecords:
                 and is_monthly(record.schema)
             ):
                 sealing_ns = self.sealing_ns(partition)
-        return msgspec.structs.replace(record, parts=switched(before, record.parts, open_ns, sealing_ns))
+        return msgspec.structs.replace(
+            record, parts=next_version_parts(before, record.parts, open_ns, sealing_ns)
+        )
 
     def sealing_ns(self, partition: Partition) -> int:
         """Return the time that decides which periods are sealed, for a record that is written now."""

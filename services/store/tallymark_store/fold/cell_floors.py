@@ -57,9 +57,9 @@ def drop_cells(state: FoldState, schemas: SchemaTable, cutoffs: Mapping[int, tup
         state.raise_floors(np.maximum(floors, before))
 
 
-def may_have_dropped(key: int, floors: Ints) -> bool:
+def may_have_expired_groups(key: int, floors: Ints) -> bool:
     """Return whether the files of a month key may contain cell groups below the floors."""
-    is_period, start, _ = cell_months.bounds_of(key)
+    is_period, start, _ = cell_months.decode_month_key(key)
     if start < OWN_MONTHS_END:
         return start & _HIGHEST < int(floors[:, Floors.OWN_MONTHS].max())
     return max(start, 0) < int(floors[:, Floors.PERIODS if is_period else Floors.DAYS].max())
@@ -78,7 +78,7 @@ def count_dropped(partition: int, files: Sequence[SpilledFile], floors: Ints) ->
     cells = members = kept = 0
     for records in merged_records(partition, files):
         dropped = records[_are_below_floors(records, floors)]
-        more_cells, more_members = cell_groups.counts_of(dropped)
+        more_cells, more_members = cell_groups.count_cells_and_set_entries(dropped)
         cells, members, kept = cells + more_cells, members + more_members, kept + len(records) - len(dropped)
     return Dropped(cells, members, kept)
 

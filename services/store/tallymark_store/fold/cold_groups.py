@@ -1,9 +1,9 @@
 """Spills cold cells and sets from memory to files.
 
-`checkpoints.spiller` runs these steps: `coldest` or `cell_months.Ages` picks the cutoff, `collect` and
-`collect_sets` copy the cell groups below the cutoff into a `SpillBatch`, a thread writes one file for each
-month, `FoldState.add_file` registers the files, and `evict` removes the groups that didn't change in the
-meantime. The core reloads a group when an event needs it: see `FoldState.reload_group`.
+`checkpoints.spiller` runs these steps: `coldest_cells_cutoff` or `cell_months.Ages` picks the cutoff,
+`collect` and `collect_sets` copy the cell groups below the cutoff into a `SpillBatch`, a thread writes one
+file for each month, `FoldState.add_file` registers the files, and `evict` removes the groups that didn't
+change in the meantime. The core reloads a group when an event needs it: see `FoldState.reload_group`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _SAMPLE = 4_096  # the number of cells sampled to estimate a cutoff
 _HIGHEST = 2**63 - 1
 
 
-def coldest(fold: Fold, fraction: float, log_time_ns: int) -> Ints:
+def coldest_cells_cutoff(fold: Fold, fraction: float, log_time_ns: int) -> Ints:
     """Return a cutoff that selects about this fraction of the cells for spilling.
 
     Cells of ended days and periods go before cells of running ones, and the least recently changed go first.

@@ -143,11 +143,13 @@ def _combos_still_in_use(fold: Fold, erased: Erased) -> Ints:
     for state in itertools.chain([fold.state.arrays], *days_in_files):
         count = int(state.counters[Counters.CELLS])
         for first in range(0, count, _CELLS_MAX):
-            has_combo[combos_of_others(state.cells[first : min(first + _CELLS_MAX, count)], erased)] = True
+            has_combo[
+                combos_of_unerased_accounts(state.cells[first : min(first + _CELLS_MAX, count)], erased)
+            ] = True
     return np.flatnonzero(has_combo)
 
 
-def combos_of_others(rows: Ints, erased: Erased) -> Ints:
+def combos_of_unerased_accounts(rows: Ints, erased: Erased) -> Ints:
     """Return the combinations in the cells or file records of accounts that aren't erased."""
     combos = cell_groups.combos_of(rows)
     days = np.flatnonzero(cell_groups.has_combo(combos))

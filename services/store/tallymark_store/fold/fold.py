@@ -92,10 +92,10 @@ class FoldContent(NamedTuple):
 class Fold:
     """The totals of one partition, and how records of its log change them.
 
-    Totals change only by `put_schema`, `put_rules`, `put_correction`, `put_reached`, `apply`, `apply_run` and
-    `advance`, called in log order, once per record; they are a pure function of these calls. `apply` releases
-    the GIL while it works, and nothing else may touch the same fold then. Other modules of this package read
-    the totals, and move cold ones to files.
+    Totals change only by `put_schema`, `put_rules`, `put_correction`, `put_reached_totals`, `apply`,
+    `apply_run` and `advance`, called in log order, once per record; they are a pure function of these calls.
+    `apply` releases the GIL while it works, and nothing else may touch the same fold then. Other modules of
+    this package read the totals, and move cold ones to files.
 
     Attributes:
         applied: every record below this offset is applied.
@@ -281,7 +281,7 @@ class Fold:
         if len(members):
             core.replace_set_entries(members, len(members), self.state.arrays.native)
 
-    def put_reached(self, reached: ReachedTotals, offset: int, append_ns: int) -> None:
+    def put_reached_totals(self, reached: ReachedTotals, offset: int, append_ns: int) -> None:
         """Apply the THRESHOLDS record at `offset`. Raises RemoteProtocolError if the record is invalid."""
         assert not self.state.held, HELD
         assert offset >= self.applied, "records are applied in log order, once"
@@ -364,7 +364,7 @@ class Fold:
         if self._may_affect_bills(metric_slots):
             self._flag_late_events((data, columns, verdicts), base_offset, append_ns)
         if self._level_slots and not self._level_slots.isdisjoint(metric_slots.tolist()):
-            self.bills.levels.note_batch(
+            self.bills.levels.record_backdated_events(
                 self._level_slots, self.schemas, (data, columns), base_offset, append_ns
             )
         self.applied = base_offset + n
@@ -464,7 +464,7 @@ class Fold:
                 self._flag_late_events(batch, batch_row[Batch.BASE_OFFSET], batch_row[Batch.APPEND_NS])
         if self._level_slots and not self._level_slots.isdisjoint(metric_slots.tolist()):
             for batch_row, own in zip(batches.tolist(), columns, strict=True):
-                self.bills.levels.note_batch(
+                self.bills.levels.record_backdated_events(
                     self._level_slots,
                     known,
                     (data, own),

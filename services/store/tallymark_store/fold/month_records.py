@@ -268,7 +268,7 @@ class MonthRecords:
     @property
     def files(self) -> list[MonthFile]:
         """The files by month, the oldest of each group first."""
-        return listed(self._files)
+        return files_in_manifest_order(self._files)
 
     @property
     def names(self) -> list[str]:
@@ -311,7 +311,7 @@ class MonthRecords:
         )
 
 
-def listed(files: Mapping[FileGroup, Sequence[MonthFile]]) -> list[MonthFile]:
+def files_in_manifest_order(files: Mapping[FileGroup, Sequence[MonthFile]]) -> list[MonthFile]:
     """Return the month files in the order in which a manifest lists them."""
     return [file for group in sorted(files) for file in files[group]]
 

@@ -33,7 +33,7 @@ def used_months(state: FoldState) -> list[int]:
     cells = state.cells.array[: state.cell_rows]
     starts = cells[cells[:, Cell.KEY] != FREE, Cell.START]
     keys = np.flatnonzero(np.bincount(cell_months.keys_of(np.zeros_like(starts), starts))).tolist()
-    firsts = {cell_months.bounds_of(key)[1] for key in (*keys, *state.spilled.by_month())}
+    firsts = {cell_months.decode_month_key(key)[1] for key in (*keys, *state.spilled.by_month())}
     return sorted(month_number(first) for first in firsts if first > 0)
 
 

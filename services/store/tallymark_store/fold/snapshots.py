@@ -62,7 +62,7 @@ def _snapshot_version_increment(rules: LogRules) -> int:
     return LATER_VERSIONS * len([version for version in _LATER if rules.version >= version])
 
 
-def meta_of(
+def encode_fold_meta(
     partition: int, applied: int, rules: LogRules, filed: tuple[int, int, int], *, is_whole: bool
 ) -> Ints:
     """Return a snapshot's `fold_meta` part: its version, partition, offset and spilled counts.
@@ -77,7 +77,7 @@ def meta_of(
 
 def snapshot_of(fold: Fold) -> dict[str, npt.NDArray[Any] | bytes]:
     """Copy the whole state at once, so that later folding doesn't change the copy."""
-    cells, members, rows = fold.state.used_rows()
+    cells, members, rows = fold.state.copy_used_rows()
     is_whole = (
         not fold.state.counters[Counters.FREE_CELLS]
         and not fold.state.spilled.files
@@ -105,7 +105,7 @@ def snapshot_of(fold: Fold) -> dict[str, npt.NDArray[Any] | bytes]:
         optional["amounts"] = msgspec.msgpack.encode((sorted(fold.amounts_end.items()), fold.changes_from_ns))
     return {
         **optional,
-        "fold_meta": meta_of(fold.partition, fold.applied, fold.rules, filed, is_whole=is_whole),
+        "fold_meta": encode_fold_meta(fold.partition, fold.applied, fold.rules, filed, is_whole=is_whole),
         "fold_schemas": msgspec.msgpack.encode(fold.schema_records),
         "cells": cells,
         "members": members,

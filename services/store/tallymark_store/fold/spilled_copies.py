@@ -46,7 +46,7 @@ def spilled_copies(
     spilled = fold.state.spilled
     numbers = range(len(spilled.files)) if kind == ALL else spilled.overlapping(kind & 1, first, end)
     files = [spilled.files[number] for number in numbers]
-    ranges = [(0, file.records) if kind == ALL else file.records_of(kind) for file in files]
+    ranges = [(0, file.records) if kind == ALL else file.record_range(kind) for file in files]
     longest = max([stop - start for start, stop in ranges], default=0)
     if not longest:
         return
@@ -54,7 +54,7 @@ def spilled_copies(
     for newer, older in itertools.pairwise(files):
         if not newer.is_warm and older.month in (newer.month, UNSORTED):
             newer.warm_up()
-            spilled.note_warm(newer)
+            spilled.use_warm_index(newer)
     copy = _allocate_scan_buffers(fold, min(longest, _COPIED_RECORDS))
     for number, file, (start, stop) in zip(numbers, files, ranges, strict=True):
         record = start

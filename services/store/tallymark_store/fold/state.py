@@ -226,13 +226,13 @@ class FoldState:
         self.floors, self.has_dropped = floors, True
         self.arrays = self._build_arrays()
 
-    def note_dropped(self, cells: int, members: int) -> None:
+    def reduce_spilled_counts(self, cells: int, members: int) -> None:
         """Reduce the counts of spilled cells and set entries, after retention removed these from files."""
         self.counters[[Counters.SPILLED, Counters.SPILLED_MEMBERS]] -= cells, members
 
     # ------------------------------------------------------------ snapshots
 
-    def used_rows(self) -> tuple[Ints, Ints, Ints]:
+    def copy_used_rows(self) -> tuple[Ints, Ints, Ints]:
         """Return copies of the cells, the entries of sets and the rows of thresholds, without freed rows."""
         cells = transient_rows(np.int64, self.cell_count - self.spilled_cell_count, columns=Cell.WORDS)
         members = transient_rows(np.int64, self._set_entries_in_memory, columns=Member.WORDS)

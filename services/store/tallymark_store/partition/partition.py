@@ -213,7 +213,7 @@ class Partition:
         elif isinstance(change, CorrectionChange):
             self.fold.put_correction(change, offset, append_ns)
         elif isinstance(change, ReachedTotals):
-            self.fold.put_reached(change, offset, append_ns)
+            self.fold.put_reached_totals(change, offset, append_ns)
         elif isinstance(change, LedgerChange):
             fold_ledger_change(self.fold, change, offset)
         elif isinstance(change, NamesChange) and change.erased:

@@ -49,7 +49,7 @@ class AccountTotals:
         fold, binder = self._fold, self._binder
         slot = binder.slot(request.metric_code)
         own = self.plan_slot(binder.bind(request, slot), account)
-        counted = fold.schemas.parts_for(slot, fold.billings.months_of(account))
+        counted = fold.schemas.parts_for_account(slot, fold.billings.months_of(account))
         parts = self._plan_parts(request, account, slot, counted)
         sums = [own, *(part.sums for part in parts)]
         uid, as_of, rules = fold.schemas.record(slot).uid, fold.applied, fold.rules
@@ -193,7 +193,7 @@ class AccountTotals:
         """
         fold, plan = self._fold, query.plan
         months = fold.billings.months_of(account)
-        if not months.billings or not fold.schemas.counts_months(query.slot):
+        if not months.billings or not fold.schemas.has_billing_month_cells(query.slot):
             return plan
         plan, kept_ns = plan.copy(), period_horizon_ns(fold, query.slot)
         lengths = query.ends - query.starts

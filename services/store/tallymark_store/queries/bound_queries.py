@@ -187,7 +187,9 @@ class QueryBinder:
         That requires that the parts count at all times, that their cells have the same days and periods as
         the metric's, and that no bucket needs raw events.
         """
-        if any(part.spans != _ALWAYS for _, part in parts) or not self.fold.schemas.has_cells_of_parts(slot):
+        if any(part.spans != _ALWAYS for _, part in parts) or not self.fold.schemas.parts_have_same_bounds(
+            slot
+        ):
             return False
         plan = self.plan_for_all_time(request, slot)
         has_raw = (plan[:, BucketPlan.HEAD_START] < plan[:, BucketPlan.HEAD_END]) | (

@@ -16,7 +16,7 @@ import numpy.typing as npt
 from tallymark_core.layouts import BucketPlan
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_store.fold import Fold
-from tallymark_store.fold.billing.late_events import earliest_of_load
+from tallymark_store.fold.billing.late_events import earliest_load_event_ns
 
 IntArray = npt.NDArray[np.int64]
 
@@ -48,7 +48,7 @@ def deleted_data_error(fold: Fold, slot: int, plan: IntArray) -> InvalidRequestE
         return None
     schema = schemas.record(slot).schema
     days_ns, periods_ns = horizons.days_ns(schema), horizons.periods_ns(schema)
-    if earliest_of_load(fold.bills.flags, schemas, fold.rules, slot) >= days_ns:
+    if earliest_load_event_ns(fold.bills.flags, schemas, fold.rules, slot) >= days_ns:
         return None
     kept_ns = periods_ns if schema.aggregation.counts_distinct else schemas.day_of(slot, days_ns)[0]
     is_period = plan[:, BucketPlan.IS_PERIOD] != 0

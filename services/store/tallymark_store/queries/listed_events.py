@@ -62,7 +62,7 @@ def apply_corrections(
             for event, is_out in zip(events, are_among(offsets, corrections.excluded).tolist(), strict=True)
             if not is_out
         ]
-    causes = corrections.causes(offsets)
+    causes = corrections.exclusion_causes(offsets)
     return [
         msgspec.structs.replace(event, correction=cause[0], replaced_by=cause[1])
         if (cause := causes.get(event.offset))

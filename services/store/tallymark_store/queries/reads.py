@@ -298,7 +298,7 @@ class Reads:
             slot, at_ns
         ):
             return None
-        if counted and not schemas.has_cells_of_parts(slot):
+        if counted and not schemas.parts_have_same_bounds(slot):
             return None
         stats, start, end = period_stats(self._fold, request.account_id, slot, at_ns)
         if request.at_ns is not None:

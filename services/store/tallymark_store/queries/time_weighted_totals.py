@@ -95,7 +95,7 @@ def plan_components(
     fold, slot = binder.fold, binder.slot(request.metric_code)
     check_buckets(request.buckets)
     months = NO_BILLINGS if request.account_id is None else fold.billings.months_of(request.account_id)
-    record, parts = fold.schemas.record(slot), fold.schemas.parts_for(slot, months)
+    record, parts = fold.schemas.record(slot), fold.schemas.parts_for_account(slot, months)
     asked = (
         [ALWAYS]
         if request.spans is None
@@ -331,7 +331,7 @@ class TimeWeightedTotals:
             pieces, _ = clipped([(max(start_ns, 0), end_ns)], part.spans)
             if not pieces:
                 continue
-            if pieces != [(max(start_ns, 0), end_ns)] or not schemas.has_cells_of_parts(slot):
+            if pieces != [(max(start_ns, 0), end_ns)] or not schemas.parts_have_same_bounds(slot):
                 return None
             own = running_amount(fold, account, part_slot, now_ns, carries_over=carries_over)
             sign = -1 if part.subtracts else 1

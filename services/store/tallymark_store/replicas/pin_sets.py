@@ -22,8 +22,8 @@ import msgspec
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, FileMissingError
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.checkpoints.incoming_checkpoint import measure
-from tallymark_store.checkpoints.integrity import DamagedFileError, check_files, damage_in_use
+from tallymark_store.checkpoints.incoming_checkpoint import size_and_checksum
+from tallymark_store.checkpoints.integrity import DamagedFileError, check_files, replica_damage_error
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.fold import Fold
 from tallymark_store.partition.partition import Partition
@@ -161,7 +161,7 @@ class PinSets:
         with self._reporting_damage(pin_set):
             await self._offload(check_files, disk, others)
             for name in checkpoint.files_of(others):
-                found[name] = PinnedFile(name, *await self._offload(measure, disk, name))
+                found[name] = PinnedFile(name, *await self._offload(size_and_checksum, disk, name))
         listed = [found[name] for name in checkpoint.files_of(manifest)]
         pin_set.files = [*listed, *(file for file in pin_set.files if not file.is_of_checkpoint)]
         pin_set.unchecked = set(sound)
@@ -171,7 +171,7 @@ class PinSets:
     async def _verify_file_again(self, pin_set: PinSet, file: PinnedFile) -> None:
         """Verify that a file still has the size and checksum found earlier. Raises as `check`."""
         with self._reporting_damage(pin_set):
-            found = await self._offload(measure, self._manifests.folder(pin_set.number), file.name)
+            found = await self._offload(size_and_checksum, self._manifests.folder(pin_set.number), file.name)
             if found != (file.size, file.crc32c):
                 raise DamagedFileError(file.name, f"checkpoint file {file.name} is damaged")
         pin_set.unchecked.discard(file.name)
@@ -188,7 +188,7 @@ class PinSets:
                 raise UnavailableError(
                     f"partition {number}: its checkpoint was replaced: begin again", retriable=False
                 ) from None
-            damage = damage_in_use(pin_set.partition, error)
+            damage = replica_damage_error(pin_set.partition, error)
             if damage is not None:
                 self._store.report_damage(pin_set.partition, damage)
                 raise damage from None

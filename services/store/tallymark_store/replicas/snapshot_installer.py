@@ -26,7 +26,7 @@ from tallymark_store.archive import incoming_archive
 from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
 from tallymark_store.checkpoints.integrity import check_files
 from tallymark_store.checkpoints.loader import restore
-from tallymark_store.checkpoints.snapshot_publisher import publish_late, publish_snapshot
+from tallymark_store.checkpoints.snapshot_publisher import publish_snapshot, retry_snapshot_publish
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.transfers import Transfer, TransferAbandonedError
@@ -68,7 +68,7 @@ class Installer:
         async with self._manifests.lock:
             transfer.check()
             partition = self._store.partitions[number]
-            await publish_late(self._files, partition)
+            await retry_snapshot_publish(self._files, partition)
             await self._offload(incoming_checkpoint.clear, self._manifests.folder(number))
 
     async def clear_archive(self, number: int) -> None:
@@ -100,7 +100,7 @@ class Installer:
 
     def _load_snapshot(self, transfer: Transfer, disk: Disk) -> Partition:
         """Load a snapshot into a new `Partition`, without touching the replica's current state."""
-        manifest, staged = transfer.manifest, incoming_checkpoint.staged(transfer.manifest)
+        manifest, staged = transfer.manifest, incoming_checkpoint.with_temporary_names(transfer.manifest)
         incoming_checkpoint.check_offered(disk, transfer.offer)
         # Check the files' own checksums too: the offer's checksums may be those of damaged files.
         check_files(disk, staged)
@@ -178,6 +178,6 @@ class Installer:
         try:
             await publish_snapshot(self._files, partition, transfer.manifest)
         except (DiskError, checkpoint.CheckpointError) as error:
-            # The next change of checkpoint files retries the publication (`publish_late`), and so does a
-            # restart.
+            # The next change of checkpoint files retries the publication (`retry_snapshot_publish`), and so
+            # does a restart.
             _log.warning("partition %d: the snapshot is installed, but was not published: %s", number, error)

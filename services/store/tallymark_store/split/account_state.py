@@ -77,7 +77,7 @@ class AccountState:
         }
 
     def _owns_account(self, successor: int, account: int) -> bool:
-        return self._successors.of_one(account) == successor
+        return self._successors.of_account(account) == successor
 
     def _split_names(self, successor: int) -> dict[str, Section | None]:
         table, is_own = self._names, self._row_successors["names"] == successor

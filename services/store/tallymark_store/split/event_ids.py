@@ -14,7 +14,7 @@ import numpy as np
 
 from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.checkpoints.id_files import Entry, merged
+from tallymark_store.checkpoints.id_files import Entry, merge_id_files
 from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE, ENTRY_WORDS, IdFile, IdWriter
 from tallymark_store.partition.dedup.id_index import stored_offsets
 from tallymark_store.split.successors import UNKNOWN, Owners, Successors
@@ -74,5 +74,5 @@ class IdSplit:
         for disk, files in zip(self._disks, self.files, strict=True):
             while len(files) >= checkpoint.ID_FILES_MAX:
                 newest = files[-_MERGED_FILES:]
-                files[-_MERGED_FILES:] = merged(disk, newest, 0)
+                files[-_MERGED_FILES:] = merge_id_files(disk, newest, 0)
                 checkpoint.remove(disk, [name for name, _, _ in newest])

@@ -47,5 +47,5 @@ class MonthsSplit:
                 for disk, number in zip(self._disks, self._successors.numbers, strict=True)
             ]
             for kind, account, records in file.entries():
-                writers[self._successors.of_one(account)].add(kind, account, records)
+                writers[self._successors.of_account(account)].add(kind, account, records)
             return [writer.finish() for writer in writers]

@@ -37,7 +37,7 @@ from tallymark_store.engine.histories import new_history_name
 from tallymark_store.engine.logged_runs import replay
 from tallymark_store.fold.alerts.alert_positions import AlertPositions
 from tallymark_store.fold.rules import Predecessor, encode_rules
-from tallymark_store.fold.snapshots import meta_of, snapshot_of
+from tallymark_store.fold.snapshots import encode_fold_meta, snapshot_of
 from tallymark_store.partition.dedup import write_id_file
 from tallymark_store.partition.dedup.id_index import SHARD_COUNT
 from tallymark_store.partition.folder import folder
@@ -180,7 +180,7 @@ class PartitionSplit:
     def _flushed_end(self) -> int:
         return min(self._archive.end_offset, self._split_ids_end)
 
-    def split_cold(self) -> None:
+    def split_past_periods(self) -> None:
         """Write the cells, alert records and month records of past periods and days to the successors.
 
         Raises DamagedError, DiskError.
@@ -204,7 +204,7 @@ class PartitionSplit:
         assert partition.applied == partition.log_end, "the log reaches the checkpoint, and is folded"
         self._flush_events()
         self._flush_ids()
-        self._totals.follow_erasures(partition.fold, self._scratch)
+        self._totals.resplit_after_erasures(partition.fold, self._scratch)
         floor = recycle_floor(
             self._wal.partitions, {partition.partition: partition.applied}, self._wal.synced_end.segment
         )
@@ -284,7 +284,7 @@ class PartitionSplit:
             listed = checkpoint.with_month_files(listed, month_files[successor])
             checkpoint.write_container(disk, listed.state_file, state)
             checkpoint.publish(disk, listed)
-            if earlier := checkpoint.unlisted(disk.list(), listed):
+            if earlier := checkpoint.unlisted_files(disk.list(), listed):
                 checkpoint.remove(disk, earlier)
             self._raw_events.publish(successor, self._archive, copy.copy_id)
 
@@ -302,7 +302,7 @@ class PartitionSplit:
             alerts, positions, spilled_alerts = alerts[:0], AlertPositions(), 0
             positions.begin(new_history_name(self._rng), self.partition.judged.last_append_ns, 0)
         return totals.tables | {
-            "fold_meta": meta_of(
+            "fold_meta": encode_fold_meta(
                 number, fold.applied, rules, (*totals.spilled, spilled_alerts), is_whole=False
             ),
             "fold_rules": encode_rules(rules),

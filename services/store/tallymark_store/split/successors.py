@@ -53,7 +53,7 @@ class Successors:
         partitions = mixed(accounts.astype(np.uint64)) % np.uint64(self.new_count)
         return partitions.astype(np.int64) // self.old_count
 
-    def of_one(self, account: int) -> int:
+    def of_account(self, account: int) -> int:
         """Return the successor of an account."""
         return partition_of(account, self.new_count) // self.old_count
 

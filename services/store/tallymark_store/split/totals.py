@@ -26,7 +26,7 @@ from tallymark_store.checkpoints.spilled_files import write_cells
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold
 from tallymark_store.fold.erased_accounts import NOBODY
-from tallymark_store.fold.erased_values import REPLACED, combos_of_others, without_erased_values
+from tallymark_store.fold.erased_values import REPLACED, combos_of_unerased_accounts, without_erased_values
 from tallymark_store.fold.files import cell_groups
 from tallymark_store.fold.files.cell_files import merged_records
 from tallymark_store.fold.files.cell_months import KEY_COUNT, keys_of_records
@@ -47,7 +47,7 @@ class _CellFiles(NamedTuple):
     names: list[str]  # one for each month
     # The old numbers of the combinations in these files, ascending. The new number is the index + 1.
     combos: Ints
-    combos_of_others: Ints  # the `combos` that are used by accounts that aren't erased
+    combos_of_unerased_accounts: Ints  # the `combos` that are used by accounts that aren't erased
     cells: int
     members: int
 
@@ -93,7 +93,7 @@ class TotalsSplit:
                 self._cell_files[successor] = self._write_cell_files(successor, bins, list(numbers))
         scratch.remove(_RECORDS)
 
-    def follow_erasures(self, fold: Fold, scratch: Disk) -> None:
+    def resplit_after_erasures(self, fold: Fold, scratch: Disk) -> None:
         """Split the cell files again if they have dimension values and more accounts have been erased.
 
         Raises as `split_files`.
@@ -106,8 +106,8 @@ class TotalsSplit:
         for records in itertools.chain.from_iterable(map(bins.pieces, months)):
             kinds = cell_groups.combos_of(records)
             combos = sorted_distinct(combos, kinds[cell_groups.has_combo(kinds)])
-            of_others = sorted_distinct(of_others, combos_of_others(records, self._erased))
-            more_cells, more_members = cell_groups.counts_of(records)
+            of_others = sorted_distinct(of_others, combos_of_unerased_accounts(records, self._erased))
+            more_cells, more_members = cell_groups.count_cells_and_set_entries(records)
             cells, members = cells + more_cells, members + more_members
         names = [checkpoint.cells_name(0, month % KEY_COUNT) for month in months]
         for name, month in zip(names, months, strict=True):
@@ -143,7 +143,9 @@ class TotalsSplit:
             )
             dimensions = _reduce_dimensions(snapshot, combos, is_first=number == fold.partition)
             if fold.erased.end:
-                kept = sorted_distinct(cell_files.combos_of_others, combos_of_others(own, fold.erased))
+                kept = sorted_distinct(
+                    cell_files.combos_of_unerased_accounts, combos_of_unerased_accounts(own, fold.erased)
+                )
                 dimensions = _erase_unused_values(
                     1 + np.flatnonzero(np.isin(combos, kept)), dimensions, number
                 )

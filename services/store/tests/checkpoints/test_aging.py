@@ -101,7 +101,7 @@ class Years(SpilledDriver):
         """Move all cells to one file, as earlier releases did."""
         fold = self.fold
         *_, sizes = cold_groups.set_sizes(fold)
-        piece = SpillBatch(cold_groups.coldest(fold, 1.0, 0), fold.state.cell_rows, 1)
+        piece = SpillBatch(cold_groups.coldest_cells_cutoff(fold, 1.0, 0), fold.state.cell_rows, 1)
         cold_groups.collect(fold, piece, 0, fold.state.cell_rows, sizes)
         list(cold_groups.collect_sets(fold, piece))
         what = piece.sorted_records(), piece.record_count, piece.group_count
@@ -193,7 +193,7 @@ def test_own_months_and_distant_times_have_keys_of_their_own() -> None:
     keys = [cell_months.key_of(is_period, start) for is_period in (0, 1) for start in starts]
     assert keys == sorted(set(keys))
     assert cell_months.key_of(0, -DAY) == cell_months.key_of(0, start_of(-400))
-    assert cell_months.bounds_of(keys[-2]) == (1, start_of(0), start_of(1))
+    assert cell_months.decode_month_key(keys[-2]) == (1, start_of(0), start_of(1))
     cut = Ages().cut(start_of(3) + 7 * DAY)
     assert [cell_months.is_old(key, cut) for key in keys[7:9]] == [True, False]
     assert cell_months.KEY_COUNT * 3 // 4 < checkpoint.CELL_FILES_MAX // 2
@@ -386,8 +386,10 @@ async def test_a_later_backup_reads_only_the_old_files_that_it_asks_for(
     node = cluster.nodes[await cluster.wait_leader()]
     name = node.manifests[0].cell_files[0]
     first = await node.backups.begin(StoreBackup(0))
-    measured, measure = [], pin_sets.measure
-    monkeypatch.setattr(pin_sets, "measure", lambda disk, name: measured.append(name) or measure(disk, name))
+    measured, measure = [], pin_sets.size_and_checksum
+    monkeypatch.setattr(
+        pin_sets, "size_and_checksum", lambda disk, name: measured.append(name) or measure(disk, name)
+    )
     node.disk.at("checkpoints").at(folder(0)).flip_bit(name, 4_200)
     second = await node.backups.begin(StoreBackup(0))
     assert [file for file in second.files if file.name == name] == [

@@ -51,7 +51,7 @@ def take(
         id_floor=floor,
     )
     checkpoint.publish(disk, written)
-    checkpoint.remove(disk, checkpoint.unlisted(disk.list(), written))
+    checkpoint.remove(disk, checkpoint.unlisted_files(disk.list(), written))
     return written
 
 

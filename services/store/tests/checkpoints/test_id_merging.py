@@ -18,7 +18,7 @@ from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store import memory_budget
 from tallymark_store.checkpoints import checkpoint, id_merger
-from tallymark_store.checkpoints.id_budget import IdBudget, resident_from
+from tallymark_store.checkpoints.id_budget import IdBudget, first_resident_file
 from tallymark_store.checkpoints.id_merger import MERGED_IDS_MAX, plan_merge
 from tallymark_store.partition.dedup import DedupIndex
 from tallymark_store.wal import WalConfig
@@ -111,12 +111,12 @@ def test_the_oldest_ids_leave_memory_first() -> None:
 
 def test_a_start_takes_the_newest_ids_into_memory() -> None:
     """It takes whole files, as many as fit."""
-    assert resident_from(0, []) == 0
-    assert resident_from(0, [5, 5]) == 2
-    assert resident_from(48 * 5, [5, 5]) == 1
-    assert resident_from(48 * 10 - 1, [5, 5]) == 1
-    assert resident_from(48 * 10, [5, 5]) == 0
-    assert resident_from(48 * 10, [50, 5, 5]) == 1
+    assert first_resident_file(0, []) == 0
+    assert first_resident_file(0, [5, 5]) == 2
+    assert first_resident_file(48 * 5, [5, 5]) == 1
+    assert first_resident_file(48 * 10 - 1, [5, 5]) == 1
+    assert first_resident_file(48 * 10, [5, 5]) == 0
+    assert first_resident_file(48 * 10, [50, 5, 5]) == 1
 
 
 # ---------------------------------------------------------------- at every step

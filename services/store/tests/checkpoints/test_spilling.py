@@ -29,7 +29,7 @@ from tallymark_store.checkpoints import (
 from tallymark_store.checkpoints import checkpointer as checkpointer_module
 from tallymark_store.checkpoints import spiller as spilling_module
 from tallymark_store.checkpoints.checkpointer import Checkpointer
-from tallymark_store.checkpoints.integrity import DamagedFileError, check_files, damage_in_use
+from tallymark_store.checkpoints.integrity import DamagedFileError, check_files, replica_damage_error
 from tallymark_store.fold import cold_groups
 from tallymark_store.fold.files.cell_groups import BLOCK_BYTES
 from tallymark_store.fold.spilled_copies import spilled_copies
@@ -422,8 +422,10 @@ def test_a_set_that_cannot_spill_is_not_tried_again_and_again(monkeypatch: pytes
     fold = driver.partitions[0].fold
     spilling = driver.spilling(fold.state.set_bytes() // 2)
     tried = []
-    coldest = cold_groups.coldest
-    monkeypatch.setattr(cold_groups, "coldest", lambda *args: tried.append(args) or coldest(*args))
+    coldest = cold_groups.coldest_cells_cutoff
+    monkeypatch.setattr(
+        cold_groups, "coldest_cells_cutoff", lambda *args: tried.append(args) or coldest(*args)
+    )
     monkeypatch.setattr(spilling_module, "WAITS_MAX", 3)
     for _ in range(6):
         asyncio.run(spilling.enforce_budget())
@@ -565,14 +567,20 @@ def test_the_smallest_files_are_merged_first() -> None:
     files: list[Any] = [*large, *small]
 
     def merged(files: list[Any]) -> list[Any]:
-        return spilled_files.mergeable(files, lambda file: file.records, files_max=128)
+        return spilled_files.choose_files_to_merge(files, lambda file: file.records, files_max=128)
 
     assert merged(files) == small
     assert merged(files[::-1]) == small[::-1]
     assert merged(files[:12]) == large
     assert merged(files[4:12]) == []
-    assert spilled_files.mergeable(files, lambda file: file.records, files_max=128, total_max=79) == []
-    assert spilled_files.mergeable(files[4:12], lambda file: file.records, files_max=16) == files[4:12]
+    assert (
+        spilled_files.choose_files_to_merge(files, lambda file: file.records, files_max=128, total_max=79)
+        == []
+    )
+    assert (
+        spilled_files.choose_files_to_merge(files[4:12], lambda file: file.records, files_max=16)
+        == files[4:12]
+    )
 
 
 def test_there_are_never_more_files_than_can_be_sent(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -603,11 +611,11 @@ def test_rot_does_not_come_in_with_a_snapshot(kind: str) -> None:
     disk.flip_bit(name, 4_200 if kind != "alert_files" else 100)
     with pytest.raises(DamagedFileError, match=name) as found:
         check_files(disk, manifest)
-    assert damage_in_use(driver.partitions[0], found.value) is not None
+    assert replica_damage_error(driver.partitions[0], found.value) is not None
     files = []
     for position, listed in enumerate(checkpoint.files_of(manifest)):
         disk.rename(listed, f"in-{position}")
-        files.append((listed, *incoming_checkpoint.measure(disk, f"in-{position}")))
+        files.append((listed, *incoming_checkpoint.size_and_checksum(disk, f"in-{position}")))
     transfer: Any = SimpleNamespace(
         number=0, manifest=manifest, offer=SimpleNamespace(files=files, offset=manifest.offset)
     )

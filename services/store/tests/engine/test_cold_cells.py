@@ -40,7 +40,7 @@ def years() -> Years:
     years.use(0, 1_500)
     years.age(3)
     for file in years.fold.state.spilled.files:
-        years.fold.state.replace_files([file], file.cooled())
+        years.fold.state.replace_files([file], file.cold_copy())
     return years
 
 

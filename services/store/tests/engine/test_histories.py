@@ -39,7 +39,7 @@ def test_positions_leave_out_the_lost_part_of_a_history() -> None:
     assert [positions.position(number) for number in range(5)] == [0, 1, 2, base, base + 1]
     assert [positions.number(at) for at in (0, 2, 3, 4, base - 1, base, base + 1)] == [0, 2, 3, 3, 3, 3, 4]
     assert [positions.suffix(number) for number in (0, 2, 3)] == ["", "", "-abc"]
-    assert (positions.run_end(1, 9), positions.run_end(3, 9)) == (3, 9)
+    assert (positions.history_end(1, 9), positions.history_end(3, 9)) == (3, 9)
 
 
 def test_a_history_of_a_moment_is_left_behind_as_well() -> None:

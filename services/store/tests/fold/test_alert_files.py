@@ -13,8 +13,8 @@ from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.checkpoints import spilled_files
 from tallymark_store.checkpoints.checkpoint import ALERT_FILES_MAX, CheckpointError
 from tallymark_store.checkpoints.spill_merger import merged_alerts
-from tallymark_store.checkpoints.spilled_files import mergeable, open_alerts, write_alerts
-from tallymark_store.checkpoints.spiller import HOT_ALERTS, hot_alerts
+from tallymark_store.checkpoints.spilled_files import choose_files_to_merge, open_alerts, write_alerts
+from tallymark_store.checkpoints.spiller import HOT_ALERTS, alerts_kept_in_memory
 from tallymark_store.fold import Fold
 from tallymark_store.fold.alerts.alert_records import AlertChoice
 from tallymark_store.fold.digests import digest_of
@@ -66,7 +66,7 @@ def spill(fold: Fold, disk: MemoryDisk, count: int, name: str) -> AlertFile:
 def to_merge(fold: Fold) -> list[AlertFile]:
     """Return the neighbouring files that are merged next."""
     files = fold.alerts.files.files
-    return mergeable(files, lambda file: file.end - file.start, files_max=ALERT_FILES_MAX)
+    return choose_files_to_merge(files, lambda file: file.end - file.start, files_max=ALERT_FILES_MAX)
 
 
 def questions(fold: Fold) -> list[Any]:
@@ -171,6 +171,6 @@ def test_a_flipped_bit_in_an_alert_file_is_damage() -> None:
 
 def test_the_newest_alert_records_stay_in_memory() -> None:
     """They take at most half of the memory budget, over all partitions together."""
-    assert hot_alerts(0, 4) == 0
-    assert hot_alerts(96 * 80, 4) == 10
-    assert hot_alerts(2**40, 1) == HOT_ALERTS
+    assert alerts_kept_in_memory(0, 4) == 0
+    assert alerts_kept_in_memory(96 * 80, 4) == 10
+    assert alerts_kept_in_memory(2**40, 1) == HOT_ALERTS

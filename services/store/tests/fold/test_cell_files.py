@@ -50,7 +50,7 @@ def spill(fold: Fold, fraction: float = 1.0, log_time_ns: int = 0, piece_records
     """Move a fraction of the cells from memory to files, the coldest first; return the number of cell
     groups.
     """
-    cut = cold_groups.coldest(fold, fraction, log_time_ns)
+    cut = cold_groups.coldest_cells_cutoff(fold, fraction, log_time_ns)
     *_, set_sizes = cold_groups.set_sizes(fold)
     row = evicted = 0
     while row < fold.state.cell_rows:
@@ -219,7 +219,7 @@ def test_a_cell_group_that_changes_while_it_is_written_stays_in_memory() -> None
     """Its copy in the file is ignored."""
     log = random_log(560, 300)
     fold, twin = run(Fold(2), log[:-1]), run(Fold(2), log)
-    piece = SpillBatch(cold_groups.coldest(fold, 1.0, 0), fold.state.cell_rows)
+    piece = SpillBatch(cold_groups.coldest_cells_cutoff(fold, 1.0, 0), fold.state.cell_rows)
     *_, set_sizes = cold_groups.set_sizes(fold)
     assert cold_groups.collect(fold, piece, 0, fold.state.cell_rows, set_sizes) == fold.state.cell_rows
     list(cold_groups.collect_sets(fold, piece))
@@ -268,7 +268,7 @@ def test_a_damaged_file_of_cells_never_gives_a_total(monkeypatch: pytest.MonkeyP
     log = random_log(580, 200)
     twin = run(Fold(2), log)
     fold = run(Fold(2), log)
-    piece = SpillBatch(cold_groups.coldest(fold, 1.0, 0), fold.state.cell_rows)
+    piece = SpillBatch(cold_groups.coldest_cells_cutoff(fold, 1.0, 0), fold.state.cell_rows)
     *_, set_sizes = cold_groups.set_sizes(fold)
     cold_groups.collect(fold, piece, 0, fold.state.cell_rows, set_sizes)
     list(cold_groups.collect_sets(fold, piece))
@@ -330,7 +330,7 @@ def test_an_event_for_a_damaged_cell_group_stops_the_fold() -> None:
     fold = Fold(0)
     fold.put_schema(make_record(1, WIDE), 0)
     offset = many_combinations(fold, 10, 1)
-    piece = SpillBatch(cold_groups.coldest(fold, 1.0, 0), fold.state.cell_rows)
+    piece = SpillBatch(cold_groups.coldest_cells_cutoff(fold, 1.0, 0), fold.state.cell_rows)
     cold_groups.collect(fold, piece, 0, fold.state.cell_rows)
     data = pack_in_memory(0, piece.sorted_records(), piece.record_count, piece.group_count)
     fold.state.add_file(SpilledFile("f", data, 0))

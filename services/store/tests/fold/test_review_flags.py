@@ -16,12 +16,12 @@ def test_a_flag_ends_with_the_last_of_its_causes() -> None:
         flags.flag(account, LATE, 1, until_ns=until_ns)
     flags.flag(2, LATE, 2)
     flags.flag(2, LATE, 3, until_ns=60)
-    assert flags.ends_of([1, 2]) == {1: 70}
+    assert flags.flag_end_times([1, 2]) == {1: 70}
     for account in (1, 3):
         flags.extend(account, 90, 4)
-    assert (flags.ends_of([1, 2]), flags.due(3)) == ({1: 90}, None)
+    assert (flags.flag_end_times([1, 2]), flags.due(3)) == ({1: 90}, None)
     flags.flag(None, LATE, 5)
-    assert flags.ends_of([1, 2]) == {}
+    assert flags.flag_end_times([1, 2]) == {}
 
 
 def test_forgetting_keeps_due_flags_and_distrusts_earlier_reads() -> None:

@@ -220,18 +220,22 @@ def test_a_record_is_found_while_the_index_grows() -> None:
 def test_pins_keep_the_log_and_files_of_checkpoints() -> None:
     """Each pin counts until it is removed, whatever other pins there are."""
     pins = Pins()
-    assert pins.lowest(1, 9) == 9
+    assert pins.lowest_needed_offset(1, 9) == 9
     pins.pin("a", 1, {"x", "y"}, log_start=5)
     pins.pin("b", 1, {"y", "z"}, log_start=7)
     pins.pin("c", 1, {"w"})
     with pins.pinned(1, log_start=0):
-        assert pins.lowest(1, 9) == 0
-    assert (pins.lowest(1, 9), pins.lowest(1, 3), pins.lowest(2, 9)) == (5, 3, 9)
+        assert pins.lowest_needed_offset(1, 9) == 0
+    assert (
+        pins.lowest_needed_offset(1, 9),
+        pins.lowest_needed_offset(1, 3),
+        pins.lowest_needed_offset(2, 9),
+    ) == (5, 3, 9)
     assert pins.files(1) == {"w", "x", "y", "z"}
     assert pins.files(2) == frozenset()
     pins.unpin("a")
     pins.unpin("a")
-    assert (pins.lowest(1, 9), pins.files(1)) == (7, {"w", "y", "z"})
+    assert (pins.lowest_needed_offset(1, 9), pins.files(1)) == (7, {"w", "y", "z"})
 
 
 # ------------------------------------------------------------ times

@@ -24,7 +24,7 @@ from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_protocol.periods.boundaries import period_of
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.totals.part_sums import sum_of_parts
-from tallymark_store.fold.metrics.parts import switched
+from tallymark_store.fold.metrics.parts import next_version_parts
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.queries.stepped_reads import empty_stats
 
@@ -280,16 +280,16 @@ def test_a_part_keeps_the_periods_that_were_sealed_while_it_counted() -> None:
     sealed.
     """
     one, other = Part(5, "one"), Part(3, "other")
-    parts = switched([], [one], 10)
+    parts = next_version_parts([], [one], 10)
     assert [part.spans for part in parts] == [[10, TIME_END_NS]]
-    assert switched(parts, [one], 15) == parts
-    parts = switched(parts, [other], 20)
+    assert next_version_parts(parts, [one], 15) == parts
+    parts = next_version_parts(parts, [other], 20)
     assert [(part.uid, part.spans) for part in parts] == [(3, [20, TIME_END_NS]), (5, [10, 20])]
-    parts = switched(parts, [one, other], 30)
+    parts = next_version_parts(parts, [one, other], 30)
     assert [part.spans for part in parts] == [[20, TIME_END_NS], [10, 20, 30, TIME_END_NS]]
-    assert [part.spans for part in switched(parts, [], 30)] == [[20, 30], [10, 20]]
-    assert [part.spans for part in switched(parts, [one], 20)] == [[10, 20, 30, TIME_END_NS]]
-    assert switched(parts, [], 0) == []
+    assert [part.spans for part in next_version_parts(parts, [], 30)] == [[20, 30], [10, 20]]
+    assert [part.spans for part in next_version_parts(parts, [one], 20)] == [[10, 20, 30, TIME_END_NS]]
+    assert next_version_parts(parts, [], 0) == []
 
 
 def test_a_metric_with_parts_has_bytes() -> None:

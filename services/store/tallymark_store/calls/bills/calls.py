@@ -42,7 +42,7 @@ from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
 from tallymark_store.corrections.postponed_adjustments import final_lines_record
 from tallymark_store.fold.billing.adjustments import without_free_values
-from tallymark_store.fold.billing.bill_pages import page_of
+from tallymark_store.fold.billing.bill_pages import encode_page
 from tallymark_store.fold.billing.correction_steps import ClosedPage
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
 from tallymark_store.partition.partition import Partition
@@ -177,7 +177,7 @@ class BillCalls:
             accounts = heapq.nsmallest(_FLAGS_MAX, (one for one in flags.due_accounts if one > call.after))
             of_all = flags.of_all.flag if flags.of_all.is_due else None
         due = {account: flag for account in accounts if (flag := flags.due(account)) is not None}
-        return ReviewFlagsResult(due, of_all, months, partition.applied, flags.ends_of(due))
+        return ReviewFlagsResult(due, of_all, months, partition.applied, flags.flag_end_times(due))
 
     def _open_period_starts(self, partition: Partition, account: int) -> OpenSinceResult:
         months, sealing_ns = (
@@ -262,7 +262,7 @@ class BillCalls:
                 call.month,
                 call.as_of,
                 [(bill.account_id, bill.end_ns) for bill in bills],
-                page_of(call.sources, bills, lambda account: judged.erased.offset_of(account) >= 0),
+                encode_page(call.sources, bills, lambda account: judged.erased.offset_of(account) >= 0),
                 [one for one in call.settled if one[1:] in own or not call.bills],
                 sorted({account for account, _ in own}.intersection(call.joined)),
             )

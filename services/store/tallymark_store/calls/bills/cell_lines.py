@@ -104,7 +104,7 @@ def line_cells(fold: Fold, slot: int, months: AccountMonths, period: Period, now
     if not 0 <= start_ns < end_ns or end_ns <= horizons.periods_ns(schema):
         return None
     slots = [(slot, False)]
-    for own, part in schemas.parts_for(slot, months):
+    for own, part in schemas.parts_for_account(slot, months):
         spans = [
             one
             for one in zip(part.spans[::2], part.spans[1::2], strict=True)
@@ -115,7 +115,7 @@ def line_cells(fold: Fold, slot: int, months: AccountMonths, period: Period, now
         slots += [(own, part.subtracts)] if spans else []
     slots.sort(key=itemgetter(1))
     start = None
-    if schemas.counts_months(slot) and months.has_whole_cell(start_ns, end_ns):
+    if schemas.has_billing_month_cells(slot) and months.has_whole_cell(start_ns, end_ns):
         start = start_ns + OWN_MONTH
     elif all(schemas.period_of(own, start_ns) == (start_ns, end_ns) for own, _ in slots):
         start = start_ns

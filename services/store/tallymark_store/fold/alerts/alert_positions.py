@@ -87,7 +87,7 @@ class AlertPositions:
         number = start.number + position - start.position
         return min(number, self.starts[at].number) if at < len(self.starts) else number
 
-    def run_end(self, number: int, count: int) -> int:
+    def history_end(self, number: int, count: int) -> int:
         """Return the number at which the history of record `number` ends (exclusive).
 
         Positions have no gap within a history. `count` is the total number of records.

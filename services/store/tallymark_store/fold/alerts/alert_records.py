@@ -110,7 +110,7 @@ class AlertRecords:
         assert not self._state.held, HELD
         self.first = self.at_time(time_ns)
 
-    def oldest_month(self, until_ns: int) -> int:
+    def count_in_oldest_month(self, until_ns: int) -> int:
         """Count the records in memory that were raised in the same UTC month as the oldest record.
 
         Return 0 if that month isn't before `until_ns`, which is the start of a month.

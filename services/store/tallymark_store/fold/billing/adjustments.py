@@ -24,7 +24,7 @@ from tallymark_protocol.messages import (
     Settlement,
 )
 from tallymark_protocol.periods.bill_periods import month_number
-from tallymark_store.fold.billing.bill_pages import with_values
+from tallymark_store.fold.billing.bill_pages import replace_free_values
 from tallymark_store.fold.billing.closed_bills import ClosedBills
 from tallymark_store.fold.billing.corrections import Corrections
 from tallymark_store.fold.erased_accounts import ERASED_TEXT
@@ -203,10 +203,10 @@ class Adjustments:
         """
         found = {name: self.in_memory(name) for name in self.by_account.get(account, ())}
         for month in months:
-            found |= {line.id: line for line in self.recorded(month, account)}
+            found |= {line.id: line for line in self.settled_in_month(month, account)}
         return sorted(filter(None, found.values()), key=lambda line: id_order(line.id))
 
-    def recorded(self, month: int, account: int) -> list[AdjustmentLine]:
+    def settled_in_month(self, month: int, account: int) -> list[AdjustmentLine]:
         """Return an account's settled adjustments of one month. Call `MonthRecords.load` first."""
         records = [*map(_decode_record, self._records.of(RecordKind.ADJUSTMENT, month, account))]
         if not records:
@@ -248,7 +248,7 @@ def without_free_values(details: AdjustmentDetails) -> AdjustmentDetails:
     if not details.groups:
         return details
     texts: dict[str, str] = {}
-    groups = with_values(
+    groups = replace_free_values(
         details.groups,
         details.source.free,
         lambda text: texts.setdefault(text, f"{ERASED_TEXT}.{len(texts)}"),

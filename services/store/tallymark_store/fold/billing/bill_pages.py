@@ -54,7 +54,9 @@ _decode_sources = msgspec.msgpack.Decoder(list[LineSource]).decode
 _decode_texts_record = msgspec.msgpack.Decoder(tuple[int, list[str]]).decode
 
 
-def page_of(sources: list[LineSource], bills: Sequence[BillInfo], is_erased: Callable[[int], bool]) -> Page:
+def encode_page(
+    sources: list[LineSource], bills: Sequence[BillInfo], is_erased: Callable[[int], bool]
+) -> Page:
     """Encode bills as a page. Account names and adjustments are left out."""
     free = {source.uid: source.free for source in sources if any(source.free)}
     texts: Texts = {}
@@ -86,7 +88,9 @@ def page_of(sources: list[LineSource], bills: Sequence[BillInfo], is_erased: Cal
 
 def _line_without_texts(line: UsageLine, free: list[bool] | None, indexes: dict[str, str]) -> UsageLine:
     if free and line.groups:
-        groups = with_values(line.groups, free, lambda text: indexes.setdefault(text, str(len(indexes))))
+        groups = replace_free_values(
+            line.groups, free, lambda text: indexes.setdefault(text, str(len(indexes)))
+        )
         line = msgspec.structs.replace(line, groups=groups)
     named: UsageLine = _without_account_names(line)
     return named
@@ -100,7 +104,7 @@ def _without_account_names(line: Any) -> Any:
     )
 
 
-def with_values(rows: Iterable[Any], free: list[bool], replace: Callable[[str], str]) -> list[Any]:
+def replace_free_values(rows: Iterable[Any], free: list[bool], replace: Callable[[str], str]) -> list[Any]:
     """Return copies of the rows, with `replace` applied to the free dimensions' values in `row.group`."""
     indexes, known, found = (
         [index for index, is_free in enumerate(free) if is_free],
@@ -127,7 +131,7 @@ def _decompress_texts(page: Page) -> Texts:
     return found
 
 
-def with_texts_of(page: Page, keeps: Callable[[int], bool]) -> Page:
+def filter_page_texts(page: Page, keeps: Callable[[int], bool]) -> Page:
     """Return a copy of the page that has free dimension values only for the accounts that `keeps` accepts."""
     texts = {account: own for account, own in _decompress_texts(page).items() if keeps(account)}
     return msgspec.structs.replace(page, texts=_compress_texts(texts))
@@ -186,7 +190,7 @@ def _restore_free_values(
         return f"{ERASED_TEXT}.{index}" if texts is None else texts[int(index)]
 
     def groups_of(line: UsageLine) -> list[Row]:
-        return with_values(line.groups or (), free[line.uid], text_of)
+        return replace_free_values(line.groups or (), free[line.uid], text_of)
 
     return [
         msgspec.structs.replace(line, groups=groups_of(line)) if line.groups and line.uid in free else line

@@ -27,7 +27,7 @@ from tallymark_protocol.periods.bill_periods import (
 )
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.fold.billing.bill_pages import EncodedBill, Page, encoded_bills, with_texts_of
+from tallymark_store.fold.billing.bill_pages import EncodedBill, Page, encoded_bills, filter_page_texts
 from tallymark_store.fold.billing.legacy_pages import NO_ENTRIES, LegacyPages, Rows, account_slice
 from tallymark_store.fold.month_records import MonthRecords, RecordKind
 
@@ -105,7 +105,7 @@ class ClosedBills(LegacyPages):
         everything = np.concatenate([NO_ENTRIES, *entries.values()])
         accounts, used = set(everything["account"].tolist()), set(everything["page"].tolist())
         pages = [
-            with_texts_of(page, accounts.__contains__) if number in used else Page(b"", b"")
+            filter_page_texts(page, accounts.__contains__) if number in used else Page(b"", b"")
             for number, page in enumerate(self.pages)
         ]
         spans = np.frombuffer(self.spans, _SPAN)
@@ -158,7 +158,7 @@ class ClosedBills(LegacyPages):
                 if self.is_closed(account, bill):
                     yield bill
 
-    def stored_until(self, account: int) -> int:
+    def latest_stored_end(self, account: int) -> int:
         """Return the latest end of an account's stored bills and adjusted lines, or 0 if it has none."""
         in_pages = (self.between(month, account, account)["end_ns"].tolist() for month in self.entries)
         return max([self.ends.get(account, 0), *(end_ns for ends in in_pages for end_ns in map(int, ends))])

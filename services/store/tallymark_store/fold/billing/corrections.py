@@ -65,10 +65,10 @@ class Correction(msgspec.Struct, frozen=True):
         covered, values = unpacked(step.covered), unpacked(step.values, SealedValue.WORDS)
         replaced, own = unpacked(step.replaced, 2), self.sealed_values
         if step.is_revert:
-            covered = without(self.covered, covered)
+            covered = sorted_difference(self.covered, covered)
             values = own[~np.isin(own[:, SealedValue.OFFSET], values[:, SealedValue.OFFSET])]
         else:
-            covered, values = merged(self.covered, covered), np.concatenate((own, values))
+            covered, values = sorted_union(self.covered, covered), np.concatenate((own, values))
         times = [time for known in (self.times, step.times) for time in known or ()]
         return msgspec.structs.replace(
             self,
@@ -80,9 +80,9 @@ class Correction(msgspec.Struct, frozen=True):
             accounts=self.accounts if step.is_revert else self.accounts | step.accounts,
             covered=covered,
             values=values.reshape(-1),
-            due=without(merged(self.due, unpacked(step.due)), replaced[:, 0]),
+            due=sorted_difference(sorted_union(self.due, unpacked(step.due)), replaced[:, 0]),
             replaced=np.concatenate((self.replaced, replaced.reshape(-1))),
-            kept_out=merged(self.kept_out, unpacked(step.kept_out)),
+            kept_out=sorted_union(self.kept_out, unpacked(step.kept_out)),
         )
 
 
@@ -120,7 +120,9 @@ class Corrections(msgspec.Struct, dict=True):
         key = step.uid, step.terms.name
         known = self.by_name.get(key) or Correction(step.uid, step.terms, append_ns)
         self.by_name[key] = known.after(step, append_ns)
-        self.excluded = without(merged(self.excluded, unpacked(step.taken_out)), unpacked(step.put_back))
+        self.excluded = sorted_difference(
+            sorted_union(self.excluded, unpacked(step.taken_out)), unpacked(step.put_back)
+        )
         for account, feature, month, amount in step.refunds:
             if left := self.refunded.pop((account, feature, month), 0) + amount:
                 self.refunded[account, feature, month] = left
@@ -164,7 +166,7 @@ class Corrections(msgspec.Struct, dict=True):
                     msgspec.structs.replace(one, correction=renamed.get(one.correction, one.correction)),
                 )
 
-    def causes(self, offsets: Ints) -> dict[int, tuple[str, int]]:
+    def exclusion_causes(self, offsets: Ints) -> dict[int, tuple[str, int]]:
         """Return which of these events are excluded from the totals, and by which correction.
 
         The result maps an offset to the correction's name and the offset of the event's replacement, or -1.
@@ -220,13 +222,13 @@ def are_among(offsets: Ints, ascending: Ints) -> npt.NDArray[np.bool_]:
     return found
 
 
-def merged(ascending: Ints, more: Ints) -> Ints:
+def sorted_union(ascending: Ints, more: Ints) -> Ints:
     """Return the sorted union of a sorted array and `more`."""
     more = sorted_distinct(more[~are_among(more, ascending)])
     return np.insert(ascending, ascending.searchsorted(more), more) if len(more) else ascending
 
 
-def without(ascending: Ints, offsets: Ints) -> Ints:
+def sorted_difference(ascending: Ints, offsets: Ints) -> Ints:
     """Return a sorted array with `offsets` removed."""
     offsets = offsets[are_among(offsets, ascending)]
     return np.delete(ascending, ascending.searchsorted(offsets)) if len(offsets) else ascending

@@ -36,7 +36,7 @@ def carries_over(schema: MetricSchema) -> bool:
     return schema.aggregation.is_over_time or schema.period_type in {PeriodType.YEAR, PeriodType.LIFETIME}
 
 
-def earliest_of_load(flags: ReviewFlags, schemas: SchemaTable, rules: LogRules, slot: int) -> int:
+def earliest_load_event_ns(flags: ReviewFlags, schemas: SchemaTable, rules: LogRules, slot: int) -> int:
     """Return the time of a load's earliest event, or 0 if it is unknown or the slot isn't a load."""
     record = schemas.record(slot)
     is_load = is_part(record.schema.code) and slot not in schemas.voids_slots
@@ -67,7 +67,9 @@ def flag_late_events(
         sent_times(data, columns),
     )
     times = np.where(times == lay.TIME_ABSENT, append_ns, times)
-    counts = np.array([slot >= 0 and schemas.counts_months(slot) for slot in slots], np.bool_)[metrics]
+    counts = np.array([slot >= 0 and schemas.has_billing_month_cells(slot) for slot in slots], np.bool_)[
+        metrics
+    ]
     if verdicts is not None:
         counts &= verdicts == 0
     for number, slot in enumerate(slots):

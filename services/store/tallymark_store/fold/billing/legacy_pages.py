@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_store.fold.billing.bill_pages import Page, with_texts_of
+from tallymark_store.fold.billing.bill_pages import Page, filter_page_texts
 
 Rows = npt.NDArray[Any]  # sorted by account
 
@@ -50,7 +50,9 @@ class LegacyPages(msgspec.Struct):
             for number in self.between(month, account, account)["page"].tolist()
         }
         for number in numbers:
-            self.pages[number] = with_texts_of(self.pages[number], lambda account: account not in accounts)
+            self.pages[number] = filter_page_texts(
+                self.pages[number], lambda account: account not in accounts
+            )
 
 
 def account_slice(rows: Rows, first: int, last: int) -> slice:

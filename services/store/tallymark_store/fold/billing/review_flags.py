@@ -119,7 +119,7 @@ class ReviewFlags(msgspec.Struct, dict=True):
                 if one.is_due or max(one.cause_offset, one.review_offset) >= offset
             }
 
-    def seen_of(self, account: int) -> int:
+    def reviewed_below_offset(self, account: int) -> int:
         """Return an offset below which a review or closing has seen every change that flagged an account."""
         return max(self.accounts.get(account, _UNFLAGGED).seen_below, self.forgotten)
 
@@ -133,7 +133,7 @@ class ReviewFlags(msgspec.Struct, dict=True):
     def _global_flag_applies(self, own: FlagState) -> bool:
         return self.of_all.is_due and self.of_all.cause_offset >= own.seen_below
 
-    def ends_of(self, accounts: Iterable[int]) -> dict[int, int]:
+    def flag_end_times(self, accounts: Iterable[int]) -> dict[int, int]:
         """Return the end times of these accounts' flags, except where the flag for all accounts applies."""
         return {
             account: self.ends[account]
@@ -165,7 +165,9 @@ class ReviewFlags(msgspec.Struct, dict=True):
         """
         cause_offset = max(self.accounts.get(account, _UNFLAGGED).cause_offset, self.of_all.cause_offset)
         if cause_offset >= as_of and (flag := self.due(account)) is not None:
-            self.flag(account, flag, offset, until_ns=self.ends_of([account]).get(account, TIME_END_NS))
+            self.flag(
+                account, flag, offset, until_ns=self.flag_end_times([account]).get(account, TIME_END_NS)
+            )
 
     def clear(self, change: ReviewFlagsClear, offset: int) -> None:
         """Apply a review's record that clears flags. A flag that was set again since the review stays set."""

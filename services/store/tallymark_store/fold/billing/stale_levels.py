@@ -69,7 +69,7 @@ class StaleLevels(msgspec.Struct):
         for account in accounts:
             self.accounts[account] = min(self.accounts.get(account, (since_ns,))[0], since_ns), offset
 
-    def note_batch(
+    def record_backdated_events(
         self,
         slots: frozenset[int],
         schemas: SchemaTable,

@@ -117,7 +117,7 @@ class SpilledFile:
         self.row[CellFileView.FIRST_START : CellFileView.FIRST_START + 4] = starts
         assert CellFileView.LAST_START == CellFileView.FIRST_START + 2
         if self.month != UNSORTED:
-            is_period, start, end = cell_months.bounds_of(self.month)
+            is_period, start, end = cell_months.decode_month_key(self.month)
             # MONTH_KIND is 1 for days and 2 for periods. It stays 0 in an unsorted file.
             self.row[[CellFileView.MONTH_KIND, CellFileView.MONTH_START, CellFileView.MONTH_END]] = (
                 is_period + 1,
@@ -139,7 +139,7 @@ class SpilledFile:
     def warm_up(self) -> None:
         """Copy the index and the filter to memory. Any thread may call this.
 
-        Call `SpilledFiles.note_warm` next. Raises DamagedError.
+        Call `SpilledFiles.use_warm_index` next. Raises DamagedError.
         """
         if self.is_warm:
             return
@@ -154,7 +154,7 @@ class SpilledFile:
         self.row[[CellFileView.INDEX, CellFileView.FILTER]] = [one.ctypes.data for one in copies]
         self.memory_bytes = len(tables)
 
-    def cooled(self) -> SpilledFile:
+    def cold_copy(self) -> SpilledFile:
         """Return a cold copy of this object.
 
         This object stays unchanged, because a thread may still use its index and filter.
@@ -183,7 +183,7 @@ class SpilledFile:
         lowest, highest = self._starts[is_period]
         return lowest < end and first <= highest and lowest <= highest
 
-    def records_of(self, kind: int) -> tuple[int, int]:
+    def record_range(self, kind: int) -> tuple[int, int]:
         """Return the range of the records of a `day_kind` or `period_kind`. Raises DamagedError."""
         first, end = core.first_record_of_kind(self.row, kind), core.first_record_of_kind(self.row, kind + 1)
         if first < 0 or end < 0:
@@ -250,7 +250,7 @@ class SpilledFiles:
         """Return whether any file may have days, or periods, that start in [first, end)."""
         return bool(self.overlapping(is_period, first, end))
 
-    def note_warm(self, file: SpilledFile) -> None:
+    def use_warm_index(self, file: SpilledFile) -> None:
         """Make lookups use the index and filter that `warm_up` copied, if the file is still listed."""
         if file in self.files:
             self.table[self.files.index(file), _TABLES] = file.row[_TABLES]

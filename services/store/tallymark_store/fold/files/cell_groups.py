@@ -58,7 +58,7 @@ def combos_of(rows: Ints) -> Ints:
     return (rows[:, Cell.KEY] >> 32) & 0xFFFFFFFF
 
 
-def counts_of(records: Ints) -> tuple[int, int]:
+def count_cells_and_set_entries(records: Ints) -> tuple[int, int]:
     """Return the number of cells and the number of set entries in these records."""
     combos = combos_of(records)
     operations = records[combos == MEMBERS, Cell.LINKS]

@@ -51,7 +51,7 @@ def keys_of_records(records: Ints) -> Ints:
     )
 
 
-def bounds_of(key: int) -> tuple[int, int, int]:
+def decode_month_key(key: int) -> tuple[int, int, int]:
     """Decode a month key into `is_period` (0 or 1) and the half-open range of its groups' starts."""
     is_period, number = divmod(key, len(_EDGES))
     return is_period, int(_EDGES[number]), int(_EDGES[number + 1])
@@ -83,7 +83,7 @@ class Ages(msgspec.Struct, frozen=True):
 
 def is_old(key: int, cut: Ints) -> bool:
     """Return whether the month with this key is old enough to be spilled under the cutoff `cut`."""
-    is_period, _, end = bounds_of(key)
+    is_period, _, end = decode_month_key(key)
     if end <= OWN_MONTHS_END:
         return end - _LOWEST <= int(cut[Cutoff.OWN_MONTHS_BEFORE])
     return end <= int(cut[Cutoff.PERIODS_UNTIL if is_period else Cutoff.DAYS_BEFORE])

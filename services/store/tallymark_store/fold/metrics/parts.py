@@ -22,7 +22,7 @@ def counts_at(part: Part, time_ns: int) -> bool:
     return any(start <= time_ns < end for start, end in zip(part.spans[::2], part.spans[1::2], strict=True))
 
 
-def switched(
+def next_version_parts(
     known: list[Part], counting: list[Part], open_ns: int, sealing_ns: int | None = None
 ) -> list[Part]:
     """Return the parts of a metric's next version.

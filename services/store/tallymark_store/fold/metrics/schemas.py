@@ -218,7 +218,7 @@ class SchemaTable:
         # The cache of `metrics_of`. The key is a payload's metric count (two bytes) and its metric table.
         self.known_metrics: dict[bytes, PayloadMetrics] = {}
         self._parts: dict[int, tuple[SlotPart, ...]] = {}  # the cache of `parts_of`, by slot
-        self._with_equal_parts: dict[int, bool] = {}  # the cache of `has_cells_of_parts`, by slot
+        self._with_equal_parts: dict[int, bool] = {}  # the cache of `parts_have_same_bounds`, by slot
 
     # ------------------------------------------------------------ writing
 
@@ -501,11 +501,11 @@ class SchemaTable:
         """Return whether a metric's events are usage, overage or alerts, as a `ROLE_…` constant."""
         return int(self.arrays.slots[slot, Metric.ROLE])
 
-    def counts_months(self, slot: int) -> bool:
+    def has_billing_month_cells(self, slot: int) -> bool:
         """Return whether a slot has cells for accounts' billing months."""
         return bool(self.arrays.slots[slot, Metric.MONTHS] != MONTHS_IGNORED)
 
-    def parts_for(self, slot: int, months: AccountMonths) -> tuple[SlotPart, ...]:
+    def parts_for_account(self, slot: int, months: AccountMonths) -> tuple[SlotPart, ...]:
         """Return a metric's parts, each with the time ranges in which it counts for one account."""
         parts, record = self.parts_of(slot), self._records[slot]
         if not months.billings:
@@ -534,7 +534,7 @@ class SchemaTable:
         """
         return self._sealed_carrying and self._sealed_carrying - self.voids_slots
 
-    def has_cells_of_parts(self, slot: int) -> bool:
+    def parts_have_same_bounds(self, slot: int) -> bool:
         """Return whether all of a slot's parts have the same cell boundaries as the slot.
 
         A part that was created after a change of the zone's rules has different boundaries.

@@ -65,7 +65,7 @@ def _flag_backdated_grants(flags: ReviewFlags, recount: AccountRecount, offset: 
 
     That changes the plan lines of a bill, although the month's totals stay the same.
     """
-    seen = flags.seen_of(recount.account)
+    seen = flags.reviewed_below_offset(recount.account)
     starts = [(one.past or one.present).start_ns for one in recount.grants if one.grant >= seen]
     if recount.shedding is not None and recount.shedding.records and recount.grants:
         shed_ns = max(month_bounds(recount.shedding.records[0][0]).start_ns - MONTH_NS_MAX, 0)
