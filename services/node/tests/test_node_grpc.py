@@ -73,7 +73,7 @@ async def test_a_gateway_serves_the_administration_of_the_cluster():
     """The service is the gateway's own one."""
 
     class Admin:
-        async def status(self):
+        async def status(self, _call):
             raise InvalidRequestError("asked the gateway")
 
     class Gateway:
