@@ -161,9 +161,8 @@ TYPESCRIPT_ENUMS: Final = {
     "PlanKind": "PlanDocument.kind",
     "Term": "PlanDocument.term",
 }
-TYPESCRIPT_WITHOUT: Final = {
-    "AdjustmentLine": "created_at settled_by reference"
-}  # of documents without names
+# Of documents without names.
+TYPESCRIPT_WITHOUT: Final = {"AdjustmentLine": "created_at settled_by reference"}
 TYPESCRIPT: Final = {
     "Alert": TsType("AlertOut"),
     "Allowance": TsType("PlanAllowanceDocument", is_generic=True),

@@ -24,9 +24,8 @@ _AWS_TOTAL = re.compile(r"Total (costs?|usage) ?\([^()]+\)")
 _CURRENCY = re.compile(r" ?\([$€£¥]\)$")
 _REPEATED = re.compile(r" \([0-9]+\)$")  # as `unique_names` marks a second column of one name
 _UNNAMED = re.compile(r"column [0-9]+|Unnamed: [0-9]+")
-_DOUBTFUL: Final = frozenset(
-    {"status", "code", "version", "index", "note", "notes", "comment"}
-)  # customers have such names too
+# Customers have such names too.
+_DOUBTFUL: Final = frozenset({"status", "code", "version", "index", "note", "notes", "comment"})
 _NO_ACCOUNTS: Final = frozenset(
     {*words.TIMES[0], *words.IDS, "ts", "at", "epoch", "start", "end", "created", "updated", "year", "month",
      "week", "period",

@@ -108,9 +108,8 @@ def payload_of_chunk(chunk: bytes) -> bytes:
     bounds, part = np.array([0, len(chunk)], np.int64), np.empty(events, np.uint16)
     used = core.split_chunks(data, len(data), bounds, 1, 1, 0, facts, part, out, len(out))
     assert used > 0, "the chunk is valid, and there is capacity for its events"
-    start, end = facts[
-        7:9
-    ].tolist()  # behind the chunk's status and range, and four facts of the only payload
+    # Behind the chunk's status and range, and four facts of the only payload.
+    start, end = facts[7:9].tolist()
     return out[start:end].tobytes()
 
 

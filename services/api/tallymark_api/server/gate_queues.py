@@ -52,9 +52,8 @@ class GateQueues:
         try:
             async with queue.slots:
                 if queue.refusals > refusals and (known := self._refusals.get(subject)):
-                    await asyncio.sleep(
-                        0
-                    )  # in the slot, so that each pass of the loop answers few of a long queue
+                    # In the slot, so that each pass of the loop answers few of a long queue.
+                    await asyncio.sleep(0)
                     return known[0]
                 return await self._ask(
                     subject, queue, ask, otherwise=otherwise, has_waited=queue.timeouts > timeouts

@@ -22,9 +22,8 @@ class CheckedRoute:
         self.name = f"{route.method} {route.path}"
         self.repeats = route.repeated
         self._parts = route.path.split("/")
-        self._whole = {
-            name for name, kind in get_type_hints(route.params).items() if kind is int
-        }  # parameters that are numbers
+        # Parameters that are numbers.
+        self._whole = {name for name, kind in get_type_hints(route.params).items() if kind is int}
         self._repeatable = {name for name, kind in get_type_hints(route.params).items() if kind == list[str]}
         self._no_params = None if _has_required(route.params) else route.params()
         self._decoder = None if route.body is None or route.takes_bytes else decimal_decoder(route.body)

@@ -64,9 +64,8 @@ class Feed:
         self._seen: dict[str, int] = {}  # the times of the events since `_since_s`, by id
         self._changes: dict[str, list[Change]] = {}  # by customer, in order
         self._unfollowed: set[str] = set()  # the events of some of these changes
-        self._unreadable: dict[
-            str, tuple[str, int]
-        ] = {}  # by subscription: its customer, and the event's time
+        # By subscription: its customer, and the event's time.
+        self._unreadable: dict[str, tuple[str, int]] = {}
         self._reading = asyncio.Lock()
 
     async def open(self) -> None:

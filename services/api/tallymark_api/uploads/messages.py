@@ -40,9 +40,8 @@ class Way(msgspec.Struct, frozen=True):
     addresses: list[str]  # of gateways
     inside: dict[str, str]  # where nodes reach other nodes that applications reach elsewhere
     credential: str
-    files: (
-        tuple[str, str, str] | None
-    )  # the authority, the node's certificate and its key; None: nothing is encrypted
+    # The authority, the node's certificate and its key; None: nothing is encrypted.
+    files: tuple[str, str, str] | None
 
 
 class FileToLoad(msgspec.Struct, frozen=True, tag=True):

@@ -185,9 +185,8 @@ class Archives(Mapping[int, PartitionArchive]):
             return None
         disk = self.folder(number)
         fresh = PartitionArchive(manifest, disk, self._shared)
-        await self._shared.threads.run(
-            incoming_archive.remove_incoming, disk
-        )  # leftovers of an abandoned snapshot
+        # Leftovers of an abandoned snapshot.
+        await self._shared.threads.run(incoming_archive.remove_incoming, disk)
         if not fresh.is_current:
             return None  # the replica was reset during the await
         self._open[number] = fresh

@@ -30,8 +30,8 @@ from tallymark_store.partition.chunk_table import chunk_words
 from tallymark_store.partition.dedup import NEW, REPEAT
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, unstored_events
-from tallymark_store.partition.refused_callers import WithdrawnCalls
 from tallymark_store.partition.reused_ids import find_new_usage
+from tallymark_store.partition.withdrawn_calls import WithdrawnCalls
 from tallymark_store.wal import RecordMeta
 from tallymark_store.wal.format import parse_batch
 

@@ -145,9 +145,8 @@ def _offsets_to_replay(disk: Disk, wal: Wal, number: int) -> int:
     return wal.log_end(number) - (0 if manifest is None else manifest.offset)
 
 
-_RecoveredPartition = tuple[
-    Partition, checkpoint.Manifest | None, int
-]  # the int is the number of replayed records
+# The int is the number of replayed records.
+_RecoveredPartition = tuple[Partition, checkpoint.Manifest | None, int]
 
 
 def _recover_partition(

@@ -63,9 +63,8 @@ class Recount:
         self._account = next(iter(touched.periods)) if len(touched.periods) == 1 else None
         width = len(fold.schemas.record(slot).schema.filters)
         values = {values for days in touched.days.values() for _, values in days}
-        self._combinations = {
-            one: _find_combination(fold, slot, width, one) for one in values
-        }  # -1 for a combination without day cells
+        # -1 for a combination without day cells.
+        self._combinations = {one: _find_combination(fold, slot, width, one) for one in values}
         known = sorted(set(self._combinations.values()) - {-1})
         self._groups = {combination: number for number, combination in enumerate(known)}
         self._group_keys = [

@@ -77,9 +77,8 @@ class _UnwrittenRecords:
             yield accounts[position], self.by_account[accounts[position]]
 
 
-_Generation = dict[
-    tuple[int, int], _UnwrittenRecords
-]  # the records added between two flushes, by kind and month
+# The records added between two flushes, by kind and month.
+_Generation = dict[tuple[int, int], _UnwrittenRecords]
 
 
 class Flush(NamedTuple):

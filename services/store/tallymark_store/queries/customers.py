@@ -49,9 +49,8 @@ class IncompleteRow(NamedTuple):
 
     at: int
     account: int
-    terms: (
-        Terms | None
-    )  # only for an account without usage: all such accounts with equal terms have equal rows
+    # Only for an account without usage: all such accounts with equal terms have equal rows.
+    terms: Terms | None
 
 
 class CustomerSelection:

@@ -37,9 +37,8 @@ def cells_to_scan_rows(cells: IntArray, buckets: IntArray) -> IntArray:
         Cell.LAST_OFFSET,
         Cell.LO,
     ]
-    rows[:, ScanRow.COUNT :] = cells[
-        :, columns
-    ]  # a COUNT_UNIQUE cell has its number of distinct values in `LO`
+    # A COUNT_UNIQUE cell has its number of distinct values in `LO`.
+    rows[:, ScanRow.COUNT :] = cells[:, columns]
     return rows
 
 

@@ -60,9 +60,8 @@ from tallymark_store.queries.stepped_reads import SteppedRead
 from tallymark_store.wal import DamagedError
 
 _YEAR_NS: Final = 367 * DAY_S * SECOND_NS  # the longest finite billing period
-_STEPS_MAX: Final = (
-    20 * limits.QUERY_ROWS_MAX
-)  # the limit for timeline pieces multiplied by groups, per query
+# The limit for timeline pieces multiplied by groups, per query.
+_STEPS_MAX: Final = 20 * limits.QUERY_ROWS_MAX
 
 
 class _IncompleteLevelsError(Exception):

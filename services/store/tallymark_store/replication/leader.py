@@ -11,9 +11,8 @@ from tallymark_store.replication.replica_state import ReplicaState, divergence_p
 _BURST_NS = 250_000_000  # a learner's rate limit saves unused capacity for at most this long
 _PASSIVE = (Role.FOLLOWER, Role.DAMAGED)
 
-_RecordCache = dict[
-    int, tuple[list[Record], int]
-]  # by start offset: the records of one message, and their size
+# By start offset: the records of one message, and their size.
+_RecordCache = dict[int, tuple[list[Record], int]]
 
 
 # ------------------------------------------------------------ the leader's log

@@ -316,9 +316,8 @@ class WalWriter:
                     raise LogFullError(self.segments.full_reason)
         elif not may_wait and not self.segments.ready:
             reserve = marker_bytes(len(self.partitions) + MARKER_SLACK)
-            reserve += reserve_for_new_events(
-                self.segment_bytes
-            )  # for records whose append can't be postponed
+            # For records whose append can't be postponed.
+            reserve += reserve_for_new_events(self.segment_bytes)
             if (
                 align(self._position) + GROUP_HEADER_BYTES + record_bytes(payload_bytes) + reserve
                 > self._limit

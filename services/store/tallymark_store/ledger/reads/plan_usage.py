@@ -108,9 +108,8 @@ class PlanUsage:
                 ):
                     return False
             row = following.item(row) - 1
-        settled = ledger.late_settlement_bounds(self._account, feature_index)[
-            ::2
-        ]  # the event times of the settlements
+        # The event times of the settlements.
+        settled = ledger.late_settlement_bounds(self._account, feature_index)[::2]
         return not settled or not any(month.start_ns <= one < month.end_ns for one in settled)
 
     def _is_in_opening_balance(self, feature_index: int, month: FeatureLine) -> bool:

@@ -136,9 +136,8 @@ class Replayer:
         self.grants = AccountGrants(ledger, account, feature_index)
         plans = [grant.plan for grant in self.grants.all if grant.plan is not None]
         self._order = GrantOrder(ledger, account, feature_index, plans)
-        self._stored = (
-            usage_rows(ledger.tables, self._first) if self._first >= 0 else []
-        )  # before the recount
+        # Before the recount.
+        self._stored = usage_rows(ledger.tables, self._first) if self._first >= 0 else []
         self._skips_measuring = skips_measuring
         # By the source of usage rows, the ranges of event time in which the rows count.
         self._spans: dict[int, list[int]] = {OWN_EVENTS: [0, TIME_END_NS], BEFORE_TRACKING: [0, TIME_END_NS]}

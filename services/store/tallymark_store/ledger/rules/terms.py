@@ -17,9 +17,8 @@ from tallymark_protocol.periods.boundaries import DAY_NS, Period, month_of
 from tallymark_protocol.periods.zones import UTC, ZoneTable
 from tallymark_store.ledger.rules.phases import Phase, Timeline, phase_at, phases_before
 
-REMAINDER_NS: Final = (
-    3 * DAY_NS
-)  # a period's remainder that is shorter than this gets no allowance of its own
+# A period's remainder that is shorter than this gets no allowance of its own.
+REMAINDER_NS: Final = 3 * DAY_NS
 MONTH: Final = 1  # the lengths of periods, in months
 YEAR: Final = 12
 

@@ -102,9 +102,8 @@ _SIDE_ROW_FIELDS: Final = list(SIDE_ROW.names or ())
 _OF_SIDE_ROW: Final = frozenset(_SIDE_ROW_FIELDS)
 _ROWS_RESERVED: Final = 1 << 26
 _LIST_ROWS_RESERVED: Final = 1 << 20
-_IDLE_CAPACITY_MAX: Final = (
-    1 << 16
-)  # an empty undo log or queue frees its memory if its capacity exceeds this
+# An empty undo log or queue frees its memory if its capacity exceeds this.
+_IDLE_CAPACITY_MAX: Final = 1 << 16
 _FIRST_CAPACITY: Final = 1_024
 # The free rows that `with_capacity` guarantees in each undo log and in the queue of pending events. That is
 # enough for one step of the core, except on a long chain.
@@ -189,9 +188,8 @@ class Tables:
         }
         self._lists = {counter: arena.array[:_FIRST_CAPACITY] for counter, arena in self._list_arenas.items()}
         self._hints: Ints = np.zeros(ChangeHints.WORDS, np.int64)
-        self._extra_fields: dict[str, Any] = {
-            "seed": salt
-        }  # the fields of `tm_ledger` that other objects own
+        # The fields of `tm_ledger` that other objects own.
+        self._extra_fields: dict[str, Any] = {"seed": salt}
         self._native: Structure | None = None
 
     @property
@@ -315,9 +313,8 @@ class Tables:
     def grow(self) -> None:
         """Add capacity after the core has returned early because a table was full."""
         if not self._ensure_capacity():
-            self._double_list(
-                LedgerCounters.CHANGES
-            )  # a long chain can need more than `_SPARE_ROWS` undo entries
+            # A long chain can need more than `_SPARE_ROWS` undo entries.
+            self._double_list(LedgerCounters.CHANGES)
 
     def _ensure_capacity(self) -> bool:
         """Grow each table that is nearly full. Return whether any table was."""
