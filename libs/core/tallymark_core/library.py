@@ -73,7 +73,7 @@ class OutputBuffer:
         self.words = self.array.data
 
 
-class _Pointer:
+class _PointerArgument:
     """A ctypes argument type that converts arrays, `bytes`, structures and None to pointers."""
 
     @staticmethod
@@ -192,7 +192,7 @@ class Core(Signatures):
         for kind, result, name, arguments in PROTOTYPE.findall(header):
             function = getattr(without_lock if kind == "LONG" else with_lock, "tm_" + name)
             function.restype = _NUMBER_TYPES[result]
-            pointer = ctypes.c_void_p if kind == "DIRECT" else _Pointer
+            pointer = ctypes.c_void_p if kind == "DIRECT" else _PointerArgument
             function.argtypes = [
                 pointer if "*" in argument else _NUMBER_TYPES[argument.split()[-2]]
                 for argument in arguments.split(",")

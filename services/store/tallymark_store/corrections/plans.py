@@ -378,12 +378,12 @@ class LedgerEffects:
         self.reserved: dict[int, dict[str, str]] = {}
 
     @functools.cached_property
-    def _signed_values(self) -> list[tuple[OverlayValues, int]]:
+    def _before_and_after_with_signs(self) -> list[tuple[OverlayValues, int]]:
         return [(OverlayValues(self._plan.before), -1), (OverlayValues(self._plan.after), 1)]
 
     @functools.cached_property
     def _signed_cap_values(self) -> list[tuple[OverlayValues, int]]:
-        """Like `_signed_values`, for caps: corrections from before rules version 13 don't affect caps."""
+        """The same pairs for caps, which ignore corrections from before rules version 13."""
         plan, signed_values = self._plan, []
         remaining = [one for one in self._before_v13 if one is not plan.reverted]
         for overlay, earlier, sign in ((plan.before, self._before_v13, -1), (plan.after, remaining, 1)):
@@ -411,7 +411,7 @@ class LedgerEffects:
 
     def with_charges(self, step: Step, events: Sequence[SlotEvent]) -> Step:
         """Add to a step the events' effect on recounted features and on the counts of caps, and return it."""
-        charges = list(self._charge_changes(events, self._signed_values))
+        charges = list(self._charge_changes(events, self._before_and_after_with_signs))
         charged = [
             (signed(event.account_id), self._feature_uids[feature_index], source, time_ns, precedes, cost)
             for event, (feature_index, source, time_ns, cost, precedes) in charges

@@ -134,7 +134,7 @@ class Appends:
     def append(self, request: AppendRequest) -> None:
         """Handle a payload whose checksum is verified. It gets one response, now or after its commit."""
         try:
-            if self._parked.by_partition and self._has_parked_producer(request):
+            if self._parked.by_partition and self._must_follow_parked_append(request):
                 self._park_append(request, None)
                 return
             try:
@@ -419,7 +419,7 @@ class Appends:
         found = None if partition is None else partition.error
         request.refused(error if found is None else found)
 
-    def _has_parked_producer(self, request: AppendRequest) -> bool:
+    def _must_follow_parked_append(self, request: AppendRequest) -> bool:
         number = request.header.partition
         return number in self._parked.by_partition and self._parked.has_producer(
             number, producers_of(request)

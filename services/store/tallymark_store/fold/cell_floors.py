@@ -74,7 +74,7 @@ class Dropped(NamedTuple):
 
 
 def count_dropped(partition: int, files: Sequence[SpilledFile], floors: Ints) -> Dropped:
-    """Count the contents of one month's files that lie below the floors. Raises DamagedError."""
+    """Count the cells and set entries that the floors drop from one month's files. Raises DamagedError."""
     cells = members = kept = 0
     for records in merged_records(partition, files):
         dropped = records[_are_below_floors(records, floors)]
@@ -84,14 +84,14 @@ def count_dropped(partition: int, files: Sequence[SpilledFile], floors: Ints) ->
 
 
 def kept_records(partition: int, files: Sequence[SpilledFile], floors: Ints) -> Iterator[Ints]:
-    """Yield the merged records of the files, except those below the floors. Raises DamagedError."""
+    """Yield the files' merged cell records, except those older than their floor. Raises DamagedError."""
     for records in merged_records(partition, files):
         if len(kept := records[~_are_below_floors(records, floors)]):
             yield kept
 
 
 def _are_below_floors(records: Ints, floors: Ints) -> npt.NDArray[np.bool_]:
-    """Return which records lie below the floors, as the core's `is_below_floors` does."""
+    """Return which cell records are older than their floor, as the core's `is_below_floors` does."""
     slots, starts = records[:, Cell.KEY] & 0xFFFFFFFF, records[:, Cell.START]
     is_own = starts < OWN_MONTHS_END
     columns = np.where(cell_groups.combos_of(records) >= cell_groups.MEMBERS, Floors.PERIODS, Floors.DAYS)

@@ -173,7 +173,7 @@ class JudgedState:
             self.refusals.erase(offset, change.erased)
 
     def apply_run(self, run: Run, metas: list[RecordMeta], index: PartitionIndex) -> None:
-        """Apply a run of logged event batches that begins at `end`."""
+        """Apply a run of event records, the first of which begins at `self.end`."""
         self.windows.insert_slots(run.chunks())
         for number, (meta, columns) in enumerate(zip(metas, run.columns, strict=True)):
             verdicts, originals = run.verdicts(number), run.originals[number]

@@ -205,7 +205,7 @@ def _become_leader(replica: ReplicaState, granted: list[tuple[str, Promised]], n
     known = max((promise.high_watermark for _, promise in granted), default=0)
     if known > replica.log.log_end:
         # The majority lacks committed records, and leading would lose them silently.
-        replica.fault(
+        replica.declare_damaged(
             f"the log of a majority ends at {replica.log.log_end}, below the committed offset {known}", now_ns
         )
         return

@@ -116,7 +116,7 @@ class Replica(ReplicaState):
 
     def damaged(self, reason: str, now_ns: int) -> None:
         """Record that a read has found damage in this replica."""
-        self.fault(reason, now_ns)
+        self.declare_damaged(reason, now_ns)
 
     def resign(self, reason: str, now_ns: int) -> None:
         """Stop leading or campaigning for at least a lease time, because this node is unfit to lead."""

@@ -289,7 +289,7 @@ class ReplicaState:
         nodes = sorted(member.node_id for member in self.membership.members)
         return len(self.assignment) + nodes.index(self.node_id)
 
-    def fault(self, reason: str, now_ns: int) -> None:
+    def declare_damaged(self, reason: str, now_ns: int) -> None:
         """Declare this replica damaged, so that it counts for no quorum any more."""
         if self.role is Role.DAMAGED:
             return
@@ -314,11 +314,14 @@ class ReplicaState:
             self.effects.append(Committed(end))
 
     def read(self, start: int, bytes_max: int, now_ns: int) -> list[Record]:
-        """Read this log's records from `start` on. On damage, call `fault` and return no records."""
+        """Read this log's records from `start` on.
+
+        On damage, call `declare_damaged` and return no records.
+        """
         try:
             return self.log.read(start, bytes_max)
         except DamagedError as error:
-            self.fault(error.message, now_ns)
+            self.declare_damaged(error.message, now_ns)
             return []
 
     def append(self, records: list[Record]) -> None:
@@ -335,12 +338,12 @@ class ReplicaState:
                 self.history.append(Membership(members_of(record), record.meta.base_offset))
 
     def truncate(self, new_end: int, now_ns: int) -> bool:
-        """Truncate the log. If that would drop committed records, call `fault` and return False.
+        """Truncate the log. If that would drop committed records, call `declare_damaged` and return False.
 
         Raises BackpressureError.
         """
         if new_end < self.high_watermark:
-            self.fault(
+            self.declare_damaged(
                 f"the leader's log diverges from this log at {new_end}, below the high watermark "
                 f"{self.high_watermark}",
                 now_ns,

@@ -66,7 +66,7 @@ def disk_reserve_for(kind: int, segment_bytes: int) -> int:
 
 
 def overdraft_bytes(segment_bytes: int) -> int:
-    """Return by how many bytes control records may take the log above `log_bytes_max`."""
+    """Return the most bytes by which the log may exceed `log_bytes_max`, for control records."""
     return max(reserve_for_new_events(segment_bytes), 2 * FILE_ALIGN)
 
 

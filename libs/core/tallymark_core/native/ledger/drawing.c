@@ -2,8 +2,8 @@
  *
  * If a feature doesn't track usage, an event draws on the grants in force at its append time. If it does, the
  * event draws on the grants in force at its event time, and its cost is added to the account's month. Most
- * windows need calendar rules that only Python has: a function then returns, and describes what it needs in
- * the ledger's counters.
+ * windows need calendar rules that only Python has. When the core needs such a window, it returns to Python
+ * with a request in `counters->need`.
  *
  * From rules version 12 on, a draw is final only for an event in the **running interval**: the time since the
  * account's grants, windows or billing month last changed. Any other event triggers a recount (ADR 35). */

@@ -28,7 +28,7 @@ typedef struct {
     };
     int64_t source; /* 0, or the slot of a load's metric plus one */
     bool is_staged;
-    usage_indexes *indexes; /* shared by the events of one call; may be NULL */
+    usage_indexes *indexes; /* speeds up look-ups of usage rows; may be NULL */
 } feature_use;
 
 /* An account's balance of a feature at one instant, summed over its grants in force. */

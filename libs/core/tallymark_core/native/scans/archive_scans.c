@@ -72,7 +72,7 @@ static int64_t add_archived_event(
         add_to_scan_row(scan, row, number_at(events->number, i), time, offset);
     } else {
         tm_key value = archived_unique_value(events, i, (uint64_t)request->uid);
-        apply_unique_operation(scan, row, value, time, offset, byte_at(events->operation, i));
+        add_or_remove_set_value(scan, row, value, time, offset, byte_at(events->operation, i));
     }
     return SCAN_DONE;
 }

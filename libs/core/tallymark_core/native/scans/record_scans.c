@@ -77,7 +77,7 @@ static int64_t add_event_to_scan(const tm_scan *scan, const uint8_t *data, const
         add_to_scan_row(scan, row, event_value(data, columns, i), time, offset);
     } else {
         tm_key value = unique_value(data, columns, i, (uint64_t)scan->request->uid);
-        apply_unique_operation(scan, row, value, time, offset, event_operation(data, columns, i));
+        add_or_remove_set_value(scan, row, value, time, offset, event_operation(data, columns, i));
     }
     return SCAN_DONE;
 }

@@ -162,7 +162,7 @@ static uint64_t unique_hash(int64_t row, uint64_t lo, uint64_t hi) {
     return mix64(mix64(lo ^ mix64(hi)) + (uint64_t)row * TM_GOLDEN);
 }
 
-void apply_unique_operation(
+void add_or_remove_set_value(
     const tm_scan *scan, tm_scan_row *row, tm_key value, int64_t time, int64_t offset, int64_t operation) {
     const tm_scan_request *request = scan->request;
     if (request->pass == 0) row->count++;

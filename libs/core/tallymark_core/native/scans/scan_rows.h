@@ -114,7 +114,7 @@ void add_to_scan_row(const tm_scan *scan, tm_scan_row *row, int64_t value, int64
 
 /* Apply an add or remove operation to a row's set, unless the value belongs to another pass or a later
  * operation is already recorded. */
-void apply_unique_operation(
+void add_or_remove_set_value(
     const tm_scan *scan, tm_scan_row *row, tm_key value, int64_t time, int64_t offset, int64_t operation);
 
 #endif

@@ -30,7 +30,7 @@ def cost_when_stored(
     *,
     counts: bool,
 ) -> Cost | None:
-    """Return what an event of the metric with a uid cost at `offset`; None if it drew on no feature.
+    """Return the cost of one event, by the rates in force at `offset`; None if it drew on no feature.
 
     `log` has each FEATURE record with its offset. With `counts`, the event's value is ignored.
     """

@@ -122,7 +122,7 @@ def _store_chain_rules(ledger: LedgerState, first: int) -> None:
     )
     if is_whole:
         rules = _complete_chain_rules(ledger, account, feature_index)
-    else:  # the rows lack only the instants at which amounts changed or reservations were settled
+    else:  # the core reads the grants' rows itself; add only changes of amounts, and settlements
         instants = [0, *(step.start_ns for plan in plans for step in plan.steps[1:])]
         instants += ledger.late_settlement_bounds(account, feature_index)
         rules = list(map(_instant_rule, [*instants, *(one.until_ns for one in former)]))
