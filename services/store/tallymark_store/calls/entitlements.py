@@ -301,8 +301,8 @@ class EntitlementCalls:
         check_tracks_usage(ledger.features[feature_index], call.feature)
         if isinstance(call, FeatureMonths):
             await self._parts.recounts.catch_up(partition, [(call.account_id, feature_index)])
-        elif not call.cursor:
-            await self._parts.recounts.catch_up(partition, ledger.stale_chains())
+        else:  # the first page recounts all stale chains; every page writes the pending events
+            await self._parts.recounts.catch_up(partition, [] if call.cursor else ledger.stale_chains())
         ended = EndedMonths(ledger, partition.fold.month_records)
         starts = month_start_range(ledger, feature_index, call.period, now_ns)
         if isinstance(call, FeatureMonths):
