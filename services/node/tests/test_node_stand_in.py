@@ -454,3 +454,13 @@ def test_the_stand_in_has_the_types_of_stripes_library(scene):
         assert set(filters) <= set(
             getattr(params, f"{class_of(library, kind).__name__}ListParams").__annotations__
         )
+
+
+def test_an_action_takes_both_kinds_of_form():
+    fields = {"account": "Zoë & Co", "price": "pro"}
+    assert server.form_fields("", "account=Zo%C3%AB+%26+Co&price=pro") == fields
+    parts = "".join(
+        f'--x\r\nContent-Disposition: form-data; name="{name}"\r\n\r\n{value}\r\n'
+        for name, value in fields.items()
+    )
+    assert server.form_fields("multipart/form-data; boundary=x", f"{parts}--x--\r\n") == fields

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime as dt
+import email
 import hmac
 import json
 import logging
@@ -134,7 +135,7 @@ class StandIn:
         if is_action or self.keeps_time:
             await self.catch_up()
         if is_action:
-            text = self._act(request.path, dict(parse_qsl(body.rstrip(), keep_blank_values=True)))
+            text = self._act(request.path, form_fields(request.headers.get("Content-Type", ""), body))
             for kind, status in await self.deliver_all():
                 text += f"\nsent {kind}: {status or f'no response from {self.webhook_url}'}"
             return 200, PLAIN_TEXT, f"{text}\n".encode()
@@ -240,3 +241,12 @@ async def serve(port: int, webhook_url: str, say: Callable[[str], None]) -> None
             await stand_in.deliver_all()
     finally:
         await stand_in.close()
+
+
+def form_fields(content_type: str, body: str) -> dict[str, str]:
+    """Return the fields of a form as `curl -d` or `curl -F` sends them."""
+    if not content_type.startswith("multipart/"):
+        return dict(parse_qsl(body.rstrip(), keep_blank_values=True))
+    form = email.message_from_string(f"Content-Type: {content_type}\r\n\r\n{body}")
+    named = ((part.get_param("name", header="content-disposition"), part) for part in form.walk())
+    return {str(name): str(part.get_payload()) for name, part in named if name}
