@@ -3,6 +3,8 @@
 Each subpackage imports only from the subpackages listed below it:
 
     (here)         the store process: startup, wiring, serving and shutdown
+    coordinator_copy/
+                   the store's copy of the coordinator's records
     calls/         request handlers: reads, status, backups
     capacity/      counts memory and disk, and restricts partitions near the limit
     corrections/   removes events from the totals, and restores them

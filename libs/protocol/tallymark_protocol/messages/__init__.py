@@ -7,7 +7,7 @@ half-open.
 Frame types and their contents::
 
     HELLO / WELCOME      the first frame of each side: versions, features, topology
-    INGEST -> RECEIPT    a chunk (bytes of `layout`) to a gateway
+    INGEST -> RECEIPT    a chunk (bytes of `chunks.layout`) to a gateway
     TAKE -> TAKEN        a chunk to a gateway, with events that are stored only if the account has enough left
     LOOK_UP -> LOOKED_UP a chunk to a gateway, with events that get verdicts but aren't stored
     APPEND -> APPENDED   a payload from a gateway to the leader of its partition
