@@ -85,7 +85,7 @@ async def _levels(client: AsyncClient, accounts: list[int]) -> Figure:
 
 
 async def _alert_s(client: AsyncClient) -> float:
-    """Return the time until the second of two alerts, which has to wait for the rest behind a look."""
+    """Return the time until the second of two alerts, which waits for the pause between two checks."""
     thresholds = [AlertThreshold(code="huge", value=2**50)]
     await client.metrics.update(msgspec.structs.replace(_METRICS[1], thresholds=thresholds))
     for account in (0, 1):

@@ -109,7 +109,7 @@ async def test_without_entering(client, log):
 
 async def test_polled_without_entering(client, log, instance):
     """A subscription begins during short waits, too; a refusal is raised once, and the next call begins
-    anew.
+    a new subscription.
     """
     sub = client.alerts.subscribe()
     instance.script.append(WireError(int(ErrorCode.INVALID_ARGUMENT), False, "no such thing"))

@@ -361,8 +361,7 @@ class Link(FramedProtocol):
             self._pinged = now
             if self.connection.state in (State.OPEN, State.DRAINING):
                 self.write(self.connection.send(FrameType.PING))
-            # With the PING: once it has left, the silence counts anew. This loop may have stood still until
-            # then.
+            # The timeout restarts when the PING is sent, because this event loop may have stalled before.
             self._unwritten = self.unwritten_bytes
         if due:
             self._tell_answers()

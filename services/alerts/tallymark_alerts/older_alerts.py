@@ -54,7 +54,7 @@ class Page(msgspec.Struct, eq=False):
     wanted: Filter
     limit: int
     answer: AlertsResult | None = None  # the records; None until they are read
-    # Why the read failed. The page is over soon after, and can be asked for anew.
+    # Why the read failed. The page ends soon after, and can be requested again.
     error: TallymarkError | None = None
     is_over: bool = False  # the page is dropped, and changes no more
     read: asyncio.Task[None] | None = None  # the running read

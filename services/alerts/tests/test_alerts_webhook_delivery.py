@@ -47,7 +47,7 @@ def test_what_fails_is_tried_again_later_and_later() -> None:
 
 def test_after_72_hours_it_is_a_dead_letter_that_can_be_redelivered() -> None:
     """After a last attempt at 72 hours the delivery is a dead letter; if it is redelivered, it starts
-    anew.
+    a new series of attempts.
     """
 
     async def body(made: Scene) -> None:

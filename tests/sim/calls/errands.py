@@ -1,7 +1,7 @@
 """A caller's way through one call: it waits, gives up, turns to something else, asks again, or dies.
 
 All attempts of a process at a call are one deed. A refusal counts for every earlier attempt: whoever was told
-no must not be charged later. What a dead process has asked for is a deed of its own.
+no must not be charged later. The request of a dead process is a separate deed.
 """
 
 from __future__ import annotations

@@ -18,8 +18,7 @@ LOADED_NS = EPOCH_NS - DAY_NS  # the time of the loads' events: before the featu
 class LoadCall(Call):
     """A call about a load.
 
-    Each attempt is a call of its own. One that its caller has given up undoes nothing newer, however late it
-    comes.
+    Each attempt is a call of its own. An abandoned attempt undoes nothing newer, however late it arrives.
     """
 
     has_own_attempts = True

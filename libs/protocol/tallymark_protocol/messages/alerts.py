@@ -161,7 +161,7 @@ class AlertsBatch(Message, frozen=True):
 
 # Calls that change webhooks, senders and keys have `as_of`: the coordinator's revision as of which their
 # caller knows these, from the answer to a list. Whatever others have changed since stays: the error is
-# CHANGED, or NOT_FOUND where a call deletes what was created anew. 0, as from older clients: that doesn't
+# CHANGED, or NOT_FOUND where a call deletes a recreated object. 0, as from older clients: that doesn't
 # matter.
 
 

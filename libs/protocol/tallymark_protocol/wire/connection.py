@@ -181,7 +181,7 @@ def _sendable(role: Role, state: State) -> bytes:
 _ACTIONS: Final = {(role, state): _actions(role, state) for role in Role for state in State}
 _SENDABLE: Final = {(role, state): _sendable(role, state) for role in Role for state in State}
 _HANDSHAKE_LIMITS: Final = tuple(min(limits.HANDSHAKE_BYTES_MAX, most) for most in BODY_BYTES_MAX)
-# A set would call a function of Python for each look.
+# A tuple, because a set would call the enum's Python `__hash__` for each membership test.
 _ENDED: Final[tuple[State, ...]] = (State.CLOSED, State.BROKEN)
 # The buffer of incomplete frames keeps its memory up to this size; a larger buffer is freed when its frame is
 # complete.

@@ -22,7 +22,7 @@ Method = TypeVar("Method", bound=Callable[..., Awaitable[Message]])
 class Origin(NamedTuple):
     """Where a call has come from.
 
-    Each use of a property checks the key anew, and raises if it was revoked.
+    Each use of a property checks the key again, and raises if it was revoked.
     """
 
     access: Access | None  # None: everybody may do everything

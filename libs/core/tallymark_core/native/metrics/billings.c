@@ -198,7 +198,7 @@ static tm_interval effective_billing_month(const tm_billings *billings, int64_t 
     tm_interval month = full_billing_month(billings, billing, time),
                 first = full_billing_month(billings, billing, billing->from_ns);
     int64_t next, before = billing_row_at(billings, billing->account, billing->from_ns - 1, row, &next);
-    /* If only the time zone or the time of day changes, the month starts anew a few hours later. Those hours
+    /* If only the time zone or the time of day changes, the month starts again a few hours later. Those hours
      * are merged into the next month. */
     int64_t joined_ns = billing->clock_ns ? DAY_S * SECOND_NS : 0;
     if (before >= 0 && billings->rows[before].day == billing->day) joined_ns = MARGIN_NS;
