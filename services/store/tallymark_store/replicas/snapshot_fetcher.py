@@ -15,6 +15,7 @@ from typing import Final
 import google_crc32c
 
 from tallymark_runtime.disk import Disk, File
+from tallymark_runtime.system.tasks import wait_event
 from tallymark_store.archive import incoming_archive
 from tallymark_store.archive import manifest as archives
 from tallymark_store.checkpoints.incoming_checkpoint import incoming_name
@@ -138,12 +139,9 @@ class Fetcher:
         if not transfer.arrived and not transfer.is_dropped:
             news = self._running[transfer]
             news.clear()
-            try:
-                async with asyncio.timeout(self._config.resend_ns / 4e9):
-                    await news.wait()
-            except TimeoutError:
-                if transfer.is_silent(self._clock.monotonic_ns()):
-                    raise TransferAbandonedError(f"{transfer.leader} stopped sending the snapshot") from None
+            has_news = await wait_event(news, self._config.resend_ns / 4e9)
+            if not has_news and transfer.is_silent(self._clock.monotonic_ns()):
+                raise TransferAbandonedError(f"{transfer.leader} stopped sending the snapshot")
         transfer.check()
 
     def _request_piece(self, transfer: Transfer, file: int, position: int) -> None:
