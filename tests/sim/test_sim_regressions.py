@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pytest
 
+from .audit import simulation as audit
 from .bills import simulation as bills
 from .calls import simulation as calls
 from .erasures import simulation as erasures
@@ -99,3 +100,8 @@ def test_sim_a_grant_in_one_record_with_usage() -> None:
     balance.
     """
     calls.PROFILE.check([7_120_025])
+
+
+def test_sim_a_void_that_is_stored_during_its_retry() -> None:
+    """The retry answered that an earlier call had voided the event, and left moved credits for later."""
+    audit.PROFILE.check([155])

@@ -61,11 +61,19 @@ class SingleChanges:
             try:
                 found = await Void(self._store, events, self._own_events, asked, call, metrics).run()
             except InvalidRequestError:
-                if made_at < 0:
+                if not self._has_made_change(asked):
                     raise
                 # An earlier attempt succeeded, and the event has changed since.
                 found = VoidResult(await events.find_named(name), call.reason)
-        return msgspec.structs.replace(found, until=call.until, is_new=found.is_new or made_at >= 0)
+        is_new = found.is_new or self._has_made_change(asked)
+        return msgspec.structs.replace(found, until=call.until, is_new=is_new)
+
+    def _has_made_change(self, asked: StoreVoid) -> bool:
+        """Return whether an attempt at a call has stored its change.
+
+        An abandoned attempt may still be queued when its retry begins, so a retry asks again when it ends.
+        """
+        return audit_entry_offset(self._store.leading(asked.partition), asked.audit) >= 0
 
     @handles
     async def set_level(self, asked: StoreLevel) -> LevelResult:
