@@ -900,6 +900,7 @@ class Balance:
     ENDS_NS: int
     EXPIRES_NS: int
     EVERY: int
+    RESET_DAY: int
     KIND: int
     WAS_USED_UP: int
     WORDS: int

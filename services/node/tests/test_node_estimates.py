@@ -223,6 +223,41 @@ async def test_the_pace_is_drawn_through_resets_expiries_and_starts(tmp_path):
             }
 
 
+async def test_later_windows_end_on_the_billing_day_or_on_the_last_day_of_a_short_month(tmp_path):
+    """Each account uses 100 a day. Each window has 1,000, which ten days use up; credits pay for the rest."""
+    async with site(tmp_path) as client:
+        await client.plans.create(Plan("small", {"api": Allowance(1_000)}))
+        await client.advance_clock(to=march(-10))
+        for day in (15, 28, 29, 30, 31):
+            await client.accounts.set_billing(f"day-{day}", day=day, time_zone="UTC")
+            await client.subscribe(f"day-{day}", "small")
+        await client.accounts.set_billing("dhaka", day=30, time_zone="Asia/Dhaka")
+        await client.subscribe("dhaka", "small")
+        await client.grant(
+            "anchored", "api", 1_000, every="month", starts_at=dt.datetime(2027, 1, 30, tzinfo=dt.UTC)
+        )
+        await client.advance_clock(to=march(-2))
+        # The credits of each account run out half a day before its second reset.
+        expected = {
+            "day-15": (march(45, 12), 3_450),  # 15 March, and 15 April
+            "day-28": (march(27, 12), 1_750),  # 28 February, and 28 March
+            "day-29": (march(28, 12), 1_850),
+            "day-30": (march(29, 12), 1_950),
+            "day-31": (march(30, 12), 2_050),
+            "dhaka": (march(29, 6), 1_950),
+            "anchored": (march(29, 12), 1_950),
+        }
+        for account, (_, prepaid) in expected.items():
+            await client.grant(account, "api", prepaid)
+            await use(client, account, -9, [100] * 7)
+        for account, (date, _) in expected.items():
+            assert await runs_out(client, account, date), (account, await estimate(client, account))
+        for account, (date, _) in expected.items():
+            for hours, is_listed in ((-1, False), (1, True)):
+                page = await client.customers("api", runs_out_before=date + dt.timedelta(hours=hours))
+                assert (account in {row.account for row in page.rows}) == is_listed, account
+
+
 async def test_days_on_which_a_limit_has_stopped_the_account_are_left_out(tmp_path):
     async with site(tmp_path) as client:
         await client.subscribe("acme", "hard")

@@ -19,9 +19,11 @@ from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY, EVERY_DEFAULT, EVERY_PLAN, UNLIMITED
 from tallymark_protocol.messages import PaceEstimate
+from tallymark_protocol.periods.account_months import Billing
+from tallymark_protocol.periods.anchors import Anchor
 from tallymark_protocol.periods.boundaries import DAY_NS
-from tallymark_protocol.periods.instants import SECOND_NS
-from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.periods.instants import SECOND_NS, Period
+from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
 from tallymark_store.fold.files.wanted_groups import WantedGroups, groups_between
 from tallymark_store.ledger.grants.balances import Balance
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, phase_allowance
@@ -39,6 +41,7 @@ _CACHED_NS: Final = 10 * SECOND_NS
 _CELLS_PER_CALL: Final = 20_000  # about a millisecond on the event loop
 _CACHED_MAX: Final = 4_096  # the most accounts in the cache
 _DATES_PER_CALL: Final = 16  # run-out dates that Python computes in one call of `rows`
+_SHORTEST_MONTH_DAYS: Final = 28
 _DATE_OF_STEADY_PLANS: Final = 1  # a value of `AccountRow.DATE_BASIS`, as in the core
 
 
@@ -171,8 +174,10 @@ class Estimator:
         )
         default = ledger.features[self.feature_index].default
         default_every = EVERY.index(default.every) + 1 if default and default.every else 0
+        billing = ledger.billings.months_of(account).billing_at(now_ns)
+        zone = ledger.features[self.feature_index].zone if billing is None else billing.zone
         packed = [
-            _pack_balance(one, plans.get(one.offset), default_every)
+            _pack_balance(one, plans.get(one.offset), default_every, billing, zone)
             for one in balances
             if max(now_ns, one.starts_ns) < one.expires_ns
         ]
@@ -238,13 +243,27 @@ class Estimator:
         return end_ns, int128.from_bytes(included), int128.from_bytes(over)
 
 
-def _pack_balance(balance: Balance, plan: PlanGrant | None, default_every: int) -> bytes:
+def _reset_day(window: Period, billing: Billing | None, zone: ZoneTable) -> int:
+    """Return the day of the month on which a grant's monthly or yearly windows end, given one window."""
+    end = Anchor.at(window.end_ns, zone)
+    if end.day < _SHORTEST_MONTH_DAYS:
+        return end.day
+    # A short month moves the end to its last day. The billing day or the window's start has the usual day.
+    usual = [] if billing is None else [Anchor(end.month, billing.day, billing.clock_ns, zone)]
+    usual.append(Anchor.at(window.start_ns, zone))
+    return next((one.day for one in usual if one.start_in(end.month) == window.end_ns), end.day)
+
+
+def _pack_balance(
+    balance: Balance, plan: PlanGrant | None, default_every: int, billing: Billing | None, zone: ZoneTable
+) -> bytes:
     """Return a balance as the core's `tm_balance`.
 
     Without `plan`, later windows have the running window's amount.
     """
     amount, window, past = balance.amount, balance.window, balance.past
     every = default_every if balance.every == EVERY_DEFAULT else balance.every % EVERY_PLAN
+    every = every if every <= len(EVERY) else 0
     next_amount, rollover_max = balance.granted, 0
     if plan is not None:
         next_amount = plan.step_at(window.end_ns)[2].amount
@@ -260,7 +279,8 @@ def _pack_balance(balance: Balance, plan: PlanGrant | None, default_every: int) 
         max(window.start_ns, balance.starts_ns),
         min(window.end_ns, balance.expires_ns),
         balance.expires_ns,
-        every if every <= len(EVERY) else 0,
+        every,
+        _reset_day(window, billing, zone) if every and window.end_ns < balance.expires_ns else 1,
         balance.every,
         balance.used > 0 and past is not None and 0 < past.amount <= past.used,
     )

@@ -105,6 +105,7 @@ typedef struct {
     int64_t ends_ns;     /* the earlier of the grant's expiry and the window's end */
     int64_t expires_ns;  /* the grant's expiry */
     int64_t every;       /* 0, EVERY_DAY, EVERY_MONTH or EVERY_YEAR */
+    int64_t reset_day;   /* the local day of the month, 1 to 31, on which monthly or yearly windows end */
     int64_t kind;        /* the `every` field of the grant's row, with its flags */
     int64_t was_used_up; /* whether the previous window was exhausted */
 } tm_balance;
@@ -121,7 +122,8 @@ typedef struct {
 } tm_forecast;
 
 /* How reliable an account row's run-out date is: exact, exact only if the plans' later amounts don't change,
- * or unknown. Grant rows show neither a plan's later amounts nor grants that aren't in force yet. */
+ * or unknown. Grant rows don't show a plan's later amounts, grants that aren't in force yet, or time zones.
+ */
 enum { DATE_OF_ROWS, DATE_OF_STEADY_PLANS, DATE_UNKNOWN };
 
 /* Which fields of an account row are valid. KNOWN_USAGE means that a window has ended, and only `used` and

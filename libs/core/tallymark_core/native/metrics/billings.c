@@ -116,6 +116,17 @@ static int64_t clamped_day_of_month(int64_t month, int64_t day) {
     return min_i64(first_day_of_month(month) + day, first_day_of_month(month + 1)) - 1;
 }
 
+int64_t utc_day_of_month(int64_t time) {
+    int64_t day = time / SECOND_NS / DAY_S;
+    return day - first_day_of_month(month_containing_day(day)) + 1;
+}
+
+int64_t days_of_window(int64_t start_ns, int64_t day, int64_t months) {
+    /* The local date may be in another month than the UTC date, but the middle of its month is not. */
+    int64_t month = month_containing_day(start_ns / SECOND_NS / DAY_S - day + 15);
+    return clamped_day_of_month(month + months, day) - clamped_day_of_month(month, day);
+}
+
 /* Return the first instant at which the local clock shows a given day of a month and a time of day. */
 static int64_t local_instant_in_month(zone_table zone, int64_t month, int64_t day, int64_t clock_ns) {
     return to_nanoseconds(

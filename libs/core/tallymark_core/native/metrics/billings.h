@@ -27,6 +27,13 @@ tm_interval local_month_or_year(const int64_t *table, int64_t time, bool is_year
  * anchor. Python's `window_of` does the same. */
 tm_interval anchored_window(const int64_t *table, int64_t anchor_ns, int64_t every, int64_t time);
 
+/* Return the day of the month, 1 to 31, that contains `time` in UTC. */
+int64_t utc_day_of_month(int64_t time);
+
+/* Return the length in days of a window of `months` months. The window starts at `start_ns`, which is the
+ * `day`-th of a month in some time zone, or the last day of a shorter month. */
+int64_t days_of_window(int64_t start_ns, int64_t day, int64_t months);
+
 /* Whether the fold keeps cells for a billing month: only if its billing day was set by the month's start. */
 static inline bool month_has_cell(own_month found) {
     return found.is_own && found.month.start >= found.set_ns;

@@ -5,13 +5,15 @@
  * figures are still valid. */
 #include "api/queries.h"
 #include "ledger/grants.h"
+#include "metrics/billings.h"
+#include "queries/run_out.h"
 
 enum { BALANCES_MAX = 256 }; /* per account; Python itself reads an account that has more grants */
 
 typedef struct {
     tm_balance all[BALANCES_MAX];
     int64_t count;
-    int64_t changes_ns;     /* the next time at which a grant starts, or the default allowance may resume */
+    int64_t changes_ns;     /* the next time at which the balances may change in a way that rows don't show */
     int64_t plan_resets_ns; /* the earliest end of a plan grant's window */
     bool has_long_window;   /* whether a grant recurs monthly or yearly */
 } balance_list;
@@ -57,6 +59,19 @@ static void choose_alert_window(
     list->has_long_window = is_long;
 }
 
+/* Return the day of the month on which a grant's monthly or yearly windows end. Near the turn of a month that
+ * day depends on the time zone, which only Python has, so the list then holds only until the second reset. */
+static int64_t assumed_reset_day(const tm_ledger *ledger, const tm_grant *grant, balance_list *list) {
+    int64_t every = reset_schedule(ledger, grant), end_ns = grant->window_end;
+    if (every < EVERY_MONTH || end_ns >= grant->expires_ns) return 1;
+    if (end_ns == ledger->features[grant->feature].month.end && !has_billing_day(ledger, grant->account))
+        return 1;
+    int64_t day = utc_day_of_month(end_ns), shortest_ns = (every == EVERY_YEAR ? 365 : 28) * ONE_DAY_NS;
+    if (day == 1 || day >= 27)
+        list->changes_ns = min_i64(list->changes_ns, end_ns + min_i64(shortest_ns, TIME_END - end_ns) - 1);
+    return day;
+}
+
 static void add_running_grant(
     const tm_ledger *ledger, const tm_grant *grant, tm_account_row *found, balance_list *list) {
     int64_t amount = grant_amount(ledger, grant), used = clamp_to_int64(to_wide(grant->present.used));
@@ -74,6 +89,7 @@ static void add_running_grant(
             .ends_ns = min_i64(grant->window_end, grant->expires_ns),
             .expires_ns = grant->expires_ns,
             .every = reset_schedule(ledger, grant),
+            .reset_day = assumed_reset_day(ledger, grant, list),
             .kind = grant->every,
             /* An unused default allowance may have no row. */
             .was_used_up = used && was_previous_window_used_up(ledger, grant),

@@ -39,13 +39,9 @@ static bool covers_pace_for_window(const tm_balance *one, int64_t amount, const 
 
 /* Advance a balance to its next window. The time zone is unknown here, so a day is taken as 24 hours. */
 static void start_next_window(tm_balance *one) {
-    static const int64_t utc[] = {0, 0};
     int64_t length = ONE_DAY_NS;
-    if (one->every != EVERY_DAY) { /* a local month starts up to 14 hours before the UTC month */
-        tm_interval like =
-            local_month_or_year(utc, one->ends_ns + ONE_SECOND_NS * 14 * 3600, one->every == EVERY_YEAR);
-        length = max_i64(like.end - like.start, length);
-    }
+    if (one->every != EVERY_DAY)
+        length *= days_of_window(one->ends_ns, one->reset_day, one->every == EVERY_YEAR ? 12 : 1);
     int64_t carried = one->rollover_max == UNLIMITED ? one->left : min_i64(one->left, one->rollover_max);
     one->left = one->next_amount == UNLIMITED ? UNLIMITED
                                               : clamp_to_int64((wide)one->next_amount + max_i64(carried, 0));
