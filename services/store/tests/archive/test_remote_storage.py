@@ -5,7 +5,6 @@ way.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 from collections.abc import Callable
 from pathlib import Path
@@ -69,7 +68,7 @@ class Wrong:
         def call(*args: Any) -> Any:
             self._of.calls -= 1
             if self._of.calls < 0:
-                raise self._error("here")
+                raise self._error(name)
             found = inner(*args)
             if name != "create":
                 return found
@@ -420,10 +419,10 @@ def dying(patch: pytest.MonkeyPatch, of: Wrong) -> None:
     for name in ("create", "rename", "remove", "sync_dir"):
         inner = getattr(MemoryDisk, name)
 
-        def call(*args: Any, inner: Callable[..., Any] = inner) -> Any:
+        def call(*args: Any, name: str = name, inner: Callable[..., Any] = inner) -> Any:
             of.calls -= 1
             if of.calls < 0:
-                raise Death
+                raise Death(f"disk.{name}")
             return inner(*args)
 
         patch.setattr(MemoryDisk, name, call)
@@ -435,7 +434,8 @@ async def test_a_crash_during_an_upload(monkeypatch: pytest.MonkeyPatch, before:
     """After a crash at any step, remote storage has all files that the manifest lists there, and the disk and
     remote storage have no others.
     """
-    steps, is_over = 0, False
+    crashes: list[str] = []
+    is_over = False
     while not is_over:
         world, target = World(), MemoryTarget()
         uploaded(world, target)
@@ -444,14 +444,17 @@ async def test_a_crash_during_an_upload(monkeypatch: pytest.MonkeyPatch, before:
         for _ in range(4):
             await world.archiver.archive_all()
         assert len(away(world)) == before
-        of = Wrong(target, steps, Death)
+        of = Wrong(target, len(crashes), Death)
         uploaded(world, of)
         await world.archiver.archives.open_all()
-        with monkeypatch.context() as patch, contextlib.suppress(Death):
+        with monkeypatch.context() as patch:
             dying(patch, of)
-            while await uploader(world).run_round():
-                pass
-            is_over = True
+            try:
+                while await uploader(world).run_round():
+                    pass
+                is_over = True
+            except Death as death:
+                crashes.append(str(death))
         world.driver.crash(lose_all=lose_all)
         uploaded(world, target)
         await world.archiver.archives.open_all()
@@ -463,8 +466,14 @@ async def test_a_crash_during_an_upload(monkeypatch: pytest.MonkeyPatch, before:
         await uploader(world).run_round()
         assert cached(world) == []
         assert world.reports == []
-        steps += 1
-    assert steps > 15
+    assert crashes == [
+        # The first upload records the replica; a later one looks for an earlier upload.
+        *(["size"] if before else ["disk.create", "disk.rename", "disk.sync_dir"]),
+        *["size", "create", "write", "commit", "read"],  # the object is written and read back
+        *["disk.sync_dir", "disk.create", "disk.rename", "disk.sync_dir"],  # the manifest lists it
+        *["disk.rename", "size", "disk.remove"],  # the local file becomes a cached copy, and is evicted
+        "names",  # objects that aren't listed are looked for
+    ]
 
 
 async def test_a_discarded_copy_leaves_no_objects() -> None:
