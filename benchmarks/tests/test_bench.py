@@ -266,6 +266,7 @@ async def test_callers_are_measured(name: str) -> None:
     rows = [row async for row in SCENARIOS[name](options)]
     assert rows
     assert all(any(map(str.isdigit, row.figure)) for row in rows)
+    assert not [row.name for row in rows if row.figure.startswith("0.0 K")], "no call was answered"
 
 
 def test_a_soak_judges_the_tail_of_the_probe() -> None:

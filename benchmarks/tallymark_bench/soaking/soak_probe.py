@@ -24,6 +24,7 @@ from tallymark_protocol.definitions.features import grant_event
 
 PERIOD_S: Final = 0.005
 _ACCOUNTS: Final = 1_000
+_FIRST_TAKER: Final = 2**40  # above the accounts of the load, all of whose events are checked
 _CODE: Final = "probe"
 _LINE_BYTES_MAX: Final = 2**30
 
@@ -57,7 +58,8 @@ async def probing(client: AsyncClient, address: str) -> AsyncIterator[ProbeProce
     """Create the probe's feature and grants, and run the probe against the server at an address."""
     await client.metrics.create(MetricSchema(code=_CODE))
     await client.features.create(Feature(code=_CODE, draws=[Draw(_CODE)]))
-    await client.ingest([grant_event(account, _CODE, 10**12, id="plan") for account in range(_ACCOUNTS)])
+    takers = range(_FIRST_TAKER, _FIRST_TAKER + _ACCOUNTS)
+    await client.ingest([grant_event(account, _CODE, 10**12, id="plan") for account in takers])
     async with _running(soak_echo.__name__) as echo:
         assert echo.stdout is not None, "it is a pipe"
         echo_port = int(await echo.stdout.readline())
@@ -101,7 +103,9 @@ class _Probe:
                 due, number = due + PERIOD_S, (number + 1) % _ACCOUNTS
                 await asyncio.sleep(due - time.perf_counter())
                 since = min(due, time.perf_counter())  # the loop's timers may run early
-                group.create_task(self._timed(self._client.take(number, _CODE), since, "takes"))
+                group.create_task(
+                    self._timed(self._client.take(_FIRST_TAKER + number, _CODE), since, "takes")
+                )
                 group.create_task(self._timed(self._client.query_realtime(number, "used"), since, "totals"))
                 group.create_task(self._timed(self._echo.call(), since, "echoes"))
 
