@@ -370,13 +370,13 @@ class RowGroups:
         self.index = reader.index(file)
         self.partition = reader.partition
         self._reader = reader
-        self._open_by_current_name: pq.ParquetFile | None = None
+        self._parquet_file: pq.ParquetFile | None = None
 
     def parquet_file(self) -> pq.ParquetFile:
         """Return the Parquet file, opening it on first use."""
-        if self._open_by_current_name is None:
-            self._open_by_current_name = self._reader.open(self.file)
-        return self._open_by_current_name
+        if self._parquet_file is None:
+            self._parquet_file = self._reader.open(self.file)
+        return self._parquet_file
 
     def decoded(self, group: int, names: Sequence[str], *, keeps: bool = False) -> DecodedGroup:
         """See `ArchiveReader.read_row_group`."""

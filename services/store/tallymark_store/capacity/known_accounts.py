@@ -27,7 +27,7 @@ _RECORDS_PER_READ: Final = 1 << 18
 
 
 async def find_accounts(store: Store, partition: Partition, offload: Offload) -> Accounts:
-    """Return the sorted accounts that have a name, an event or a ledger entry in the current log.
+    """Return the sorted accounts that have a name, an event or a ledger row, as of the log's end.
 
     Raises:
         UnavailableError: the leadership has ended, or the replica is damaged.

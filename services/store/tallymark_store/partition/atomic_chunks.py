@@ -40,7 +40,7 @@ def atomic_chunk_mask(chunks: Words) -> npt.NDArray[np.bool_]:
 def reject_incomplete_chunks(
     numbers: list[int], starts: Ints, counts: Ints, verdicts: Bytes, dry_run: Callable[[Bytes], object]
 ) -> None:
-    """Reject all events of each atomic chunk in which some event can't be stored.
+    """If an event of an atomic chunk can't be stored, reject the chunk's events that would be accepted.
 
     Args:
         numbers: the indexes of the atomic chunks.

@@ -118,7 +118,7 @@ def merge_scan_rows(pieces: Sequence[IntArray], rules: LogRules) -> IntArray:
     if not len(rows):
         return rows
     time, offset = rows[:, ScanRow.LAST_TIME], rows[:, ScanRow.LAST_OFFSET]
-    # Sort by `event_order` within each key, so that the row with the latest event comes last.
+    # Sort each key's rows by `event_order`, so that the latest event comes last. REDUCED rows go after it.
     is_ordered = offset >= rules.ordered_from
     bounded = np.where(is_ordered, time, np.minimum(time, rules.ordered_since))
     is_reduced = offset == REDUCED

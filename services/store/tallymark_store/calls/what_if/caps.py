@@ -126,7 +126,8 @@ class CapReplay:
     def _window_and_day(self, kind: str, day_ns: int) -> tuple[int, int] | None:
         """Return a key for the cap's window that contains a day cell's day, and that day's `day_number`.
 
-        Returns None if the day straddles two windows.
+        A cell's day is in its metric's time zone, which may differ from the cap's. Returns None for a monthly
+        cap if the day runs past the month's end, and for other caps if the two zones' days end differently.
         """
         time_ns = max(day_ns, self._times.start_ns)
         billing = self._months.billing_at(time_ns)

@@ -358,7 +358,8 @@ class Replayer:
     ) -> int:
         """Draw a cost from the grants, or refund a negative cost. Return the change of the overage.
 
-        `reserved` lists the parts of the cost that ended windows have already covered.
+        Usage that settles a reservation draws first on the window of that reservation, even if the window has
+        ended. `reserved` lists, by grant, the parts of `cost` that were drawn so. The rest is drawn here.
         """
         grants = self.grants
         windows = [(grant, grants.counter(grant, time_ns)) for grant in in_force]
