@@ -73,7 +73,7 @@ class _ConstantArrays:
             # The first array is only as long as requested. A later request for more rows indicates large
             # files, so that array gets the length of a whole row group.
             length = rows if made is None else max(rows, ROW_GROUP_ROWS)
-            made = self._made[name, value] = _constant_arrays(file_schema().field(name).type, value, length)
+            made = self._made[name, value] = _constant_array(file_schema().field(name).type, value, length)
         return made.slice(0, rows)
 
     def table(
@@ -87,7 +87,7 @@ class _ConstantArrays:
         return pa.Table.from_arrays(arrays, schema=file_schema())
 
 
-def _constant_arrays(kind: pa.DataType, value: object, rows: int) -> pa.Array:
+def _constant_array(kind: pa.DataType, value: object, rows: int) -> pa.Array:
     if not pa.types.is_dictionary(kind):
         return pa.nulls(rows, kind) if value is None else pa.repeat(pa.scalar(value, kind), rows)
     words = pa.array([] if value is None else [value], kind.value_type)
