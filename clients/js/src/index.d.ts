@@ -382,7 +382,7 @@ export class Client {
   void(account: Account, metric: string, event: VoidOptions): Promise<Voided>;
   /** Voids an event, and stores a corrected event in its place. After an UnavailableError, retry as for `void`. */
   amend(account: Account, metric: string, event: AmendOptions): Promise<Voided>;
-  /** Returns an account's bill for "current", "last", or the billing period that ends in a month such as "2026-11". Throws if no period, or two, end in that month. */
+  /** Returns an account's bill for "current", "last", or the billing period that ends in a month such as "2026-11". Throws if no period ends in that month, or two do and neither is the only one with usage or a subscription. */
   bill(account: Account, period?: string, options?: { groupBy?: string | string[] | undefined }): Promise<Bill>;
   /** Iterates over the bills of a period. A null account selects all accounts; `limit` is the page size. */
   bills(account: Account | null, period?: string, options?: { groupBy?: string | string[] | undefined; limit?: number | undefined }): AsyncGenerator<Bill>;

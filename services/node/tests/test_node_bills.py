@@ -286,6 +286,18 @@ def test_closed_lines_outlast_their_metric_and_their_feature(client, name, tally
     assert [one.feature for one in client.bill(name, NEXT).adjustments] == [""]
 
 
+def test_an_adjustment_does_not_bring_out_the_empty_hours_before_a_signup(client, name):
+    create(client, name, AggType.SUM)
+    client.plans.create(Plan(name, {}))
+    client.subscribe(name, name, when=at(-3, 1) + 10 * HOUR)
+    client.ingest([Event(name, name, 5, at(-3, 5))])
+    client.close_bills(OLD, account=name)
+    (closed,) = client.bills(OLD, account=name)
+    client.ingest([Event(name, name, 7, at(-3, 6))])
+    assert len(client.bill(name, NEXT).adjustments) == 1
+    assert list(client.bills(OLD, account=name)) == [closed]
+
+
 # ---------------------------------------------------------------- joined accounts
 
 
@@ -307,6 +319,26 @@ def test_joined_overage_is_the_same_by_every_way_out(client, name, tally, api):
         api("GET", f"/v1/feature-usage?account={name}&feature={name}&period={OLD}")[1]["months"][0]["over"]
         == "100"
     )
+
+
+@pytest.mark.ci
+def test_a_closed_bill_names_its_joined_accounts_until_they_are_erased(client, name):
+    trial = f"{name} trial"
+    sell(client, name, name, trial)
+    client.ingest([Event(name, name, 130, at(-3, 5)), Event(trial, name, 170, at(-3, 5))])
+    client.accounts.join(trial, into=name)
+    client.close_bills(OLD, account=name)
+
+    def names():
+        bill = client.bill(name, OLD)
+        assert bill.state == "closed"
+        return [{one.account for one in line.accounts} for line in (*bill.usage, *bill.features)]
+
+    assert names() == [{name, trial}] * 2
+    client.accounts.separate(trial)
+    assert names() == [{name, trial}] * 2
+    client.accounts.erase(trial)
+    assert [(name in found, trial in found) for found in names()] == [(True, False)] * 2
 
 
 @pytest.mark.parametrize("is_sealed", [False, True])

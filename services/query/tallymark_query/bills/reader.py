@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -15,12 +15,14 @@ from tallymark_protocol.messages import (
     BillInfo,
     BillsRead,
     Consistency,
+    FeatureLine,
     Lines,
     LineSource,
     PlanLine,
     StoreBills,
     StoredBills,
     Unanswered,
+    UsageLine,
     View,
 )
 from tallymark_protocol.rules.joins import Joins
@@ -29,6 +31,8 @@ from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query.bills.differences import total_of
 from tallymark_query.bills.joined_lines import JoinedLines, Others
 from tallymark_runtime.stores.requests import Asking
+
+Line = TypeVar("Line", UsageLine, FeatureLine)
 
 
 class Page(NamedTuple):
@@ -175,7 +179,7 @@ class _Completion:
             present = await self._joined_lines(bill, present, others, is_present=True)
             bill = await self._with_sealed_corrections(bill, present)
         if self._read.view is View.SHOWN:
-            bill = _with_names(bill, {one.account_id: one.account for one in others.bills})
+            bill = _with_names(bill, {one.account_id: one.account for one in (*others.bills, bill)})
         if self._read.asked.by_line and self._read.accounts is not None:
             return bill
         return msgspec.structs.replace(
@@ -247,7 +251,16 @@ class _Completion:
 
 
 def _with_names(bill: BillInfo, names: Mapping[int, str]) -> BillInfo:
-    """Return a bill whose plan lines name the joined accounts that had the plans."""
+    """Return a bill whose lines name the joined accounts. Closed bills are stored without names."""
+
+    def with_named_shares(line: Line) -> Line:
+        if not line.shares:
+            return line
+        shares = [
+            msgspec.structs.replace(one, account=names.get(one.account_id, one.account))
+            for one in line.shares
+        ]
+        return msgspec.structs.replace(line, shares=shares)
 
     def named(lines: list[PlanLine]) -> list[PlanLine]:
         return [
@@ -258,4 +271,10 @@ def _with_names(bill: BillInfo, names: Mapping[int, str]) -> BillInfo:
         ]
 
     adjustments = [msgspec.structs.replace(one, plans=named(one.plans)) for one in bill.adjustments]
-    return msgspec.structs.replace(bill, plans=named(bill.plans), adjustments=adjustments)
+    return msgspec.structs.replace(
+        bill,
+        usage=[with_named_shares(line) for line in bill.usage],
+        features=[with_named_shares(line) for line in bill.features],
+        plans=named(bill.plans),
+        adjustments=adjustments,
+    )

@@ -196,7 +196,7 @@ class BillsPage:
                 layout,
                 keeps_empty=account in self._joined or (bool(own) and read.view >= View.REVIEW),
             )
-            is_omitted = outline.is_before_signup and read.view is View.SHOWN and not own
+            is_omitted = outline.is_before_signup and read.view is View.SHOWN and not _may_adjust(own, bill)
             is_omitted = is_omitted and bool(self._partition.judged.ledger.subscriptions.of(account))
             if read.asked.by_line and read.accounts is not None and not (is_omitted and is_empty(bill)):
                 bill = self._with_empty_lines(bill, layout)
@@ -441,3 +441,11 @@ class BillsPage:
             if keeps_empty or is_used(line):
                 present.append(line)
         return shown, present
+
+
+def _may_adjust(adjustments: list[AdjustmentLine], bill: BillInfo) -> bool:
+    """Return whether a bill may show one of its account's adjustments. Open ones aren't on closed bills."""
+    return any(
+        one.bill == (bill.account_id, bill.end_ns) or (one.settlement is None and bill.state != "closed")
+        for one in adjustments
+    )
