@@ -135,6 +135,8 @@ def test_a_partner_for_one_metric_finds_no_trace_of_the_other_in_a_closed_bill(s
         assert part[0] == 200
         assert "texts" in str(whole)
         assert not [word for word in ("sms", "texts") if word in str(part)], path
+    shown = command(server, key, "entitlement acme")
+    assert (list(shown["entitlements"]), shown["subscriptions"]) == (["api"], None)
     with Client(server.address, key=key) as partner:
         assert [(one.feature, one.over) for one in partner.bill("acme", "2027-03").features] == [("api", 300)]
 

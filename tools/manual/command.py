@@ -19,7 +19,7 @@ certificate authority from `TALLYMARK_CA`.
 |---|---|
 | 0 | done |
 | 1 | done in part, or refused by the server |
-| 2 | the command line is wrong |
+| 2 | the command line is wrong, or asks for something that is invalid or that the key doesn't allow |
 | 3 | no server answers |
 | 4 | a backup or an erasure is incomplete |
 

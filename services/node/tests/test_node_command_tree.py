@@ -174,3 +174,9 @@ def test_status_names_what_needs_attention(tally, client):
     client.senders.pause(sender.id)
     (problem,) = json.loads(tally("status", "--json", status=1).stdout)["problems"]
     assert problem.startswith(f"the sender {sender.id} is paused")
+
+
+def test_a_command_without_a_server_prints_its_error_as_json(tmp_path):
+    result = CliRunner().invoke(cli, ["--json", "check", "data", "--data-dir", str(tmp_path)])
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert json.loads(result.stderr)["error"]["message"] == f"{tmp_path} is not a store's data directory"

@@ -73,16 +73,16 @@ class Options:
 class Failure(click.ClickException):
     """An error message of one line, with an exit status."""
 
-    def __init__(self, message: str, status: int, *, as_json: bool = False, code: str = "") -> None:
+    def __init__(self, message: str, status: int, *, code: str = "") -> None:
         super().__init__(message)
         # Click declares a class variable, but reads it from the instance.
         self.exit_code = status  # type: ignore[misc]
-        self._as_json = as_json
+        self.as_json = False  # `with_options` sets it
         self._code = code
 
     def show(self, file: Any = None) -> None:
         """Print the message to standard error; for `--json` as a document."""
-        if self._as_json:
+        if self.as_json:
             output.document({"error": {"code": self._code, "message": self.message}}, stderr=True)
         else:
             text = "\n".join(output.printable(part) for part in self.message.split("\n"))
@@ -147,7 +147,12 @@ def with_options(function: Callable[..., int | None]) -> Callable[..., None]:
             as_json=as_json or outer.as_json,
             timeout=outer.timeout if timeout is None else timeout,
         )
-        if status := function(options, **arguments):
+        try:
+            status = function(options, **arguments)
+        except Failure as error:
+            error.as_json = options.as_json
+            raise
+        if status:
             context.exit(status)
 
     return global_options(at_group=False)(run)
@@ -173,14 +178,13 @@ def _execute(options: Options, make: Callable[[], Coroutine[Any, Any, int | None
         try:
             return asyncio.run(_introduced(options, make))
         except TallymarkError as error:
-            raise failure(error, as_json=options.as_json) from error
+            raise failure(error) from error
         except OSError as error:
             if error.filename is None or isinstance(error, BrokenPipeError):
                 raise
             raise Failure(
                 f"can't use the file {error.filename}: {error.strerror}",
                 STATUS_USAGE,
-                as_json=options.as_json,
                 code="invalid_argument",
             ) from error
     return 0
@@ -273,7 +277,7 @@ def _silence(stream: Any) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
-def failure(error: TallymarkError, *, as_json: bool = False, text: str = "", more: str = "") -> Failure:
+def failure(error: TallymarkError, *, text: str = "", more: str = "") -> Failure:
     """Return an error of the project's tree as a message for people.
 
     `text` replaces its words, and `more` has further lines.
@@ -288,7 +292,7 @@ def failure(error: TallymarkError, *, as_json: bool = False, text: str = "", mor
     except ValueError:
         code = str(error.code)
     text = text or str(error)
-    return Failure(f"{text}\n{more}" if more else text, status, as_json=as_json, code=code)
+    return Failure(f"{text}\n{more}" if more else text, status, code=code)
 
 
 @asynccontextmanager
@@ -338,7 +342,6 @@ async def probe(options: Options) -> None:
     raise Failure(
         f"no Tallymark server answers at {shown}; start one with `tallymark dev`",
         STATUS_UNAVAILABLE,
-        as_json=options.as_json,
         code="unavailable",
     )
 

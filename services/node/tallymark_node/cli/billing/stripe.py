@@ -107,11 +107,11 @@ async def _request(options: Options, api: str, method: str, path: str) -> Any:
     except (OSError, ValueError, aiohttp.ClientError) as error:
         cause = str(error) or "timed out"
         text = f"no HTTP API of Tallymark answers at {api} ({cause}); give its address with --api"
-        raise Failure(text, STATUS_UNAVAILABLE, as_json=options.as_json, code="unavailable") from None
+        raise Failure(text, STATUS_UNAVAILABLE, code="unavailable") from None
     if response.status >= 300:
         status = STATUS_UNAVAILABLE if response.status >= 500 else STATUS_REFUSED
         text = document.get("detail", f"{api} answered {response.status}")
-        raise Failure(text, status, as_json=options.as_json, code=document.get("code", ""))
+        raise Failure(text, status, code=document.get("code", ""))
     return document
 
 

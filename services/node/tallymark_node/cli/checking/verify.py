@@ -65,7 +65,7 @@ def verify(options: Options, data_dir: Path, dedup_window_seconds: int | None) -
     try:
         report = verify_directory(data_dir, dedup_window_seconds, ProgressLine())
     except (UnavailableError, DiskError, OSError) as error:
-        raise Failure(f"can't verify {data_dir}: {error}", STATUS_REFUSED, as_json=options.as_json) from error
+        raise Failure(f"can't verify {data_dir}: {error}", STATUS_REFUSED) from error
     _show(report, as_json=options.as_json)
     return STATUS_REFUSED if report.count else None
 

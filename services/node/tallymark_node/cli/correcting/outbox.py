@@ -34,7 +34,7 @@ def outbox() -> None:
 @client_command
 async def show(options: Options, folder: Path) -> None:
     """Show what an outbox holds, and for which clusters. The command needs no server."""
-    with _usable(folder, options):
+    with _usable(folder):
         found = _contents(folder)
     columns = ("state", "for", "events", "bytes")
     documents = (dict(zip(columns, row, strict=True)) for row in found)
@@ -73,7 +73,7 @@ async def resend(options: Options, folder: Path) -> None:
 
     async with connected(options) as client:
         schemas = {schema.code: schema for schema in await client.metrics.list()}
-        with _usable(folder, options):
+        with _usable(folder):
             found = await resending.resend(client, folder, partial(entry_in, schemas))
             others = [
                 label
@@ -117,7 +117,7 @@ async def reassign(options: Options, folder: Path, label: str) -> None:
 
     async with connected(options) as client:
         own = (await resending.labels_of(client))[0]
-    with _usable(folder, options):
+    with _usable(folder):
         count = _relabel(folder, label, own)
     if not count:
         raise NotFoundError(f"{folder} has no file for {label!r:.130}: see `tallymark outbox show`")
@@ -135,10 +135,8 @@ def _relabel(folder: Path, label: str, new_label: str) -> int:
 
 
 @contextmanager
-def _usable(folder: Path, options: Options) -> Iterator[None]:
+def _usable(folder: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise Failure(
-            f"can't use the outbox {folder}: {error}", STATUS_REFUSED, as_json=options.as_json
-        ) from error
+        raise Failure(f"can't use the outbox {folder}: {error}", STATUS_REFUSED) from error

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -14,6 +15,7 @@ from tallymark_node.cli.text.allowances import feature_measures
 from tallymark_node.cli.text.amounts import Measure, amount_text, decimals_of
 from tallymark_node.cli.text.feature_usage import show_months, show_refusals
 from tallymark_node.output import many
+from tallymark_protocol.errors import NotAllowedError
 from tallymark_protocol.periods.instants import to_ns
 from tallymark_protocol.periods.zones import transitions
 
@@ -140,7 +142,9 @@ async def _show_all(options: Options, account: int | str) -> None:
 
     async with connected(options) as client:
         measures = await feature_measures(client)
-        found, subscriptions = await client.entitlements(account), await client.subscriptions(account)
+        found, subscriptions = await client.entitlements(account), None
+        with suppress(NotAllowedError):  # a key for some metrics can't read subscriptions
+            subscriptions = await client.subscriptions(account)
         caps = await known_caps(client, account, None)
         runs_out = {
             code: f"about {output.day(to_ns(one.estimate.runs_out_at), await _zone(client, account, code))}"
@@ -157,7 +161,7 @@ async def _show_all(options: Options, account: int | str) -> None:
                     code: json_output.entitlement(account, code, one, measures.get(code))
                     for code, one in found.items()
                 },
-                "subscriptions": subscriptions_json(subscriptions, measures),
+                "subscriptions": subscriptions and subscriptions_json(subscriptions, measures),
                 **({"caps": caps_json(caps, measures)} if caps else {}),
             }
         )

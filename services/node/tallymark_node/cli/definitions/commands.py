@@ -151,7 +151,7 @@ async def apply(options: Options, path: Path, check: bool, yes: bool, pairs: tup
         if steps and not check:
             if not yes:
                 confirm(f"Make {many(len(steps), 'change')}?")
-            await _make_all(client, file, steps, secrets, as_json=options.as_json)
+            await _make_all(client, file, steps, secrets)
     if options.as_json:
         fields = ("action", "section", "key", "differences", "notes")
         listed = [{field: getattr(change, field) for field in fields} for change in changes]
@@ -297,12 +297,7 @@ def read_file(path: Path) -> DefinitionsFile:
 
 
 async def _make_all(
-    client: AsyncClient,
-    file: DefinitionsFile,
-    steps: Sequence[Change],
-    secrets: Mapping[str, str],
-    *,
-    as_json: bool = False,
+    client: AsyncClient, file: DefinitionsFile, steps: Sequence[Change], secrets: Mapping[str, str]
 ) -> None:
     from tallymark_node.cli.definitions.entries import EntryError
     from tallymark_node.cli.definitions.server import make
@@ -315,7 +310,7 @@ async def _make_all(
             if change.key in getattr(file.document, change.section):
                 text = file.describe(EntryError((change.section, change.key), text))
             more = f"made {done} of {many(len(steps), 'change')}; apply the file again for the rest"
-            raise failure(error, as_json=as_json, text=text, more=more) from error
+            raise failure(error, text=text, more=more) from error
 
 
 def _lines(changes: Sequence[Change], replays: Mapping[str, Preview]) -> Iterator[str]:

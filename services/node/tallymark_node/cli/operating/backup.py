@@ -117,12 +117,10 @@ async def backup(
             summary = await backup_writer.run(RealClock().now_ns())
     except asyncio.CancelledError:
         raise Failure(
-            f"stopped: `tallymark cluster restore {shown} --list` lists the backups",
-            STATUS_STOPPED,
-            as_json=options.as_json,
+            f"stopped: `tallymark cluster restore {shown} --list` lists the backups", STATUS_STOPPED
         ) from None
     except OSError as error:
-        raise Failure(f"can't write to {shown}: {error}", STATUS_REFUSED, as_json=options.as_json) from error
+        raise Failure(f"can't write to {shown}: {error}", STATUS_REFUSED) from error
     finally:
         progress.end()
         await found.close()
@@ -343,9 +341,9 @@ def restore(
         else:
             asyncio.run(_restore_into(restorer, coordinator, settings.coordinator_prefix))
     except TallymarkError as error:
-        raise failure(error, as_json=options.as_json) from error
+        raise failure(error) from error
     except (DiskError, OSError, CheckpointError) as error:
-        raise Failure(f"can't restore: {error}", STATUS_REFUSED, as_json=options.as_json) from error
+        raise Failure(f"can't restore: {error}", STATUS_REFUSED) from error
     finally:
         progress.end()
     if options.as_json:

@@ -175,7 +175,7 @@ class _Gateway:
                 except InvalidRequestError as error:
                     # The gateway found an error in the request, so the status is not that of a wrong command
                     # line.
-                    refused = failure(error, as_json=self._options.as_json)
+                    refused = failure(error)
                     refused.exit_code = STATUS_REFUSED  # type: ignore[misc]
                     raise refused from error
                 except TallymarkError as error:

@@ -134,11 +134,9 @@ async def move(
             with interruptible():
                 outcome = await Mover(old, plan, RealClock(), new_random(), progress).move()
         except asyncio.CancelledError:
-            raise Failure(
-                "stopped: run the same command again", STATUS_STOPPED, as_json=options.as_json
-            ) from None
+            raise Failure("stopped: run the same command again", STATUS_STOPPED) from None
         except (DiskError, OSError, ArchiveError, CheckpointError, IdFileError) as error:
-            raise Failure(f"can't move: {error}", STATUS_REFUSED, as_json=options.as_json) from error
+            raise Failure(f"can't move: {error}", STATUS_REFUSED) from error
     if outcome.closed_s is not None and new is None:
         await _wait_for_the_port(options)
     start = (

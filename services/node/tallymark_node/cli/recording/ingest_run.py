@@ -260,7 +260,7 @@ class IngestRun:
                 except TallymarkError as error:
                     notes = [f"{tally.settled:,} rows were processed"] if tally.settled else []
                     more = "; ".join([*notes, again] if error.retriable else notes)
-                    raise failure(error, as_json=self._options.as_json, more=more) from error
+                    raise failure(error, more=more) from error
                 except asyncio.CancelledError:
                     progress.stop()
                     tell(f"stopped after {tally.settled:,} rows or more; {again}")

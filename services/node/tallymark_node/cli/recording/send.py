@@ -130,10 +130,10 @@ def _show_receipt(options: Options, receipt: Receipt) -> int | None:
     from tallymark_documents.usage import Stored
 
     if receipt.rejected:
-        raise Failure(receipt.rejected[0].message, STATUS_REFUSED, as_json=options.as_json, code="rejected")
+        raise Failure(receipt.rejected[0].message, STATUS_REFUSED, code="rejected")
     if receipt.conflicts:
         text = "another event is stored under this id; use a new id, or `tallymark corrections amend`"
-        raise Failure(text, STATUS_REFUSED, as_json=options.as_json, code="conflict")
+        raise Failure(text, STATUS_REFUSED, code="conflict")
     if options.as_json:
         output.document(Stored(receipt.n_stored, receipt.n_duplicates))
     else:
