@@ -8,6 +8,7 @@ months and its overage (USAGE-2) have to be those of the model.
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -137,10 +138,14 @@ class Plans:
             SimulationError: an account has other alerts, months or overage.
         """
         for account in ACCOUNTS:
-            known = await _replayed(client, account)
+            events = await _stored_events(client, account)
+            known = _replayed(account, events)
             known.pass_time(EPOCH_NS + self._s.world.now_ns - SETTLING_NS // 2)
             alerts = [model.alert_of(one) for one in await client.list_alerts(account, timeout=_TIMEOUT_S)]
-            if alerts != known.alerts and account not in FLOODED:
+            is_same = alerts == known.alerts
+            if _has_usage_around_a_grant(events):
+                is_same = [one.code for one in alerts] == [one.code for one in known.alerts]
+            if not is_same and account not in FLOODED:
                 raise SimulationError(
                     f"USAGE-1: account {account} has the alerts {alerts}, not {known.alerts}"
                 )
@@ -160,8 +165,8 @@ class Plans:
                 )
 
 
-async def _replayed(client: AsyncClient, account: int) -> model.Account:
-    """Return the model of an account after its stored events."""
+async def _stored_events(client: AsyncClient, account: int) -> list[StoredEvent]:
+    """Return an account's grants, usage and voids, in the order of the log."""
     events = [
         event
         for code, are_copies in ((grants_metric(FEATURE.code), False), (METRIC, False), (METRIC, True))
@@ -169,9 +174,27 @@ async def _replayed(client: AsyncClient, account: int) -> model.Account:
             QueryEvents(account, 0, TIME_END_NS, code, voided=are_copies), _TIMEOUT_S
         )
     ]
+    return sorted(events, key=lambda event: event.offset)
+
+
+def _has_usage_around_a_grant(events: list[StoredEvent]) -> bool:
+    """Return whether one record has usage, then a grant, and then more usage.
+
+    The grant covers the earlier usage, which takes a recount. That recount follows the whole record, so its
+    alerts have the balance after the later usage, whereas the model recounts after each event.
+    """
+    for _, record in itertools.groupby(events, key=lambda event: event.stored_at_ns):
+        kinds = "".join("g" if event.metric_code == grants_metric(FEATURE.code) else "u" for event in record)
+        if "g" in kinds.strip("g"):
+            return True
+    return False
+
+
+def _replayed(account: int, events: list[StoredEvent]) -> model.Account:
+    """Return the model of an account after its stored events."""
     known = model.RecountedAccount(FEATURE, TIME_END_NS)  # the plan starts before the feature's creation
     notes: dict[int, Any] = {}  # by the offset of each event that was used
-    for event in sorted(events, key=lambda event: event.offset):
+    for event in events:
         now_ns, time_ns, cost = (
             event.stored_at_ns,
             min(event.timestamp_ns, event.stored_at_ns),
