@@ -4,6 +4,7 @@ spills.
 This tests invariant FOLD-1 across spills, from the outside.
 """
 
+import asyncio
 import random
 
 import pytest
@@ -23,21 +24,34 @@ class SpillingScene(history.Scene):
 
 @pytest.fixture(autouse=True)
 def spilling_all_the_time(monkeypatch):
-    """Spill as often as the loop has time, and count the spilled units."""
-    spilled = []
+    """Spill as often as the loop has time, and count the spilled cell groups.
+
+    A spill writes a file for each month, and can outlast all sending. So each sender waits for a few spills.
+    """
+    spilled, has_polled = [], asyncio.Event()
     monkeypatch.setattr(spiller, "POLL_S", 0.002)
     monkeypatch.setattr(history, "Scene", SpillingScene)
-    enforce_budget = spiller.Spilling.enforce_budget
+    enforce_budget, send = spiller.Spilling.enforce_budget, history.Meter.send
 
     async def counted(self):
         before = self.spilled_groups
         await enforce_budget(self)
         spilled.append(self.spilled_groups - before)
+        has_polled.set()
 
+    async def send_in_thirds(self, client, batches, rng, **options):
+        for third in range(3):
+            part = batches[len(batches) * third // 3 : len(batches) * (third + 1) // 3]
+            await send(self, client, part, rng, **options)
+            for _ in range(2):  # the first poll may have begun before these events
+                has_polled.clear()
+                await has_polled.wait()
+
+    monkeypatch.setattr(history.Meter, "send", send_in_thirds)
     monkeypatch.setattr(spiller.Spilling, "enforce_budget", counted)
     yield
     assert sum(spilled) > 100
-    assert sum(units > 0 for units in spilled) > 4
+    assert sum(groups > 0 for groups in spilled) > 4
 
 
 @pytest.mark.parametrize("archive", ["off", "on"])
