@@ -332,6 +332,27 @@ async def test_places_and_alert_offsets_hold(tmp_path: Path) -> None:
             assert (await client.void(name, "seconds", place=place)).is_new
 
 
+async def test_a_move_is_dated_after_the_last_event_of_the_old_cluster(tmp_path: Path, monkeypatch) -> None:
+    """A retried chunk from before that time keeps the old partitions in its receipts."""
+    closed = switching.closed
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+
+        @contextlib.asynccontextmanager
+        async def closed_after_an_event(*arguments):
+            assert (await site.client.ingest(Event(1, "seconds", 5))).ok
+            async with closed(*arguments) as closing:
+                yield closing
+
+        monkeypatch.setattr(switching, "closed", closed_after_an_event)
+        await site.move(4)
+        (event,) = [one async for one in site.client.list_events(1, 0, 2**62)]
+        coordinator = await site.coordinator()
+        (move,) = (await steps.read_cluster(coordinator)).moves
+        await coordinator.close()
+        assert move.moved_ns > event.stored_at_ns
+
+
 async def test_refusals_move_with_their_accounts(tmp_path: Path) -> None:
     async with Site(tmp_path) as site:
         await site.client.metrics.create(MetricSchema(code="calls"))

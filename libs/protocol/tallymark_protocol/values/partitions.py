@@ -19,7 +19,7 @@ class Move(msgspec.Struct, frozen=True):
     """A move that a cluster has come from."""
 
     ends: tuple[int, ...]  # by old partition: the end of its log, exclusive
-    moved_ns: int  # when the old cluster began to refuse calls, by its clock
+    moved_ns: int  # when the old cluster's logs had ended, by its clock
 
     @property
     def partition_count(self) -> int:

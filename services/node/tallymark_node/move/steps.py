@@ -305,7 +305,6 @@ class Mover:
             coordinator, loop = await self._old.coordinator(), asyncio.get_running_loop()
             self._progress("switching")
             self._closed_at = loop.time()
-            moved_ns = int(loop.time() * 1e9) + min(follower.clock_ahead_ns for follower in self._followers)
             switch = Switch(Stage.NONE, successor, str(self._plan.data_dir))
             async with switching.closed(coordinator, switch, self._clock) as closing:
                 await _check_nodes(coordinator)
@@ -314,6 +313,9 @@ class Mover:
                 stored = await coordinator.range(b"")
                 copies = {number: Member(self._plan.node_id, one) for number, one in new.copy_ids.items()}
                 ends = await _gather(follower.finish(copies) for follower in self._followers)
+                # Leaders store chunks until they see the switch, so the move's time must follow them all.
+                now_ns = int(loop.time() * 1e9) + min(follower.clock_ahead_ns for follower in self._followers)
+                moved_ns = max(now_ns, *(end.append_ns + 1 for end in ends))
                 move = Move(tuple(end.offset for end in ends), moved_ns)
                 new.cluster = msgspec.structs.replace(new.cluster, moves=(*cluster.moves, move))
                 for number in new.copy_ids:
