@@ -323,6 +323,11 @@ class _ViewReader:
     def _bill_document(self, bill: Bill) -> BillDocument | None:
         """Return a bill with the lines that are asked for; None unless it is closed or has adjustments."""
         found = bill_document(bill, self._context.metrics.unit_name, is_for_customer=True)
+        found = msgspec.structs.replace(  # the component shows only the totals of joined accounts
+            found,
+            usage=[msgspec.structs.replace(one, accounts=[]) for one in found.usage],
+            features=[msgspec.structs.replace(one, accounts=[]) for one in found.features],
+        )
         if self._features is not None and self._metrics is not None:
             features, metrics = self._features, [*self._metrics, PLANS_CODE]
             found = msgspec.structs.replace(
