@@ -110,7 +110,10 @@ class Books:
 
 
 @pytest.mark.parametrize(
-    ("share", "steps"), [(80, 16), pytest.param(1, 120, marks=pytest.mark.long)], ids=["short", "whole"]
+    ("share", "steps"),
+    # Each of the 124 checks reads a file for every month of the history: five minutes on a slow processor.
+    [(80, 16), pytest.param(1, 120, marks=[pytest.mark.long, pytest.mark.timeout(900)])],
+    ids=["short", "whole"],
 )
 @pytest.mark.ci
 async def test_loads_of_a_history_count_exactly(tmp_path, share, steps):
