@@ -291,7 +291,7 @@ def forget_spilled_ids_at_start() -> list[Patch]:
 @_mutation("of two files of cells the older one counts", "kill", "power", spills=True)
 def prefer_older_cells() -> list[Patch]:
     def add(self: Any, file: Any) -> None:
-        self._use(sorted([*self.files, file], key=lambda one: one.month))
+        self._set_files(sorted([*self.files, file], key=lambda one: one.month))
 
     return [(SpilledFiles, "add", add)]
 
