@@ -35,6 +35,7 @@ ALLOWED: Final = (
     "tallymark_store.archive.snapshot_archives:SnapshotArchives.log_replaced",
     # The log has outrun the thread that prepares its segments, or a record is larger than a segment.
     "tallymark_store.wal.segments:SegmentStore.take",
+    "tallymark_store.wal.segments:SegmentStore.ensure_ready",
     # No reader may open a damaged file again.
     "tallymark_store.archive.local_files:LocalFiles.discard_damaged_copy",
 )
