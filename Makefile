@@ -281,10 +281,10 @@ proto: $(VENV)/.test ## generate the gRPC code anew
 # without the bound a single source takes up to half a minute.
 C_SOURCES := $(wildcard $(CORE)/*/*.c libs/core/fuzz/*.c)
 C_HEADERS := $(wildcard $(CORE)/*.h $(CORE)/*/*.h libs/core/fuzz/*.h)
-TIDY := $(patsubst libs/core/%.c,$(VENV)/tidy/%.checked,$(C_SOURCES))
+TIDY := $(patsubst libs/core/%.c,$(VENV)/clang-tidy/%.checked,$(C_SOURCES))
 TIDY_FLAGS := -std=c17 -Wall -Wextra -fwrapv -D_GNU_SOURCE -DTM_HEADER_DIGEST=0 -I$(CORE) \
 	-Xclang -analyzer-config -Xclang max-nodes=5000
-$(VENV)/tidy/%.checked: libs/core/%.c $(C_HEADERS) libs/core/.clang-tidy $(VENV)/.test
+$(VENV)/clang-tidy/%.checked: libs/core/%.c $(C_HEADERS) libs/core/.clang-tidy $(VENV)/.test
 	@mkdir -p $(@D)
 	@$(BIN)/clang-tidy --quiet $< -- $(TIDY_FLAGS)
 	@touch $@
