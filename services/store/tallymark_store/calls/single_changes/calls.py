@@ -61,19 +61,23 @@ class SingleChanges:
             try:
                 found = await Void(self._store, events, self._own_events, asked, call, metrics).run()
             except InvalidRequestError:
-                if not self._has_made_change(asked):
+                if made_at < 0 and not await self._has_made_change(asked):
                     raise
                 # An earlier attempt succeeded, and the event has changed since.
                 found = VoidResult(await events.find_named(name), call.reason)
-        is_new = found.is_new or self._has_made_change(asked)
+        is_new = found.is_new or made_at >= 0 or await self._has_made_change(asked)
         return msgspec.structs.replace(found, until=call.until, is_new=is_new)
 
-    def _has_made_change(self, asked: StoreVoid) -> bool:
-        """Return whether an attempt at a call has stored its change.
+    async def _has_made_change(self, asked: StoreVoid) -> bool:
+        """Return whether an attempt at a call has stored its change, and wait for its commit.
 
         An abandoned attempt may still be queued when its retry begins, so a retry asks again when it ends.
         """
-        return audit_entry_offset(self._store.leading(asked.partition), asked.audit) >= 0
+        partition = self._store.leading(asked.partition)
+        made_at = audit_entry_offset(partition, asked.audit)
+        if made_at >= 0:
+            await self._store.wait_committed(partition, made_at + 1)
+        return made_at >= 0
 
     @handles
     async def set_level(self, asked: StoreLevel) -> LevelResult:
