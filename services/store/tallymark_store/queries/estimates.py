@@ -264,6 +264,7 @@ def _pack_balance(
     amount, window, past = balance.amount, balance.window, balance.past
     every = default_every if balance.every == EVERY_DEFAULT else balance.every % EVERY_PLAN
     every = every if every <= len(EVERY) else 0
+    has_reset_day = every > 0 and EVERY[every - 1] != "day" and window.end_ns < balance.expires_ns
     next_amount, rollover_max = balance.granted, 0
     if plan is not None:
         next_amount = plan.step_at(window.end_ns)[2].amount
@@ -280,7 +281,7 @@ def _pack_balance(
         min(window.end_ns, balance.expires_ns),
         balance.expires_ns,
         every,
-        _reset_day(window, billing, zone) if every and window.end_ns < balance.expires_ns else 1,
+        _reset_day(window, billing, zone) if has_reset_day else 1,
         balance.every,
         balance.used > 0 and past is not None and 0 < past.amount <= past.used,
     )
