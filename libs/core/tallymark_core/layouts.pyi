@@ -898,6 +898,7 @@ class Balance:
     OVERAGE_MAX: int
     STARTS_NS: int
     ENDS_NS: int
+    NEXT_ENDS_NS: int
     EXPIRES_NS: int
     EVERY: int
     RESET_DAY: int

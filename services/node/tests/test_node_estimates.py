@@ -236,6 +236,9 @@ async def test_later_windows_end_on_the_billing_day_or_on_the_last_day_of_a_shor
         await client.grant(
             "anchored", "api", 1_000, every="month", starts_at=dt.datetime(2027, 1, 30, tzinfo=dt.UTC)
         )
+        # Neither the billing day nor the short first window shows this anchor's day.
+        await client.accounts.set_billing("short-first", day=15, time_zone="UTC")
+        await client.subscribe("short-first", "small", anchor=dt.datetime(2027, 1, 31, tzinfo=dt.UTC))
         await client.advance_clock(to=march(-2))
         # The credits of each account run out half a day before its second reset.
         expected = {
@@ -246,6 +249,7 @@ async def test_later_windows_end_on_the_billing_day_or_on_the_last_day_of_a_shor
             "day-31": (march(30, 12), 2_050),
             "dhaka": (march(29, 6), 1_950),
             "anchored": (march(29, 12), 1_950),
+            "short-first": (march(30, 12), 2_050),
         }
         for account, (_, prepaid) in expected.items():
             await client.grant(account, "api", prepaid)
@@ -256,6 +260,29 @@ async def test_later_windows_end_on_the_billing_day_or_on_the_last_day_of_a_shor
             for hours, is_listed in ((-1, False), (1, True)):
                 page = await client.customers("api", runs_out_before=date + dt.timedelta(hours=hours))
                 assert (account in {row.account for row in page.rows}) == is_listed, account
+
+
+async def test_the_short_month_that_leads_to_a_new_billing_day_has_a_whole_allowance(tmp_path):
+    """Each account uses 100 a day, and has 1,000 in each month. Its billing day moves from the 15th."""
+    async with site(tmp_path) as client:
+        await client.plans.create(Plan("small", {"api": Allowance(1_000)}))
+        await client.advance_clock(to=march(-10))
+        for account in ("plan", "grant"):
+            await client.accounts.set_billing(account, day=15, time_zone="UTC")
+        await client.subscribe("plan", "small")
+        await client.grant("grant", "api", 1_000, every="month")
+        await client.advance_clock(to=march(-2))
+        # 300 are left, so the credits pay 1,400 until 15 March. The five days to the 20th need none. The
+        # next allowance lasts until 30 March, and the last 250 credits for two and a half more days.
+        date = march(32, 12)
+        for account in ("plan", "grant"):
+            await client.grant(account, "api", 1_650)
+            await use(client, account, -9, [100] * 7)
+            await client.accounts.set_billing(account, day=20, time_zone="UTC")
+            assert await runs_out(client, account, date), (account, await estimate(client, account))
+        for hours, listed in ((-1, set()), (1, {"plan", "grant"})):
+            page = await client.customers("api", runs_out_before=date + dt.timedelta(hours=hours))
+            assert {row.account for row in page.rows} == listed
 
 
 async def test_days_on_which_a_limit_has_stopped_the_account_are_left_out(tmp_path):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import struct
 from itertools import repeat
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -19,14 +19,14 @@ from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY, EVERY_DEFAULT, EVERY_PLAN, UNLIMITED
 from tallymark_protocol.messages import PaceEstimate
-from tallymark_protocol.periods.account_months import Billing
 from tallymark_protocol.periods.anchors import Anchor
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.instants import SECOND_NS, Period
-from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
+from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
 from tallymark_store.fold.files.wanted_groups import WantedGroups, groups_between
 from tallymark_store.ledger.grants.balances import Balance
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, phase_allowance
+from tallymark_store.ledger.rules.terms import Calendar
 from tallymark_store.ledger.storage.arrays import Ints
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.account_slices import Accounts
@@ -41,8 +41,14 @@ _CACHED_NS: Final = 10 * SECOND_NS
 _CELLS_PER_CALL: Final = 20_000  # about a millisecond on the event loop
 _CACHED_MAX: Final = 4_096  # the most accounts in the cache
 _DATES_PER_CALL: Final = 16  # run-out dates that Python computes in one call of `rows`
-_SHORTEST_MONTH_DAYS: Final = 28
 _DATE_OF_STEADY_PLANS: Final = 1  # a value of `AccountRow.DATE_BASIS`, as in the core
+
+
+class _LaterWindows(NamedTuple):
+    """Where a grant's later monthly or yearly windows end."""
+
+    next_end_ns: int = 0  # set if a new billing day or anchor may change the length of the next window
+    reset_day: int = 1  # the day of the month on which the windows end otherwise
 
 
 class Estimator:
@@ -169,18 +175,21 @@ class Estimator:
     ) -> None:
         """Compute an account's `layouts.Forecast` into `self._forecast`."""
         ledger = self._partition.judged.ledger
-        plans = (
-            {} if self._has_steady_plans(account, now_ns) else ledger.plan_grants(account, self.feature_index)
+        # Only a plan grant knows the amounts of its later windows, and the anchor that they follow.
+        needs_plans = not self._has_steady_plans(account, now_ns) or any(
+            phase.anchor_ns or phase.years_ns
+            for timeline in ledger.subscriptions.of(account).values()
+            for phase in timeline
         )
+        plans = ledger.plan_grants(account, self.feature_index) if needs_plans else {}
         default = ledger.features[self.feature_index].default
         default_every = EVERY.index(default.every) + 1 if default and default.every else 0
-        billing = ledger.billings.months_of(account).billing_at(now_ns)
-        zone = ledger.features[self.feature_index].zone if billing is None else billing.zone
-        packed = [
-            _pack_balance(one, plans.get(one.offset), default_every, billing, zone)
-            for one in balances
-            if max(now_ns, one.starts_ns) < one.expires_ns
-        ]
+        packed = []
+        for one in balances:
+            if max(now_ns, one.starts_ns) < one.expires_ns:
+                every = default_every if one.every == EVERY_DEFAULT else one.every % EVERY_PLAN
+                every, plan = every if every <= len(EVERY) else 0, plans.get(one.offset)
+                packed.append(_pack_balance(one, plan, every, self._later_windows(account, one, plan, every)))
         core.estimate_run_out(
             self._recent_costs(account, now_ns),
             ctypes.addressof(changed := ctypes.create_string_buffer(b"".join(packed))),
@@ -190,6 +199,33 @@ class Estimator:
             month_end_ns,
             self._forecast.address,
         )
+
+    def _later_windows(
+        self, account: int, balance: Balance, plan: PlanGrant | None, every: int
+    ) -> _LaterWindows:
+        """Return where the windows after a balance's own one end. `every` is as in `tm_balance`."""
+        window = balance.window
+        if not every or EVERY[every - 1] == "day" or window.end_ns >= balance.expires_ns:
+            return _LaterWindows()
+        ledger = self._partition.judged.ledger
+        months = ledger.billings.months_of(account)
+        calendar = Calendar(months, ledger.features[self.feature_index].zone)
+        start_ns, next_end_ns = max(window.start_ns, balance.starts_ns), 0
+        if plan is not None and plan.has_own_windows:
+            if plan.cycles[-1].from_ns > start_ns:
+                windows = ledger.windows(account, self.feature_index)
+                next_end_ns = windows.plan_window(plan, window.end_ns).end_ns
+            end_ns = next_end_ns or window.end_ns
+            cycle = next((one for one in reversed(plan.cycles) if one.from_ns <= end_ns), plan.cycles[0])
+            if cycle.anchor_ns:
+                zone = UTC if cycle.is_utc else calendar.zone_at(cycle.from_ns)
+                return _LaterWindows(next_end_ns, Anchor.at(cycle.anchor_ns, zone).day)
+        if EVERY[every - 1] == "month" and months.billing_at(window.end_ns) is not None:
+            if not next_end_ns and months.billings[-1].from_ns > start_ns:
+                next_end_ns = calendar.month_at(window.end_ns).end_ns
+            billing = months.billing_at(next_end_ns or window.end_ns) or months.billings[0]
+            return _LaterWindows(next_end_ns, billing.day)
+        return _LaterWindows(next_end_ns, _reset_day(window, calendar.zone_at(window.end_ns)))
 
     def estimate(
         self, account: int, balances: list[Balance], in_force: list[Balance], now_ns: int
@@ -243,28 +279,19 @@ class Estimator:
         return end_ns, int128.from_bytes(included), int128.from_bytes(over)
 
 
-def _reset_day(window: Period, billing: Billing | None, zone: ZoneTable) -> int:
+def _reset_day(window: Period, zone: ZoneTable) -> int:
     """Return the day of the month on which a grant's monthly or yearly windows end, given one window."""
-    end = Anchor.at(window.end_ns, zone)
-    if end.day < _SHORTEST_MONTH_DAYS:
-        return end.day
-    # A short month moves the end to its last day. The billing day or the window's start has the usual day.
-    usual = [] if billing is None else [Anchor(end.month, billing.day, billing.clock_ns, zone)]
-    usual.append(Anchor.at(window.start_ns, zone))
-    return next((one.day for one in usual if one.start_in(end.month) == window.end_ns), end.day)
+    # A short month moves the end to its last day. The window's start then has the usual day.
+    start, end = Anchor.at(window.start_ns, zone), Anchor.at(window.end_ns, zone)
+    return start.day if start.day > end.day and start.start_in(end.month) == window.end_ns else end.day
 
 
-def _pack_balance(
-    balance: Balance, plan: PlanGrant | None, default_every: int, billing: Billing | None, zone: ZoneTable
-) -> bytes:
+def _pack_balance(balance: Balance, plan: PlanGrant | None, every: int, later: _LaterWindows) -> bytes:
     """Return a balance as the core's `tm_balance`.
 
     Without `plan`, later windows have the running window's amount.
     """
     amount, window, past = balance.amount, balance.window, balance.past
-    every = default_every if balance.every == EVERY_DEFAULT else balance.every % EVERY_PLAN
-    every = every if every <= len(EVERY) else 0
-    has_reset_day = every > 0 and EVERY[every - 1] != "day" and window.end_ns < balance.expires_ns
     next_amount, rollover_max = balance.granted, 0
     if plan is not None:
         next_amount = plan.step_at(window.end_ns)[2].amount
@@ -279,9 +306,10 @@ def _pack_balance(
         balance.overage_max,
         max(window.start_ns, balance.starts_ns),
         min(window.end_ns, balance.expires_ns),
+        later.next_end_ns,
         balance.expires_ns,
         every,
-        _reset_day(window, billing, zone) if has_reset_day else 1,
+        later.reset_day,
         balance.every,
         balance.used > 0 and past is not None and 0 < past.amount <= past.used,
     )

@@ -101,13 +101,14 @@ typedef struct {
     int64_t rollover_max; /* the most that a window can carry into the next */
     int64_t overage;
     int64_t overage_max;
-    int64_t starts_ns;   /* the later of the grant's start and the window's start */
-    int64_t ends_ns;     /* the earlier of the grant's expiry and the window's end */
-    int64_t expires_ns;  /* the grant's expiry */
-    int64_t every;       /* 0, EVERY_DAY, EVERY_MONTH or EVERY_YEAR */
-    int64_t reset_day;   /* the local day of the month, 1 to 31, on which monthly or yearly windows end */
-    int64_t kind;        /* the `every` field of the grant's row, with its flags */
-    int64_t was_used_up; /* whether the previous window was exhausted */
+    int64_t starts_ns;    /* the later of the grant's start and the window's start */
+    int64_t ends_ns;      /* the earlier of the grant's expiry and the window's end */
+    int64_t next_ends_ns; /* the end of the next window; 0 if it has the usual length */
+    int64_t expires_ns;   /* the grant's expiry */
+    int64_t every;        /* 0, EVERY_DAY, EVERY_MONTH or EVERY_YEAR */
+    int64_t reset_day;    /* the local day of the month, 1 to 31, on which monthly or yearly windows end */
+    int64_t kind;         /* the `every` field of the grant's row, with its flags */
+    int64_t was_used_up;  /* whether the previous window was exhausted */
 } tm_balance;
 
 typedef struct {

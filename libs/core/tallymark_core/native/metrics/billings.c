@@ -24,6 +24,14 @@ int64_t tm_find_billings(const tm_billings *billings, uint64_t account, int64_t 
     return count;
 }
 
+bool has_billing_after(const tm_billings *billings, uint64_t account, int64_t time) {
+    if (!billings) return false;
+    index_search search = begin_search(&billings->index, billing_hash(billings, account));
+    for (int64_t row; (row = next_match(&search)) >= 0;)
+        if (billings->rows[row].account == account && billings->rows[row].from_ns > time) return true;
+    return false;
+}
+
 int64_t tm_index_billings(const tm_billings *billings, int64_t row, int64_t end) {
     for (; row < end && !is_index_full(&billings->index); row++)
         index_row(&billings->index, billing_hash(billings, billings->rows[row].account), row);

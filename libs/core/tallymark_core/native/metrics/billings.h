@@ -14,6 +14,9 @@ typedef struct {
 /* Return an account's billing month at `time`. `billings` is NULL if no account has a billing day. */
 own_month account_month_at(const tm_billings *billings, uint64_t account, int64_t time);
 
+/* Return whether an account gets another billing day, time of day or time zone after `time`. */
+bool has_billing_after(const tm_billings *billings, uint64_t account, int64_t time);
+
 /* Return the time zone table of an account's billing day at `time`, or NULL if it has no billing day then. */
 const int64_t *account_zone_at(const tm_billings *billings, uint64_t account, int64_t time);
 

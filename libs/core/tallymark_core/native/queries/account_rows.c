@@ -60,10 +60,13 @@ static void choose_alert_window(
 }
 
 /* Return the day of the month on which a grant's monthly or yearly windows end. Near the turn of a month that
- * day depends on the time zone, which only Python has, so the list then holds only until the second reset. */
+ * day depends on the time zone, which only Python has, so the list then holds only until the second reset.
+ * A new billing day changes the length of the next window, so the list then holds only until the first. */
 static int64_t assumed_reset_day(const tm_ledger *ledger, const tm_grant *grant, balance_list *list) {
     int64_t every = reset_schedule(ledger, grant), end_ns = grant->window_end;
     if (every < EVERY_MONTH || end_ns >= grant->expires_ns) return 1;
+    if (has_billing_after(ledger->billings, grant->account, max_i64(grant->window_start, grant->starts_ns)))
+        list->changes_ns = min_i64(list->changes_ns, end_ns);
     if (end_ns == ledger->features[grant->feature].month.end && !has_billing_day(ledger, grant->account))
         return 1;
     int64_t day = utc_day_of_month(end_ns), shortest_ns = (every == EVERY_YEAR ? 365 : 28) * ONE_DAY_NS;

@@ -40,7 +40,9 @@ static bool covers_pace_for_window(const tm_balance *one, int64_t amount, const 
 /* Advance a balance to its next window. The time zone is unknown here, so a day is taken as 24 hours. */
 static void start_next_window(tm_balance *one) {
     int64_t length = ONE_DAY_NS;
-    if (one->every != EVERY_DAY)
+    if (one->next_ends_ns > one->ends_ns)
+        length = one->next_ends_ns - one->ends_ns;
+    else if (one->every != EVERY_DAY)
         length *= days_of_window(one->ends_ns, one->reset_day, one->every == EVERY_YEAR ? 12 : 1);
     int64_t carried = one->rollover_max == UNLIMITED ? one->left : min_i64(one->left, one->rollover_max);
     one->left = one->next_amount == UNLIMITED ? UNLIMITED
