@@ -32,7 +32,7 @@ async def scaling(options: Options) -> AsyncIterator[Figure]:
     """Measure servers with few and many partitions, and with one process and two."""
     for partitions in (4, 256):
         with measured_server.fresh(partition_count=partitions) as server:
-            await asyncio.sleep(min(2 * options.seconds, _REST_S))
+            await asyncio.sleep(min(4 * options.seconds, _REST_S))
             before = server.processor_seconds()
             await asyncio.sleep(options.seconds)
             fraction = (server.processor_seconds() - before) / options.seconds
