@@ -187,8 +187,7 @@ class Estimator:
         packed = []
         for one in balances:
             if max(now_ns, one.starts_ns) < one.expires_ns:
-                every = default_every if one.every == EVERY_DEFAULT else one.every % EVERY_PLAN
-                every, plan = every if every <= len(EVERY) else 0, plans.get(one.offset)
+                every, plan = _reset_schedule(one, default_every), plans.get(one.offset)
                 packed.append(_pack_balance(one, plan, every, self._later_windows(account, one, plan, every)))
         core.estimate_run_out(
             self._recent_costs(account, now_ns),
@@ -277,6 +276,12 @@ class Estimator:
             return ledger.month_of(account, self.feature_index, now_ns).end_ns, 0, 0
         end_ns, included, over = _MONTH.unpack_from(ledger.tables.months[row].data)
         return end_ns, int128.from_bytes(included), int128.from_bytes(over)
+
+
+def _reset_schedule(balance: Balance, default_every: int) -> int:
+    """Return how often a balance resets, as `tm_balance.every`: 0 if it never does."""
+    every = default_every if balance.every == EVERY_DEFAULT else balance.every % EVERY_PLAN
+    return every if every <= len(EVERY) else 0
 
 
 def _reset_day(window: Period, zone: ZoneTable) -> int:
