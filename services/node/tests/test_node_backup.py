@@ -298,7 +298,7 @@ async def test_a_backup_restores_a_partition_whose_whole_log_was_dropped(tmp_pat
         )
 
 
-async def test_all_loans_end_with_the_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_all_pin_sets_end_with_the_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A store that pins no more than one backup needs can be backed up again at once."""
     monkeypatch.setattr(backups, "PIN_LIMITS", PinLimits(2, backups.PIN_LIMITS.idle_ns))
     monkeypatch.setattr(taking, "CUTS_MAX", 1)
@@ -308,7 +308,7 @@ async def test_all_loans_end_with_the_backup(tmp_path: Path, monkeypatch: pytest
         assert (await take(node, target)).number == 2
 
 
-async def test_loans_are_kept_while_a_file_is_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pin_sets_are_kept_while_a_file_is_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Sending may take longer than a store waits for the next question, so the store is asked for a byte."""
     monkeypatch.setattr(cuts, "KEEP_ALIVE_S", 0.01)
     asked = threading.Event()

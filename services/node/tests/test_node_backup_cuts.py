@@ -395,7 +395,7 @@ class Silent:
         return BackupPiece(b"x")
 
 
-async def test_a_lost_loan_ends_the_cut_before_its_turn_comes() -> None:
+async def test_a_lost_pin_set_ends_the_cut_before_its_turn_comes() -> None:
     """A store that was restarted says so at once.
 
     One that is silent has ended the pin set after four questions.

@@ -62,7 +62,7 @@ async def read(cluster: Cluster, token: str, name: str, position: int, length: i
     return answer.data
 
 
-async def test_a_loan_has_the_events_that_an_async_receipt_was_ahead_of() -> None:
+async def test_a_pin_set_has_the_events_that_an_async_receipt_was_ahead_of() -> None:
     """The leader confirms such events before a majority has them. The pin set waits for that majority."""
     cluster = Cluster()
     await cluster.create()
@@ -88,7 +88,7 @@ async def test_a_loan_has_the_events_that_an_async_receipt_was_ahead_of() -> Non
 
 
 @pytest.mark.ci
-async def test_a_loan_stays_as_it_is(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_pin_set_stays_as_it_is(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Merged files of the archive, files of older checkpoints, and the log until it was read: all stay on the
     disk.
     """
@@ -128,7 +128,7 @@ async def test_a_loan_stays_as_it_is(cluster: Cluster, monkeypatch: pytest.Monke
     assert {name.split("-")[0] for name in left & pinned} <= {"ids"}  # of which newer checkpoints have some
 
 
-async def test_a_loan_that_begins_while_files_are_merged(
+async def test_a_pin_set_that_begins_while_files_are_merged(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The files that the archive's old manifest lists are about to be removed.
@@ -159,7 +159,7 @@ async def test_a_loan_that_begins_while_files_are_merged(
         assert len(await read(cluster, "token", file.name, 0, file.bytes)) == file.bytes
 
 
-async def test_a_token_names_one_loan(cluster: Cluster) -> None:
+async def test_a_token_names_one_pin_set(cluster: Cluster) -> None:
     """Nobody gets the pin set of another reader, such as a snapshot's.
 
     A pin set that has ended isn't begun anew.
