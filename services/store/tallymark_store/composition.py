@@ -165,7 +165,7 @@ def compose(
     copies = HostedReplicas(files, coordination, snapshots, node_id=config.node_id, new_copy_id=ports.new_id)
     backups = Backups(files, opened.disk, pin_sets, ports.new_id)
     checkpointer, spilling, capacity = _make_checkpointing(base, pin_sets, spawn)
-    purger = _make_purger(base, checkpointer, snapshots, pin_sets, make_archiver, spawn)
+    purger = _make_purger(base, checkpointer, snapshots, make_archiver, spawn)
     calls, read_threads, threshold_watch, recounts, levels = _make_calls(
         base, lease, backups, checkpointer, capacity, purger
     )
@@ -338,7 +338,6 @@ def _make_purger(
     base: _CommonInputs,
     checkpointer: Checkpointer,
     snapshots: Snapshots,
-    pin_sets: PinSets,
     new_archiver: Callable[[], Archiver],
     spawn: _Spawn,
 ) -> Purger:
@@ -359,7 +358,6 @@ def _make_purger(
         make_archiver=make_archiver,
         run_archiver=run_archiver,
         is_receiving=snapshots.is_receiving,
-        expire=pin_sets.expire,
     )
 
 

@@ -44,7 +44,7 @@ class Checkpointer:
             `schedule`.
         log_bytes_max: the size at which the log is full; None: only the disk limits it.
         id_budget: how much memory event ids may take.
-        expire: releases the pins of idle readers. It is called before the log is dropped.
+        expire: releases the pins of idle readers.
 
     Attributes:
         merger: merges files of event ids, concurrently with checkpoints.
@@ -76,7 +76,8 @@ class Checkpointer:
         self._log_bytes_max = log_bytes_max
         self._ids = IdSpilling(files, id_budget, damage)
         self._partitions = PartitionCheckpoints(files, self._ids)
-        self._recycler = Recycler(files, expire)
+        self._recycler = Recycler(files)
+        self._expire = expire
         self._started_ns = self._clock.monotonic_ns()
         # By partition: the start time and the offset of its last checkpoint attempt.
         self._last_attempts: dict[int, tuple[int, int]] = {}
@@ -107,6 +108,7 @@ class Checkpointer:
         while True:
             await poll_interval.pause(POLL_S, self.count)
             await self._manifests.measure()
+            self._expire()
             backlogs = self._partition_backlogs()
             numbers: list[int] | None = self._due_partitions(backlogs)
             is_idle = not any(backlog.events for backlog in backlogs.values())
@@ -203,7 +205,13 @@ class Checkpointer:
             events_max=self._events_max,
             log_bytes_max=self._log_bytes_max,
         )
-        return sorted({*needing_log, *requested, *usual})
+        # Without new records, `take` only removes files. With them, the next checkpoint does that.
+        unpinned = [
+            number
+            for number in self._manifests.pop_unpinned()
+            if number in backlogs and not backlogs[number].events
+        ]
+        return sorted({*needing_log, *requested, *usual, *unpinned})
 
     async def take(self, numbers: Collection[int] | None = None) -> None:
         """Take checkpoints of these partitions, or of all, and drop the log below them.

@@ -54,7 +54,6 @@ class Purger:
         make_archiver: returns an archiver whose archives aren't open yet.
         run_archiver: runs an archiver until the store stops.
         is_receiving: returns whether a snapshot is being received.
-        expire: releases the pins of idle readers.
     """
 
     def __init__(
@@ -66,7 +65,6 @@ class Purger:
         make_archiver: Callable[[], Awaitable[Archiver]],
         run_archiver: Callable[[Archiver], None],
         is_receiving: Callable[[], bool],
-        expire: Callable[[], None],
     ) -> None:
         self._store = files.store
         self._requested = requested
@@ -76,7 +74,6 @@ class Purger:
         self._make_archiver = make_archiver
         self._run_archiver = run_archiver
         self._is_receiving = is_receiving
-        self._expire = expire
         self._report = files.store.report
         self._offload = files.store.offload
         self._boundaries: dict[int, _PurgeBoundaries] = {}  # by partition
@@ -188,7 +185,6 @@ class Purger:
         """Run one round of purging. Return whether any erased data remained at its start."""
         store, archiver = self._store, self._archiving.archiver
         assert archiver is not None, "the archive was turned on"
-        self._expire()  # an abandoned snapshot or backup must not keep files
         for number in sorted(self._requested):
             self._record_boundaries(number)
         left: dict[int, list[str]] = {}

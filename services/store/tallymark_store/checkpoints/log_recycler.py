@@ -9,7 +9,7 @@ leaves a log that contains everything that the checkpoints lack.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from tallymark_store.checkpoints import wal_start
 from tallymark_store.checkpoints.store_files import StoreFiles
@@ -51,19 +51,15 @@ def trim_log(wal: Wal, partitions: Mapping[int, Partition], floor: int) -> None:
 
 
 class Recycler:
-    """Saves the log's state for the next recovery, and drops the log below checkpoints and archives.
+    """Saves the log's state for the next recovery, and drops the log below checkpoints and archives."""
 
-    `expire` releases the pins of idle readers.
-    """
-
-    def __init__(self, files: StoreFiles, expire: Callable[[], None]) -> None:
+    def __init__(self, files: StoreFiles) -> None:
         self._store = files.store
         self._disk = files.checkpoints
         self._manifests = files.manifests
         self._pins = files.pins
         self._clock = files.store.clock
         self._archiving = files.archiving
-        self._expire = expire
         self._offload = files.store.offload
         self._tried_ns = self._clock.monotonic_ns()  # the time of the last attempt to drop the log
         self._archived = 0  # the number of archived events at that time
@@ -122,7 +118,6 @@ class Recycler:
 
     def _trim_indexes(self) -> int:
         """Remove unneeded records from the indexes, and return the lowest segment that is still needed."""
-        self._expire()
         wal = self._store.wal
         needed = {
             number: self._pins.lowest_needed_offset(number, self._first_needed_offset(number))

@@ -54,6 +54,8 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
         self._in_doubt: dict[int, tuple[Partition, checkpoint.Manifest]] = {}
         # By partition: the manifest whose file sizes were last read, and those sizes by file name.
         self._sizes: dict[int, tuple[checkpoint.Manifest, dict[str, int]]] = {}
+        # By partition: the unlisted files that the last `remove_unlisted` kept only because they were pinned.
+        self._kept_for_pins: dict[int, frozenset[str]] = {}
 
     def __getitem__(self, number: int) -> checkpoint.Manifest:
         return self._newest[number]
@@ -199,19 +201,25 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
             if not self._is_current_replica(partition):
                 return
             manifest, fold = self._newest.get(number), partition.fold
-            needed = {
-                *fold.state.spilled.names,
-                *fold.alerts.files.names,
-                *fold.month_records.names,
-                *self._pins.files(number),
-            }
-            left = checkpoint.unlisted_files(names, manifest, needed)
+            in_use = {*fold.state.spilled.names, *fold.alerts.files.names, *fold.month_records.names}
+            unlisted, pinned = checkpoint.unlisted_files(names, manifest, in_use), self._pins.files(number)
+            self._kept_for_pins[number] = pinned.intersection(unlisted)
+            left = [name for name in unlisted if name not in pinned]
             if manifest is None:
                 # The folder may hold a checkpoint that only another release can read. Keep it as a fallback
                 # in case the log is damaged.
                 left = [name for name in left if name.startswith(checkpoint.SPILLED)]
             if left:
                 await self._offload(checkpoint.remove, disk, left)
+
+    def pop_unpinned(self) -> list[int]:
+        """Return the partitions whose unlisted files have lost a pin since `remove_unlisted`, each once."""
+        numbers = [
+            number for number, kept in self._kept_for_pins.items() if kept and kept - self._pins.files(number)
+        ]
+        for number in numbers:
+            del self._kept_for_pins[number]
+        return numbers
 
     async def withdraw(self, number: int) -> None:
         """Withdraw an untrustworthy checkpoint, so that the next start folds the partition's whole log.
