@@ -34,6 +34,7 @@ from tallymark_store.archive import manifest as archives
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
+from tallymark_store.replicas.damage import has_other_replicas, refuse_damaged
 from tallymark_store.replicas.packed_records import pack_record
 from tallymark_store.replicas.pin_sets import PinLimits, PinnedFile, PinSet, PinSets, archived
 from tallymark_store.wal import DamagedError
@@ -185,8 +186,10 @@ class Backups:
 
         Raises:
             InvalidRequestError: the backup has no such piece.
-            UnavailableError: the pin set has ended, and the backup must begin again.
-            DamagedError: the log is damaged, or a file of the archive is missing or can't be read.
+            UnavailableError: the pin set has ended, or another replica takes over from this damaged one. The
+                backup must begin again.
+            DamagedError: an only replica's log is damaged, or a file of the archive is missing or can't be
+                read.
             DiskError: another file can't be read.
         """
         pin_set = self._active_pin_set(call.token)
@@ -260,9 +263,20 @@ class Backups:
         if not index.is_boundary(offset):
             raise InvalidRequestError("no record begins at that offset")
         epoch, append_ns = index.epoch_before(offset), index.append_ns_before(offset)
-        data, next_offset, next_skip = await self._offload(
-            self._read_packed_records, number, offset, pin_set.log_end, call.skip, length
-        )
+        try:
+            data, next_offset, next_skip = await self._offload(
+                self._read_packed_records, number, offset, pin_set.log_end, call.skip, length
+            )
+        except DamagedError as error:
+            self._store.folding.check_not_discarded(partition)
+            if offset < index.log_start:  # the pin set has ended during the read
+                raise _log_gone_error(number) from None
+            # No other reader may ever need this record, and every backup would fail on it. An only replica
+            # keeps serving: its totals are right, and nothing could restore it.
+            if has_other_replicas(self._store, number):
+                self._pin_sets.end(pin_set)
+                refuse_damaged(self._store, partition, error)
+            raise
         self._store.folding.check_not_discarded(partition)
         return BackupPiece(data, next_offset, next_skip, epoch, append_ns)
 

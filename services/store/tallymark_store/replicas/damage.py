@@ -20,10 +20,13 @@ def are_raw_events_lost(store: Store, error: DamagedError) -> bool:
 
     Such a replica keeps serving, because its totals are still right.
     """
-    replica = store.replicas.get(error.partition)
-    return isinstance(error, ArchiveDamagedError) and (
-        replica is None or len(replica.membership.members) == 1
-    )
+    return isinstance(error, ArchiveDamagedError) and not has_other_replicas(store, error.partition)
+
+
+def has_other_replicas(store: Store, number: int) -> bool:
+    """Return whether other stores have replicas of a partition, from which this store's can be restored."""
+    replica = store.replicas.get(number)
+    return replica is not None and len(replica.membership.members) > 1
 
 
 def refuse_damaged(store: Store, partition: Partition, error: DamagedError) -> None:

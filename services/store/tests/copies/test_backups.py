@@ -15,7 +15,7 @@ from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import merge_policy
 from tallymark_store.replicas.backups import PIN_LIMITS
-from tallymark_store.wal import WalConfig
+from tallymark_store.wal import DamagedError, WalConfig
 
 from ..cluster_driver import Cluster
 from ..payload_builder import event
@@ -174,3 +174,80 @@ async def test_a_token_names_one_pin_set(cluster: Cluster) -> None:
     assert pin_sets.get("snapshot") is pin_set
     with pytest.raises(UnavailableError, match="not pinned any more"):
         await pin(cluster, "token", is_kept=True)
+
+
+@pytest.mark.parametrize("is_abandoned", [False, True])
+async def test_replaced_files_are_removed_when_their_pin_set_ends_although_no_event_follows(
+    is_abandoned: bool,
+) -> None:
+    """Else an idle store would keep a killed backup's files, with months that retention has deleted."""
+    cluster = Cluster(("a",), replication_factor=1)
+    await cluster.create()
+    await cluster.start()
+    try:
+        node = cluster.nodes["a"]
+
+        async def checkpoint(sequence: int) -> str:
+            await cluster.append_anywhere([event(1, "sum", value=1)], (1, sequence))
+            await node.store.wait_applied(node.store.partitions[0])
+            await node.checkpointer.take()
+            return node.manifests[0].state_file
+
+        pinned = await checkpoint(0)
+        await pin(cluster, "token")
+        newest = await checkpoint(1)
+        assert pinned in node.manifests.folder(0).list()
+        if is_abandoned:
+            node.backups._pin_sets.get("token").asked_ns -= PIN_LIMITS.idle_ns + 1
+        else:
+            await read(cluster, "token", "", 0, 0)
+        await cluster.until(lambda: pinned not in node.manifests.folder(0).list())
+        assert newest in node.manifests.folder(0).list()
+    finally:
+        await cluster.close()
+
+
+async def damage_first_record(cluster: Cluster) -> str:
+    """Store two events, and flip a bit of the leader's first record. Return the leader."""
+    await cluster.create()
+    await cluster.start()
+    for sequence in range(2):
+        await cluster.append_anywhere([event(1, "sum", value=1)], (1, sequence))
+    await cluster.check_digests()
+    leader = await cluster.wait_leader()
+    wal = cluster.disks[leader].at("wal")
+    wal.flip_bit(wal.list()[0], cluster.nodes[leader].store.wal.partitions[0].row(0).position + 8)
+    return leader
+
+
+async def read_log(cluster: Cluster, name: str, token: str) -> BackupPiece:
+    await pin(cluster, token, name)
+    return await cluster.nodes[name].call(StoreBackupRead(token, "", 0, 2**20))
+
+
+async def test_a_leader_whose_log_a_backup_finds_damaged_is_restored_and_the_next_attempt_succeeds() -> None:
+    cluster = Cluster()
+    try:
+        leader = await damage_first_record(cluster)
+        damaged = cluster.nodes[leader].store.partitions[0]
+        with pytest.raises(UnavailableError, match="can't be read"):
+            await read_log(cluster, leader, "first")
+        with pytest.raises(UnavailableError, match="begin again"):
+            await cluster.nodes[leader].call(StoreBackupRead("first", "", 0, 2**20))
+        assert (await read_log(cluster, await cluster.wait_leader(other_than=leader), "second")).data
+        await cluster.until(lambda: cluster.nodes[leader].store.partitions.get(0, damaged) is not damaged)
+        await cluster.check_digests()
+    finally:
+        await cluster.close()
+
+
+async def test_an_only_replica_keeps_serving_when_a_backup_finds_its_log_damaged() -> None:
+    cluster = Cluster(("a",), replication_factor=1)
+    try:
+        await damage_first_record(cluster)
+        with pytest.raises(DamagedError, match="can't be read"):
+            await read_log(cluster, "a", "token")
+        await cluster.append_anywhere([event(1, "sum", value=1)], (1, 2))
+        assert await cluster.count("a", 1) == 3
+    finally:
+        await cluster.close()
