@@ -217,13 +217,13 @@ class PartitionArchive:
         fold, wall_ns = partition.fold, min(log_ns, shared.clock.now_ns())
         self.retention.set_rules(retention.retention_rules(fold.schemas, wall_ns, fold.rules.horizons))
 
-    def has_space_to_fetch(self, file: ArchiveFile) -> bool:
+    async def has_space_to_fetch(self, file: ArchiveFile) -> bool:
         """Return False if rewriting a remote file failed for lack of disk space, and would fail again."""
         if not self.retention.lacked_space(file):
             return True
         try:
             # Both the fetched file and the new file must fit.
-            self._shared.reserve.check(self.disk, file.name, 2 * file.bytes)
+            await self._shared.threads.run(self._shared.reserve.check, self.disk, file.name, 2 * file.bytes)
         except DiskFullError:
             return False
         return True
@@ -237,8 +237,8 @@ class PartitionArchive:
         shared, manifest, rules = self._shared, self.manifest, self.retention.rules
         began_ns = shared.clock.monotonic_ns()
         metadata = offsets_metadata(manifest.partition, file.start_offset, file.end_offset)
-        if self.retention.lacked_space(file):
-            shared.reserve.check(self.disk, file.name, file.bytes)  # fail before reading the file again
+        if self.retention.lacked_space(file):  # fail before reading the file again
+            await shared.threads.run(shared.reserve.check, self.disk, file.name, file.bytes)
         try:
             swept: retention.ExpiryResult = await shared.threads.run(
                 retention.drop_expired_events,

@@ -256,7 +256,7 @@ class Uploader:
         number = archive.manifest.partition
         unredacted = next((file for file in archive.unredacted_files() if file.is_remote), None)
         file = unredacted or archive.retention.next_file_to_scan(archive.manifest.files, is_remote=True)
-        if file is None or not archive.has_space_to_fetch(file):
+        if file is None or not await archive.has_space_to_fetch(file):
             return 0
         # Fetch before locking, because a fetch may take long.
         async with (

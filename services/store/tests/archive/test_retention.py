@@ -269,17 +269,16 @@ async def test_files_are_written_again_once_there_is_space(monkeypatch: pytest.M
     world.send_day(6, 2)
     reads = []
     monkeypatch.setattr(retention, "verify_checksum", lambda _, file: reads.append(file.name))
-    free = world.driver.disk.free_bytes()
-    segment = world.driver.wal.segment_bytes
+    disk, segment = world.driver.disk, world.driver.wal.segment_bytes
     largest = max(file.bytes for file in world.manifest().files)  # type: ignore[union-attr]
-    monkeypatch.setattr(MemoryDisk, "free_bytes", lambda _: segment + largest // 2)
+    disk.capacity = disk._memory.used() + segment + largest // 2
     for _ in range(5):
         with pytest.raises(DiskFullError):
             await world.archiver.archive_all()
     assert len(reads) == len(set(reads)) == 2
     assert world.archiver.counters.events_dropped == 0
     world.check_all()
-    monkeypatch.setattr(MemoryDisk, "free_bytes", lambda _: free)
+    disk.capacity = None
     await world.settle()
     assert world.archiver.counters.events_dropped == 6
     assert world.archiver.counters.merges > 0
