@@ -55,12 +55,14 @@ class MonthFaults(Faults):
     def draw_strikes(self) -> None:
         """Choose the work that faults strike in a round.
 
-        Deletions are rare, so they are chosen more often.
+        Deletions are rare and take few steps, so they are chosen more often, and struck at their first step.
         """
         shares = dict.fromkeys(_STRUCK_WORK, 0.12) | {"deletions": 0.5}
         self.strikes = {
             kind: self._rng.randrange(4) for kind, share in shares.items() if self._rng.random() < share
         }
+        if "deletions" in self.strikes:
+            self.strikes["deletions"] = 0
 
     def _on_name(self, process: Process, name: str, former: str) -> None:
         if former.startswith(checkpoint.INCOMING) and name.startswith(checkpoint.MONTH):
