@@ -308,7 +308,9 @@ async def test_all_pin_sets_end_with_the_backup(tmp_path: Path, monkeypatch: pyt
         assert (await take(node, target)).number == 2
 
 
-async def test_pin_sets_are_kept_while_a_file_is_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pin_sets_are_kept_while_a_file_is_sent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Sending may take longer than a store waits for the next question, so the store is asked for a byte."""
     monkeypatch.setattr(cuts, "KEEP_ALIVE_S", 0.01)
     asked = threading.Event()

@@ -35,7 +35,11 @@ from tallymark import (
 )
 from tallymark_core.layouts import Cell
 from tallymark_ingest.audit import log as audit_log
+from tallymark_ingest.history.retention import RetentionKeeper
+from tallymark_protocol.messages import HorizonsSet, PartitionRetention, StoreRetention
+from tallymark_protocol.periods.horizons import Horizons
 from tallymark_protocol.periods.instants import to_ns
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.tables.cells import PERIOD
 from tallymark_store.verify.recount import all_cells
 
@@ -426,6 +430,41 @@ async def test_months_that_a_wrong_clock_skips_count_for_nothing(site: Site) -> 
         await site.client.close_bills(f"2028-{number:02}")
     await site.client.advance_clock(days=2)
     assert (await status(site))["retention"].startswith("keeps days from 2028-02 and everything from 2027-04")
+
+
+async def test_a_deletion_that_reached_only_one_partition_is_finished(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_horizons = RetentionKeeper._set
+
+    async def reach_one_partition(keeper: RetentionKeeper, horizons: Horizons, *, deletes: bool) -> int:
+        if not deletes:
+            return await set_horizons(keeper, horizons, deletes=False)
+        await keeper._ask_leader(0, StoreRetention(0, HorizonsSet(horizons, deletes)), PartitionRetention)
+        return TIME_END_NS
+
+    def first_months() -> list[int]:
+        return [fold.rules.horizons.month for fold in site.folds]
+
+    async with Site(tmp_path, test_clock="2027-01-01", retain_months=13) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+        for number in range(1, 16):
+            await site.client.ingest([Event(account, "calls", 1) for account in range(1, 9)])
+            await site.client.advance_clock(to=at(2027, number + 1, 20))
+            await site.client.close_bills(f"{at(2027, number):%Y-%m}")
+        await site.client.advance_clock(days=2)
+        before = first_months()
+        monkeypatch.setattr(RetentionKeeper, "_set", reach_one_partition)
+        await site.client.ingest([Event(account, "calls", 1) for account in range(1, 9)])
+        await site.client.advance_clock(months=1)
+        await site.client.close_bills("2028-04")
+        await site.client.advance_clock(hours=1)
+        await site.client.advance_clock(days=2)
+        assert first_months() == [before[0] + 1, before[1]]
+        monkeypatch.undo()
+        assert (await status(site))["problems"] == []
+        await site.client.advance_clock(days=1)
+        assert first_months() == [before[0] + 1] * 2
 
 
 async def test_months_that_nobody_closes_are_never_deleted(tmp_path: Path) -> None:

@@ -274,7 +274,10 @@ class RetentionKeeper:
         holds = [hold for hold in holds if hold.since_ns < until_ns]
         held_ns = min([until_ns, *(hold.since_ns for hold in holds)])
         finished = set.intersection(*(set(one.finished) for one in survey.partitions))
-        first = survey.horizons.daily_month or month_number(survey.first_ns - MARGIN_NS)
+        # A deletion may have reached only some partitions. Its months were checked before it began, and their
+        # bills can't be read any more.
+        deleted_before = max(one.horizons.daily_month for one in survey.partitions)
+        first = deleted_before or month_number(survey.first_ns - MARGIN_NS)
         for month in range(first, month_number(held_ns - 1) + 1):
             if month not in finished and (account := await _with_open_bill(client, month)) is not None:
                 name = month_name(month)
