@@ -119,7 +119,9 @@ class Pool:
         phase = self.phase
         if phase.trial:
             end = self._first(
-                lambda one: one.trial_window is not phase.trial_window or not one.terms or not one.trial
+                lambda one: (
+                    one.trial_window is not phase.trial_window or _amount(one.terms) is None or not one.trial
+                )
             ).starts
             return [Piece(end, end, max(phase.trial.amount - self._trial_used, 0))]
         units, end = self._unused(phase), phase.window.ends
