@@ -21,6 +21,7 @@ ALLOWED: Final = (
     # A lone caller's events.
     "tallymark_store.wal.threads:WalThreads.wake",
     # Before a store serves, and afterwards.
+    "tallymark_node.roles:open_coordinator",
     "tallymark_store.startup:",
     "tallymark_store.node:StoreNode.close",
     # Commands that serve nobody.
@@ -36,6 +37,8 @@ ALLOWED: Final = (
     # The log has outrun the thread that prepares its segments, or a record is larger than a segment.
     "tallymark_store.wal.segments:SegmentStore.take",
     "tallymark_store.wal.segments:SegmentStore.ensure_ready",
+    # On a copy-on-write disk, a record is accepted only if the file system has space for it at that moment.
+    "tallymark_store.wal.writer:WalWriter._disk_has_space",
     # No reader may open a damaged file again.
     "tallymark_store.archive.local_files:LocalFiles.discard_damaged_copy",
 )
