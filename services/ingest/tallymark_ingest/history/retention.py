@@ -81,6 +81,11 @@ class _Survey(NamedTuple):
         return reduce(Horizons.earlier, (one.horizons for one in self.partitions))
 
     @property
+    def latest_horizons(self) -> Horizons:
+        """The latest ones that are in force in some partition. Reads of earlier time are refused."""
+        return reduce(Horizons.later, (one.horizons for one in self.partitions))
+
+    @property
     def announced(self) -> Horizons:
         """The latest ones that a partition has announced."""
         return reduce(Horizons.later, (one.announced for one in self.partitions))
@@ -245,10 +250,9 @@ class RetentionKeeper:
         if (wanted := survey.allowed()) != survey.horizons:
             with on_behalf_of(EVERYTHING):
                 problems += [hold.cause for hold in await self._holds(survey, wanted)]
-        horizons = reduce(Horizons.later, (one.horizons for one in survey.partitions))
         due_ns = 0 if survey.announced == survey.horizons else survey.due_ns
         return RetentionInfo(
-            *survey.retention, horizons, survey.announced, due_ns, [*dict.fromkeys(problems)]
+            *survey.retention, survey.latest_horizons, survey.announced, due_ns, [*dict.fromkeys(problems)]
         )
 
     async def _holds(self, survey: _Survey, wanted: Horizons) -> list[Hold]:
@@ -276,8 +280,7 @@ class RetentionKeeper:
         finished = set.intersection(*(set(one.finished) for one in survey.partitions))
         # A deletion may have reached only some partitions. Its months were checked before it began, and their
         # bills can't be read any more.
-        deleted_before = max(one.horizons.daily_month for one in survey.partitions)
-        first = deleted_before or month_number(survey.first_ns - MARGIN_NS)
+        first = survey.latest_horizons.daily_month or month_number(survey.first_ns - MARGIN_NS)
         for month in range(first, month_number(held_ns - 1) + 1):
             if month not in finished and (account := await _with_open_bill(client, month)) is not None:
                 name = month_name(month)
