@@ -1,0 +1,53 @@
+"""The released builds, each installed from git's history into an environment of its own below `.tools`.
+
+usage: python tests/integration/releases.py [COMMIT ...]   (prints each release's `tallymark` command)
+
+An environment has the release's wheel, and those of its pinned libraries that the tests' own environment
+lacks. It borrows the other libraries, which saves a minute and half a gigabyte for each release.
+"""
+
+import fcntl
+import re
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tempfile
+import venv
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+FORMATS = {"b82e97c": 1, "f14e689": 5, "9ef5689": 11, "09f8bc5": 12, "d807c8b": 13}  # by released commit
+
+
+def command_of(commit: str) -> Path:
+    """Return the `tallymark` command of a release, with its `python` beside it. Install it if needed."""
+    environment = (ROOT / ".tools" / "releases" / commit).resolve()
+    environment.parent.mkdir(parents=True, exist_ok=True)
+    stamp = environment / "installed"  # the folder of the borrowed libraries, and then their pins
+    pins = re.findall(r'"(\S+==\S+)"', (ROOT / "pyproject.toml").read_text())
+    with environment.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        borrowed, *pinned = stamp.read_text().splitlines() if stamp.exists() else [""]
+        if pinned != pins or not Path(borrowed).is_dir():
+            borrowed = sysconfig.get_path("purelib")
+            _install(commit, environment, borrowed)
+            stamp.write_text("\n".join([borrowed, *pins]))
+    return environment / "bin" / "tallymark"
+
+
+def _install(commit: str, environment: Path, borrowed: str) -> None:
+    shutil.rmtree(environment, ignore_errors=True)
+    venv.create(environment, symlinks=True)
+    # Python doesn't read the `.pth` files of a folder that a `.pth` file names, so today's source stays out.
+    (next(environment.glob("lib/*/site-packages")) / "borrowed.pth").write_text(borrowed)
+    with tempfile.TemporaryDirectory() as source:
+        archive = subprocess.check_output(["git", "-C", ROOT, "archive", commit])
+        subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
+        pip = [environment / "bin" / "python", "-m", "pip", "--quiet", "--disable-pip-version-check"]
+        subprocess.run([*pip, "install", "--no-compile", f"{source}[server]"], check=True)
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:] or FORMATS:
+        print(command_of(name))
