@@ -158,6 +158,8 @@ class Runner:
         try:
             is_first = name in self._submitted
             while (record := self.catalog.records.get(name)) is not None and record.request is not None:
+                if self._is_closed:
+                    return  # a task group drops a cancellation that coincides with a TakenOverError
                 if not is_first:
                     await asyncio.sleep(_CLAIM_S * (1 + self._rng.random()))
                     if self.catalog.item(owner_key(name)) is not None:
