@@ -105,3 +105,8 @@ def test_sim_a_grant_in_one_record_with_usage() -> None:
 def test_sim_a_void_that_is_stored_during_its_retry() -> None:
     """The retry answered that an earlier call had voided the event, and left moved credits for later."""
     audit.PROFILE.check([155])
+
+
+def test_sim_an_operation_whose_lease_ends_at_a_running_gateway() -> None:
+    """The simulator took the TakenOverError of a task for a defect, though the runner catches it."""
+    mixed.PROFILE.check([2_099_994_088])

@@ -20,6 +20,7 @@ from contextvars import Context, copy_context
 from heapq import heappop, heappush
 from typing import Any
 
+from tallymark_ingest.operations.run import TakenOverError
 from tallymark_protocol.errors import TallymarkError
 from tallymark_runtime.disk import DiskError
 from tallymark_store.archive.manifest import ArchiveError
@@ -338,6 +339,8 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         error = task.exception()
         if isinstance(error, Crash) and not self.is_alive:
             return
+        if isinstance(error, TakenOverError):
+            return  # from a task of the runner's task group; unless the runner catches it, its task fails too
         # Report the error now; asyncio would report it when the task is collected, if at all.
         if is_defect(error):
             self._on_error("a task failed", error)

@@ -7,6 +7,7 @@ import random
 
 import pytest
 
+from tallymark_ingest.operations.run import TakenOverError
 from tallymark_protocol.errors import NotFoundError, UnavailableError
 from tallymark_runtime.coordinator import CompactedError, Put, absent
 from tallymark_runtime.disk import MemoryDisk
@@ -134,6 +135,25 @@ def test_sim_defects_are_told() -> None:
     loop.call_soon(wrong_callback)
     machine.world.run(SECOND)
     assert sorted(type(error).__name__ for error in machine.errors) == ["AssertionError", "ValueError"]
+
+
+@pytest.mark.parametrize(("caught", "reports"), [(TakenOverError, 0), (ValueError, 1)])
+def test_sim_a_takeover_is_a_defect_unless_it_is_caught(caught: type[Exception], reports: int) -> None:
+    machine = Machine()
+
+    async def report() -> None:
+        raise TakenOverError
+
+    async def run() -> None:
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(report())
+        except* caught:
+            pass
+
+    machine.loop("a").create_task(run())
+    machine.world.run(SECOND)
+    assert len(machine.errors) == reports
 
 
 def test_sim_endless_polling_is_noticed() -> None:
