@@ -246,9 +246,14 @@ class Replicating:
 
         The caller drops the partition's other state.
         """
+        # The reset may become durable at any moment. If the process then ends, the replica must not vote with
+        # an empty log: a member that hasn't heard of the removal would count that vote.
+        state = self.file.states[number]
+        self._save(number, msgspec.structs.replace(state, is_damaged=True))
         try:
             self.logs[number].reset()
         except BackpressureError as error:
+            self._save(number, state)
             _log.warning("partition %d: its replica cannot be removed now: %s", number, error.message)
             return False
         self.persist(number, None)

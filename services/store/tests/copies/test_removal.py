@@ -6,6 +6,7 @@ Leader keys, too.
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -16,10 +17,12 @@ from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.cluster.assignments import ReplicaRecord, copy_key
 from tallymark_runtime.cluster.records import Leader, decode_value, leader_key
 from tallymark_runtime.coordinator import Delete, Put
+from tallymark_runtime.disk import DiskError
 from tallymark_store.replicas.hosted import HostedReplicas
 from tallymark_store.replication import leased_keys
 from tallymark_store.replication.coordination import Coordination
 from tallymark_store.replication.effects import Discarded, Role
+from tallymark_store.replication.promises import ReplicasFile
 from tallymark_store.wal import LogBusyError
 
 from ..cluster_driver import Cluster
@@ -391,3 +394,51 @@ async def test_a_copy_is_registered_only_as_long_as_its_founding_is_not_made(clu
     assert await coordination.registration(0) == before
     await coordinator.delete(copy_key(0, "a"))
     assert await coordination.register_new_copy(0, "fresh", None, is_founded=True)
+
+
+@pytest.mark.parametrize("failing_save", [1, 2])
+async def test_a_removal_that_fails_leaves_no_empty_replica_that_votes(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, failing_save: int
+) -> None:
+    """The log is synced, but REPLICAS can't be written.
+
+    A member that hasn't heard of the removal could win an election with the promise of an emptied replica.
+    """
+    leader = await cluster.wait_leader()
+    name = next(name for name in "abc" if name != leader)
+    store = cluster.nodes[name].store
+    replica = store.replicas[0]
+    await cluster.until(
+        lambda: store.partitions[0].applied == replica.durable_end == replica.log.log_end >= 10
+    )
+    cluster.isolate(name)
+    end, save, saves = replica.durable_end, store.replicating.file.save, itertools.count(1)
+
+    def save_or_fail(*args: Any) -> None:
+        if next(saves) == failing_save:
+            cluster.disks[name].fail_next("write", name="REPLICAS")
+        save(*args)
+
+    monkeypatch.setattr(store.replicating.file, "save", save_or_fail)
+    with pytest.raises(DiskError):
+        store.replicating.remove(0)
+    await cluster.until(lambda: store.wal.buffer_bytes == 0)
+    cluster.kill(name)
+    await cluster.start(name)
+    restarted = cluster.nodes[name].store.replicas[0]
+    assert restarted.role is Role.DAMAGED or restarted.log.log_end == end
+
+
+async def test_a_replica_whose_removal_finds_the_log_full_stays_undamaged(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may become a member again before the next attempt."""
+    store = cluster.nodes["a"].store
+    before = store.replicating.file.states[0]
+
+    def busy(*_: Any, **__: Any) -> None:
+        raise LogBusyError("no room")
+
+    monkeypatch.setattr(store.wal, "reset", busy)
+    assert not store.replicating.remove(0)
+    assert ReplicasFile(cluster.disks["a"]).states[0] == before
