@@ -110,3 +110,8 @@ def test_sim_a_void_that_is_stored_during_its_retry() -> None:
 def test_sim_an_operation_whose_lease_ends_at_a_running_gateway() -> None:
     """The simulator took the TakenOverError of a task for a defect, though the runner catches it."""
     mixed.PROFILE.check([2_099_994_088])
+
+
+def test_sim_a_failed_sync_right_after_a_removal() -> None:
+    """The checker of LOG-5 expected the records of a replica that the store had removed."""
+    stores.PROFILE.check([603_419_705])

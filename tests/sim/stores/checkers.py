@@ -7,6 +7,7 @@ it, and compares all copies with it. `Model` reads the same log and computes the
 from __future__ import annotations
 
 import bisect
+import contextlib
 import functools
 import random
 from collections import defaultdict
@@ -22,6 +23,7 @@ from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replication.effects import Role
 from tallymark_store.replication.ports import DurableState
+from tallymark_store.replication.promises import ReplicasFile
 from tallymark_store.replication.replica import Replica
 from tallymark_store.wal import DamagedError, PartitionIndex, Position, RecordKind, RecordMeta, Wal
 
@@ -75,6 +77,13 @@ def epochs_of(index: PartitionIndex) -> dict[int, int]:
     """Return the epochs of a log's records, by their ends."""
     ends = (index.column("base_offset") + index.column("count")).tolist()
     return {index.log_start: index.start_epoch} | dict(zip(ends, index.column("epoch").tolist(), strict=True))
+
+
+def _may_vote(process: Process, number: int, copy_id: str) -> bool:
+    """Return whether the REPLICAS file on a process's disk has a copy, and calls it undamaged."""
+    with contextlib.closing(ReplicasFile(process.disk)) as file:
+        state = file.states.get(number)
+    return state is not None and state.copy_id == copy_id and not state.is_damaged
 
 
 class Seen:
@@ -264,7 +273,7 @@ class Checkers:
 
     def recovered(self, process: Process, wal: Wal) -> None:
         """Check LOG-5: after a restart the records on disk are still there, or the copy is known to be
-        damaged.
+        damaged, or the store has removed it.
         """
         for number, durable_end in process.durable_ends.items():
             seen = self._seen[process.name].get(number)
@@ -273,6 +282,8 @@ class Checkers:
                 continue  # the copy is new, or known to be damaged
             end = min(durable_end, seen.high_watermark)
             found = 0 if index is None else index.log_end
+            if index is not None and found == 0 < end and not _may_vote(process, number, seen.copy_id):
+                continue  # a removal has emptied the log, and the process has ended before it saw the sync
             if found < end and not (index is None and process.wiped):
                 raise SimulationError(
                     f"LOG-5: {process} partition {number} was committed and on disk to {end}, and ends at "
