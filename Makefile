@@ -16,7 +16,7 @@ export ZIG_GLOBAL_CACHE_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/zig
 
 .PHONY: compiler docs signatures sim etcd nginx proxies network systemd browser node proto bench-cluster bench-alerts bench-archive bench-years soak
 .PHONY: peers bench-peers tidy fuzz aarch64
-.PHONY: help demo test test-all core check format bench clean
+.PHONY: help demo test core check format bench clean
 
 help: ## what there is
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-15s %s\n", $$1, $$2 }'
@@ -74,34 +74,28 @@ demo: $(VENV)/.server core ## meter a git repository's history, show totals, lea
 # replacement would get a finished file, and wait for ever.
 PYTEST = $(BIN)/python -m pytest --max-worker-restart 0
 BY_FILE = --dist loadfile --no-loadscope-reorder
-.PHONY: ci test-ci test-long test-sim test-slow test-timed test-posix test-part test-tools test-images catching-seeds
-test: $(VENV)/.test etcd core ## two minutes: units, scenarios, a few seeds of each simulator, a killed server, a small cluster
+.PHONY: ci test-ci test-long test-release test-sim test-posix test-part test-tools test-images catching-seeds
+test: $(VENV)/.test etcd core ## three minutes: units, scenarios, a few seeds of each simulator, a killed server, a small cluster
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),3) --tier quick
 
 # The first build of the images keeps one processor busy for minutes. Only checks that don't go by the clock run beside it.
-ci: $(VENV)/.test compiler core ## twenty minutes: everything that must hold before a change lands; .ci/run calls it
+ci: $(VENV)/.test compiler core ## thirty minutes: everything that must hold before a change lands; .ci/run calls it
 	@$(MAKE) --no-print-directory --output-sync=recurse -j2 test-images check test-sim TIER=ci
 	@$(MAKE) --no-print-directory test test-ci integration TIER=quick,ci WITHOUT=tests/sim
 
 test-ci: $(VENV)/.test $(VENV)/.docs etcd nginx network systemd browser node compiler core ## the tier `ci`: slower units, screens, clients, snippets, faults, released data
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),3) --tier ci $(addprefix --ignore ,$(WITHOUT))
 
-test-long: $(VENV)/.test core compiler ## every test, then new seeds until MINUTES=… are over; ONLY=… names a part
-	@$(BIN)/python -m tests.long_run $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY),--only $(ONLY))
+LONG_RUN = $(BIN)/python -m tests.long_run $(if $(MINUTES),--minutes '$(MINUTES)') $(if $(ONLY),--only '$(ONLY)')
+test-long: $(VENV)/.test core compiler ## ninety minutes: the tier `long`, then new seeds for MINUTES=30; ONLY=… chooses tests
+	@$(LONG_RUN) long
 
-test-all: test test-ci test-sim test-slow test-timed test-posix ## every test but those of containers
+test-release: $(VENV)/.test core compiler ## hours: the other fixed seeds, 1,000 customers, builds of Python, containers, the soak; ONLY=… chooses parts
+	@$(LONG_RUN) release
 
 # The simulator's tests share no fixtures.
 test-sim: $(VENV)/.test core compiler ## the simulator's fixed seeds, and the deliberate defects
 	$(PYTEST) --maxschedchunk 1 -n $(or $(WORKERS),2) $(or $(TESTS),tests/sim) --tier $(or $(TIER),ci,long)
-
-test-slow: test-tools
-	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) --tier long --ignore tests/sim $(addprefix --ignore ,$(TIMED))
-
-# These tests compare seconds with bounds, so no other test runs beside them.
-TIMED = tests/integration/test_body_budgets.py tests/integration/test_greedy_callers.py
-test-timed: $(VENV)/.test core
-	$(PYTEST) --tier long $(TIMED)
 
 # The tests beyond the quick ones are those of the processes that end with their parents, and of their limits.
 POSIX = tests/integration/test_kill.py::test_25_kills_under_load services/api/tests/test_api_file_limits.py \
@@ -111,10 +105,10 @@ test-posix: $(VENV)/.test etcd network core ## the quick tests and 25 kills unde
 	tests/posix/without-linux $(PYTEST) $(BY_FILE) -n $(or $(WORKERS),3) --tier quick
 	tests/posix/without-linux $(PYTEST) $(POSIX)
 
-test-part: $(VENV)/.test etcd core ## all tiers of the tests in TESTS=…
-	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) $(TESTS)
+test-part: $(VENV)/.test etcd core ## the tests in TESTS=…, up to the tier `long`
+	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) $(TESTS) --tier $(or $(TIER),quick,ci,long)
 
-test-tools: $(VENV)/.test $(VENV)/.docs etcd proxies network systemd browser node compiler peers aarch64 clients otel hosts pythons core ## install all that tests outside containers need
+test-tools: $(VENV)/.test $(VENV)/.docs etcd proxies network systemd browser node compiler peers aarch64 clients otel hosts core ## install all that the tiers `ci` and `long` need outside containers
 
 catching-seeds: $(VENV)/.test core compiler ## note for each deliberate defect a seed that catches it, which its test tries first
 	TALLYMARK_RECORD_SEEDS=1 $(PYTEST) -n $(or $(WORKERS),2) tests/sim -k is_caught
@@ -134,7 +128,7 @@ test-images: $(VENV)/.test
 # pytest doesn't look into tests/containers unless it is told to: everything else runs without an engine.
 integration: $(VENV)/.test kubectl ## images, a cluster of containers, the compose file, and the Kubernetes manifests; needs no registry
 	@.ci/install-docker
-	@.ci/start-docker bash -c '.ci/build-images $(if $(findstring long,$(or $(TIER),long)),--with-release) && exec $(BIN)/python -m pytest $(or $(TESTS),tests/containers) $(if $(TIER),--tier $(TIER))'
+	@.ci/start-docker bash -c '.ci/build-images $(if $(findstring release,$(or $(TIER),release)),--with-release) && exec $(BIN)/python -m pytest $(or $(TESTS),tests/containers) $(if $(TIER),--tier $(TIER))'
 
 HOST ?= 127.0.0.1:7001
 SECONDS ?= 30

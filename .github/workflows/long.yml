@@ -17,4 +17,4 @@ jobs:
         with:
           fetch-depth: 0 # the demo meters the history
           persist-credentials: false
-      - run: make test-long MINUTES=240
+      - run: make test-long MINUTES=180

@@ -114,7 +114,7 @@ async def test_all_packages_have_wheels_for_macos(version):
     )
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(600)
 async def test_the_wheels_need_old_systems_only_and_serve_without_the_packages_of_buckets(tmp_path):
     await run("make", "wheels", f"DIST={tmp_path}", cwd=ROOT)
@@ -140,7 +140,7 @@ async def test_the_wheels_need_old_systems_only_and_serve_without_the_packages_o
             assert b"pip install '.[server]'" in (await backup.communicate())[0]
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("version", sorted(set(PYTHONS) - {"{}.{}".format(*sys.version_info)}))
 async def test_another_version_of_python_passes_the_tests(tmp_path, version):
@@ -160,7 +160,7 @@ async def test_another_version_of_python_passes_the_tests(tmp_path, version):
     assert f"Python {version}." in printed
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("build", BUILDS or ["run `make pythons`"])
 async def test_the_demo_and_the_quickstart_run_on_each_build_of_python(tmp_path, build):

@@ -6,7 +6,7 @@ import pytest
 from engine import PARTITIONS, Container, cluster, wait_until
 from smoke import Ledger, accounts_of_partitions, alerts_arrive, smoke
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.release
 
 FAILOVER_SECONDS_MAX = 60.0
 

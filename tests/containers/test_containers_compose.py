@@ -8,7 +8,7 @@ import pytest
 from engine import IMAGE, compose, wait_until
 from smoke import Ledger, accounts_of_partitions, alerts_arrive, smoke
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.release
 
 SERVICES = [
     "alerts1",

@@ -19,7 +19,7 @@ from engine import EARLIER_IMAGE, EARLIER_SOURCES, IMAGE
 from manifests import KUBECTL, PAGE
 from rollouts import ETCD, Kubernetes, kubernetes
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(680)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(680)]
 
 STEPS = [line for block in re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL) for line in block.splitlines()]
 KEY = re.compile(r"tm_[\w-]+")

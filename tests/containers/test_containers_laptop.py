@@ -17,7 +17,7 @@ from tallymark import AsyncClient
 sys.path.insert(0, str(ROOT / "tests/scenarios"))
 from snippets import run_page
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.release
 
 LINES = re.compile(r"^(docker build .*)\n(docker run .*)$", re.MULTILINE)
 

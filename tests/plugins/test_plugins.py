@@ -46,6 +46,9 @@ def test_repeated(seed): pass
 @pytest.mark.ci
 @pytest.mark.parametrize("size", [1, pytest.param(2, marks=pytest.mark.long)])
 def test_sized(size): pass
+@pytest.mark.release
+@pytest.mark.parametrize("seed", range(2))
+def test_large(seed): pass
 """
 MARKED = """
 import pytest
@@ -62,6 +65,7 @@ def test_promoted(): pass
         ("quick", {"plain", "repeated[0]"}),
         ("ci", {"marked", "sized[1]", "promoted"}),
         ("long", {"repeated[1]", "sized[2]", "of_the_module"}),
+        ("release", {"large[0]", "large[1]"}),
     ],
 )
 def test_each_test_is_in_one_tier(run, tier, expected):
@@ -72,7 +76,7 @@ def test_each_test_is_in_one_tier(run, tier, expected):
 def test_an_unknown_tier_is_refused(run):
     done = run("--tier=slow")
     assert done.returncode == pytest.ExitCode.USAGE_ERROR
-    assert "the tiers are quick, ci, long" in done.stderr
+    assert "the tiers are quick, ci, long, release" in done.stderr
 
 
 def test_a_test_that_waits_for_ever_fails_with_the_stack_of_its_task(run):

@@ -1,10 +1,11 @@
-"""The three tiers of tests, and the option `--tier` that chooses among them.
+"""The four tiers of tests, and the option `--tier` that chooses among them.
 
 Without the option, all tests run.
 
 - `quick`: tests without a marker. `make test` runs them.
 - `ci`: tests with the marker `ci`. `.ci/run` adds them.
-- `long`: tests with the marker `long`. `make test-long` adds them.
+- `long`: tests with the marker `long`. `make test-long` runs them.
+- `release`: tests with the marker `release`. `make test-release` runs them.
 
 The marker of a test overrides that of its module. If a test and its parameter both have one, the later tier
 holds.
@@ -18,11 +19,11 @@ from pathlib import Path
 
 import pytest
 
-TIERS = ("quick", "ci", "long")
+TIERS = ("quick", "ci", "long", "release")
 # Parameters with which a test repeats itself: with other random numbers, a crash at another step, or another
-# deliberate defect. All repeats but the first are long.
+# deliberate defect. All repeats but the first are at least long.
 REPEATED = frozenset({"seed", "step", "block", "mutation"})
-_MARKED_MODULE = re.compile(r"^pytestmark = .*\bpytest\.mark\.(ci|long)\b", re.MULTILINE)
+_MARKED_MODULE = re.compile(r"^pytestmark = .*\bpytest\.mark\.(ci|long|release)\b", re.MULTILINE)
 
 
 def _tiers(text: str) -> list[str]:
@@ -34,24 +35,24 @@ def _tiers(text: str) -> list[str]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--tier", type=_tiers, default=list(TIERS), help="quick, ci or long; several with commas"
+        "--tier", type=_tiers, default=list(TIERS), help="quick, ci, long or release; several with commas"
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "ci: too slow for `make test`, or needs a browser, Node.js or root")
     config.addinivalue_line("markers", "long: only for `make test-long`")
+    config.addinivalue_line("markers", "release: only for `make test-release`")
 
 
 def tier_of(item: pytest.Item) -> str:
     """Return the tier of a test."""
     indices = item.callspec.indices if hasattr(item, "callspec") else {}
-    if any(index > 0 for name, index in indices.items() if name in REPEATED):
-        return "long"
+    lowest = "long" if any(index > 0 for name, index in indices.items() if name in REPEATED) else "quick"
     for node in item.iter_parents():
         if tiers := [marker.name for marker in node.own_markers if marker.name in TIERS]:
-            return max(tiers, key=TIERS.index)
-    return "quick"
+            return max([lowest, *tiers], key=TIERS.index)
+    return lowest
 
 
 def is_left_out(module: Path, config: pytest.Config) -> bool:

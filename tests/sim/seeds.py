@@ -27,6 +27,14 @@ def batches(seeds: range, *marks: pytest.MarkDecorator, size: int = 20) -> list[
     return [pytest.param(part, marks=marks, id=f"{part[0]}-{part[-1]}") for part in parts]
 
 
+def further_batches(seeds: range, size: int = 20) -> list[object]:
+    """Return batches of which the long tier has the first, and the release tier the others."""
+    return [
+        *batches(seeds[:size], pytest.mark.long, size=size),
+        *batches(seeds[size:], pytest.mark.release, size=size),
+    ]
+
+
 def check_reproducible(profile: Profile, seeds: range) -> None:
     """Check that each seed gives the same history, event by event, in two processes with different hash
     seeds.

@@ -12,10 +12,12 @@ from .run import STEP_MAX_S, run
 DAY_S = 86_400
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(7_200)
-async def test_a_thousand_customers_are_served_and_billed_as_stripe_has_them_for_14_months():
-    differences, figures, _ = await run(1_000, 14, seed=1)
+@pytest.mark.parametrize("seed", range(1, 5), ids="seed{}".format)
+async def test_a_thousand_customers_are_served_and_billed_as_stripe_has_them_for_14_months(seed):
+    """Each seed has a quarter of the customers, because all of them on one server take two hours."""
+    differences, figures, _ = await run(250, 14, seed)
     assert differences == []
     for name in (
         *(
@@ -35,7 +37,7 @@ async def test_a_thousand_customers_are_served_and_billed_as_stripe_has_them_for
         ),
         *("takes allowed", "takes refused", "overage listed", "short first periods"),
     ):
-        assert figures[name] >= 100, name
+        assert figures[name] >= 25, name
 
 
 @pytest.mark.long

@@ -7,7 +7,7 @@ from __future__ import annotations
 import pytest
 
 from ..mutation import Mutation, check_caught
-from ..seeds import batches
+from ..seeds import further_batches
 from .mutations import ALL
 from .simulation import PROFILE
 
@@ -17,7 +17,7 @@ def test_sim_amounts() -> None:
     assert PROFILE.check(range(2)).keys() >= {"moved", "voided", "archived", "spilled"}
 
 
-@pytest.mark.parametrize("seeds", batches(range(2, 32), pytest.mark.long, size=10))
+@pytest.mark.parametrize("seeds", further_batches(range(2, 32), size=10))
 def test_sim_more_amounts(seeds: range) -> None:
     """Further seeds, with restored backups."""
     assert PROFILE.check(seeds)["restored"]

@@ -7,13 +7,13 @@ from __future__ import annotations
 import pytest
 
 from ..mutation import Mutation, check_caught
-from ..seeds import batches
+from ..seeds import batches, further_batches
 from .mutations import ALL
 from .simulation import PROFILE
 
 
 @pytest.mark.parametrize(
-    "seeds", [*batches(range(1), pytest.mark.ci), *batches(range(100, 160), pytest.mark.long, size=10)]
+    "seeds", [*batches(range(1), pytest.mark.ci), *further_batches(range(100, 160), size=10)]
 )
 def test_sim_audit(seeds: range) -> None:
     """No seed breaks a rule."""

@@ -9,7 +9,7 @@ import pytest
 from tallymark_store.replication.leased_keys import CREATING_MAX
 
 from ..mutation import Mutation, check_caught
-from ..seeds import batches, check_reproducible
+from ..seeds import batches, check_reproducible, further_batches
 from .many_partitions import costs_of
 from .mutations import ALL
 from .simulation import PROFILE
@@ -20,8 +20,8 @@ from .simulation import PROFILE
     [
         *batches(range(2)),
         *batches(range(2, 8), pytest.mark.ci),
-        *batches(range(8, 60), pytest.mark.long),
-        *batches(range(1_000, 3_000), pytest.mark.long, size=100),
+        *further_batches(range(8, 60)),
+        *batches(range(1_000, 3_000), pytest.mark.release, size=100),
     ],
 )
 def test_sim_calls(seeds: range) -> None:
@@ -30,7 +30,7 @@ def test_sim_calls(seeds: range) -> None:
 
 
 @pytest.mark.parametrize(
-    "seeds", [*batches(range(1), pytest.mark.ci), *batches(range(1, 20), pytest.mark.long)]
+    "seeds", [*batches(range(1), pytest.mark.ci), *further_batches(range(1, 20), size=4)]
 )
 def test_sim_calls_are_reproducible(seeds: range) -> None:
     check_reproducible(PROFILE, seeds)

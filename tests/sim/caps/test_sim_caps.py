@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ..mutation import Mutation, check_caught
-from ..seeds import batches, check_reproducible
+from ..seeds import batches, check_reproducible, further_batches
 from .mutations import ALL
 from .simulation import PROFILE, Options
 
@@ -16,7 +16,7 @@ def test_sim_a_short_history_of_caps() -> None:
 
 
 @pytest.mark.parametrize(
-    "seeds", [*batches(range(1, 2), pytest.mark.ci), *batches(range(100, 140), pytest.mark.long, size=4)]
+    "seeds", [*batches(range(1, 2), pytest.mark.ci), *further_batches(range(100, 140), size=4)]
 )
 def test_sim_caps(seeds: range) -> None:
     """No seed breaks a rule."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ..mutation import Mutation, check_caught
-from ..seeds import batches
+from ..seeds import further_batches
 from .mutations import ALL
 from .simulation import PROFILE
 
@@ -20,7 +20,7 @@ def test_sim_corrections() -> None:
     assert PROFILE.check(range(3)).keys() >= {"corrections", "reverts", "adjustments", "archived", "spilled"}
 
 
-@pytest.mark.parametrize("seeds", batches(range(3, 43), pytest.mark.long, size=10))
+@pytest.mark.parametrize("seeds", further_batches(range(3, 43), size=10))
 def test_sim_more_corrections(seeds: range) -> None:
     """Further seeds, with restored backups."""
     assert PROFILE.check(seeds)["restored"]

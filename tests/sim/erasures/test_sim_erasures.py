@@ -16,7 +16,7 @@ from .simulation import PROFILE
         *batches(range(1)),
         *batches(range(1, 3), pytest.mark.ci),
         *batches(range(3, 12), pytest.mark.long),
-        *batches(range(1_000, 1_120), pytest.mark.long, size=30),
+        *batches(range(1_000, 1_120), pytest.mark.release, size=30),
     ],
 )
 def test_sim_erasures(seeds: range) -> None:

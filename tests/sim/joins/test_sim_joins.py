@@ -7,12 +7,12 @@ from __future__ import annotations
 import pytest
 
 from ..mutation import Mutation, check_caught
-from ..seeds import batches
+from ..seeds import batches, further_batches
 from .mutations import ALL
 from .simulation import PROFILE
 
 
-@pytest.mark.parametrize("seeds", [*batches(range(1)), *batches(range(100, 200), pytest.mark.long, size=10)])
+@pytest.mark.parametrize("seeds", [*batches(range(1)), *further_batches(range(100, 200), size=10)])
 def test_sim_joins(seeds: range) -> None:
     """No seed breaks a rule."""
     PROFILE.check(seeds)

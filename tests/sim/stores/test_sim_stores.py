@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from ..profile import ROOT
-from ..seeds import batches, check_reproducible
+from ..seeds import batches, check_reproducible, further_batches
 from .simulation import PROFILE, Options
 
 
@@ -17,9 +17,9 @@ from .simulation import PROFILE, Options
     [
         *batches(range(2)),
         *batches(range(2, 8), pytest.mark.ci),
-        *batches(range(8, 100), pytest.mark.long),
-        *batches(range(500, 600), pytest.mark.long),
-        *batches(range(1_000, 2_000), pytest.mark.long),
+        *further_batches(range(8, 100)),
+        *batches(range(500, 600), pytest.mark.release),
+        *batches(range(1_000, 2_000), pytest.mark.release),
     ],
 )
 def test_sim_stores(seeds: range) -> None:
@@ -31,8 +31,9 @@ def test_sim_stores(seeds: range) -> None:
     "seeds",
     [
         *batches(range(100, 103), pytest.mark.ci),
-        *batches(range(103, 500), pytest.mark.long, size=100),  # a process takes some seconds to start
-        *batches(range(600, 1_000), pytest.mark.long, size=100),
+        *batches(range(103, 113), pytest.mark.long),
+        *batches(range(113, 500), pytest.mark.release, size=100),  # a process takes some seconds to start
+        *batches(range(600, 1_000), pytest.mark.release, size=100),
     ],
 )
 def test_sim_sanitized(seeds: range) -> None:
@@ -58,7 +59,7 @@ def test_sim_nothing_goes_wrong() -> None:
         assert happened["acknowledged"] > 50
 
 
-@pytest.mark.parametrize("seeds", batches(range(30_000, 30_040), pytest.mark.long))
+@pytest.mark.parametrize("seeds", further_batches(range(30_000, 30_040)))
 def test_sim_unavailable_is_right(seeds: range) -> None:
     """If a majority of copies is lost, a partition may stay unavailable, but never goes on with less than it
     had.

@@ -1,0 +1,59 @@
+"""The command behind `make test-long` and `make test-release`."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import signal
+import subprocess
+import sys
+
+from ..sim.profile import ROOT
+from .plans import long_plan, release_plan
+from .records import Record, commit_of
+from .runner import REPEAT, run
+
+RECORDS = ROOT / "var" / "test-runs"
+
+
+def main() -> int:
+    """Run the plan, print its table, and return the exit status."""
+    parser = argparse.ArgumentParser(
+        prog="make", usage="make test-long [MINUTES=…] [ONLY=…], or make test-release [ONLY=…]"
+    )
+    parser.add_argument("tier", choices=("long", "release"))
+    parser.add_argument("--minutes", type=float)
+    parser.add_argument("--only")
+    args = parser.parse_args()
+    if args.minutes is not None and (args.tier == "release" or not 0 <= args.minutes < 10**6):
+        parser.error("MINUTES is the time for the new seeds of test-long, a number from 0")
+    try:
+        plan = long_plan(args.only, args.minutes) if args.tier == "long" else release_plan(args.only)
+    except ValueError as error:
+        parser.error(str(error))
+    if status := subprocess.call(["make", "--no-print-directory", *plan.tools], cwd=ROOT):
+        return status
+    commit = commit_of(ROOT)
+    record = Record(RECORDS / commit, plan)
+    print(
+        f"{len(plan.parts) - len(record.results)} of {len(plan.parts)} parts are left for {commit}. "
+        f"Their output goes to {record.folder.relative_to(ROOT)}.",
+        flush=True,
+    )
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job would ignore it
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda *_: signal.raise_signal(signal.SIGINT))
+    with contextlib.suppress(KeyboardInterrupt):
+        asyncio.run(run(plan, record))
+    outcome = "has FAILED" if record.failures else "has passed" if record.is_finished else "was stopped"
+    print(f"\n{record.table()}\n\nThe run of {commit} {outcome} after {record.seconds / 60:.0f} min.")
+    if not record.is_finished:
+        print("The same command goes on with the parts that are left.")
+    for command in record.failures:
+        print(f"{REPEAT}{command}")
+    return 0 if outcome == "has passed" else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,243 @@
+"""The parts of `make test-long` and `make test-release`, and their order."""
+
+from __future__ import annotations
+
+import os
+import random
+import sys
+from collections import defaultdict
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+from ..sim.profile import NAMES, ROOT
+
+PROCESSORS = os.cpu_count() or 1
+SEARCH_MINUTES = 30.0  # for new seeds in a whole run
+PART_SEARCH_MINUTES = 5.0
+FIRST_NEW_SEED = 1_000_000  # all fixed seeds are lower
+STRIPE_CUSTOMERS = 60
+TESTED = [ROOT / name for name in ("tests", "services", "libs", "benchmarks", "examples")]
+SIM, CONTAINERS, POSIX, STRIPE_YEAR = (
+    ROOT / "tests" / name for name in ("sim", "containers", "posix", "stripe_year")
+)
+# By folder, the targets of make that install what its tests need besides etcd.
+TOOLS = {
+    "benchmarks": ["peers"],
+    "libs/core": ["compiler", "aarch64"],
+    "services/node": ["systemd"],
+    "tests/clients": ["node", "clients", "otel", "aarch64"],
+    "tests/hosts": ["hosts"],
+    "tests/integration": ["network"],
+    "tests/models": ["node", "clients"],
+    "tests/scenarios": ["node", "proxies"],
+    "tests/screens": ["browser"],
+    "tests/sim": ["compiler"],
+}
+# The test modules of a package, of a folder of tests/, or of a profile are one part. These patterns take
+# modules out of the folders that would be too long for one part.
+SPLITS = {
+    "tests/integration, clusters": ["test_cluster_*", "test_moves.py", "test_upgrade.py"],
+    "tests/integration, kills": ["test_kill*", "*_killed.py", "test_processes.py"],
+    "tests/integration, greedy callers": ["test_body_budgets.py", "test_greedy_*", "test_heavy_*"],
+    "tests/integration, stories": ["*_stories.py", "test_clock_*", "test_what_if*"],
+    "services/node, Stripe": ["test_node_stripe_*", "test_node_invoiced_*"],
+}
+PYTEST = [sys.executable, "-m", "pytest", "-q", "--durations=20"]
+
+
+class Part(NamedTuple):
+    """A command whose duration and result are recorded."""
+
+    name: str
+    command: list[str]
+    is_idle: bool = False  # it only computes, so it runs on the processors that other parts leave idle
+
+
+class Stage(NamedTuple):
+    """Parts that may run beside each other. The next stage waits for all of them."""
+
+    parts: list[Part]
+    at_once: int  # parts at a time, and as many idle parts beside them
+
+
+class Plan(NamedTuple):
+    """A run."""
+
+    name: str  # of its records
+    tools: list[str]  # the targets of make that install what the parts need
+    stages: list[Stage]
+
+    @property
+    def parts(self) -> list[Part]:
+        return [part for stage in self.stages for part in stage.parts]
+
+
+class Search(NamedTuple):
+    """A way to search for defects with new seeds."""
+
+    name: str
+    folder: Path  # of the tests that it belongs to
+    command: Callable[[int, int, int], list[str]]  # from the first seed, the seconds, and the processors
+
+
+def long_plan(only: str | None = None, minutes: float | None = None) -> Plan:
+    """Return the plan of `make test-long`, which searches with new seeds for `minutes`.
+
+    Without `only`, the plan has the tier `long`. With `only`, it has the tiers up to `long` of those tests.
+
+    Raises:
+        ValueError: `only` names no tests.
+    """
+    if only in {None, "seeds"}:
+        seeds = _search_stage(_searches(*TESTED), SEARCH_MINUTES if minutes is None else minutes)
+        if only:
+            return Plan("seeds", ["etcd", "network", "compiler"], [seeds])
+        posix = Part("portable system calls", ["make", "test-posix", "WORKERS=1"])
+        return Plan(
+            "long", ["test-tools"], [Stage([_stripe_year(), posix, *_long_tier()], PROCESSORS), seeds]
+        )
+    paths = [(base / only).resolve() for base in (SIM, ROOT / "tests", ROOT)]
+    path = next((path for path in paths if ROOT in path.parents and path.exists() and _modules(path)), None)
+    if path is None:
+        raise ValueError(
+            f"ONLY={only} names no tests. It takes `seeds`, a profile of the simulator ({', '.join(NAMES)}), "
+            "a folder of tests/, a package such as libs/protocol, or a file of tests"
+        )
+    if path.is_relative_to(CONTAINERS):
+        raise ValueError("the tests of containers belong to `make test-release ONLY=containers`")
+    name = _relative(path)
+    targets = ["test-sim"] if path.is_relative_to(SIM) else ["test-part"]
+    if path == POSIX:
+        targets.insert(0, "test-posix")
+    parts = [Part(name, ["make", *targets, "TIER=quick,ci,long", f"TESTS={name}"])]
+    if _overlap(STRIPE_YEAR, path):
+        parts.append(_stripe_year())
+    tools = [tool for folder, some in TOOLS.items() if _overlap(ROOT / folder, path) for tool in some]
+    seeds = _search_stage(_searches(path), PART_SEARCH_MINUTES if minutes is None else minutes)
+    return Plan(name, ["etcd", *tools], [Stage(parts, 1), seeds])
+
+
+def release_plan(only: str | None = None) -> Plan:
+    """Return the plan of `make test-release`, or of its parts whose names contain `only`.
+
+    Each part has the machine to itself, and takes under an hour.
+
+    Raises:
+        ValueError: no part's name contains `only`.
+    """
+    choices = {
+        "tests/sim/stores": {"sanitized": "sanitized", "others": "not sanitized"},
+        "tests/stripe_year": {"first half": "seed1 or seed2", "second half": "not (seed1 or seed2)"},
+    }
+    parts = [Part("containers", ["make", "integration"]), Part("soak", ["make", "soak"])]
+    for folder, modules in _by_part(_has_release_tests).items():
+        pytest = [*PYTEST, "--tier=release", "--max-worker-restart=0", f"-n{PROCESSORS}", "--maxschedchunk=1"]
+        for suffix, words in choices.get(folder, {"": ""}).items():
+            parts.append(Part(f"{folder}, {suffix}" if suffix else folder, [*pytest, "-k", words, *modules]))
+    chosen = [part for part in parts if (only or "") in part.name]
+    if not chosen:
+        raise ValueError(f"ONLY={only} names none of the parts: {'; '.join(part.name for part in parts)}")
+    return Plan(f"release {only}" if only else "release", ["test-tools", "pythons"], [Stage(chosen, 1)])
+
+
+def _long_tier() -> list[Part]:
+    return [
+        Part(name, [*PYTEST, "--tier=long", *modules], is_idle=(ROOT / name).is_relative_to(SIM))
+        for name, modules in _by_part(lambda _: True).items()
+    ]
+
+
+def _has_release_tests(module: Path) -> bool:
+    source = module.read_text("utf-8")
+    return "pytest.mark.release" in source or "further_batches(" in source
+
+
+def _by_part(is_wanted: Callable[[Path], bool]) -> dict[str, list[str]]:
+    """Return the wanted test modules outside containers, by the name of their part."""
+    found = defaultdict(list)
+    for module in (module for folder in TESTED for module in _modules(folder)):
+        if is_wanted(module) and not module.is_relative_to(CONTAINERS):
+            found[_part_of(module)].append(_relative(module))
+    return dict(sorted(found.items(), key=lambda item: item[0] not in SPLITS))  # long parts first
+
+
+def _part_of(module: Path) -> str:
+    folders = module.parent.relative_to(ROOT).parts
+    depth = 3 if module.is_relative_to(SIM) else 1 if folders[0] in {"benchmarks", "examples"} else 2
+    folder = "/".join(folders[:depth])
+    for name, patterns in SPLITS.items():
+        if name.startswith(f"{folder},") and any(map(module.match, patterns)):
+            return name
+    return folder
+
+
+def _stripe_year() -> Part:
+    options = [f"--customers={STRIPE_CUSTOMERS}", f"--seed={_new_seed()}"]
+    return Part("new seed: a year with Stripe", [sys.executable, "-m", "tests.stripe_year.run", *options])
+
+
+def _searches(*paths: Path) -> list[Search]:
+    """Return the searches that belong to the tests below the paths."""
+    known = [
+        Search("calls at once", ROOT / "tests" / "integration" / "calls", _calls_at_once),
+        *(_simulator(profile, profile) for profile in NAMES),
+        _simulator("stores, sanitized", "stores", "--sanitized"),
+    ]
+    searches = [search for search in known if any(_overlap(search.folder, path) for path in paths)]
+    modules = [module for path in paths for module in _modules(path)]
+    if found := [_relative(one) for one in modules if "\nfrom hypothesis import" in one.read_text("utf-8")]:
+        # Property tests take the time that their examples need.
+        pytest = [*PYTEST, "--tier=long", "-m", "hypothesis", *found]
+        searches.insert(
+            0, Search("properties", ROOT, lambda seed, *_: [*pytest, f"--hypothesis-seed={seed}"])
+        )
+    return searches
+
+
+def _simulator(name: str, profile: str, *options: str) -> Search:
+    program = [sys.executable, "-m", "tests.sim.run", f"--profile={profile}", *options, "--seeds=1000000"]
+    return Search(
+        name,
+        SIM / profile,
+        lambda seed, seconds, workers: [
+            *program,
+            f"--workers={workers}",
+            f"--start={seed}",
+            f"--seconds={seconds}",
+        ],
+    )
+
+
+def _calls_at_once(seed: int, seconds: int, _: int) -> list[str]:
+    program = [sys.executable, "-m", "calls.at_once", f"--seed={seed}", f"--seconds={seconds}"]
+    return ["env", "PYTHONPATH=tests/integration", *program]
+
+
+def _search_stage(searches: list[Search], minutes: float) -> Stage:
+    """Divide the time of all processors evenly among the searches."""
+    at_once = max(min(PROCESSORS, len(searches)), 1)
+    seconds = round(60 * minutes * at_once / max(len(searches), 1))
+    return Stage(
+        [
+            Part(f"new seeds: {search.name}", search.command(_new_seed(), seconds, PROCESSORS // at_once))
+            for search in searches
+        ],
+        at_once,
+    )
+
+
+def _new_seed() -> int:
+    return random.SystemRandom().randrange(FIRST_NEW_SEED, 2**31)
+
+
+def _modules(path: Path) -> list[Path]:
+    return [path] if path.match("test_*.py") else sorted(path.rglob("test_*.py"))
+
+
+def _overlap(one: Path, other: Path) -> bool:
+    return one.is_relative_to(other) or other.is_relative_to(one)
+
+
+def _relative(path: Path) -> str:
+    return str(path.relative_to(ROOT))
