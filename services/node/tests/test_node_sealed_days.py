@@ -35,13 +35,13 @@ async def three_days(folder, aggregation, **more):
         yield client
 
 
-async def remove(client, day):
-    preview = await client.corrections.preview("load", (at(f"06-{day}"), at(f"06-{day + 1}")), account="acme")
+async def remove(client, day, code="load"):
+    preview = await client.corrections.preview(code, (at(f"06-{day}"), at(f"06-{day + 1}")), account="acme")
     await client.corrections.apply(preview, f"day-{day}")
 
 
-async def adjusted(client, month="2040-07"):
-    return [(one.total, one.correction) for one in (await client.bill("acme", month)).adjustments]
+async def adjusted(client, month="2040-07", account="acme"):
+    return [(one.total, one.correction) for one in (await client.bill(account, month)).adjustments]
 
 
 @pytest.mark.ci
@@ -82,6 +82,100 @@ async def test_a_running_month_is_adjusted_once_it_is_sealed(
         assert (await client.bill("acme", "2040-06")).usage[0].total == shown
         await client.close_bills("2040-06")
         assert await adjusted(client) == [(difference, "day-20")]
+
+
+@contextlib.asynccontextmanager
+async def emptied_month(folder, aggregation, period_type=PeriodType.DAY, *, in_load=False):
+    """Yield a client on 25 June. "day-20" has voided the only events, 30 and 90, before their seal."""
+    settings = Settings(port=0, data_dir=str(folder), partition_count=1, test_clock="2040-06-25")
+    async with dev.running(settings) as node, AsyncClient(node.address) as client:
+        await client.metrics.create(
+            MetricSchema(code="load", agg_type=aggregation, period_type=period_type, grace_seconds=7 * 86_400)
+        )
+        code = (await client.loads.create("load", "file")).code if in_load else "load"
+        await client.ingest(
+            [Event("acme", code, value, at(f"06-20 12:{value // 10:02}")) for value in (30, 90)]
+        )
+        if in_load:
+            await client.loads.apply("load", "file")
+        await remove(client, 20)
+        yield client
+
+
+@pytest.mark.ci
+async def test_a_revert_adjusts_a_sealed_line_without_events(tmp_path):
+    async with emptied_month(tmp_path, AggType.COUNT_UNIQUE) as client:
+        await client.advance_clock(to=at("06-29"))
+        await client.corrections.revert("load", "day-20")
+        await client.advance_clock(to=at("07-09"))
+        assert (await client.bill("acme", "2040-06")).usage == []
+        assert await adjusted(client) == [(2, "day-20")]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_closed", [False, True])
+@pytest.mark.parametrize(
+    ("aggregation", "period_type", "in_load", "payer", "total"),
+    [
+        (AggType.MAX, PeriodType.DAY, False, "acme", 90),
+        (AggType.MAX, PeriodType.DAY, True, "acme", 90),
+        (AggType.MAX, PeriodType.DAY, False, 77, 90),
+        (AggType.MAX, PeriodType.YEAR, False, "acme", 90),
+        (AggType.MAX, PeriodType.CALENDAR, False, "acme", 90),
+        (AggType.MAX, PeriodType.CALENDAR, False, "parent", 80),
+        (AggType.LATEST, PeriodType.DAY, False, "acme", 90),
+        (AggType.AVERAGE, PeriodType.DAY, False, "acme", 60),
+        (AggType.COUNT_UNIQUE, PeriodType.DAY, False, "parent", 2),
+        (AggType.SUM, PeriodType.DAY, False, "acme", 120),
+        (AggType.SUM, PeriodType.DAY, False, "parent", 120),
+    ],
+)
+async def test_the_payer_of_an_empty_line_is_billed_for_a_revert(
+    tmp_path, aggregation, period_type, in_load, payer, total, is_closed
+):
+    async with emptied_month(tmp_path, aggregation, period_type, in_load=in_load) as client:
+        if payer == "parent":
+            await client.ingest(Event(payer, "load", 10))
+        if payer != "acme":
+            await client.accounts.join("acme", into=payer)
+        await client.advance_clock(to=dt.datetime(2041, 1, 9, tzinfo=dt.UTC))
+        if is_closed:
+            await client.close_bills("2040-06")
+        await client.corrections.revert("load", "day-20")
+        june, july = [await adjusted(client, month, payer) for month in ("2040-06", "2040-07")]
+        assert [difference for difference, _ in june + july] == [total]
+        assert len(await client.adjustments.list("load")) == 1
+
+
+@pytest.mark.ci
+async def test_a_closed_line_that_loses_all_events_is_credited_beside_a_corrected_peak(tmp_path):
+    async with three_days(tmp_path, AggType.MAX) as client:
+        await client.metrics.create(MetricSchema(code="calls", agg_type=AggType.SUM))
+        await client.ingest(Event("acme", "calls", 7, at("06-15 12:00")))
+        await remove(client, 10)
+        await client.advance_clock(to=at("07-03"))
+        await client.close_bills("2040-06")
+        await remove(client, 15, "calls")
+        assert await adjusted(client) == [(-7, "day-15")]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_joined", [False, True])
+async def test_a_metric_that_is_created_again_adjusts_nothing_beside_a_corrected_peak(tmp_path, is_joined):
+    calls, event = MetricSchema(code="calls", agg_type=AggType.SUM), Event("acme", "calls", 7, at("06-15"))
+    async with three_days(tmp_path, AggType.MAX) as client:
+        await client.metrics.create(calls)
+        await client.ingest(event)
+        if is_joined:
+            await client.accounts.join(77, into="acme")
+        else:
+            await remove(client, 10)
+        await client.advance_clock(to=at("07-03"))
+        await client.close_bills("2040-06")
+        await client.metrics.delete("calls")
+        await client.metrics.create(calls)
+        assert (await client.ingest(event)).ok
+        assert await adjusted(client) == []
 
 
 @pytest.mark.long

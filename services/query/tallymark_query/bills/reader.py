@@ -239,11 +239,13 @@ class _Completion:
                 usage.append(msgspec.structs.replace(line, stats=stats, groups=None))
             else:  # events may have come between the two reads
                 is_pending = True
-        known = {(line.uid, line.start_ns) for line in usage}
+        # A closed line without a present line stays: it shows that a deleted metric's usage was billed.
+        omitted = {(line.uid, line.start_ns) for line in present.usage}
+        omitted -= {(line.uid, line.start_ns) for line in usage}
         shown = [
             line
             for line in (bill.usage if is_closed else present.usage)
-            if (line.uid, line.start_ns) in known
+            if (line.uid, line.start_ns) not in omitted
         ]
         return msgspec.structs.replace(
             bill, usage=shown, present=msgspec.structs.replace(present, usage=usage), is_changing=is_pending

@@ -352,7 +352,9 @@ class BillsPage:
                     usage.append(line)
                 elif has_usage(queried := await self._usage.query_line(line, account)):
                     usage.append(queried)
-            if keeps_empty:
+            # A line without events may be due an adjustment too: events that were voided before the seal stay
+            # out of the cells after a revert.
+            if keeps_empty or corrected:
                 usage = self._padded_usage(usage, layout)
             if corrected:
                 usage = [
