@@ -10,6 +10,7 @@ import pytest
 from .audit import simulation as audit
 from .bills import simulation as bills
 from .calls import simulation as calls
+from .corrections import simulation as corrections
 from .erasures import simulation as erasures
 from .joins import simulation as joins
 from .mixed import simulation as mixed
@@ -115,3 +116,8 @@ def test_sim_an_operation_whose_lease_ends_at_a_running_gateway() -> None:
 def test_sim_a_failed_sync_right_after_a_removal() -> None:
     """The checker of LOG-5 expected the records of a replica that the store had removed."""
     stores.PROFILE.check([603_419_705])
+
+
+def test_sim_a_revert_for_a_sealed_line_without_events() -> None:
+    """The review skipped the empty line, so no adjustment billed the restored events."""
+    corrections.PROFILE.check([318_163_758])
