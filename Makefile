@@ -285,18 +285,27 @@ $(VENV)/clang-tidy/%.checked: libs/core/%.c $(C_HEADERS) libs/core/.clang-tidy $
 
 tidy: $(TIDY)
 
-check: $(VENV)/.test compiler ## format, lint, types, layers
+.tools/javascript/.done: tools/javascript/package.json
+	@.ci/install-node
+	@echo "installing Biome and TypeScript"
+	@rm -rf $(@D) && mkdir -p $(@D) && cp $< $(@D)
+	@cd $(@D) && npm install --silent --no-audit --no-fund --no-package-lock
+	@touch $@
+
+check: $(VENV)/.test .tools/javascript/.done compiler ## format, lint, types, layers
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/python -m tools.javascript
 	$(BIN)/pytest -q --noconftest libs/protocol/tests/test_protocol_aggregations_outside_python.py
 	@$(BIN)/clang-format --dry-run --Werror $(C_SOURCES) $(C_HEADERS)
 	@$(MAKE) --no-print-directory --output-sync -j$$(nproc) tidy
 
-format: $(VENV)/.test ## put the code into its format
+format: $(VENV)/.test .tools/javascript/.done ## put the code into its format
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
+	$(BIN)/python -m tools.javascript --fix
 	@$(BIN)/clang-format -i $(C_SOURCES) $(C_HEADERS)
 
 bench: $(VENV)/.test core ## print the performance table
