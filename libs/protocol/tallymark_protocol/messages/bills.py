@@ -13,6 +13,7 @@ from tallymark_protocol.messages.base import Consistency, Message
 from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, QueryCall, Rule
 from tallymark_protocol.messages.corrections import AdjustmentLine, LineSource
 from tallymark_protocol.messages.feature_lines import FeatureLine, PlanLine
+from tallymark_protocol.messages.line_fields import Description, LineKey, Quantity
 from tallymark_protocol.messages.totals import Row, Stats
 from tallymark_protocol.periods.names import PeriodSpec
 from tallymark_protocol.permissions import Permissions, Right, check_metrics, check_shown
@@ -23,23 +24,25 @@ BillState = Literal["running", "ended", "closed"]
 class UsageShare(Message, frozen=True):
     """What one of several joined accounts adds to a line."""
 
-    account_id: int
-    account: str  # its name, if it has one
-    stats: Stats
-    ranges: list[tuple[int, int]]  # in which its events count
+    account_id: LineKey[int]
+    account: Description[str]  # its name, if it has one
+    stats: Quantity[Stats]
+    ranges: Description[list[tuple[int, int]]]  # in which its events count
 
 
 class UsageLine(Message, frozen=True, gc=False):
     """The usage of a metric in a period."""
 
-    uid: int  # of the metric
-    start_ns: int
-    end_ns: int
-    stats: Stats
-    is_sealed: bool = False  # by the metric's grace time; in a closed bill, whether it was so at the closing
-    groups: list[Row] | None = None  # by the keys of the `LineSource`; None: they aren't known
-    shares: list[UsageShare] | None = None  # None: no join concerns the line
-    is_corrected: bool = False  # in a review: `stats` may lack corrections of sealed periods within the line
+    uid: LineKey[int]  # of the metric
+    start_ns: LineKey[int]
+    end_ns: LineKey[int]
+    stats: Quantity[Stats]
+    # By the metric's grace time; in a closed bill, whether it was so at the closing.
+    is_sealed: Description[bool] = False
+    groups: Quantity[list[Row] | None] = None  # by the keys of the `LineSource`; None: they aren't known
+    shares: Description[list[UsageShare] | None] = None  # None: no join concerns the line
+    # In a review: `stats` may lack corrections of sealed periods within the line.
+    is_corrected: Description[bool] = False
 
 
 class Lines(Message, frozen=True):

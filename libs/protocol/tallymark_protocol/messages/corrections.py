@@ -13,6 +13,7 @@ from tallymark_protocol.messages.base import Message
 from tallymark_protocol.messages.calls import Call, Change, Metrics, NodeCall, Rule
 from tallymark_protocol.messages.events import EventRecord
 from tallymark_protocol.messages.feature_lines import PlanLine
+from tallymark_protocol.messages.line_fields import Description, LineKey, Quantity
 from tallymark_protocol.messages.totals import Filter, GroupValue
 from tallymark_protocol.permissions import LOAD_OF_OTHERS, Permissions, Right, check_metrics, check_subject
 
@@ -95,15 +96,15 @@ class TotalChange(Message, frozen=True):
     A total is 16 bytes; None: there is none.
     """
 
-    account_id: int
-    metric_code: str
-    start_ns: int
-    end_ns: int
-    before: bytes | None
-    after: bytes | None
-    events: int  # by how many events the total grows
-    is_sealed: bool  # the line is closed or sealed, so the change is an adjustment
-    account: str = ""  # the account's name, if it has one
+    account_id: LineKey[int]
+    metric_code: LineKey[str]
+    start_ns: LineKey[int]
+    end_ns: LineKey[int]
+    before: Quantity[bytes | None]
+    after: Quantity[bytes | None]
+    events: Quantity[int]  # by how many events the total grows
+    is_sealed: Description[bool]  # the line is closed or sealed, so the change is an adjustment
+    account: Description[str] = ""  # the account's name, if it has one
 
 
 class CorrectionEffect(Message, frozen=True):
@@ -168,13 +169,13 @@ class Settlement(Message, frozen=True):
 class AdjustmentInfo(Message, frozen=True):
     """A change of a closed line. For a feature, the metric and the totals are those of its overage."""
 
-    id: str
-    change: TotalChange
-    correction: str  # its name; "": the cause is late usage, a load, or several changes
-    is_revert: bool  # whether the end of the correction is the cause
-    created_ns: int
-    settlement: Settlement | None = None
-    settled_ns: int = 0
+    id: LineKey[str]
+    change: Quantity[TotalChange]
+    correction: Description[str]  # its name; "": the cause is late usage, a load, or several changes
+    is_revert: Description[bool]  # whether the end of the correction is the cause
+    created_ns: Description[int]
+    settlement: Description[Settlement | None] = None
+    settled_ns: Description[int] = 0
 
 
 class LineSource(Message, frozen=True):
@@ -211,14 +212,16 @@ class AdjustmentDetails(Message, frozen=True):
 class AdjustmentLine(AdjustmentInfo, frozen=True):
     """An adjustment, as answers have it."""
 
-    uid: int = 0  # of the metric
+    uid: Description[int] = 0  # of the metric
     # None: a correction has made it, for a sealed period of one account.
-    details: AdjustmentDetails | None = None
-    due_ns: int = 0  # while it is open, it stands on the first open bill that ends later
-    bill: tuple[int, int] | None = None  # the account and the end of the bill that has settled it
-    payer: tuple[int, str] | None = None  # the account that has the adjusted line, if another one
-    plans: list[PlanLine] = []  # the differences of the bill's plan lines: of quantities, or of one feature
-    is_after_terms: bool = False  # whether the period ends after `LogRules.terms_ns`
+    details: Quantity[AdjustmentDetails | None] = None
+    due_ns: Description[int] = 0  # while it is open, it stands on the first open bill that ends later
+    # The account and the end of the bill that has settled it.
+    bill: Description[tuple[int, int] | None] = None
+    payer: Description[tuple[int, str] | None] = None  # the account that has the adjusted line, if another
+    # The differences of the bill's plan lines: of quantities, or of one feature.
+    plans: Quantity[list[PlanLine]] = []
+    is_after_terms: Description[bool] = False  # whether the period ends after `LogRules.terms_ns`
 
     @property
     def withheld(self) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 import msgspec
 
@@ -12,12 +12,14 @@ from tallymark_protocol.messages import (
     BillInfo,
     FeatureLine,
     LineSource,
+    PlanLine,
     QueryBills,
     ReviewFlag,
     Row,
     Stats,
     UsageLine,
 )
+from tallymark_protocol.messages.line_fields import key_of
 from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_protocol.periods.account_months import is_monthly
 from tallymark_protocol.totals.part_sums import sum_of_parts
@@ -63,6 +65,15 @@ def has_usage(line: UsageLine) -> bool:
 def is_used(line: FeatureLine) -> bool:
     """Return whether a bill has a feature's line."""
     return any(line.included) or any(line.over)
+
+
+def continues(line: PlanLine, earlier: PlanLine, without: Container[str] = ()) -> bool:
+    """Return whether a plan line starts where another ends, and has its quantity and the rest of its key.
+
+    The two are then one line of a bill. `without` is as in `key_of`.
+    """
+    moved = msgspec.structs.replace(earlier, start_ns=earlier.end_ns, end_ns=line.end_ns)
+    return line.quantity == earlier.quantity and key_of(line, without) == key_of(moved, without)
 
 
 def spans_periods(schema: MetricSchema) -> bool:

@@ -24,6 +24,7 @@ from tallymark_protocol.messages import (
     TotalChange,
     UsageLine,
 )
+from tallymark_protocol.messages.line_fields import key_of
 from tallymark_protocol.model import AggType
 from tallymark_protocol.totals.bill_lines import is_used
 from tallymark_query.bills.plan_differences import feature_differences, quantity_adjustment
@@ -32,7 +33,7 @@ _Group = tuple[tuple[int, str], ...]
 
 
 class _Line(NamedTuple):
-    """What tells a line from the others of its account."""
+    """The key of a usage line or a feature line."""
 
     uid: int
     start_ns: int
@@ -109,7 +110,7 @@ def is_due(line: AdjustmentLine) -> bool:
 
 
 def _key(line: UsageLine | FeatureLine) -> _Line:
-    return _Line(line.uid, line.start_ns, line.end_ns)
+    return _Line(*key_of(line))
 
 
 def difference_of(change: TotalChange) -> int:

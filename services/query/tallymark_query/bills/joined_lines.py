@@ -112,14 +112,13 @@ class JoinedLines:
                 groups = await self._groups_of_sets(account, question, record)
         assert found.total is not None, "each part was asked for"
         is_kept = groups is not None and (view is View.SHOWN or len(groups) <= limits.BILL_GROUPS_MAX)
-        return UsageLine(
-            line.uid,
-            line.start_ns,
-            line.end_ns,
-            found.total,
-            _is_sealed(line, found, record),
-            groups if is_kept else None,
-            _shares_of(account, found),
+        return msgspec.structs.replace(
+            line,
+            stats=found.total,
+            is_sealed=_is_sealed(line, found, record),
+            groups=groups if is_kept else None,
+            shares=_shares_of(account, found),
+            is_corrected=False,
         )
 
     async def _groups_of_sets(
@@ -250,7 +249,7 @@ class JoinedLines:
             if is_used(month)
         ]
         hard = min(sum(month.hard for _, month in months), limits.VALUE_MAX)
-        return FeatureLine(line.uid, line.start_ns, line.end_ns, included, over, hard, line.is_sealed, shares)
+        return msgspec.structs.replace(line, included=included, over=over, hard=hard, shares=shares)
 
 
 def _bounds(line: UsageLine | FeatureLine) -> tuple[int, int]:

@@ -2,13 +2,15 @@
 
 Differences are plan lines, too, so that a caller prices them as it prices a bill. A line that no longer holds
 is reversed as a whole, and the lines in its place are added: a price need not be linear in the quantity.
+
+Lines are matched by their keys. A reversal has the descriptions of the line that was billed.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
-from typing import Final
+from collections.abc import Callable, Container, Iterable, Sequence
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -22,11 +24,28 @@ from tallymark_protocol.messages import (
     PlanLine,
     TotalChange,
 )
+from tallymark_protocol.messages.line_fields import key_of, missing_key_fields
 from tallymark_protocol.metric_kinds import PLANS_CODE, PLANS_UID
 from tallymark_protocol.model import AggType
+from tallymark_protocol.totals.bill_lines import continues
 
 _PLANS: Final = LineSource(PLANS_UID, PLANS_CODE, int(AggType.SUM))
-_Sums = dict[PlanLine, list[int]]  # included, over, and the overage under a hard limit
+_Key = tuple[Any, ...]
+
+
+class _Term(NamedTuple):
+    """A plan line in a sum."""
+
+    key: _Key
+    line: PlanLine
+    sign: int
+
+
+class _Sum(NamedTuple):
+    """The usage of a feature in the plan lines of one key."""
+
+    line: PlanLine  # the first of them
+    figures: list[int]  # included, over, and the overage under a hard limit
 
 
 def quantity_adjustment(bill: BillInfo) -> AdjustmentLine | None:
@@ -42,12 +61,17 @@ def quantity_adjustment(bill: BillInfo) -> AdjustmentLine | None:
         if one.uid == PLANS_UID and one.change.end_ns == bill.end_ns
         for line in one.plans
     ]
-    counts: Counter[PlanLine] = Counter()
-    for lines, sign in ((bill.present.plans, 1), (bill.plans, -1), (earlier, -1)):
-        for line in lines:
-            if not line.is_default:
-                counts[_bare(line, abs(line.quantity))] += sign if line.quantity > 0 else -sign
-    plans = [replace(line, quantity=line.quantity * count) for line, count in counts.items() if count]
+    counts: Counter[tuple[_Key, int]] = Counter()  # by key and quantity
+    firsts: dict[tuple[_Key, int], PlanLine] = {}
+    for key, line, sign in _terms(bill.present.plans, bill.plans, earlier):
+        if not line.is_default:
+            firsts.setdefault((key, abs(line.quantity)), line)
+            counts[key, abs(line.quantity)] += sign if line.quantity > 0 else -sign
+    plans = [
+        _difference(firsts[key, quantity], quantity * count, None)
+        for (key, quantity), count in counts.items()
+        if count
+    ]
     if not plans:
         return None
     change = TotalChange(
@@ -75,9 +99,7 @@ def feature_differences(
         return []
     adjusted = [line for one in earlier for line in one.plans]
     sums = _sums(
-        (bill.present.plans, 1),
-        (bill.plans, -1),
-        (adjusted, -1),
+        _terms(bill.present.plans, bill.plans, adjusted),
         keeps=lambda part: part.uid == uid and period[0] < part.end_ns <= period[1],
     )
     return _lines(sums, uid, period)
@@ -91,20 +113,19 @@ def divided(parts: list[AdjustmentLine]) -> list[AdjustmentLine]:
     """
     if len(parts) < 2 or not parts[0].plans:
         return parts
-    rest, found = _sums((parts[0].plans, 1)), []
+    rest, found = _sums(_terms(parts[0].plans)), []
     uid, period = parts[0].uid, (parts[0].change.start_ns, parts[0].change.end_ns)
     for part in parts[1:]:
         after, before = (
             int128.from_bytes(one or int128.ZERO) for one in (part.change.after, part.change.before)
         )
         hard = 0 if part.details is None else part.details.hard
-        own = {line: [0, 0, 0] for line in rest}
-        for line in reversed(rest):
-            figures = rest[line]
+        own = [_Sum(line, [0, 0, 0]) for line, _ in rest]
+        for (_, figures), (_, moved) in zip(reversed(rest), reversed(own), strict=True):
             taken = _within(hard, figures[2])
             payable = _within(after - before - hard, figures[1] - figures[2])
-            own[line] = [0, payable + taken, taken]
-            rest[line] = [one - other for one, other in zip(figures, own[line], strict=True)]
+            moved[:] = 0, payable + taken, taken
+            figures[:] = [one - other for one, other in zip(figures, moved, strict=True)]
             before, hard = before + payable + taken, hard - taken
         found.append(replace(part, plans=_lines(own, uid, period)))
     return [replace(parts[0], plans=_lines(rest, uid, period)), *found]
@@ -115,31 +136,59 @@ def _within(amount: int, bound: int) -> int:
     return sorted((0, amount, bound))[1]
 
 
-def _sums(*signed: tuple[Iterable[PlanLine], int], keeps: Callable[[FeatureLine], bool] = bool) -> _Sums:
-    sums: _Sums = {}
-    for lines, sign in signed:
-        for line in lines:
-            for part in filter(keeps, line.features or ()):
-                figures = sums.setdefault(_bare(line, 0), [0, 0, 0])
-                figures[0] += sign * int128.from_bytes(part.included)
-                figures[1] += sign * int128.from_bytes(part.over)
-                figures[2] += sign * part.hard
-    return sums
+def _terms(
+    present: Sequence[PlanLine], closed: Sequence[PlanLine] = (), adjusted: Sequence[PlanLine] = ()
+) -> list[_Term]:
+    """Return the terms of the present lines minus the closed lines minus the lines of earlier adjustments.
+
+    If one of the lines was stored without a key field, no key has that field.
+    """
+    if missing := missing_key_fields((*present, *closed, *adjusted)):
+        present = _merged(present, missing)
+    return [
+        _Term(key_of(line, missing), line, sign)
+        for lines, sign in ((present, 1), (closed, -1), (adjusted, -1))
+        for line in lines
+    ]
 
 
-def _lines(sums: _Sums, uid: int, period: tuple[int, int]) -> list[PlanLine]:
+def _merged(lines: Iterable[PlanLine], without: Container[str]) -> list[PlanLine]:
+    """Return lines as a release without some key fields made them: not cut where only those fields change."""
+    found: list[PlanLine] = []
+    for line in lines:
+        at = next((at for at, earlier in enumerate(found) if continues(line, earlier, without)), None)
+        if at is None:
+            found.append(line)
+        else:
+            features = [*(found[at].features or ()), *(line.features or ())]
+            found[at] = replace(line, start_ns=found[at].start_ns, features=features)
+    return found
+
+
+def _sums(terms: Iterable[_Term], keeps: Callable[[FeatureLine], bool] = bool) -> list[_Sum]:
+    sums: dict[_Key, _Sum] = {}
+    for key, line, sign in terms:
+        for part in filter(keeps, line.features or ()):
+            figures = sums.setdefault(key, _Sum(line, [0, 0, 0])).figures
+            figures[0] += sign * int128.from_bytes(part.included)
+            figures[1] += sign * int128.from_bytes(part.over)
+            figures[2] += sign * part.hard
+    return list(sums.values())
+
+
+def _lines(sums: Iterable[_Sum], uid: int, period: tuple[int, int]) -> list[PlanLine]:
     return _in_order(
-        replace(
-            line, features=[FeatureLine(uid, *period, int128.to_bytes(included), int128.to_bytes(over), hard)]
+        _difference(
+            line, 0, [FeatureLine(uid, *period, int128.to_bytes(included), int128.to_bytes(over), hard)]
         )
-        for line, (included, over, hard) in sums.items()
+        for line, (included, over, hard) in sums
         if included or over or hard
     )
 
 
-def _bare(line: PlanLine, quantity: int) -> PlanLine:
-    """Return what tells a line from the others of its bill."""
-    return replace(line, quantity=quantity, features=None, account="")
+def _difference(line: PlanLine, quantity: int, features: list[FeatureLine] | None) -> PlanLine:
+    """Return a line of an adjustment. It is stored, so it has no account's name."""
+    return replace(line, quantity=quantity, features=features, account="")
 
 
 def _in_order(lines: Iterable[PlanLine]) -> list[PlanLine]:

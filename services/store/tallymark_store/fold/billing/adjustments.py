@@ -23,6 +23,7 @@ from tallymark_protocol.messages import (
     PlanLine,
     Settlement,
 )
+from tallymark_protocol.messages.line_fields import stored_form
 from tallymark_protocol.periods.bill_periods import month_number
 from tallymark_store.fold.billing.bill_pages import replace_free_values
 from tallymark_store.fold.billing.closed_bills import ClosedBills
@@ -137,7 +138,8 @@ class Adjustments:
                 correction=line.correction if correction_ns is None else "",
                 details=details and without_free_values(details),
             )
-            record = _encode(_AdjustmentRecord(bare, correction_ns))
+            stored = msgspec.structs.replace(bare, plans=stored_form(bare.plans))
+            record = _encode(_AdjustmentRecord(stored, correction_ns))
             texts = _encode(
                 _AdjustmentTexts(line.id, line.correction, None if details is None else details.groups)
             )

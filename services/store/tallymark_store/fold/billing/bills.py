@@ -19,6 +19,7 @@ from tallymark_protocol.messages import (
     ReviewFlag,
     Settlement,
 )
+from tallymark_protocol.messages.line_fields import stored_form
 from tallymark_protocol.periods.bill_periods import month_bounds, month_name
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
@@ -197,6 +198,8 @@ class Bills(msgspec.Struct):
         if self.flags == ReviewFlags() and not any(others):
             return b""
         fields = _fields_to_encode(self, ("differences", "awaited"))
+        if self.differences:
+            fields["differences"] = {name: stored_form(lines) for name, lines in self.differences.items()}
         fields["closed"] = _fields_to_encode(self.closed, ("spans", "ends"))
         fields["marks"] = _fields_to_encode(self.flags, ("ends", "forgotten"))
         return msgspec.msgpack.encode(fields, enc_hook=np.ndarray.tobytes)

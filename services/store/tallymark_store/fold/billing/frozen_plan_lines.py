@@ -8,6 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from tallymark_protocol.messages import PlanLine
+from tallymark_protocol.messages.line_fields import stored_form
 from tallymark_protocol.periods.bill_periods import month_number
 from tallymark_store.fold.month_records import MonthRecords, RecordKind
 
@@ -17,7 +18,8 @@ _decode = msgspec.msgpack.Decoder(tuple[int, list[PlanLine]]).decode
 
 def freeze(records: MonthRecords, account: int, end_ns: int, lines: list[PlanLine]) -> None:
     """Store the plan lines of the account's bill that ends at `end_ns`."""
-    records.add(RecordKind.FROZEN_PLANS, month_number(end_ns - 1), account, _encode((end_ns, lines)))
+    record = _encode((end_ns, stored_form(lines)))
+    records.add(RecordKind.FROZEN_PLANS, month_number(end_ns - 1), account, record)
 
 
 def frozen_lines(records: MonthRecords, account: int, end_ns: int) -> list[PlanLine] | None:

@@ -10,6 +10,7 @@ from tallymark_protocol.definitions.features import DefaultPlan
 from tallymark_protocol.messages import PlanLine
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.totals.bill_lines import continues
 from tallymark_store.ledger.rules.phases import (
     Phase,
     Timeline,
@@ -73,7 +74,7 @@ def _phase_periods(timeline: Timeline, within: Period) -> Iterator[tuple[Phase, 
 
 
 def _append_line(found: list[PlanLine], line: PlanLine) -> None:
-    """Append a line, or extend the last line if only the period differs, as after a change of overrides."""
-    if found and line == replace(found[-1], start_ns=found[-1].end_ns, end_ns=line.end_ns):
+    """Append a line, or extend the last line if the line continues it, as after a change of overrides."""
+    if found and continues(line, found[-1]):
         line = replace(line, start_ns=found.pop().start_ns)
     found.append(line)
