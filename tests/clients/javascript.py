@@ -6,6 +6,8 @@ import os
 import subprocess
 from pathlib import Path
 
+from tallymark_protocol.release import VERSION
+
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "clients/js"
 PROGRAMS = Path(__file__).parent / "programs"
@@ -15,7 +17,7 @@ INSTALLED = ROOT / ".clients"  # by `make clients`
 def install(folder):
     """Make a project in a folder."""
     (folder / "package.json").write_text('{"private": true, "type": "module"}')
-    for command in (["pack", PACKAGE], ["install", "--offline", "--no-audit", "./tallymark-0.1.0.tgz"]):
+    for command in (["pack", PACKAGE], ["install", "--offline", "--no-audit", f"./tallymark-{VERSION}.tgz"]):
         subprocess.run(["npm", "--silent", *command], cwd=folder, check=True, capture_output=True)
     return folder
 

@@ -15,6 +15,7 @@ import pytest
 
 from tallymark import AsyncClient, Event, MetricSchema
 from tallymark_core.library import core
+from tallymark_protocol.release import VERSION
 
 from .javascript import ROOT, run, started
 
@@ -120,13 +121,15 @@ async def test_the_wheels_need_old_systems_only_and_serve_without_the_packages_o
     await run("make", "wheels", f"DIST={tmp_path}", cwd=ROOT)
     assert (await run("sha256sum", "-c", "SHA256SUMS", cwd=tmp_path)).count("OK") == 4
     for machine, number in (("x86_64", 62), ("aarch64", 183)):
-        with zipfile.ZipFile(tmp_path / f"tallymark-0.1.0-py3-none-manylinux_2_17_{machine}.whl") as wheel:
+        with zipfile.ZipFile(
+            tmp_path / f"tallymark-{VERSION}-py3-none-manylinux_2_17_{machine}.whl"
+        ) as wheel:
             library = wheel.read("tallymark_core/native/tallymark_core.so")
         assert library[18] == number  # ELF's e_machine
         assert max(map(int, re.findall(rb"GLIBC_2\.(\d+)", library))) <= 17
-    with zipfile.ZipFile(tmp_path / "tallymark-0.1.0-py3-none-macosx_11_0_arm64.whl") as wheel:
+    with zipfile.ZipFile(tmp_path / f"tallymark-{VERSION}-py3-none-macosx_11_0_arm64.whl") as wheel:
         check_library_of_macos(wheel.read("tallymark_core/native/tallymark_core.so"))
-    wheel = tmp_path / f"tallymark-0.1.0-py3-none-manylinux_2_17_{platform.machine()}.whl"
+    wheel = tmp_path / f"tallymark-{VERSION}-py3-none-manylinux_2_17_{platform.machine()}.whl"
     command = (await installed(tmp_path, f"{wheel}[local]")).with_name("tallymark")
     async with started(command, "dev", "--port", "0", cwd=tmp_path) as server:
         address = re.search(r"gateway=(\S+)", (await server.stdout.readline()).decode())[1]

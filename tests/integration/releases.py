@@ -6,7 +6,9 @@ An environment has the release's wheel, and those of its pinned libraries that t
 lacks. It borrows the other libraries, which saves a minute and half a gigabyte for each release.
 """
 
+import asyncio
 import fcntl
+import os
 import re
 import shutil
 import subprocess
@@ -45,7 +47,40 @@ def _install(commit: str, environment: Path, borrowed: str) -> None:
         archive = subprocess.check_output(["git", "-C", ROOT, "archive", commit])
         subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
         pip = [environment / "bin" / "python", "-m", "pip", "--quiet", "--disable-pip-version-check"]
-        subprocess.run([*pip, "install", "--no-compile", f"{source}[server]"], check=True)
+        subprocess.run([*pip, "install", f"{source}[server]"], check=True)
+
+
+def contents(folder: Path) -> dict[Path, bytes | None]:
+    """Return the bytes of each file below a folder, and None for each folder."""
+    return {path: path.read_bytes() if path.is_file() else None for path in folder.rglob("*")}
+
+
+async def refusal(commit: str, data: Path, *arguments: object, settings: dict[str, str] | None = None) -> str:
+    """Run a release's command, which must fail and leave the folder `data` unchanged. Return its output."""
+    command, before = await asyncio.to_thread(command_of, commit), contents(data)
+    inherited = {name: text for name, text in os.environ.items() if not name.startswith("TALLYMARK_")}
+    process = await asyncio.create_subprocess_exec(
+        command,
+        *map(str, arguments),
+        env=inherited | (settings or {}),
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+    )
+    assert process.stdout is not None
+    said = ""
+    try:
+        async for line in process.stdout:
+            said += line.decode()
+            assert not line.startswith(b"ready"), f"{commit} has started: {said}"
+        assert await process.wait() > 0, f"{commit}: {said}"
+    finally:
+        if process.returncode is None:
+            process.terminate()
+            await process.wait()
+    after = contents(data)
+    assert not [path for path in {*before, *after} if before.get(path, 0) != after.get(path, 0)], commit
+    return said
 
 
 if __name__ == "__main__":

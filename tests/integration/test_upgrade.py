@@ -1,19 +1,23 @@
 """A cluster is upgraded node by node, while everybody sends and reads.
 
-The programs of the earlier release lie in `released/` and are compiled here.
+The programs of an early build lie in `released/` and are compiled here. `releases` installs the releases.
 """
 
 import asyncio
+import json
 import os
+import re
 import subprocess
 import sys
 import tarfile
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 from cluster import Cluster
 from cluster_load import World
 from processes import RoleProcess
+from releases import FORMATS, command_of, refusal
 
 from tallymark import (
     AggType,
@@ -25,6 +29,8 @@ from tallymark import (
     UnavailableError,
     current_month,
 )
+from tallymark_node.main import cli
+from tallymark_protocol.release import DATA_FORMAT, VERSION
 
 PROGRAMS = Path(__file__).parent / "released" / "5e4f8a0-programs.tar.xz"
 
@@ -85,6 +91,49 @@ async def test_a_cluster_is_upgraded_under_load(earlier: str, tmp_path: Path) ->
                 await client.features.create(Feature("named", draws=[Draw("named")]))
                 await client.grant("acme", "named", 10, id="payment")
                 assert [bool(await client.take("acme", "named", 6)) for _ in range(2)] == [True, False]
+    finally:
+        cluster.close()
+
+
+async def test_the_last_release_is_upgraded_under_load_and_no_release_starts_on_its_stores(
+    tmp_path: Path,
+) -> None:
+    """`status` follows the upgrade. With etcd, only the mark in CLUSTER protects a store's folder."""
+    cluster = Cluster(tmp_path, gateways=1)
+    roles = [*cluster.gateways, *cluster.stores, cluster.query]
+    present = {role: role.command for role in roles}
+    for role in roles:
+        role.command = [str(command_of("d807c8b")), *role.command[3:]]
+    world, first = World(cluster, 7), cluster.stores[0]
+
+    async def status() -> tuple[str, int | None]:
+        arguments = ["--server", cluster.addresses[0], "--json", "status"]
+        shown = json.loads((await asyncio.to_thread(CliRunner().invoke, cli, arguments)).stdout)
+        return shown["version"], shown["format"]
+
+    try:
+        await world.start()
+        assert await status() == ("0.1.0 (this gateway, which can't tell the other nodes')", None)
+        async with world.load():
+            for role in roles:
+                assert await role.stop() == 0, role.output()[-2_000:]
+                role.command = present[role]
+                await role.start()
+                await world.wait_acknowledged()
+                if role is first:
+                    version, data_format = await status()
+                    earlier = "0.1.0 (query query-1, store store-2, store store-3)"
+                    assert version == f"{earlier}; {VERSION} (ingest gateway-1, store store-1)"
+                    assert data_format in {None, 13}
+        async with asyncio.timeout(60):
+            while await status() != (VERSION, DATA_FORMAT):  # noqa: ASYNC110 - the leaders are other processes
+                await asyncio.sleep(0.1)
+        assert await first.stop() == 0
+        for commit in FORMATS:
+            said = await refusal(commit, first.data, "run", "--role", "store", settings=first.environment)
+            assert re.search("belongs? to (another cluster|different clusters)", said), said
+        await first.start()
+        await cluster.wait_writable()
     finally:
         cluster.close()
 

@@ -44,12 +44,22 @@ class PartitionOut(msgspec.Struct, frozen=True, kw_only=True):
     error: str
 
 
+class NodeOut(msgspec.Struct, frozen=True, kw_only=True):
+    """A running node in one of its roles."""
+
+    id: Annotated[str, read_from("node_id")]
+    role: str
+    version: str  # The version of Tallymark that the node runs.
+
+
 class ClusterOut(msgspec.Struct, frozen=True, kw_only=True):
     """The state of the cluster."""
 
     stores: list[StoreOut]
     partitions: list[PartitionOut]
     events: int  # The number of events in all partitions. Compare two responses to get the ingest rate.
+    nodes: list[NodeOut]  # Empty if the gateway runs version 0.1.0.
+    format: int | None  # The data's format: the lowest of any partition. Null if one isn't reported.
 
 
 def cluster_out(info: ClusterInfo) -> ClusterOut:
@@ -62,4 +72,10 @@ def cluster_out(info: ClusterInfo) -> ClusterOut:
         convert(PartitionOut, one, behind={node: lag for node, lag in one.lags.items() if lag})
         for one in info.partitions
     ]
-    return ClusterOut(stores=stores, partitions=partitions, events=sum(one.events for one in partitions))
+    return ClusterOut(
+        stores=stores,
+        partitions=partitions,
+        events=sum(one.events for one in partitions),
+        nodes=[convert(NodeOut, one) for one in info.nodes],
+        format=info.data_format,
+    )

@@ -7,6 +7,7 @@ import random
 import time
 from contextlib import asynccontextmanager
 
+import google_crc32c
 import msgspec
 import pytest
 
@@ -675,8 +676,8 @@ async def test_a_copy_by_a_link_stays_as_it_is(tmp_path):
     assert copy.read_bytes() == before
 
 
-async def test_early_releases_read_the_file_and_are_read(tmp_path):
-    """An upgrade, and the way back. They know no padding."""
+async def test_the_file_of_early_releases_is_read_and_then_refused_by_them(tmp_path):
+    """An upgrade, and no way back. Their file has neither a format nor padding."""
 
     class EarlyImage(msgspec.Struct, array_like=True):
         revision: int
@@ -687,12 +688,16 @@ async def test_early_releases_read_the_file_and_are_read(tmp_path):
     await coordinator.put(b"a", b"1")
     await coordinator.close()
     path = tmp_path / "coordinator.state"
-    image = msgspec.msgpack.decode(path.read_bytes()[16:], type=EarlyImage)
+    image = msgspec.msgpack.decode(path.read_bytes()[19:], type=EarlyImage)
     assert [item.key for item in image.items] == [b"a"]
-    path.write_bytes(state_file._packed(image))
+    body = msgspec.msgpack.encode(image)
+    checked = len(body).to_bytes(4, "little") + body
+    path.write_bytes(b"TMCOORD1" + google_crc32c.value(checked).to_bytes(4, "little") + checked)
     again = FileCoordinator(tmp_path, ManualClock())
     assert (await again.get(b"a")).value == b"1"
     await again.close()
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.msgpack.decode(path.read_bytes()[16:], type=EarlyImage)
 
 
 async def test_a_folder_has_one_coordinator_at_a_time(tmp_path):

@@ -15,6 +15,11 @@ def store_folder(data_dir: Path, number: int) -> Path:
     return data_dir / ("store" if number == 1 else f"store-{number}")
 
 
+def store_folders(data_dir: Path) -> list[Path]:
+    """Return the folders of all stores that a data directory has, or should have."""
+    return [store_folder(data_dir, number) for number in range(1, store_count(data_dir) + 1)]
+
+
 def outbox_folder(data_dir: Path) -> Path:
     """Return the folder in which the takes of proxies wait under `tallymark dev`."""
     return data_dir / "api-outbox"
@@ -57,6 +62,15 @@ def missing_stores(data_dir: Path) -> list[Path]:
 def note_store_count(data_dir: Path, count: int) -> None:
     """Name the last store beside the coordinator's state, so that the loss of its folder is noticed."""
     (data_dir / "coordinator" / f"store-{count}{_MARKER_SUFFIX}").touch()
+
+
+def check_formats(stores: Iterable[Path]) -> None:
+    """Raise LaterFormatError if a later release has marked one of these store folders. Changes nothing."""
+    from tallymark_store import cluster_id_file  # here: the command line starts without the store
+
+    for store in stores:
+        if (path := store / cluster_id_file.NAME).is_file():
+            cluster_id_file.decode_cluster_file(path.read_bytes(), str(store))
 
 
 def is_put_back(data_dir: Path) -> bool:

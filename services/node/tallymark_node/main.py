@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 
 from tallymark_node.locale_encoding import use_utf8
+from tallymark_protocol.release import VERSION
 
 
 def _without_server(error: ModuleNotFoundError) -> str:
@@ -62,7 +63,7 @@ def _print_completion(context: click.Context, _: click.Parameter, shell: str | N
     is_eager=True,
     help='Print the tab completion script. To enable it: eval "$(tallymark --completion bash)".',
 )
-@click.version_option(package_name="tallymark", prog_name="tallymark")
+@click.version_option(VERSION, prog_name="tallymark")
 @click.pass_context
 def cli(context: click.Context, server: str, as_json: bool, timeout: float | None) -> None:
     """Tallymark counts what your customers use, exactly.

@@ -16,7 +16,6 @@ Without the setting no telemetry is collected, but readiness is still tracked fo
 from __future__ import annotations
 
 import contextlib
-import importlib.metadata
 import ssl
 from collections.abc import AsyncIterator, Callable
 from functools import partial
@@ -24,6 +23,7 @@ from typing import TYPE_CHECKING
 
 from tallymark_node.config import Settings
 from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.release import VERSION
 from tallymark_runtime.admission.connections import Admission
 from tallymark_runtime.coordinator import Coordinator, FileCoordinator
 from tallymark_runtime.monitoring.readiness import Check, Readiness
@@ -162,7 +162,7 @@ async def monitored(
     from tallymark_runtime.monitoring.stalls import StallWatch
     from tallymark_runtime.monitoring.telemetry import Telemetry
 
-    telemetry = Telemetry(clock, node_id=settings.node_id, version=software_version())
+    telemetry = Telemetry(clock, node_id=settings.node_id, version=VERSION)
     watch = StallWatch(clock)
     telemetry.add("loop", partial(add_loop, watch))
     telemetry.add("admission", partial(add_admission, admission))
@@ -198,11 +198,3 @@ def _routes(leaderless: Callable[[], list[int]], partition_count: int) -> Check:
         return ""
 
     return check
-
-
-def software_version() -> str:
-    """Return the version of this software."""
-    try:
-        return importlib.metadata.version("tallymark")
-    except importlib.metadata.PackageNotFoundError:
-        return "unknown"

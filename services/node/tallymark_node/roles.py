@@ -17,8 +17,10 @@ from tallymark_ingest import server as ingest
 from tallymark_ingest.config import GatewayConfig, ServerConfig
 from tallymark_ingest.unimeter.calls import UnimeterConfig
 from tallymark_node.config import Settings, open_coordinator_of, sites_of, unimeter_address_of
-from tallymark_node.monitor import Monitor, software_version
+from tallymark_node.data_folder import check_formats, store_folders
+from tallymark_node.monitor import Monitor
 from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.release import VERSION
 from tallymark_protocol.rules.retention import Retention
 from tallymark_query import service as query
 from tallymark_runtime.auth.access import Guard
@@ -125,7 +127,7 @@ def api_config(
         brand_color=settings.api_brand_color,
         brand_logo=settings.api_brand_logo,
         outbox=settings.api_outbox,
-        version=software_version(),
+        version=VERSION,
         # Stripe is compared even if nobody connects, and a logo that can't be read must stop the start.
         waits=waits and not stripe.key and not settings.api_brand_logo,
         stripe=stripe if stripe.key else None,
@@ -214,7 +216,9 @@ def open_coordinator(settings: Settings) -> FileCoordinator:
 
     Raises:
         UnavailableError: another process uses the directory.
+        LaterFormatError: a later release has used the directory.
     """
+    check_formats(store_folders(Path(settings.data_dir)))  # opening the coordinator rewrites its state
     try:
         return FileCoordinator(Path(settings.data_dir) / "coordinator", RealClock())
     except UnavailableError:

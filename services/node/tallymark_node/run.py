@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 from tallymark_framing.addresses import join_address
 from tallymark_framing.system_calls import IS_LINUX
 from tallymark_node.config import ROLES, Settings, open_coordinator_of
+from tallymark_node.data_folder import check_formats, store_folder
 from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
 from tallymark_node.moved_away import following_move
@@ -93,6 +94,7 @@ async def running(
         )
         monitor.readiness.starting(role)
         if role == "store":
+            check_formats([store_folder(Path(settings.data_dir), 1)])
             embedded = open_coordinator(settings) if settings.coordinator == "embedded" else None
             coordinator = embedded or _remote(settings)
             stack.push_async_callback(coordinator.close)
@@ -108,7 +110,7 @@ async def running(
             _, for_nodes = protection.guards(keys, clock)
             starting = store.serve(
                 store_config(settings, listen),
-                RealDisk(Path(settings.data_dir) / "store"),
+                RealDisk(store_folder(Path(settings.data_dir), 1)),
                 monitor.counted(role, FencedCoordinator(coordinator)),
                 clock,
                 rng,

@@ -13,6 +13,7 @@ from tallymark import AggType, Client, Draw, Feature, MetricSchema, UniqueType
 from tallymark_node.cli.examples import EXAMPLES
 from tallymark_node.cli.tree import SECTIONS, SHORT, examples_of, visible_commands
 from tallymark_node.main import cli
+from tallymark_protocol.release import DATA_FORMAT, VERSION
 
 COMMANDS = dict(visible_commands(cli))
 # The commands of the releases, and where each of them stands.
@@ -165,6 +166,16 @@ def test_grants_are_listed_changed_and_ended(tally, client):
     assert "no grant 'other'" in tally("grants", "end", "zoo", "calls", "other", status=1).stderr
     tally("grants", "end", "zoo", "calls", "sub")
     assert not client.entitlement("zoo", "calls")
+
+
+def test_status_shows_the_version_of_each_node_and_the_format(tally):
+    assert tally("--version").stdout == f"tallymark, version {VERSION}\n"
+    lines = [line.split() for line in tally("status").stdout.splitlines()]
+    assert [["version", VERSION], ["format", str(DATA_FORMAT)]] == lines[1:3]
+    shown = json.loads(tally("status", "--json").stdout)
+    assert (shown["version"], shown["format"]) == (VERSION, DATA_FORMAT)
+    roles = {node["role"]: node["version"] for node in shown["nodes"]}
+    assert roles == dict.fromkeys(("store", "query", "alerts", "ingest", "api"), VERSION)
 
 
 def test_status_names_what_needs_attention(tally, client):

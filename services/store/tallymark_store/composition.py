@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from tallymark_protocol.release import DATA_FORMAT, VERSION
 from tallymark_runtime.catalogs.erasures import ErasureCatalog
 from tallymark_runtime.catalogs.zones import ZoneKeeper
 from tallymark_runtime.cluster.lease import LeaseKeeper, LeaseThread
@@ -283,6 +284,8 @@ def _node_record(config: StoreConfig, ports: Ports, address: str) -> Node:
         knows_operations=True,
         copies_coordinator=config.copies_coordinator,
         retention=(config.retention.daily_months, config.retention.months),
+        version=VERSION,
+        data_format=DATA_FORMAT,
     )
 
 

@@ -74,6 +74,7 @@ async def open_data_directory(config: StoreConfig, ports: Ports) -> OpenedData:
     Raises:
         UnavailableError: the directory belongs to another cluster, another store has this node's id, or a
             file is missing.
+        LaterFormatError: a later release has marked the directory.
         DiskError: a disk operation has failed, or another process has locked the directory.
     """
     with contextlib.ExitStack() as resources:

@@ -30,6 +30,7 @@ class PartitionStatus(Message, frozen=True):
     # The log time by which periods are sealed until a restore is ended; -1: they are sealed by each event's
     # log time.
     restored_ns: int = -1
+    data_format: int = 0  # the version of the log's rules; 0 from a store of 0.1.0
 
 
 class StoreEndRestore(NodeCall, frozen=True, tag="store_end_restore"):
@@ -225,6 +226,7 @@ class PartitionInfo(Message, frozen=True):
     lags: dict[str, int] = {}  # by node id
     error: str = ""
     restored_ns: int = -1  # as in PartitionStatus
+    data_format: int = 0  # as in PartitionStatus
 
     @property
     def is_settled(self) -> bool:
@@ -237,6 +239,14 @@ class PartitionInfo(Message, frozen=True):
         return bool(self.leader) and bool(self.wished) and sorted(self.members) == sorted(self.wished)
 
 
+class NodeInfo(Message, frozen=True):
+    """A running node in one of its roles."""
+
+    node_id: str
+    role: str
+    version: str  # of its release
+
+
 class ClusterInfo(Message, frozen=True):
     """The answer to ClusterStatus."""
 
@@ -244,6 +254,12 @@ class ClusterInfo(Message, frozen=True):
     partitions: list[PartitionInfo]
     replication_factor: int
     epoch_base: int = 0
+    nodes: list[NodeInfo] = []  # empty from a gateway of 0.1.0
+
+    @property
+    def data_format(self) -> int | None:
+        """The lowest format of any partition; None while the format of a partition isn't reported."""
+        return min((partition.data_format for partition in self.partitions), default=0) or None
 
 
 class ClusterChange(Message, frozen=True):

@@ -16,6 +16,7 @@ import msgspec
 from tallymark_framing.identity import identity_of
 from tallymark_framing.shields import shield
 from tallymark_protocol.errors import NotFoundError, RemoteProtocolError, TallymarkError, UnavailableError
+from tallymark_protocol.release import VERSION
 from tallymark_runtime.cluster.assignments import ASSIGNMENTS, Assignment
 from tallymark_runtime.cluster.records import CLUSTER, LEADERS, NODES, Leader, Node, decode_value, node_key
 from tallymark_runtime.coordinator import Coordinator, EventKind, Get, KeyValue, Snapshot, follow
@@ -325,6 +326,7 @@ async def register(
             knows_operations=True,
             knows_version_gaps=True,
             knows_terms=True,
+            version=VERSION,
         )
         value = msgspec.msgpack.encode(node)
         await coordinator.put(node_key(role, node_id), value, lease=lease)

@@ -30,6 +30,7 @@ from tallymark_protocol.definitions.metrics import MetricRecord, shared_record
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError, UnavailableError
 from tallymark_protocol.messages import KeyPrefix
 from tallymark_protocol.model import EventSource
+from tallymark_protocol.release import FIRST_VERSION
 from tallymark_protocol.values.partitions import Move
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, absent
 
@@ -87,6 +88,8 @@ class Node(msgspec.Struct, frozen=True):
     copies_coordinator: bool = False  # whether it is a store that keeps a copy of the coordinator's records
     # Of a store whose release knows it: `retain_daily_months`, `retain_months`.
     retention: tuple[int, int] | None = None
+    version: str = FIRST_VERSION  # of its release
+    data_format: int = 0  # of a store's folder; 0: before format 14
 
 
 class Units(msgspec.Struct, frozen=True):

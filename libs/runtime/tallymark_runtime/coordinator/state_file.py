@@ -11,8 +11,13 @@ state::
 
     0   8s   magic "TMCOORD1"
     8   u32  CRC-32C of [12, end)
-    12  u32  length of the image
-    16  ...  the image, MessagePack
+    12  u32  length of [16, end)
+    16  u8   0xCD, with which a MessagePack uint16 starts
+    17  u16  the data's format, big-endian
+    19  ...  the image, MessagePack
+
+Before format 14, the image starts at byte 16. Those releases find a number in place of the image, and refuse
+the folder before they write to it (ADR 17).
 
 The next state is written to the second file and synced. Then the two files swap names, and the folder is
 synced. Each write thus overwrites the state before last, in disk space that is already allocated, so a server
@@ -41,8 +46,10 @@ import msgspec
 
 from tallymark_framing.system_calls import sync_file
 from tallymark_protocol.errors import RemoteProtocolError, ServerError, UnavailableError
+from tallymark_protocol.release import DATA_FORMAT
 from tallymark_protocol.wire.codec import decode, encode
 from tallymark_runtime.coordinator.state import ITEM_BYTES, Image
+from tallymark_runtime.data_format import check_format
 from tallymark_runtime.disk import DiskError, RealDisk
 from tallymark_runtime.disk.reserved import Reserve
 
@@ -53,6 +60,8 @@ _RESERVE_BYTES: Final = 1024 * 1024
 
 _MAGIC: Final = b"TMCOORD1"
 _HEADER: Final = struct.Struct("<8sII")
+_FORMAT: Final = struct.Struct(">cH")
+_FORMAT_TAG: Final = b"\xcd"
 _PADDING_HEAD_BYTES: Final = 3  # MessagePack's head of a padding is at most so much longer than that of none
 _STATE_NAME: Final = "coordinator.state"
 _NEW_NAME: Final = "coordinator.state.new"
@@ -86,6 +95,7 @@ class StateFile:
 
     Raises:
         DamagedStateError: the file is damaged.
+        LaterFormatError: a later release has written the file.
         UnavailableError: another process has the folder open.
         OSError: the folder can't be read.
     """
@@ -141,7 +151,7 @@ class StateFile:
 
     def _write_new(self, image: Image) -> None:
         """Write a state into the second file, beside the present one."""
-        least = _HEADER.size + len(encode(image))
+        least = _HEADER.size + _FORMAT.size + len(encode(image))
         present = _length(self._folder / _STATE_NAME)
         wanted = -(-(least + KEPT_BYTES) // _BLOCK_BYTES) * _BLOCK_BYTES
         if wanted <= present <= _SHRINK * wanted:
@@ -209,6 +219,7 @@ def read_image(folder: Path) -> Image | None:
 
     Raises:
         DamagedStateError: the file is damaged.
+        LaterFormatError: a later release has written the file.
         UnavailableError: another process has the folder open.
         OSError: the folder can't be read.
     """
@@ -264,7 +275,7 @@ def _length(path: Path) -> int:
 
 
 def _packed(image: Image) -> bytes:
-    body = encode(image)
+    body = _FORMAT.pack(_FORMAT_TAG, DATA_FORMAT) + encode(image)
     crc = google_crc32c.extend(google_crc32c.value(len(body).to_bytes(4, "little")), body)
     return _HEADER.pack(_MAGIC, crc, len(body)) + body
 
@@ -334,7 +345,11 @@ def _load(folder: Path) -> Image | None:
         )
     if google_crc32c.value(data[_HEADER.size - 4 :]) != crc:
         raise DamagedStateError(f"{path} is damaged: its checksum is wrong")
+    body = data[_HEADER.size :]
+    if body.startswith(_FORMAT_TAG) and len(body) >= _FORMAT.size:
+        check_format(_FORMAT.unpack_from(body)[1], str(folder))
+        body = body[_FORMAT.size :]
     try:
-        return msgspec.structs.replace(decode(Image, data[_HEADER.size :]), padding=b"")
+        return msgspec.structs.replace(decode(Image, body), padding=b"")
     except RemoteProtocolError as error:
         raise DamagedStateError(f"{path} can't be read by this version: {error.message}") from error

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib.metadata
 import logging
 import random
 from collections.abc import Awaitable, Callable, Sequence
@@ -37,6 +36,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import Message, SenderCall
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.release import VERSION
 from tallymark_runtime.cluster.catalog import RecordCatalog
 from tallymark_runtime.cluster.records import SENDERS
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, unchanged
@@ -356,7 +356,7 @@ class _HttpOutlets:
     def __init__(self, *, allow_private: bool) -> None:
         self._allow_private = allow_private
         self._lookups = Lookups()
-        self._user_agent = f"tallymark/{importlib.metadata.version('tallymark')}"
+        self._user_agent = f"tallymark/{VERSION}"
         self._turns: Turns | None = None
 
     def __call__(self, sender_id: str, sender: Sender) -> Outlet:

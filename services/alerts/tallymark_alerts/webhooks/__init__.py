@@ -10,7 +10,6 @@ records. Pure modules decide when a message is sent (`retry_schedule`, `outbox`)
 from __future__ import annotations
 
 import asyncio
-import importlib.metadata
 import random
 from collections.abc import Callable
 
@@ -29,6 +28,7 @@ from tallymark_alerts.webhooks.retry_schedule import Schedule
 from tallymark_alerts.webhooks.shared import CONNECTIONS_MAX, Shared
 from tallymark_protocol import limits
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.release import VERSION
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.system.clock import Clock
@@ -99,7 +99,7 @@ class Webhooks:
             counters=self.counters,
             schedule=Schedule(first_ns=int(config.retry_first_s * 1e9)),
             make_sender=make_http if make_sender is None else make_sender,
-            user_agent=f"tallymark/{importlib.metadata.version('tallymark')}",
+            user_agent=f"tallymark/{VERSION}",
             database=self.database,
         )
         self._watching: asyncio.Task[None] | None = None

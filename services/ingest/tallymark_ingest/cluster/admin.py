@@ -33,6 +33,7 @@ from tallymark_protocol.messages import (
     ClusterRecover,
     ClusterReplace,
     ClusterStatus,
+    NodeInfo,
     PartitionInfo,
     PartitionStatus,
     StatusResult,
@@ -52,7 +53,7 @@ from tallymark_runtime.cluster.assignments import (
 from tallymark_runtime.cluster.epochs import read_base
 from tallymark_runtime.cluster.placement import PLACEMENT, Placement, store_nodes
 from tallymark_runtime.cluster.planner import StoreNode, drained, moves, rebalanced, replaced
-from tallymark_runtime.cluster.records import CLUSTER, Cluster, Node, decode_value
+from tallymark_runtime.cluster.records import CLUSTER, NODES, Cluster, Node, decode_value
 from tallymark_runtime.coordinator.port import Coordinator, Delete, KeyValue, Operation, Put, unchanged
 from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.recovery.records import HOW_TO_RECOVER, begin_recovery
@@ -171,6 +172,8 @@ class ClusterAdmin:
         picture = await self._read()
         async with _coordinating():
             base = (await read_base(self._coordinator)).base
+            registered = [decode_value(Node, item) for item in (await self._coordinator.range(NODES)).items]
+        nodes = [NodeInfo(node.node_id, node.role, node.version) for node in registered]
         answers = await self._ask_stores(picture)
         partitions = [
             _partition(
@@ -205,7 +208,7 @@ class ClusterAdmin:
                     **{name: details[name] for name in _DETAILS if name in details},
                 )
             )
-        return ClusterInfo(stores, partitions, picture.placement.replication_factor, base)
+        return ClusterInfo(stores, partitions, picture.placement.replication_factor, base, nodes)
 
     async def _ask_stores(self, picture: _Picture) -> dict[str, StatusResult | str]:
         """Ask every registered store for its status. Return the status, or the error, by store."""
@@ -475,6 +478,7 @@ def _partition(number: int, wish: Assignment, answers: dict[str, StatusResult]) 
         lags=dict(status.lags),
         error="; ".join(errors),
         restored_ns=status.restored_ns,
+        data_format=status.data_format,
     )
 
 

@@ -39,9 +39,11 @@ from tallymark_runtime.cluster.records import (
     LEADERS,
     LOADS,
     METRICS,
+    NODES,
     SOURCES,
     UNITS,
     Leader,
+    Node,
     decode_value,
     leader_key,
 )
@@ -163,6 +165,7 @@ class Cut(NamedTuple):
     items: list[KeyValue]  # the coordinator's keys, except those that have a lease
     revision: int  # the coordinator's revision
     pin_sets: list[PinSet]  # by partition
+    data_format: int = 0  # the latest format of any store; 0: no store names its format
 
     def check(self) -> None:
         """Raise the error of any pin set that was lost: a backup without all partitions is useless."""
@@ -220,7 +223,7 @@ class Cutter:
                     "changes"
                 )
             lasting = [item for item in before.items if not item.lease and item.key != OUTDATED]
-            yield Cut(lasting, after.revision, pin_sets)
+            yield Cut(lasting, after.revision, pin_sets, _data_format(before.items))
         finally:
             keeping.cancel()
             await asyncio.gather(*(pin_set.end() for pin_set in pin_sets))
@@ -286,6 +289,12 @@ def _leaders(items: list[KeyValue], partition_count: int) -> list[str]:
                 code=ErrorCode.NOT_LEADER,
             )
     return [decode_value(Leader, found[leader_key(number)]).address for number in range(partition_count)]
+
+
+def _data_format(items: list[KeyValue]) -> int:
+    """Return the latest format of any registered store. Raises RemoteProtocolError."""
+    nodes = [decode_value(Node, item) for item in items if item.key.startswith(NODES)]
+    return max((node.data_format for node in nodes), default=0)
 
 
 async def _keep_alive(pin_sets: list[PinSet]) -> None:

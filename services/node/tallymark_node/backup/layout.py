@@ -21,14 +21,18 @@ import google_crc32c
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.release import DATA_FORMAT, FIRST_MARKED_FORMAT
 from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.coordinator import KeyValue
+from tallymark_runtime.data_format import LaterFormatError, check_format
 from tallymark_runtime.object_stores.targets import Target
 
 FORMAT_VERSION: Final = 1
 # The format version of a backup with encrypted secrets. Earlier releases must refuse such a backup, because
 # they would report its records as damaged.
 SEALED_VERSION: Final = 2
+# From format 14 on, a backup's format version is the format of its data, with or without encrypted secrets.
+_VERSIONS: Final = (FORMAT_VERSION, SEALED_VERSION, *range(FIRST_MARKED_FORMAT, DATA_FORMAT + 1))
 BACKUPS: Final = "backups"
 _CHECK: Final = ',"crc32c":"%08x"}\n'
 _CHECK_BYTES: Final = len(_CHECK % 0)
@@ -77,6 +81,12 @@ class PartitionBackup(msgspec.Struct, frozen=True):
         return self.log[0].start if self.log else self.end
 
 
+class _Versioned(msgspec.Struct, frozen=True):
+    """The field that the manifests of all releases have."""
+
+    format_version: int
+
+
 class Backup(msgspec.Struct, frozen=True):
     """A backup's manifest."""
 
@@ -110,6 +120,13 @@ class Backup(msgspec.Struct, frozen=True):
         return [partition for partition in self.partitions if partition.archive_problem]
 
 
+def format_version(data_format: int, *, is_sealed: bool) -> int:
+    """Return the format version of a backup, which releases that can't read its data refuse."""
+    if data_format >= FIRST_MARKED_FORMAT:
+        return data_format
+    return SEALED_VERSION if is_sealed else FORMAT_VERSION
+
+
 def object_name(kind: str, name: str, crc32c: int, size: int) -> str:
     """Return the name of an object."""
     return f"objects/{kind}/{crc32c:08x}-{size}-{name}"
@@ -127,6 +144,7 @@ def decode_manifest(data: bytes) -> Backup:
 
     Raises:
         RemoteProtocolError: the bytes are damaged, or have an unknown format version.
+        LaterFormatError: the backup has the data of a later release.
     """
     if not data:
         raise RemoteProtocolError("the backup's manifest is empty: the backup was never completed")
@@ -134,13 +152,12 @@ def decode_manifest(data: bytes) -> Backup:
     if data[-_CHECK_BYTES:] != (_CHECK % google_crc32c.value(body)).encode():
         raise RemoteProtocolError("the backup's manifest is damaged: its checksum doesn't match")
     try:
+        check_format(msgspec.json.decode(body + b"}", type=_Versioned).format_version, "the backup")
         backup = msgspec.json.decode(body + b"}", type=Backup)
     except msgspec.DecodeError as error:
         raise RemoteProtocolError(f"the backup's manifest can't be read: {error}") from None
-    if backup.format_version not in (FORMAT_VERSION, SEALED_VERSION):
-        raise RemoteProtocolError(
-            f"the backup has format version {backup.format_version}, not {FORMAT_VERSION} or {SEALED_VERSION}"
-        )
+    if backup.format_version not in _VERSIONS:
+        raise RemoteProtocolError(f"the backup has format version {backup.format_version}, which is unknown")
     return backup
 
 
@@ -209,7 +226,7 @@ def load_newest(target: Target, known: list[int]) -> Backup:
         for number in reversed(known[:-1]):
             try:
                 load_manifest(target, number)
-            except RemoteProtocolError:
+            except (RemoteProtocolError, LaterFormatError):
                 continue
             raise RemoteProtocolError(
                 f"{error.message}. The newest backup with an intact manifest is {number}: select it with "

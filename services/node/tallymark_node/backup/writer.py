@@ -33,6 +33,7 @@ from tallymark_protocol.errors import (
 from tallymark_protocol.messages import BackupFile, BackupPiece
 from tallymark_runtime.cluster.records import read_cluster
 from tallymark_runtime.coordinator import Coordinator, KeyValue
+from tallymark_runtime.data_format import LaterFormatError
 from tallymark_runtime.object_stores.targets import Target, write_object
 from tallymark_runtime.recovery import encryption
 from tallymark_store.checkpoints.checkpoint import Manifest, files_of
@@ -130,7 +131,7 @@ class BackupWriter:
         else:
             self._summary.plain_secrets = encryption.count(items)
         backup = Backup(
-            format_version=layout.SEALED_VERSION if encryption.is_sealed(items) else layout.FORMAT_VERSION,
+            format_version=layout.format_version(cut.data_format, is_sealed=encryption.is_sealed(items)),
             number=0,  # assigned when the manifest is written
             taken_ns=now_ns,
             cluster=cluster,
@@ -155,7 +156,7 @@ class BackupWriter:
         for number in reversed(known):
             try:
                 backup = await asyncio.to_thread(layout.load_manifest, self._target, number)
-            except (RemoteProtocolError, OSError):
+            except (RemoteProtocolError, LaterFormatError, OSError):
                 continue
             return backup if backup.cluster.cluster_id == cluster_id else None
         return None

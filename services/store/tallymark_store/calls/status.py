@@ -73,6 +73,7 @@ class StatusCalls:
             error=partition.error.message if partition.error else "",
             digest=digest,
             restored_ns=partition.judged.rules.restored_ns,
+            data_format=partition.judged.rules.version,
         )
         if replica is None:
             return status

@@ -61,6 +61,7 @@ import numpy.typing as npt
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.horizons import NO_HORIZONS, Horizons
+from tallymark_protocol.release import DATA_FORMAT
 
 # Each constant is the first version with the named behaviour. One version can have several names.
 V2_HISTORIES: Final = 2  # also ordering by order time (`event_order`)
@@ -86,7 +87,7 @@ V13_MONTH_RECORDS: Final = 13
 V13_RETENTION: Final = 13
 V13_UNCOUNTED_ENTRIES: Final = 13  # the audit log's entries for grants are counted in no cell
 V13_PACE_ALERTS: Final = 13
-VERSION: Final = 14  # the newest version that this release supports
+VERSION: Final = DATA_FORMAT  # the newest version that this release supports
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 
 

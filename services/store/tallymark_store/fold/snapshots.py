@@ -13,6 +13,7 @@ from tallymark_core.layouts import Alert, Cell, Counters, Member
 from tallymark_protocol.definitions.metrics import shared_record
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.release import FIRST_MARKED_FORMAT
 from tallymark_store.fold.alerts.alert_positions import AlertPositions
 from tallymark_store.fold.alerts.alert_records import AlertRecords
 from tallymark_store.fold.billing.bills import Bills
@@ -54,6 +55,7 @@ _LATER = (
     V10_CORRECTIONS,
     V11_AMOUNTS_OVER_TIME,
     V13_EXACT_CAPS,
+    FIRST_MARKED_FORMAT,
 )
 _CELLS, _MEMBERS, _ALERTS = range(3)  # the order of the spilled counts in `fold_meta`
 

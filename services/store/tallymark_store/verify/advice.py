@@ -43,7 +43,7 @@ OTHER: Final = (
 
 
 def for_damaged_cluster_file(path: str, cluster_id: str) -> str:
-    """Return advice for a damaged CLUSTER file. It holds only the cluster id, which the coordinator has."""
+    """Return advice for a damaged CLUSTER file. It needs only the cluster id, which the coordinator has."""
     return (
         f"no server starts without {path}: write {cluster_id} into it, without a trailing newline; "
         "nothing is lost"

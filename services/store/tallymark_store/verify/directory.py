@@ -23,6 +23,8 @@ from tallymark_protocol import limits
 from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError, reserved
 from tallymark_store.checkpoints import checkpoint, wal_start
+from tallymark_store.cluster_id_file import NAME as _CLUSTER_FILE
+from tallymark_store.cluster_id_file import decode_cluster_file
 from tallymark_store.engine.histories import NAME as RESTORED
 from tallymark_store.replication.promises import NAME as REPLICAS
 from tallymark_store.replication.promises import SLOT_BYTES, _Body, _parse
@@ -37,7 +39,6 @@ from tallymark_store.wal.errors import LogVersionError
 from tallymark_store.wal.recovery import MixedLogError, Recovery
 from tallymark_store.whole_files import read_file
 
-_CLUSTER_FILE = "CLUSTER"
 _CLUSTER_ID = re.compile(rb"[0-9a-f]{32}")
 _STORE_FILES = frozenset(
     {REPLICAS, RESTORED, _CLUSTER_FILE, "LOCK", "COORDINATOR", reserved.NAME, "CAPACITY", "CAPACITY.new"}
@@ -134,7 +135,8 @@ class StoreDirectory:
             return None
 
     def _check_cluster_file(self) -> None:
-        found = self._read_if_present(_CLUSTER_FILE)
+        content = self._read_if_present(_CLUSTER_FILE)
+        found = None if content is None else decode_cluster_file(content).cluster_id
         path = f"{self.prefix}{_CLUSTER_FILE}"
         count = self.report.count
         self._compare_cluster_file(found, path)

@@ -344,8 +344,7 @@ async def test_advice_to_count_again_needs_a_whole_log(beginning: str) -> None:
 async def test_small_files_have_advice_of_their_own() -> None:
     """The content of CLUSTER is known; nothing mends a lost REPLICAS."""
     directory = await small()
-    file = directory.disk.open("CLUSTER")
-    cluster_id = file.read(0, file.size()).tobytes()
+    cluster_id = directory.cluster.cluster_id.encode()
     directory.disk.remove("CLUSTER")
     assert directory.verify().advice == [advice.for_damaged_cluster_file("CLUSTER", cluster_id.decode())]
     directory.disk.create("CLUSTER").write(0, [cluster_id])

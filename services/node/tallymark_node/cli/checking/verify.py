@@ -13,7 +13,7 @@ import msgspec
 from tallymark_node import output
 from tallymark_node.cli.common import STATUS_REFUSED, STATUS_USAGE, Failure, Options, with_options
 from tallymark_node.cli.progress import ProgressLine
-from tallymark_node.data_folder import holds_store, store_count, store_folder
+from tallymark_node.data_folder import check_formats, holds_store, store_folders
 from tallymark_protocol.errors import RemoteProtocolError, UnavailableError
 from tallymark_protocol.limits import DEDUP_WINDOW_NS
 
@@ -58,13 +58,14 @@ def verify(options: Options, data_dir: Path, dedup_window_seconds: int | None) -
 
     Exit status: 0 if there are no findings; 1 if there are findings; 2 if a store's folder is missing.
     """
+    from tallymark_runtime.data_format import LaterFormatError
     from tallymark_runtime.disk import DiskError
     from tallymark_runtime.system.system_calls import allow_most_open_files
 
     allow_most_open_files()  # a partition may map hundreds
     try:
         report = verify_directory(data_dir, dedup_window_seconds, ProgressLine())
-    except (UnavailableError, DiskError, OSError) as error:
+    except (UnavailableError, LaterFormatError, DiskError, OSError) as error:
         raise Failure(f"can't verify {data_dir}: {error}", STATUS_REFUSED) from error
     _show(report, as_json=options.as_json)
     return STATUS_REFUSED if report.count else None
@@ -76,6 +77,7 @@ def verify_directory(data_dir: Path, dedup_window_seconds: int | None, progress:
     Raises:
         Failure: the folder is not a store's data directory.
         UnavailableError: a server has the folder open.
+        LaterFormatError: a later release has used the folder.
         DiskError, OSError: the folder can't be read.
     """
     from tallymark_runtime.disk import DiskError, RealDisk
@@ -83,9 +85,10 @@ def verify_directory(data_dir: Path, dedup_window_seconds: int | None, progress:
     from tallymark_store import memory_budget
     from tallymark_store.verify import Report, Scratch, StoreDirectory, advice
 
-    stores = [store_folder(data_dir, number) for number in range(1, store_count(data_dir) + 1)]
+    stores = store_folders(data_dir)
     if not stores[0].is_dir() and len(stores) == 1:
         stores = [data_dir]
+    check_formats(stores)
     for store in stores:
         if not holds_store(store):
             raise Failure(

@@ -400,6 +400,7 @@ async def _restore_into(restorer: Restorer, url: str, prefix: str) -> None:
 def _list(target: str, storage: Target, known: list[int], *, as_json: bool) -> None:
     """List the backups. A damaged backup hides no others, but makes the status 1."""
     from tallymark_node.backup import layout
+    from tallymark_runtime.data_format import LaterFormatError
 
     if not known and "://" not in target and not Path(target).is_dir():
         raise NotFoundError(f"there is no folder {target}")
@@ -410,6 +411,8 @@ def _list(target: str, storage: Target, known: list[int], *, as_json: bool) -> N
             backups.append(layout.load_manifest(storage, number))
         except RemoteProtocolError as error:
             damaged.append(error.message)
+        except LaterFormatError as error:
+            click.echo(f"warning: backup {number} isn't listed: {error.message}", err=True)
     if as_json:
         output.document({"backups": [_document(backup) for backup in backups], "damaged": damaged})
     else:

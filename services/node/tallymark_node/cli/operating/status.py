@@ -14,12 +14,13 @@ from tallymark_node.cli.operating.cluster import open_gateway
 from tallymark_node.cli.operating.cluster_status import named_partitions, store_state
 from tallymark_node.cli.operating.retention_status import retention_status
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
+from tallymark_protocol.release import FIRST_VERSION
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from tallymark import AsyncClient
-    from tallymark_protocol.messages import Capacity, ResourceUse
+    from tallymark_protocol.messages import Capacity, ClusterInfo, ResourceUse
 
 
 class _Summary(NamedTuple):
@@ -28,6 +29,7 @@ class _Summary(NamedTuple):
     text: str
     problems: list[str]
     capacities: Mapping[str, Capacity] = {}  # by store
+    cluster: ClusterInfo | None = None
 
 
 async def _cluster(options: Options, _: AsyncClient) -> _Summary:
@@ -45,7 +47,19 @@ async def _cluster(options: Options, _: AsyncClient) -> _Summary:
     capacities = {store.node_id: store.capacity for store in info.stores if store.capacity is not None}
     for name, capacity in capacities.items():
         problems += [f"the store {name}: {warning}" for warning in capacity.warnings.values()]
-    return _Summary(text, problems, capacities)
+    return _Summary(text, problems, capacities, info)
+
+
+def _release_lines(info: ClusterInfo) -> dict[str, str]:
+    """Describe the nodes' versions and the data's format. If versions differ, name the nodes of each."""
+    by_version: dict[str, list[str]] = {}
+    for node in info.nodes:
+        by_version.setdefault(node.version, []).append(f"{node.role} {node.node_id}")
+    if len(by_version) > 1:
+        version = "; ".join(f"{one} ({', '.join(nodes)})" for one, nodes in sorted(by_version.items()))
+    else:
+        version = next(iter(by_version), f"{FIRST_VERSION} (this gateway, which can't tell the other nodes')")
+    return {"version": version, "format": str(info.data_format or "not reported by every partition")}
 
 
 def _fullest(uses: Mapping[str, ResourceUse], of_what: str) -> str:
@@ -131,12 +145,14 @@ _LINE_SECONDS = 5.0
 async def status(options: Options) -> int | None:
     """Show a summary of the server's health.
 
-    The summary covers stores, memory and disk, definitions, running operations, senders, webhooks and
-    retention. Lines that your key has no right to read are marked as not covered.
+    The summary covers the nodes' versions, the data's format, stores, memory and disk, definitions, running
+    operations, senders, webhooks and retention. Lines that your key has no right to read are marked as not
+    covered.
 
     Exit status: 1 if something needs attention.
     """
     from tallymark_documents.capacity import CapacityOut
+    from tallymark_documents.cluster import NodeOut
     from tallymark_documents.fields.conversion import convert
 
     async def summarise(name: str, client: AsyncClient) -> _Summary:
@@ -156,13 +172,16 @@ async def status(options: Options) -> int | None:
 
     async with connected(options) as client:
         found = await asyncio.gather(*(summarise(name, client) for name in _LINES))
-    capacities = found[0].capacities
-    lines = {"server": options.server, "cluster": found[0].text, **_capacity_lines(capacities)}
+    capacities, info = found[0].capacities, found[0].cluster
+    release = dict.fromkeys(("version", "format"), found[0].text) if info is None else _release_lines(info)
+    lines = {"server": options.server, **release, "cluster": found[0].text, **_capacity_lines(capacities)}
     lines |= {name: one.text for name, one in zip(_LINES, found, strict=True)}
     problems = [problem for one in found for problem in one.problems]
     if options.as_json:
         documents = {name: convert(CapacityOut, one) for name, one in capacities.items()}
-        output.document({**lines, "capacity": documents, "problems": problems})
+        nodes = [] if info is None else [convert(NodeOut, node) for node in info.nodes]
+        exact = {"format": None if info is None else info.data_format, "nodes": nodes}
+        output.document({**lines, **exact, "capacity": documents, "problems": problems})
     else:
         output.facts(lines.items())
         for problem in problems:

@@ -1,0 +1,98 @@
+"""No release starts on a folder of this format, and none changes a byte of it.
+
+`test_upgrade.py` has the folder of a store on etcd.
+"""
+
+import asyncio
+import re
+import shutil
+import tarfile
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from moves import move
+from releases import FORMATS, refusal
+from server import Server
+
+from tallymark import AsyncClient, Event, MetricSchema
+from tallymark_node.config import Settings
+from tallymark_node.main import cli
+from tallymark_node.roles import open_coordinator
+from tallymark_protocol.release import DATA_FORMAT
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]  # the first run installs the releases
+
+UNREADABLE = "coordinator.state can't be read by this version"
+
+
+def tallymark(*arguments: object) -> None:
+    result = CliRunner().invoke(cli, [str(argument) for argument in arguments])
+    assert result.exit_code == 0, result.output
+
+
+async def make_folders(root: Path) -> None:
+    """Make a backup and a folder of each kind from data of the last release."""
+    with tarfile.open(Path(__file__).parent / "released" / "format-13.tar.xz") as stored:
+        stored.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has none
+        stored.extractall(root / "upgraded")
+    # The first start ends between the mark of the coordinator's state and the mark of the store.
+    shutil.copytree(root / "upgraded", root / "interrupted")
+    await open_coordinator(Settings(data_dir=str(root / "interrupted"))).close()
+    server = Server(root / "upgraded", log=root / "log")
+    await server.start()
+    try:
+        async with AsyncClient([server.address]) as client:
+            await client.metrics.create(MetricSchema(code="later"))
+            assert (await client.ingest([Event(account, "later") for account in range(1, 20)])).ok
+        await asyncio.to_thread(tallymark, "--server", server.address, "cluster", "backup", root / "backup")
+        await server.stop()
+        shutil.copytree(root / "upgraded", root / "moved-away")
+        server.data = root / "moved-away"
+        await server.start()
+        await move(root / "moved", 8, "--server", server.address)
+        assert await server.ended() == 0
+        server.data = root / "processes"
+        server.environment["TALLYMARK_PROCESSES"] = "2"
+        await server.start()
+    finally:
+        await server.stop()
+    await asyncio.to_thread(tallymark, "cluster", "restore", root / "backup", "--data-dir", root / "restored")
+
+
+@pytest.fixture(scope="module")
+def folders(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    root = tmp_path_factory.mktemp("folders")
+    asyncio.run(make_folders(root))
+    return root
+
+
+@pytest.mark.parametrize("commit", FORMATS)
+@pytest.mark.parametrize("kind", ["upgraded", "interrupted", "processes", "restored", "moved"])
+async def test_no_release_serves_a_marked_folder(folders: Path, kind: str, commit: str) -> None:
+    said = await refusal(commit, folders / kind, "dev", "--port", 0, "--data-dir", folders / kind)
+    assert UNREADABLE in said
+
+
+@pytest.mark.parametrize("commit", FORMATS)
+async def test_no_release_runs_a_store_with_a_marked_embedded_coordinator(folders: Path, commit: str) -> None:
+    data = folders / "upgraded"
+    settings = {"TALLYMARK_DATA_DIR": str(data), "TALLYMARK_HOST": "127.0.0.1", "TALLYMARK_PORT": "0"}
+    assert UNREADABLE in await refusal(commit, data, "run", "--role", "store", settings=settings)
+
+
+@pytest.mark.parametrize("commit", FORMATS)
+async def test_no_release_restores_a_backup_of_this_format(
+    folders: Path, commit: str, tmp_path: Path
+) -> None:
+    said = await refusal(commit, tmp_path, "restore", folders / "backup", "--data-dir", tmp_path / "data")
+    assert f"the backup has format version {DATA_FORMAT}" in said
+
+
+@pytest.mark.parametrize("commit", FORMATS)
+async def test_no_release_checks_a_marked_folder_and_advises_to_remove_the_mark(
+    folders: Path, commit: str
+) -> None:
+    said = await refusal(commit, folders / "upgraded", "verify", "--data-dir", folders / "upgraded")
+    assert UNREADABLE in said
+    assert not re.search("write [0-9a-f]{32}", said)
