@@ -414,8 +414,8 @@ _SENTENCES: dict[int, str] = {
     Reason.INVALID_GRANT: (
         "the grant is invalid: it has no id, a negative amount or unknown terms, ends before it starts, or "
         "starts amid usage whose raw "
-        "events are past retain_raw_days; or a join has moved its credits: change the grant `join/…` that "
-        "has them now"
+        "events are past retain_raw_days; or a join has moved its credits, and not all stores are "
+        "upgraded yet"
     ),
     Reason.GRANTED_BEFORE: "the account has this very grant already",
     Reason.GRANT_CONFLICT: "the account has a grant with this id on other terms",

@@ -22,6 +22,7 @@ from tallymark_framing.write_turns import turn_of
 from tallymark_ingest.audit.chunks import CODES_END, OWN_CODE, AuditedChunks
 from tallymark_ingest.billing.bill_schedule import BillSchedule
 from tallymark_ingest.calls import GatewayCalls
+from tallymark_ingest.changing_chunks import ChangingChunks, changed_grants_in
 from tallymark_ingest.config import ServerConfig
 from tallymark_ingest.ingestion.append_sender import NEVER, Append
 from tallymark_ingest.ingestion.gateway import Gateway
@@ -121,6 +122,7 @@ class GatewayServer(HandlerBase):
             config, coordinator, clock, rng, guard, self._stores, self.core, own.store, self._new_client
         )
         self._audited = AuditedChunks(self._calls.audit_log, coordinator, clock)
+        self._changing = ChangingChunks(self._calls.moved_credits)
         self.cluster = self._calls.cluster
         self.test_clock = self._calls.test_clock
         self.retention = self._calls.retention
@@ -175,6 +177,7 @@ class GatewayServer(HandlerBase):
         await self._calls.runner.close()
         await self._calls.audit_log.close()
         await self._server.close(deadline_s=deadline_s)
+        await self._changing.close()
         await self._audited.close()
         await self._unimeter.close()
         self._is_closed = True
@@ -244,10 +247,13 @@ class GatewayServer(HandlerBase):
     ) -> None:
         """Take a chunk that may have grants, or other changes that the audit log lists."""
         try:
-            receiver = self._audited.receiver_for(connection, frame.body, self._calls.actor_of(connection))
+            actor = self._calls.actor_of(connection)
         except TallymarkError as error:
             connection.respond_error(frame.request_id, error)
-        else:
+            return
+
+        def ingest(answer: ServerConnection | Answer) -> None:
+            receiver = self._audited.receiver_for(answer, frame.body, actor)
             self.core.ingest(
                 receiver,
                 frame.request_id,
@@ -257,6 +263,17 @@ class GatewayServer(HandlerBase):
                 kind=frame.type,
                 caller=caller,
             )
+
+        def ingest_later(answer: Answer) -> None:
+            if self._moving.is_draining:
+                raise self._moving.refusal()
+            ingest(answer)
+            self._schedule()
+
+        if not actor.is_operation and (changes := changed_grants_in(frame.body)):
+            self._changing.start(connection, frame.request_id, changes, ingest_later)
+        else:
+            ingest(connection)
 
     def _ingest_own(self, answer: Answer, chunk: bytes, timeout_ms: int) -> None:
         if self._moving.is_closed:

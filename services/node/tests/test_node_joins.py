@@ -549,7 +549,8 @@ def test_corrections_follow_the_credits_through_many_joins(client, code, old, ne
 
 @pytest.fixture
 def earlier_joins(monkeypatch):
-    """Have joins leave no note, as before rules 13, so that a moved grant can get a new amount."""
+    """Have joins leave no note, as before rules 13, and have the ledger apply a moved grant's new amount."""
+    monkeypatch.setattr("tallymark_ingest.server.changed_grants_in", lambda _: [])
     monkeypatch.setattr("tallymark_store.ledger.updates.grant_changes._add_moved_note", lambda *_: None)
 
 
@@ -639,7 +640,7 @@ def test_a_correction_counts_once_after_a_grant_is_reopened(client, code, old, n
     assert left(client, code, old, new) == after
 
 
-def test_moved_credits_pay_an_open_reservation_and_change_only_where_they_are(client, code, old, new):
+def test_moved_credits_pay_an_open_reservation_and_can_be_changed_where_they_are(client, code, old, new):
     sell(client, code)
     client.grant(old, code, 100, id="pack")
     client.hold(old, code, 40, id="job")
@@ -648,9 +649,6 @@ def test_moved_credits_pay_an_open_reservation_and_change_only_where_they_are(cl
     client.ingest(Event(new, code, 0, id="nothing"))
     client.void(new, code, id="nothing")  # compares the moved credits at once
     assert left(client, code, old, new) == [0, 70]
-    for terms in ({"amount": 50}, {"amount": 0}, {"expires_at": "2100-01-01T00:00:00Z"}):
-        with pytest.raises(InvalidRequestError, match="a join has moved its credits"):
-            client.change_grant(old, code, "pack", **terms)
     (moved,) = client.grants(new, code)
     client.change_grant(new, code, moved.id, amount=20)
     assert left(client, code, old, new) == [0, 20]

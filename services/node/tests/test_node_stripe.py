@@ -240,6 +240,8 @@ async def test_a_refund_takes_back_what_is_left_also_after_a_join(scene):
     await scene.deliver()
     await scene.compare()
     assert (await scene.credits("trial"), await scene.credits("acme")) == (0, 405)
+    changes = [one.subject async for one in client.operations.list() if one.kind == "grant_change"]
+    assert sorted(one.rpartition(" ")[2] for one in changes) == ["500", "800"]  # one for each refund
     stripe.refund(bought)
     await scene.deliver()
     assert await scene.credits("acme") == 5

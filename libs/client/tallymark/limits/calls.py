@@ -109,7 +109,7 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
 
         The arguments are as for `grant`, and omitted terms are unchanged. Usage that the grant already
         covered since its last reset stays covered. `limit` and `max_overage` are set together; `max_overage`
-        alone implies a soft limit.
+        alone implies a soft limit. A new amount or expiry follows the credits that a join has moved.
 
         Raises:
             NotFoundError: there is no such feature, or the account has no grant with this id.

@@ -59,6 +59,7 @@ EVERY_PLAN: Final = 8  # added to 0 to 3: the grant follows from a subscription
 EVERY_ADD_ON: Final = 16  # added to that: the grant adds to the default allowance
 
 JOIN_PREFIX: Final = "join/"  # of the ids of the events that move credits
+FORWARD_PREFIX: Final = "forward/"  # of the ids of the events that repeat a change where the credits are
 _OF_USAGE: Final = "usage."  # begins the keys of a reservation's properties that are those of its usage
 _CODE: Final = re.compile(rf"[a-zA-Z0-9_.:-]{{1,{limits.FEATURE_CODE_BYTES_MAX}}}")
 
@@ -109,7 +110,13 @@ class Terms(NamedTuple):
     # The id of the grant that the event changes, in its typed form; empty: the event makes a grant.
     changes: bytes = b""
     overage_max: int | None = None  # as `overage_max_of` returns it; None: the event names no limit
-    revised: int = 0  # of a change: by how much the grant's first amount grows, from the grant's start on
+    revised: int = 0  # of a change: by how much an earlier amount grows, for the time in which it applied
+    revises: int = -1  # the offset of the forwarded change that set that amount; -1: the grant's first amount
+
+    @property
+    def changes_credits(self) -> bool:
+        """Whether the event gives an existing grant a new amount or expiry."""
+        return bool(self.changes) and (self.amount is not None or self.expires_ns is not None)
 
 
 # ---------------------------------------------------------------- features
@@ -466,12 +473,18 @@ def revision_event(
     difference: int,
     *,
     id: EventId,  # noqa: A002
+    revises: int = -1,
 ) -> Event:
-    """Return the event that changes a grant's original amount, as if it had always been the new amount."""
+    """Return the event that changes a grant's original amount, as if it had always been the new amount.
+
+    With `revises`, the event changes the amount that the forwarded change at that offset has set.
+    """
     properties = {
         "changes": encode_event_id(grant).hex(),
         "more" if difference > 0 else "less": str(abs(difference)),
     }
+    if revises >= 0:
+        properties["revises"] = str(revises)
     return _event(account, feature, 0, properties, id)
 
 
@@ -566,6 +579,14 @@ def is_of_join(event_id: bytes) -> bool:
     return event_id.startswith(encode_event_id(JOIN_PREFIX))
 
 
+def is_forwarded(event_id: bytes) -> bool:
+    """Return whether an event repeats a change of a moved grant for the grant that has received its credits.
+
+    Its id is in the typed form.
+    """
+    return event_id.startswith(encode_event_id(FORWARD_PREFIX))
+
+
 def ended_by(properties: Mapping[str, str]) -> bytes:
     """Return the typed id of the reservation that an event of a grants metric ends; empty for none."""
     try:
@@ -599,13 +620,14 @@ def terms_of(value: int, properties: Mapping[str, str]) -> Terms | None:
         amount = _amount_of(amount_text) if amount_text else None
         overage_max = _amount_of(overage_text) if plus else None
         revised = _amount_of(properties.get("more", "0")) - _amount_of(properties.get("less", "0"))
+        revises = _amount_of(properties["revises"]) if "revises" in properties else -1
         changes = bytes.fromhex(properties.get("changes", ""))
         starts_ns = to_ns(properties["starts_at"]) if "starts_at" in properties else None
         expires_ns = to_ns(properties["expires_at"]) if "expires_at" in properties else None
     except (ValueError, InvalidRequestError):
         return None
     if changes:
-        return Terms(amount, None, None, expires_ns, changes, overage_max, revised)
+        return Terms(amount, None, None, expires_ns, changes, overage_max, revised, revises)
     if expires_ns is not None and expires_ns <= (starts_ns or 0):
         return None
     amount = UNLIMITED if amount == UNLIMITED else value

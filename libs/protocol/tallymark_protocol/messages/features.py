@@ -35,6 +35,9 @@ class GrantBalance(Message, frozen=True):
     overage_max: int = 0  # 0: the limit is hard; -1: it is soft, without a highest overage
     is_of_plan: bool = False  # whether a subscription has made the grant; its offset is then below -1
     carried: int = 0  # the part of the amount that earlier months have left
+    is_moved: bool = False  # whether the ledger knows that a join has moved the grant's credits
+    # The offsets `[start, end)` of the changes since that move, which a gateway forwards to the credits.
+    to_forward: tuple[int, int] = (0, 0)
 
 
 class PaceEstimate(Message, frozen=True):

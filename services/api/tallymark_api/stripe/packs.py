@@ -2,38 +2,28 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from tallymark import AsyncClient, GrantState, UnavailableError
+from tallymark import AsyncClient
 from tallymark_api import limits
 from tallymark_api.stripe.directory import Directory
 from tallymark_api.stripe.objects import Checkout, LineItem
 from tallymark_api.stripe.payers import Links
 from tallymark_api.stripe.records import DAY_S, Credit, Mismatch, Purchase, purchases_prefix
 from tallymark_api.stripe.terms import plan_of, unknown_price
-from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.definitions.features import grants_metric, is_of_join, terms_of
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Get, Put, absent
 
 if TYPE_CHECKING:
     from tallymark_api.stripe.library import StripeReader
-
-
-class _Lot(NamedTuple):
-    """A grant, with the amount and the offset of the event that made it."""
-
-    account: int
-    id: str
-    offset: int
-    granted: int
-    state: GrantState
 
 
 class Packs:
@@ -134,36 +124,19 @@ class Packs:
 
     async def _take_back(self, checkout: Checkout, account: int, feature: str) -> None:
         """Lower a checkout's grants to the fraction that is still paid for. Used credits stay covered."""
-        joins = [
-            one for one in await self._client.accounts.joins() if account in {one.account_id, one.into_id}
-        ]
-        if any(one.credits is None for one in joins):
-            raise UnavailableError(f"the credits of account {account} are being moved")
-        holders = sorted({account, *(one.into_id for one in joins)})
-        lots = [lot for holder in holders for lot in await self._lots(holder, feature)]
-        for bought in [one for one in lots if one.id.startswith(f"stripe/{checkout.id}/")]:
-            parts = _with_moves(bought, lots)
-            excess = sum(one.state.amount or 0 for one in parts) - checkout.unrefunded(bought.granted)
-            for part in parts:
-                if (cut := min(excess, part.state.left or 0)) > 0:
-                    self._check_owner()
-                    # A grant of 0 keeps only what it has covered, so usage that a correction removes doesn't
-                    # come back.
-                    amount = (part.state.amount or 0) - cut if not checkout.is_refunded else 0
-                    await self._client.change_grant(part.account, feature, part.id, amount=amount)
-                    excess -= cut
-
-    async def _lots(self, account: int, feature: str) -> list[_Lot]:
-        states = {one.id: one for one in await self._client.grants(account, feature)}
+        bought: dict[bytes, tuple[str, int]] = {}  # by its typed id, a grant's id and its first amount
+        amounts: dict[bytes, int] = {}  # by the typed id, the amount that the grant was last given
         events = self._client.list_events(account, 0, TIME_END_NS, metric_code=grants_metric(feature))
-        return [
-            _Lot(account, event.id, event.offset, int(event.value), states[event.id])
-            async for event in events
-            if isinstance(event.id, str) and event.id in states
-        ]
-
-
-def _with_moves(lot: _Lot, lots: list[_Lot]) -> list[_Lot]:
-    """Return a grant, and the grants into which joins and separations have moved its remainder."""
-    moved = re.compile(rf"join/{lot.account}/\d+/{lot.offset}(/back)?")
-    return [lot, *(part for one in lots if moved.fullmatch(one.id) for part in _with_moves(one, lots))]
+        async for event in events:
+            terms = terms_of(int(event.value), event.properties)
+            if terms is None or terms.amount is None or event.id is None:
+                continue
+            event_id = encode_event_id(event.id)
+            if not terms.changes and str(event.id).startswith(f"stripe/{checkout.id}/"):
+                bought[event_id] = str(event.id), terms.amount
+            if not is_of_join(event_id):
+                amounts[terms.changes or event_id] = terms.amount
+        for typed_id, (grant_id, first_amount) in bought.items():
+            if amounts[typed_id] > (paid := checkout.unrefunded(first_amount)):
+                self._check_owner()
+                await self._client.change_grant(account, feature, grant_id, amount=paid)

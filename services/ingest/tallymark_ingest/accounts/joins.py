@@ -326,8 +326,8 @@ class JoinAdmin:
             self._known = Joins(await self._listed(None), version.mod_revision)
         return self._known
 
-    async def with_moved_credits(self) -> list[JoinRecord]:
-        """Return the joins whose credits have moved, earlier ones included, the oldest first.
+    async def with_credits(self) -> list[JoinRecord]:
+        """Return the joins whose credits have moved or are moving, earlier ones included, the oldest first.
 
         Raises UnavailableError.
         """
@@ -341,7 +341,7 @@ class JoinAdmin:
             earlier = (await self._coordinator.range(EARLIER_JOINS)).items
             found += [decode_value(JoinRecord, item) for item in earlier]
             self._with_credits = version.mod_revision, sorted(found, key=lambda one: one.changed_ns)
-        return [one for one in self._with_credits[1] if one.moved is not None]
+        return self._with_credits[1]
 
     async def with_payers(self, page: AdjustmentsPage, known: Joins) -> AdjustmentsPage:
         """Return a page with the payers of the adjustments that earlier releases made for joined accounts."""

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from tallymark_ingest.audit.log import AuditLog, GrantsRecord
+from tallymark_ingest.ingestion.own_chunks import Answer
 from tallymark_protocol import limits
 from tallymark_protocol.chunks import layout
 from tallymark_protocol.chunks.payload import COLUMNS, OK, metric_codes, parse_properties, validate_chunk
@@ -57,7 +58,8 @@ class _Change(NamedTuple):
     properties: dict[str, str]
 
 
-def _changes_in(body: bytes) -> Iterator[_Change]:
+def changes_in(body: bytes) -> Iterator[_Change]:
+    """Yield the events of a chunk that need an entry; none if the chunk is malformed."""
     data, columns = np.frombuffer(body, np.uint8), np.zeros(COLUMNS, np.int64)
     if validate_chunk(data, 0, len(data), columns) != OK:
         return
@@ -82,12 +84,12 @@ class AuditedChunks:
         self.tasks: set[asyncio.Task[None]] = set()
 
     def receiver_for(
-        self, connection: ServerConnection, body: bytes, actor: Actor
-    ) -> ServerConnection | _Receiver:
+        self, connection: ServerConnection | Answer, body: bytes, actor: Actor
+    ) -> ServerConnection | Answer | _Receiver:
         """Return what takes the answer to a chunk: its connection, unless the chunk needs entries."""
         if actor.is_operation or not self.log.is_known():
             return connection
-        changes = _changes_in(body)
+        changes = changes_in(body)
         first = next(changes, None)
         if first is None:
             return connection
@@ -104,7 +106,7 @@ class _Receiver:
     def __init__(
         self,
         chunks: AuditedChunks,
-        connection: ServerConnection,
+        connection: ServerConnection | Answer,
         body: bytes,
         actor: Actor,
         changes: Iterator[_Change],

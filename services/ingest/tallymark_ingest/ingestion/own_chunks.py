@@ -9,10 +9,17 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from tallymark_protocol.chunks.events import encode_events
-from tallymark_protocol.errors import Reason, WireError, error_from_wire, outcome_text
+from tallymark_protocol.errors import (
+    Reason,
+    TallymarkError,
+    WireError,
+    error_from_wire,
+    outcome_text,
+    to_wire,
+)
 from tallymark_protocol.messages import FrameType, Receipt
 from tallymark_protocol.model import Event
-from tallymark_protocol.wire.codec import decode
+from tallymark_protocol.wire.codec import decode, encode
 
 _log = logging.getLogger(__name__)
 
@@ -30,6 +37,10 @@ class Answer:
         """Take the answer."""
         if not self.future.done():
             self.future.set_result((kind, body))
+
+    def respond_error(self, request_id: int, error: TallymarkError) -> None:
+        """Take an error as the answer."""
+        self.respond(request_id, FrameType.ERROR, encode(to_wire(error)))
 
     def respond_all(self, answers: Sequence[tuple[int, int, bytes]]) -> None:
         """Take the only answer."""

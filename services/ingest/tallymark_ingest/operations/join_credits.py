@@ -14,6 +14,8 @@ revised in turn.
 
 A grant that is used up doesn't move with the join. The join lists it, and `rebalance` moves it if a
 correction refills it while the accounts are joined.
+
+A later change of the moved grant follows the credits: see `forwarded_changes`.
 """
 
 from __future__ import annotations
@@ -27,6 +29,8 @@ from tallymark import internal
 from tallymark.answers.entitlements import granted
 from tallymark.answers.results import StoredEvent
 from tallymark.reading.queries import AsyncQueryCalls
+from tallymark_ingest.operations import forwarded_changes
+from tallymark_ingest.operations.account_grants import Figures, GoneError, Grants, figures_of, revisions_of
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import (
@@ -34,14 +38,11 @@ from tallymark_protocol.definitions.features import (
     UNLIMITED,
     change_event,
     grant_event,
-    grants_metric,
     revision_event,
     terms_of,
 )
-from tallymark_protocol.errors import AlreadyExistsError, InvalidRequestError, NotFoundError, erased_account
+from tallymark_protocol.errors import InvalidRequestError, NotFoundError, erased_account
 from tallymark_protocol.messages import (
-    Entitlement,
-    EntitlementResult,
     FeatureList,
     FeaturesResult,
     GrantBalance,
@@ -49,100 +50,21 @@ from tallymark_protocol.messages import (
     JoinInfo,
     JoinList,
     JoinsResult,
-    QueryEvents,
 )
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.joins import CREDITS_MAX, JoinRecord
-from tallymark_protocol.values.identifiers import encode_event_id
 
 
 class _Compared(NamedTuple):
     """A grant at its last comparison with a move."""
 
-    figures: tuple[int, bytes] | None  # `_figures`
+    figures: Figures | None
     has_moved: bool
 
 
 # By the account, the feature and the offset of a grant, then by the name of a move.
 Seen = dict[tuple[int, str, int], dict[str, _Compared]]
-
-
-class _GoneError(InvalidRequestError):
-    """The event of a grant is gone, and with it the grant's id."""
-
-
-class _Grants(NamedTuple):
-    """The grants of one account and feature."""
-
-    client: AsyncQueryCalls
-    account: int
-    feature: str
-    timeout: float | None
-
-    async def balances(self) -> EntitlementResult:
-        """Return what the account has of each grant; nothing where the feature was deleted."""
-        asked = Entitlement(self.account, self.feature)
-        try:
-            found: EntitlementResult = await internal.call(
-                self.client, asked, EntitlementResult, self.timeout
-            )
-        except NotFoundError:
-            return EntitlementResult([], 0, 0)
-        return found
-
-    async def balance(self, offset: int) -> GrantBalance | None:
-        """Return the balance of the grant made at an offset; None if the grant's feature was deleted."""
-        return next((one for one in (await self.balances()).grants if one.offset == offset), None)
-
-    def question(
-        self, first_offset: int = 0, end_offset: int = TIME_END_NS, event_id: str = ""
-    ) -> QueryEvents:
-        """Return the question for some of the grants' events."""
-        return QueryEvents(
-            self.account,
-            0,
-            TIME_END_NS,
-            grants_metric(self.feature),
-            limit=limits.PAGE_EVENTS_MAX,
-            first_offset=first_offset,
-            end_offset=end_offset,
-            event_ids=[encode_event_id(event_id)] if event_id else [],
-        )
-
-    async def made_at(self, offset: int) -> StoredEvent:
-        """Return the event that made a grant. Raises InvalidRequestError where the event is gone."""
-        async for event in internal.events(self.client, self.question(offset, offset + 1), self.timeout):
-            if event.id is not None:
-                return event
-        raise self.gone()
-
-    async def with_id(self, event_id: str) -> StoredEvent:
-        """Return the first event with an id. Raises InvalidRequestError where the event is gone."""
-        async for event in internal.events(self.client, self.question(event_id=event_id), self.timeout):
-            return event
-        raise self.gone()
-
-    async def has_id(self, event_id: str) -> bool:
-        """Return whether an event has an id."""
-        with suppress(_GoneError):
-            await self.with_id(event_id)
-            return True
-        return False
-
-    async def check_unerased(self) -> None:
-        """Raise the error of `erased_account` where the account is erased."""
-        with suppress(NotFoundError):  # the feature was deleted
-            async for _ in internal.events(self.client, self.question(0, 1), self.timeout):
-                pass
-
-    def gone(self) -> _GoneError:
-        """Return the error for a grant whose id nobody knows."""
-        return _GoneError(
-            f"the event that made a grant of {self.feature!r} is gone, so its credits can't move: call with "
-            "move_credits=False "
-            "(--leave-credits), and grant them by hand"
-        )
 
 
 class _Balances:
@@ -151,17 +73,12 @@ class _Balances:
     def __init__(self) -> None:
         self._read: dict[tuple[int, str], dict[int, GrantBalance]] = {}
 
-    async def of(self, grants: _Grants, offset: int) -> GrantBalance | None:
+    async def of(self, grants: Grants, offset: int) -> GrantBalance | None:
         """Return `grants.balance(offset)` as of the first call for these grants."""
         key = grants.account, grants.feature
         if key not in self._read:
             self._read[key] = {one.offset: one for one in (await grants.balances()).grants}
         return self._read[key].get(offset)
-
-
-def _figures(balance: GrantBalance | None) -> tuple[int, bytes] | None:
-    """Return the part of a balance on which a move depends."""
-    return None if balance is None else (balance.amount, balance.used)
 
 
 def _has_rest(balance: GrantBalance) -> bool:
@@ -182,7 +99,7 @@ async def credits_of(client: AsyncQueryCalls, account: int, timeout: float | Non
     for feature in features.features:
         if not feature.draws:
             continue
-        grants = _Grants(client, account, feature.code, timeout)
+        grants = Grants(client, account, feature.code, timeout)
         known = await grants.balances()
         for one in known.grants:
             if one.every != 0 or one.is_of_plan or one.amount == UNLIMITED or one.expires_ns <= known.now_ns:
@@ -194,7 +111,7 @@ async def credits_of(client: AsyncQueryCalls, account: int, timeout: float | Non
                 used_up.append((one.offset, grants))
     used_up.sort(key=lambda one: one[0], reverse=True)
     for offset, grants in used_up[: max(CREDITS_MAX - len(found), 0)]:
-        with suppress(_GoneError):
+        with suppress(GoneError):
             await grants.made_at(offset)
             found.append(JoinCredit(grants.feature, offset))
     return found
@@ -214,21 +131,19 @@ async def move(
     moved: dict[str, int] = {}
     balances = _Balances()
     for credit in join.credits:
-        own, other = (
-            _Grants(client, one, credit.feature, timeout) for one in (join.account_id, join.into_id)
-        )
-        name = _name_of(join, credit)
+        own, other = (Grants(client, one, credit.feature, timeout) for one in (join.account_id, join.into_id))
+        name = name_of(join, credit)
         try:
             await other.check_unerased()
             balance = await balances.of(own, credit.offset)
             if balance is not None and not _has_rest(balance) and not await own.has_id(f"{name}/out"):
                 await own.made_at(credit.offset)  # if this event is gone, the move's events may be gone too
                 continue
-            made = await _move(own, credit.offset, other, name)
+            made = await move_rest(own, credit.offset, other, name)
             if made is not None and not join.is_joined:
-                made = await _move(other, made.offset, own, f"{name}/back")
+                made = await move_rest(other, made.offset, own, f"{name}/back")
         except InvalidRequestError as error:
-            if erased_account(error) is None and (insists or not isinstance(error, _GoneError)):
+            if erased_account(error) is None and (insists or not isinstance(error, GoneError)):
                 raise
             continue
         if made is not None:
@@ -236,7 +151,7 @@ async def move(
     return moved
 
 
-async def _move(source: _Grants, offset: int, target: _Grants, name: str) -> StoredEvent | None:
+async def move_rest(source: Grants, offset: int, target: Grants, name: str) -> StoredEvent | None:
     """Move the rest of a grant, and return the event of the new grant, whose id is `name`.
 
     Return None if the feature was deleted.
@@ -263,8 +178,7 @@ async def _move(source: _Grants, offset: int, target: _Grants, name: str) -> Sto
         expires_at=None if balance.expires_ns >= TIME_END_NS else rfc3339(balance.expires_ns),
         id=name,
     )
-    with suppress(AlreadyExistsError):  # an earlier call has decided the amount
-        granted(await client.ingest(event, timeout=timeout), feature)
+    await target.store(event)  # an earlier call may have decided the amount
     return await target.with_id(name)
 
 
@@ -275,10 +189,8 @@ async def rebalance(client: AsyncQueryCalls, join: JoinRecord, seen: Seen, timeo
     """
     comparison = _Comparison(join, seen)
     for credit in join.credits:
-        own, other = (
-            _Grants(client, one, credit.feature, timeout) for one in (join.account_id, join.into_id)
-        )
-        name = _name_of(join, credit)
+        own, other = (Grants(client, one, credit.feature, timeout) for one in (join.account_id, join.into_id))
+        name = name_of(join, credit)
         with suppress(InvalidRequestError, NotFoundError):  # an account is erased, or an event is gone
             if await comparison.follow(own, credit.offset, other, name) and not join.is_joined and join.moved:
                 await comparison.follow(other, (await other.with_id(name)).offset, own, f"{name}/back")
@@ -292,11 +204,11 @@ class _Comparison:
         self._seen = seen
         self._balances = _Balances()
 
-    async def follow(self, source: _Grants, offset: int, target: _Grants, name: str) -> bool:
+    async def follow(self, source: Grants, offset: int, target: Grants, name: str) -> bool:
         """Revise the grant that a move has made, or move a refilled grant. Return whether it had moved."""
         key = source.account, source.feature, offset
         last = self._seen.get(key, {}).get(name)
-        if last is not None and last.figures == _figures(await self._balances.of(source, offset)):
+        if last is not None and last.figures == figures_of(await self._balances.of(source, offset)):
             return last.has_moved
         balance = await source.balance(offset)
         if balance is None:
@@ -304,19 +216,20 @@ class _Comparison:
         is_closed = await source.has_id(f"{name}/out")
         # The join is read after the balance: a later separation finds the rest too, and moves it back.
         if not is_closed and not (_has_rest(balance) and await self._is_in_force(source)):
-            self._seen.setdefault(key, {})[name] = _Compared(_figures(balance), has_moved=False)
+            self._seen.setdefault(key, {})[name] = _Compared(figures_of(balance), has_moved=False)
             return False
         if not is_closed or not await target.has_id(name):
             await target.check_unerased()
-            await _move(source, offset, target, name)
+            await move_rest(source, offset, target, name)
             return False
         moved = await target.with_id(name)
         self._seen.pop((target.account, target.feature, moved.offset), None)  # some gateway revises it
-        if await _revise(source, balance, target, moved, name):
-            self._seen.setdefault(key, {})[name] = _Compared(_figures(balance), has_moved=True)
+        is_revised = await _revise(source, balance, target, moved, name)
+        if await forwarded_changes.forward(source, balance, target, moved, name) and is_revised:
+            self._seen.setdefault(key, {})[name] = _Compared(figures_of(balance), has_moved=True)
         return True
 
-    async def _is_in_force(self, grants: _Grants) -> bool:
+    async def _is_in_force(self, grants: Grants) -> bool:
         if not self._join.is_joined:
             return False
         asked = JoinList(self._join.account_id)
@@ -325,7 +238,7 @@ class _Comparison:
 
 
 async def _revise(
-    source: _Grants, balance: GrantBalance, target: _Grants, moved: StoredEvent, name: str
+    source: Grants, balance: GrantBalance, target: Grants, moved: StoredEvent, name: str
 ) -> bool:
     """Revise the grant that a move has made.
 
@@ -337,9 +250,9 @@ async def _revise(
     had, _ = await _amount_before(source, made, f"{name}/out")
     if had == UNLIMITED:
         return True
-    revisions = await _revisions(target, moved)
-    reopening = await _reopening(source, made, name)
-    if _figures(balance) != _figures(await source.balance(balance.offset)):
+    revisions = [int(moved.value), *revisions_of(await target.changes(moved))]
+    reopening = await _reopening(source, made, name, range(*balance.to_forward))
+    if figures_of(balance) != figures_of(await source.balance(balance.offset)):
         return False  # the events may be newer than the balance
     rest = had - used
     if reopening is not None:
@@ -356,9 +269,7 @@ async def _revise(
         event = revision_event(
             target.account, feature, name, difference, id=f"{name}/revised/{len(revisions)}"
         )
-        try:
-            granted(await client.ingest(event, timeout=timeout), feature)
-        except AlreadyExistsError:  # another gateway has come first
+        if not await target.store(event):
             return False
     return reopening is None or not reopening.amount  # a balance doesn't show an amount below the usage
 
@@ -366,7 +277,7 @@ async def _revise(
 class _Reopening(NamedTuple):
     """The amounts that a grant has got after its move.
 
-    The ledger refuses them if the move was made under rules 13.
+    Only earlier releases have applied such amounts, and only after a move under rules below 13.
     """
 
     amount: int | None  # the usage that the grant, or its next move, accounts for; None: all usage
@@ -375,30 +286,29 @@ class _Reopening(NamedTuple):
     added: dict[str, int]  # the results of `_added` so far, by their events' ids, the oldest first
 
 
-async def _reopening(grants: _Grants, made: StoredEvent, name: str) -> _Reopening | None:
+async def _reopening(grants: Grants, made: StoredEvent, name: str, to_forward: range) -> _Reopening | None:
     """Return the amounts that a grant has got after a move; None if there is none above 0."""
-    assert made.id is not None, "a grant has an id"
-    grant_id, closed = encode_event_id(made.id), await grants.with_id(f"{name}/out")
+    closed = await grants.with_id(f"{name}/out")
     amount: int | None = 0
     highest, offset, has_moved_again = 0, 0, False
     added: dict[str, int] = {}
-    async for event in internal.events(grants.client, grants.question(closed.offset), grants.timeout):
-        terms, event_id = terms_of(int(event.value), event.properties), str(event.id)
-        if terms is None or terms.changes != grant_id or event_id.startswith(f"{name}/out"):
+    for change in await grants.changes(made):
+        terms, event_id = change.terms, change.id
+        if change.offset < closed.offset or event_id.startswith(f"{name}/out"):
             continue
         if event_id.startswith(f"{name}/added/"):
-            added.setdefault(event_id, int(event.value))
+            added.setdefault(event_id, change.value)
         elif terms.amount == 0 and event_id.startswith(JOIN_PREFIX):
             has_moved_again = True
-        elif terms.amount is not None:
+        elif terms.amount is not None and change.offset not in to_forward:
             amount = None if terms.amount == UNLIMITED or has_moved_again else terms.amount
             highest = max(highest, limits.VALUE_MAX if terms.amount == UNLIMITED else terms.amount)
-            offset = event.offset
+            offset = change.offset
     return _Reopening(amount, highest, offset, added) if highest else None
 
 
 async def _added(
-    grants: _Grants, made: StoredEvent, name: str, reopening: _Reopening, *, had: int, used: int, moved: int
+    grants: Grants, made: StoredEvent, name: str, reopening: _Reopening, *, had: int, used: int, moved: int
 ) -> int:
     """Return by how much new amounts have raised the sum of a grant and its moved credits.
 
@@ -415,39 +325,24 @@ async def _added(
     covered = min(max(used, reopening.amount or 0), max(reopening.highest, covered))
     event = change_event(grants.account, grants.feature, made.id, id=event_id)
     event = msgspec.structs.replace(event, value=max(moved + covered - had, 0))
-    with suppress(AlreadyExistsError):  # another gateway has come first
-        granted(await grants.client.ingest(event, timeout=grants.timeout), grants.feature)
+    await grants.store(event)  # another gateway may have come first
     return int((await grants.with_id(event_id)).value)
 
 
-async def _revisions(grants: _Grants, made: StoredEvent) -> list[int]:
-    """Return the amount with which a grant was made, and the differences of its revisions."""
-    assert made.id is not None, "a grant has an id"
-    found, grant_id = [int(made.value)], encode_event_id(made.id)
-    async for event in internal.events(grants.client, grants.question(made.offset), grants.timeout):
-        terms = terms_of(int(event.value), event.properties)
-        if terms is not None and terms.changes == grant_id and terms.revised:
-            found.append(terms.revised)
-    return found
-
-
-def _name_of(join: JoinInfo | JoinRecord, credit: JoinCredit) -> str:
+def name_of(join: JoinInfo | JoinRecord, credit: JoinCredit) -> str:
     """Return the id of the grant that a join makes."""
     return f"{JOIN_PREFIX}{join.account_id}/{(join.changes + 1) // 2}/{credit.offset}"
 
 
-async def _amount_before(grants: _Grants, made: StoredEvent, closing: str) -> tuple[int, int]:
+async def _amount_before(grants: Grants, made: StoredEvent, closing: str) -> tuple[int, int]:
     """Return a grant's amount before the first event with an id, and when that event was stored."""
-    assert made.id is not None, "a grant has an id"
-    amount, grant_id = sum(await _revisions(grants, made)), encode_event_id(made.id)
-    async for event in internal.events(grants.client, grants.question(made.offset), grants.timeout):
-        if event.id == closing:
-            return amount, event.stored_at_ns
-        terms = terms_of(int(event.value), event.properties)
-        if (
-            terms is not None
-            and terms.amount is not None
-            and (terms.changes == grant_id or (event.offset == made.offset and terms.amount == UNLIMITED))
-        ):
-            amount = terms.amount
+    changes = await grants.changes(made)
+    terms = terms_of(int(made.value), made.properties)
+    is_unlimited = terms is not None and terms.amount == UNLIMITED
+    amount = UNLIMITED if is_unlimited else int(made.value) + sum(revisions_of(changes))
+    for change in changes:
+        if change.id == closing:
+            return amount, change.stored_ns
+        if change.terms.amount is not None:
+            amount = change.terms.amount + sum(revisions_of(changes, change.offset))
     raise grants.gone()

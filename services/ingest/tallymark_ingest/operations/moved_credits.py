@@ -1,5 +1,7 @@
 """Rebalances the credits that moved with a join when the usage of their original account is recounted.
 
+A change of a moved grant follows the credits in the same way.
+
 Every gateway polls for differences. Each step is a single idempotent event, so gateways don't need to
 coordinate.
 """
@@ -10,12 +12,14 @@ import asyncio
 import contextlib
 import contextvars
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from tallymark import AsyncClient
 from tallymark_ingest.accounts.joins import JoinAdmin
-from tallymark_ingest.operations import join_credits
+from tallymark_ingest.operations import changed_grants, join_credits
+from tallymark_ingest.operations.account_grants import Grants
+from tallymark_ingest.operations.changed_grants import ChangedGrant
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.rules.joins import JoinRecord
 from tallymark_runtime.system.tasks import stop_tasks, wait_event
@@ -48,7 +52,7 @@ class MovedCredits:
         await stop_tasks(self._task)
 
     def wake(self) -> None:
-        """Poll now: accounts have been joined."""
+        """Poll now: accounts have been joined, or a grant of theirs has changed."""
         self._is_due.set()
 
     async def follow(self, account: int) -> None:
@@ -58,15 +62,36 @@ class MovedCredits:
         """
         with contextlib.suppress(TallymarkError):
             reached = {account}  # by the credits, which later joins may have moved on
-            for join in await self._joins.with_moved_credits():
+            for join in await self._joins.with_credits():
                 if not reached.isdisjoint((join.account_id, join.into_id)):
                     if not join.is_joined:
                         reached.add(join.account_id)
                     await self._compare(join)
 
+    @contextlib.asynccontextmanager
+    async def changing(self, changes: list[ChangedGrant]) -> AsyncIterator[None]:
+        """Have the changes that the block stores reach the credits of their grants. Raises TallymarkError."""
+        joins = await self._joins.with_credits()
+        accounts = {account for join in joins for account in (join.account_id, join.into_id)}
+        concerned = [
+            (Grants(await self._connected(), one.account, one.feature, _CALL_S), one)
+            for one in changes
+            if one.account in accounts
+        ]
+        for grants, change in concerned:
+            await changed_grants.prepare(grants, change, joins)
+        yield
+        if concerned:
+            self.wake()
+            joins = await self._joins.with_credits()
+        for grants, change in concerned:
+            await changed_grants.finish(grants, change, joins)
+        for account in dict.fromkeys(change.account for _, change in concerned):
+            await self.follow(account)  # a used-up grant of a joined account moves when its amount rises
+
     async def catch_up(self) -> None:
         """Move the differences of all joins at once. A test clock asks for that. Raises TallymarkError."""
-        for join in await self._joins.with_moved_credits():
+        for join in await self._joins.with_credits():
             await self._compare(join)
 
     async def _poll(self) -> None:
@@ -75,7 +100,7 @@ class MovedCredits:
             await wait_event(self._is_due, pause_s)
             self._is_due.clear()
             try:
-                joins = await self._joins.with_moved_credits()
+                joins = await self._joins.with_credits()
                 pause_s = _POLL_S if joins else _IDLE_S
                 done = done if done < len(joins) else 0
                 for join in joins[done : done + _POLLED_MAX]:
@@ -85,5 +110,7 @@ class MovedCredits:
                 _log.info("moved credits can't be compared at present: %s", error.message)
 
     async def _compare(self, join: JoinRecord) -> None:
+        if join.moved is None:
+            return  # its operation is moving the credits
         async with self._comparing:
             await join_credits.rebalance(await self._connected(), join, self._seen, _CALL_S)

@@ -38,6 +38,7 @@ class GrantAmountRevised(_Note, frozen=True, tag="revised"):
     grant: int
     until_ns: int  # the `until_ns` of the last `FormerTerms` that the revision changes
     difference: int
+    skipped: int = 0  # the number of the grant's first `FormerTerms` that the revision doesn't change
 
 
 class KeptWindow(_Note, frozen=True, tag="window"):
@@ -78,10 +79,28 @@ class LateSettlement(_Note, frozen=True, tag="settled"):
 class GrantMoved(_Note, frozen=True, tag="moved"):
     """A join has moved what was left of a grant to another account.
 
-    A later change of this grant's amount or expiry wouldn't reach the other account.
+    The grant's amount stays 0. A later change gets a `ChangeToForward` note.
     """
 
     grant: int  # the offset of the event that created the grant
+
+
+class ChangeToForward(_Note, frozen=True, tag="to_forward"):
+    """A change of a moved grant, which a gateway repeats for the grant that has received the credits."""
+
+    grant: int  # the offset of the event that created the grant
+    event: int  # the offset of the change
+
+
+class AmountForwarded(_Note, frozen=True, tag="forwarded"):
+    """A grant has got a new amount from the grant whose credits it has received.
+
+    A revision changes either the time before this change or the time after it, even if the amount stayed.
+    """
+
+    grant: int  # the offset of the event that created the grant
+    event: int  # the offset of the change
+    former_count: int  # the number of the grant's `FormerTerms`, including those that this change has ended
 
 
 class SuspendedAlertState(_Note, frozen=True, tag="suspended"):
@@ -103,6 +122,8 @@ Note = (
     PaceAlerted
     | SuspendedAlertState
     | GrantMoved
+    | ChangeToForward
+    | AmountForwarded
     | LateSettlement
     | FormerTerms
     | GrantAmountRevised
@@ -118,6 +139,8 @@ N = TypeVar(
     SealedMonth,
     LateSettlement,
     GrantMoved,
+    ChangeToForward,
+    AmountForwarded,
     SuspendedAlertState,
     PaceAlerted,
 )
@@ -209,12 +232,12 @@ class Notes:
         """Return the `FormerTerms` of an account's grants with all revisions applied, the oldest first."""
         found = self.of(account, feature_index, FormerTerms)
         for note in self.of(account, feature_index, GrantAmountRevised):
-            found = [
-                msgspec.structs.replace(one, amount=revised_amount(one.amount, note.difference))
-                if one.grant == note.grant and one.until_ns <= note.until_ns and one.offset <= note.offset
-                else one
-                for one in found
-            ]
+            own = [index for index, one in enumerate(found) if one.grant == note.grant]
+            for index in own[note.skipped :]:
+                one = found[index]
+                if one.until_ns <= note.until_ns and one.offset <= note.offset:
+                    amount = revised_amount(one.amount, note.difference)
+                    found[index] = msgspec.structs.replace(one, amount=amount)
         return found
 
     def commit(self, end_offset: int) -> None:

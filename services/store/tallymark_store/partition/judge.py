@@ -264,8 +264,8 @@ def prepare(
 
         def judge_new_events(found: Bytes, *, stores: bool) -> tuple[Ints, int]:
             if has_grants:
-                schemas, earliest_ns = partition.judged.schemas, partition.judged.rules.announced.sealed_ns
-                judge_grants(ledger, payload, columns, schemas, slots, append_ns, found, earliest_ns)
+                schemas, rules = partition.judged.schemas, partition.judged.rules
+                judge_grants(ledger, payload, columns, schemas, slots, append_ns, found, rules)
             return _judge_each_event(
                 partition,
                 index,

@@ -33,6 +33,7 @@ from tallymark_protocol.messages import Appended, CapRefusal, ChunkOutcome, Refu
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
+from tallymark_store.fold.rules import V14_FORWARDED_CHANGES, LogRules
 from tallymark_store.ledger import Ledger, key_of
 from tallymark_store.ledger.caps.counter import Caps
 from tallymark_store.ledger.features.draw_tables import MetricDraw, event_cost
@@ -80,9 +81,10 @@ def judge_grants(
     slots: Ints,
     append_ns: int,
     verdicts: Bytes,
-    earliest_ns: int,
+    rules: LogRules,
 ) -> None:
-    """Reject a payload's grants that are invalid, that exist already, or that start before `earliest_ns`."""
+    """Reject a payload's grants that are invalid, that exist already, or that start in a sealed month."""
+    earliest_ns = rules.announced.sealed_ns
     found = ledger.grant_events(data, columns, slots, verdicts, append_ns)
     ledger.judge_new_grants(data, columns, found, verdicts)
     for number, (feature_index, starts_ns) in enumerate(found.patterns[["feature", "starts_ns"]].tolist()):
@@ -101,7 +103,7 @@ def judge_grants(
     for other in np.flatnonzero(found.pattern_of < 0).tolist():
         event = int(found.events[other])
         verdicts[event] = _judge_grant_change(
-            ledger, read_event(data, columns, event), int(found.feature_indexes[other])
+            ledger, read_event(data, columns, event), int(found.feature_indexes[other]), rules.version
         )
 
 
@@ -112,7 +114,7 @@ def raw_events_since_ns(ledger: Ledger, schemas: SchemaTable, feature_index: int
     return max((now_ns - count * DAY_NS for count in days if count is not None), default=0)
 
 
-def _judge_grant_change(ledger: Ledger, event: SingleEvent, feature_index: int) -> int:
+def _judge_grant_change(ledger: Ledger, event: SingleEvent, feature_index: int, version: int) -> int:
     properties = parse_properties(event.properties)
     if "ends" in properties:
         return _ACCEPTED  # the event ends a reservation, which may already have ended or expired
@@ -128,8 +130,10 @@ def _judge_grant_change(ledger: Ledger, event: SingleEvent, feature_index: int) 
     )
     if row < 0:
         return int(Reason.UNKNOWN_GRANT)
-    changes_credits = terms.amount is not None or terms.expires_ns is not None
-    if changes_credits and not is_of_join(event.id) and was_moved_by_join(ledger, row):
+    if version >= V14_FORWARDED_CHANGES or is_of_join(event.id):
+        return _ACCEPTED
+    # Replicas of lower versions would give the credits to both accounts, or revise another amount.
+    if terms.revises >= 0 or (terms.changes_credits and was_moved_by_join(ledger, row)):
         return int(Reason.INVALID_GRANT)
     return _ACCEPTED
 

@@ -8,6 +8,7 @@ from tallymark_protocol.messages import EntitlementResult, GrantBalance
 from tallymark_protocol.model import Allowance
 from tallymark_store.ledger.grants.balances import Balance, balances_in_force
 from tallymark_store.ledger.reads.cap_states import full_caps
+from tallymark_store.ledger.updates.grant_changes import changes_to_forward
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.estimates import Estimator
 
@@ -25,6 +26,7 @@ def entitlement_result(
     spanning = ledger.spanning_reservations.of(account, feature_index, now_ns).covered if reserved else 0
     balances = ledger.grant_balances(account, feature_index, now_ns)
     in_force = balances_in_force(balances, now_ns)
+    moved = changes_to_forward(ledger, account, feature_index)
     return EntitlementResult(
         [
             GrantBalance(
@@ -40,6 +42,8 @@ def entitlement_result(
                 one.overage_max,
                 bool(one.every & EVERY_PLAN),
                 one.carried,
+                one.offset in moved,
+                moved.get(one.offset, (0, 0)),
             )
             for one in balances
         ],

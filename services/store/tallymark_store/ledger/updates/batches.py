@@ -83,7 +83,7 @@ def apply_batch(
                 single = read_event(data, columns, event)
                 feature_index = int(found.feature_indexes[first])
                 grant_changes.apply_grant_or_reservation(
-                    ledger, single, feature_index, base_offset, append_ns, has_v7_rules=has_v7_rules
+                    ledger, single, feature_index, base_offset, append_ns, position=event, version=version
                 )
                 first += 1
                 continue

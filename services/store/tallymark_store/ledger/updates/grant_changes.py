@@ -1,4 +1,8 @@
-"""Applies the events that create or change grants, and those that begin or end reservations."""
+"""Applies the events that create or change grants, and those that begin or end reservations.
+
+A grant whose credits a join has moved keeps the amount 0. The ledger only notes a new amount for such a
+grant, and a gateway forwards the change to the grant that has received the credits (ADR 30).
+"""
 
 from __future__ import annotations
 
@@ -11,9 +15,24 @@ from tallymark_core.layouts import LedgerCounters
 from tallymark_core.library import core
 from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.chunks.single_events import SingleEvent, account_numbers
-from tallymark_protocol.definitions.features import Terms, ended_by, hold_of, is_of_join, terms_of
+from tallymark_protocol.definitions.features import (
+    Terms,
+    ended_by,
+    hold_of,
+    is_forwarded,
+    is_of_join,
+    terms_of,
+)
+from tallymark_store.fold.rules import V7_EXACT_REFUNDS, V14_FORWARDED_CHANGES
 from tallymark_store.ledger.grants.grant_events import GrantEvents, key_of
-from tallymark_store.ledger.notes import FormerTerms, GrantAmountRevised, GrantMoved, revised_amount
+from tallymark_store.ledger.notes import (
+    AmountForwarded,
+    ChangeToForward,
+    FormerTerms,
+    GrantAmountRevised,
+    GrantMoved,
+    revised_amount,
+)
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.tables import Rows
@@ -91,9 +110,13 @@ def apply_grant_or_reservation(
     offset: int,
     append_ns: int,
     *,
-    has_v7_rules: bool,
+    position: int,
+    version: int,
 ) -> None:
-    """Apply an event that changes a grant, or that begins or ends a reservation."""
+    """Apply an event that changes a grant, or that begins or ends a reservation.
+
+    `offset` is that of the event's record, and `position` is the event's index in the record.
+    """
     record, properties = ledger.features[feature_index], parse_properties(event.properties)
     if ended := ended_by(properties):
         key = key_of(event.account, record.uid, ended).tobytes()
@@ -108,13 +131,50 @@ def apply_grant_or_reservation(
         )
         if row >= 0:
             draws.check_alerts(ledger, [event.account], feature_index, offset, append_ns)
-            if terms.revised:
-                _revise_grant(ledger, row, terms.revised, offset)
-            else:
-                _change_grant(ledger, row, terms, offset, append_ns, has_v7_rules=has_v7_rules)
-                if terms.amount == 0 and is_of_join(event.id) and append_ns >= ledger.terms_ns:
-                    _add_moved_note(ledger, row, offset)
+            _apply_change(ledger, row, event.id, terms, offset, append_ns, position=position, version=version)
             draws.check_alerts(ledger, [event.account], feature_index, offset, append_ns)
+
+
+def _apply_change(
+    ledger: LedgerState,
+    row: int,
+    event_id: bytes,
+    terms: Terms,
+    offset: int,
+    append_ns: int,
+    *,
+    position: int,
+    version: int,
+) -> None:
+    grant = ledger.tables.grants[row]
+    account, feature_index, made = int(grant["account"]), int(grant["feature"]), int(grant["offset"])
+    forwards = version >= V14_FORWARDED_CHANGES and not is_of_join(event_id)
+    if forwards and (terms.changes_credits or terms.revises >= 0) and was_moved_by_join(ledger, row):
+        ledger.notes.add(ChangeToForward(offset, account, feature_index, made, offset + position))
+        terms = terms._replace(amount=None)
+    if terms.revised:
+        _revise_grant(ledger, row, terms.revised, terms.revises if forwards else -1, offset)
+        return
+    _change_grant(ledger, row, terms, offset, append_ns, has_v7_rules=version >= V7_EXACT_REFUNDS)
+    if terms.amount == 0 and is_of_join(event_id) and append_ns >= ledger.terms_ns:
+        _add_moved_note(ledger, row, offset)
+    elif (
+        forwards
+        and terms.amount is not None
+        and is_forwarded(event_id)
+        and ledger.is_recounted(feature_index)
+    ):
+        count = sum(one.grant == made for one in ledger.notes.of(account, feature_index, FormerTerms))
+        ledger.notes.add(AmountForwarded(offset, account, feature_index, made, offset + position, count))
+
+
+def changes_to_forward(ledger: LedgerState, account: int, feature_index: int) -> dict[int, tuple[int, int]]:
+    """Return `GrantBalance.to_forward` for each of an account's moved grants, by the grant's offset."""
+    found = {one.grant: (0, 0) for one in ledger.notes.of(account, feature_index, GrantMoved)}
+    for note in ledger.notes.of(account, feature_index, ChangeToForward) if found else ():
+        start, end = found[note.grant]
+        found[note.grant] = start if end else note.event, note.event + 1
+    return found
 
 
 def was_moved_by_join(ledger: LedgerState, row: int) -> bool:
@@ -148,20 +208,31 @@ def _change_grant(
         grant["expires_ns"] = max(terms.expires_ns, was_until_ns) if has_v7_rules else terms.expires_ns
 
 
-def _revise_grant(ledger: LedgerState, row: int, difference: int, offset: int) -> None:
-    """Retroactively change a grant's original amount, for the time until its amount was first changed."""
+def _revise_grant(ledger: LedgerState, row: int, difference: int, revises: int, offset: int) -> None:
+    """Retroactively change an amount of a grant, for the time until the grant's amount was next changed.
+
+    `revises` is the offset of the forwarded change that set the amount, or -1 for the original amount.
+    """
     grant = ledger.tables.save_grant(offset, row)
     account, feature_index, made = int(grant["account"]), int(grant["feature"]), int(grant["offset"])
-    former = [one for one in ledger.notes.former_terms(account, feature_index) if one.grant == made]
+    forwarded = [one for one in ledger.notes.of(account, feature_index, AmountForwarded) if one.grant == made]
+    start = {-1: 0, **{one.event: one.former_count for one in forwarded}}.get(revises)
+    if start is None:
+        return  # the change came after the grant's move, and so has set no amount here
+    end = next((one.former_count for one in forwarded if one.event > revises), None)
+    former = [one for one in ledger.notes.former_terms(account, feature_index) if one.grant == made][
+        start:end
+    ]
     # A join that moves the grant's balance counts as a change too, even if the amount was already 0.
     moves = [one.offset for one in ledger.notes.of(account, feature_index, GrantMoved) if one.grant == made]
     before_move = (one for one in former if not moves or one.offset <= moves[0])
     same = list(takewhile(lambda one: one.amount == former[0].amount, before_move))
     if same:
         ledger.notes.add(
-            GrantAmountRevised(offset, account, feature_index, made, same[-1].until_ns, difference)
+            GrantAmountRevised(offset, account, feature_index, made, same[-1].until_ns, difference, start)
         )
-    if not moves and len(same) == len(former) and all(one.amount == grant["amount"] for one in same):
+    is_last = not moves and end is None and len(same) == len(former)
+    if is_last and all(one.amount == grant["amount"] for one in same):
         grant["amount"] = revised_amount(int(grant["amount"]), difference)
     if ledger.is_recounted(feature_index):
         ledger.make_stale(core.first_grant(ledger.tables.native, account, feature_index), offset)

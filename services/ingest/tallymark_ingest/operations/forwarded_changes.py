@@ -1,0 +1,133 @@
+"""Forwards the changes of a moved grant to the grant that has received its credits.
+
+The ledger stores a new amount for a moved grant, but doesn't apply it. That event is the caller's whole
+change, so no crash can split the change. Any gateway then stores a copy for the receiving grant, under an id
+that is made of the change's offset. If the receiving grant has moved too, its copy is forwarded in turn.
+
+A copy has the new amount less what the moved grant has covered. Acme uses 300 of 1,000, and a join moves 700.
+The new amount 500 is forwarded as 200. If a correction then voids the 300, the copy is revised to 500.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from msgspec import UNSET
+
+from tallymark.answers.results import StoredEvent
+from tallymark_ingest.operations.account_grants import GrantChange, Grants, figures_of, revisions_of
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import (
+    FORWARD_PREFIX,
+    JOIN_PREFIX,
+    UNLIMITED,
+    change_event,
+    revision_event,
+)
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.messages import GrantBalance
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.periods.zones import TIME_END_NS
+
+# The id of an event that sets a grant to 0 for a move. The group is the id of the grant that the move makes.
+_CLOSING: Final = re.compile(rf"({JOIN_PREFIX}\d+/\d+/\d+(?:/back)?)/out(?:/.*)?")
+
+
+def last_move(changes: list[GrantChange]) -> str | None:
+    """Return the id of the grant that has received a grant's credits; None if the grant still has them."""
+    names = (found[1] for one in reversed(changes) if (found := _CLOSING.fullmatch(one.id)))
+    return next(names, None)
+
+
+async def note_move(grants: Grants, made: StoredEvent, changes: list[GrantChange]) -> None:
+    """Have the ledger note a move that was made under rules below 13, so that it applies no new amount.
+
+    A grant to which an earlier release has given a new amount after its move has credits of its own, and
+    stays as it is.
+
+    Raises:
+        InvalidRequestError: the ledger can't note the move.
+    """
+    assert made.id is not None, "a grant has an id"
+    name = last_move(changes)
+    balance = None if name is None else await grants.balance(made.offset)
+    if balance is None or balance.is_moved:
+        return
+    closed = max(one.offset for one in changes if _CLOSING.fullmatch(one.id))
+    if any(one.terms.amount for one in changes if one.offset > closed):
+        return
+    closing_id = f"{name}/out/noted/{len(changes)}"
+    await grants.store(change_event(grants.account, grants.feature, made.id, amount=0, id=closing_id))
+    balance = await grants.balance(made.offset)
+    if balance is not None and not balance.is_moved:
+        raise InvalidRequestError(
+            "a join has moved the grant's credits, and the change can't follow them yet: upgrade all stores, "
+            f"and update the feature {grants.feature!r} once if an older release created it"
+        )
+
+
+async def forward(
+    source: Grants, balance: GrantBalance, target: Grants, moved: StoredEvent, name: str
+) -> bool:
+    """Store the missing copies of a moved grant's changes, and revise those whose amount is outdated.
+
+    `balance` is that of the moved grant, and `moved` is the event of the grant `name` that the move has made.
+    Return whether nothing is to do until that balance changes.
+    """
+    offsets = range(*balance.to_forward)
+    if not offsets:
+        return True
+    changes = await source.changes(await source.made_at(balance.offset))
+    if last_move(changes) != name:
+        return True
+    copies = await target.changes(moved)
+    # If the events are newer than the balance, a revision would undo that of another gateway.
+    is_current = figures_of(balance) == figures_of(await source.balance(balance.offset))
+    await note_move(target, moved, copies)
+    by_id, used = {one.id: one for one in reversed(copies)}, int128.from_bytes(balance.used)
+    for change in changes:
+        if change.offset not in offsets or not change.terms.changes_credits or _CLOSING.fullmatch(change.id):
+            continue
+        amount = amount_beyond(used, change, changes)
+        copy = by_id.get(copy_id := f"{FORWARD_PREFIX}{name}/{change.offset}")
+        if copy is None:
+            is_current &= await store_copy(target, name, change, amount, copy_id)
+        elif is_current and amount is not None and copy.terms.amount is not None:
+            revisions = revisions_of(copies, copy.offset)
+            if difference := amount - copy.terms.amount - sum(revisions):
+                revision_id = f"{copy_id}/revised/{len(revisions)}"
+                is_current = await target.store(
+                    revision_event(
+                        target.account, target.feature, name, difference, id=revision_id, revises=copy.offset
+                    )
+                )
+    return is_current
+
+
+def amount_beyond(used: int, change: GrantChange, changes: list[GrantChange]) -> int | None:
+    """Return what the amount of a change leaves beyond some usage; None if the change has no amount."""
+    amount = change.terms.amount
+    if amount is None or amount == UNLIMITED:
+        return amount
+    return max(amount + sum(revisions_of(changes, change.offset)) - used, 0)
+
+
+async def store_copy(
+    target: Grants, name: str, change: GrantChange, amount: int | None, copy_id: str
+) -> bool:
+    """Give the grant `name` an amount, and the expiry of a change. Return as `Grants.store`."""
+    expires_ns = change.terms.expires_ns
+    copy = change_event(
+        target.account,
+        target.feature,
+        name,
+        amount=UNSET if amount is None else None if amount == UNLIMITED else amount,
+        expires_at=UNSET
+        if expires_ns is None
+        else None
+        if expires_ns >= TIME_END_NS
+        else rfc3339(expires_ns),
+        id=copy_id,
+    )
+    return await target.store(copy)
