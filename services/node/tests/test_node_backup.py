@@ -40,6 +40,7 @@ from tallymark_node.config import Settings
 from tallymark_node.main import cli
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError, ServerError, UnavailableError
 from tallymark_protocol.messages import BackupFile, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
+from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.cluster.records import CLUSTER, Cluster
 from tallymark_runtime.coordinator import KeyValue, MemoryCoordinator
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
@@ -353,7 +354,7 @@ async def test_a_backup_begins_again_when_an_archive_file_was_merged_away(tmp_pa
             await node._store.archiver.archive_all()
         archive = archives[0]
         kept = node._store.backups
-        plan = await kept.begin(StoreBackup(0))
+        plan = await kept.begin(StoreBackup(0, data_format=DATA_FORMAT))
         name = next(file.name for file in plan.files if file.kind == "archive")
         archive.disk.remove(name)
         with pytest.raises(DamagedError):

@@ -349,7 +349,7 @@ def as_before(node: dev.Node, monkeypatch: pytest.MonkeyPatch) -> None:
     begin, read = kept.begin, kept.read
 
     async def old_begin(call: StoreBackup) -> BackupPlan:
-        return await begin(StoreBackup(call.partition, call.digest))
+        return await begin(StoreBackup(call.partition, call.digest, data_format=call.data_format))
 
     async def old_read(call: StoreBackupRead) -> BackupPiece:
         return await read(msgspec.structs.replace(call, has_log=False))

@@ -42,6 +42,7 @@ from tallymark_node import dev
 from tallymark_node.main import cli
 from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.messages import StoreBackup
+from tallymark_protocol.release import DATA_FORMAT
 from tallymark_protocol.values.account_names import partition_of_name
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_store.archive import merge_policy, retention, uploader
@@ -664,7 +665,7 @@ async def test_an_erasure_waits_for_a_reader_of_the_old_files(tmp_path: Path) ->
     settings = msgspec.structs.replace(settings_of(tmp_path), partition_count=1)
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
         await fill(node, client, 2)
-        await node._store.backups.begin(StoreBackup(0))
+        await node._store.backups.begin(StoreBackup(0, data_format=DATA_FORMAT))
         found = await client.accounts.erase(NAME, wait=1.0)
         assert found.left == tuple(f"store node-1: its {part}" for part in ("log", "checkpoints", "archive"))
         node._store.backups._pin_sets.forget(0)

@@ -95,6 +95,8 @@ class StoreBackup(NodeCall, frozen=True, tag="store_backup"):
     log_from: int = -1
     # For a move: refuse unless the cluster is closed, so that the log has every answered call.
     is_last: bool = False
+    # The latest format of data that the caller can copy. A store of a later format pins nothing.
+    data_format: int = 0
 
 
 class BackupFile(Message, frozen=True):

@@ -26,6 +26,7 @@ from typing import Final, NamedTuple
 
 from tallymark_protocol.errors import ErrorCode, ServerError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import BackupFile, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
+from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.auth.access import OUTDATED
 from tallymark_runtime.catalogs.joins import JOINS
 from tallymark_runtime.catalogs.operations import RECORDS
@@ -254,7 +255,7 @@ class Cutter:
             self._peers[address] = PeerClient(address, rng=self._rng, software="tallymark cluster backup")
         peer, token = self._peers[address], f"{self._rng.getrandbits(128):032x}"
         plan = await peer.call(
-            StoreBackup(number, digest=self._digests, token=token),
+            StoreBackup(number, digest=self._digests, token=token, data_format=DATA_FORMAT),
             BackupPlan,
             timeout_s=self._timeout_s * partition_count,  # a store may pin them one at a time
         )

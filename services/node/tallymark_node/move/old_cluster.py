@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 from tallymark_node.backup.cuts import PinSet
 from tallymark_protocol.errors import ErrorCode, NotFoundError, UnavailableError
 from tallymark_protocol.messages import BackupPlan, StoreBackup
+from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.cluster.records import Leader, decode_value, leader_key
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.network.peer import PeerClient
@@ -100,6 +101,6 @@ class OldCluster:
         if address not in self._peers:
             self._peers[address] = PeerClient(address, rng=self._rng, software="tallymark cluster move")
         peer, token = self._peers[address], f"{self._rng.getrandbits(128):032x}"
-        call = StoreBackup(number, token=token, log_from=log_from, is_last=is_last)
+        call = StoreBackup(number, token=token, log_from=log_from, is_last=is_last, data_format=DATA_FORMAT)
         plan = await peer.call(call, BackupPlan, timeout_s=self._timeout_s)
         return PinSet(number, peer, plan, is_listed=False, timeout_s=self._timeout_s)

@@ -15,7 +15,10 @@ therefore doesn't read the checkpoint, and the calls arrive in this order::
 
 A move pins a partition in the same way, and then follows it by pinning only the log (`StoreBackup.log_from`).
 
-The backup commands of earlier releases send no token. For them, all files are listed at once.
+Without a token, all files are listed at once.
+
+A store refuses the commands of earlier releases. They would miss kinds of files that they don't know, and
+would give the backup a format that lets an earlier release restore it.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ import msgspec
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import BackupFile, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
+from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.archive import manifest as archives
@@ -67,7 +71,7 @@ class Backups:
         """Pin a partition's current files and log. With `is_kept`, list the pinned checkpoint files.
 
         Raises:
-            InvalidRequestError: the token is too long or already in use.
+            InvalidRequestError: the caller is of an earlier release, or the token is too long or in use.
             UnavailableError: this store doesn't lead the partition, has too many pin sets, or hasn't yet
                 published the snapshot at which its log begins.
             DamagedError: a file of the checkpoint is damaged.
@@ -75,6 +79,11 @@ class Backups:
         """
         if call.is_kept:
             return await self._list_checkpoint(self._active_pin_set(call.token))
+        if call.data_format < DATA_FORMAT:
+            raise InvalidRequestError(
+                f"this command is of an earlier release, and can't copy data of format {DATA_FORMAT}: "
+                "upgrade the `tallymark` command to the server's version, and run it again"
+            )
         number = call.partition
         if len(call.token) > _TOKEN_CHARACTERS_MAX or self._pin_sets.get(call.token) is not None:
             raise InvalidRequestError("the backup token is too long or already in use")

@@ -23,6 +23,7 @@ from tallymark_protocol.messages import (
     TotalsResult,
 )
 from tallymark_protocol.model import AggType, MetricSchema
+from tallymark_protocol.release import DATA_FORMAT
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.archive.archiver import Archiver
 from tallymark_store.archive.switch import Archiving
@@ -165,7 +166,7 @@ async def test_a_full_log_is_dropped_once_nobody_needs_it(
     try:
         await fill(cluster, 0, 1)
         node = cluster.nodes["a"]
-        plan = await node.call(StoreBackup(0))
+        plan = await node.call(StoreBackup(0, data_format=DATA_FORMAT))
         assert isinstance(plan, BackupPlan)
         sequence = 0
         for size in (BATCH, 1):
@@ -197,10 +198,10 @@ async def test_there_is_no_backup_of_a_log_that_no_checkpoint_reaches(cluster: C
     manifests = node.manifests._newest
     manifest = manifests.pop(0)
     with pytest.raises(UnavailableError, match=f"begins at offset {start}") as caught:
-        await node.call(StoreBackup(0))
+        await node.call(StoreBackup(0, data_format=DATA_FORMAT))
     assert caught.value.retriable
     manifests[0] = manifest
-    plan = await node.call(StoreBackup(0))
+    plan = await node.call(StoreBackup(0, data_format=DATA_FORMAT))
     assert isinstance(plan, BackupPlan)
     assert plan.checkpoint
 

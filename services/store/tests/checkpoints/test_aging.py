@@ -16,6 +16,7 @@ import pytest
 from tallymark_core.layouts import Cell, Counters
 from tallymark_protocol.messages import StoreBackup, StoreBackupRead
 from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, PeriodType
+from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints import checkpoint, checkpointer, spill_writer, spiller
 from tallymark_store.checkpoints.spilled_files import files_to_compact, write_cells
@@ -385,13 +386,13 @@ async def test_a_later_backup_reads_only_the_old_files_that_it_asks_for(
     """It finds damage in such a file before it hands out any of its bytes."""
     node = cluster.nodes[await cluster.wait_leader()]
     name = node.manifests[0].cell_files[0]
-    first = await node.backups.begin(StoreBackup(0))
+    first = await node.backups.begin(StoreBackup(0, data_format=DATA_FORMAT))
     measured, measure = [], pin_sets.size_and_checksum
     monkeypatch.setattr(
         pin_sets, "size_and_checksum", lambda disk, name: measured.append(name) or measure(disk, name)
     )
     node.disk.at("checkpoints").at(folder(0)).flip_bit(name, 4_200)
-    second = await node.backups.begin(StoreBackup(0))
+    second = await node.backups.begin(StoreBackup(0, data_format=DATA_FORMAT))
     assert [file for file in second.files if file.name == name] == [
         one for one in first.files if one.name == name
     ]

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 from tallymark_protocol.messages import Appended, BackupPlan, StoreBackup, StoreBackupRead
+from tallymark_protocol.release import DATA_FORMAT
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store import memory_budget
@@ -402,7 +403,7 @@ async def test_a_backup_that_begins_while_files_are_exchanged(cluster: Cluster) 
     async def then_begin(call: Any, *args: Any) -> Any:
         result = await offload(call, *args)
         if not plans and checkpoint.load_manifest(folder_of(cluster)) != manifests[0]:
-            plans.append(await backups.begin(StoreBackup(0)))
+            plans.append(await backups.begin(StoreBackup(0, data_format=DATA_FORMAT)))
         return result
 
     manifests._offload = then_begin

@@ -18,6 +18,7 @@ from tallymark_core.layouts import CellFileView
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.messages import StoreBackup
 from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, PeriodType
+from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.disk import DiskError, DiskFullError, MemoryDisk
 from tallymark_store.checkpoints import (
     checkpoint,
@@ -638,7 +639,7 @@ async def test_rot_is_neither_sent_nor_backed_up(cluster: Cluster) -> None:
     node.disk.at("checkpoints").at(folder(0)).flip_bit(manifest.cell_files[0], 4_200)
     partition = store.partitions[0]
     with pytest.raises(DamagedError, match=manifest.cell_files[0]):
-        await node.backups.begin(StoreBackup(0))
+        await node.backups.begin(StoreBackup(0, data_format=DATA_FORMAT))
     assert partition.error is not None
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import Appended, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
+from tallymark_protocol.release import DATA_FORMAT
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import merge_policy
@@ -51,7 +52,9 @@ async def fill(cluster: Cluster, first: int, count: int) -> None:
 
 
 async def pin(cluster: Cluster, token: str, name: str = "a", *, is_kept: bool = False) -> BackupPlan:
-    answer = await cluster.nodes[name].call(StoreBackup(0, token=token, is_kept=is_kept))
+    answer = await cluster.nodes[name].call(
+        StoreBackup(0, token=token, is_kept=is_kept, data_format=DATA_FORMAT)
+    )
     assert isinstance(answer, BackupPlan)
     return answer
 
@@ -60,6 +63,19 @@ async def read(cluster: Cluster, token: str, name: str, position: int, length: i
     answer = await cluster.nodes["a"].call(StoreBackupRead(token, name, position, length, **fields))
     assert isinstance(answer, BackupPiece)
     return answer.data
+
+
+async def test_a_command_of_an_earlier_release_is_told_to_upgrade() -> None:
+    cluster = Cluster()
+    await cluster.create()
+    await cluster.start()
+    try:
+        node = cluster.nodes[await cluster.wait_leader()]
+        for call in (StoreBackup(0), StoreBackup(0, token="move", log_from=0, data_format=DATA_FORMAT - 1)):
+            with pytest.raises(InvalidRequestError, match="upgrade the `tallymark` command"):
+                await node.call(call)
+    finally:
+        await cluster.close()
 
 
 async def test_a_pin_set_has_the_events_that_an_async_receipt_was_ahead_of() -> None:
