@@ -11,8 +11,11 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 
 from tallymark_api import limits
 from tallymark_api.otlp.duplicates import EXPORTER, Twins
+from tallymark_api.otlp.messages import JSON, TRACES
+from tallymark_api.otlp.points import spans_of
 from tallymark_api.otlp.protobuf_size import protobuf_messages
 from tallymark_documents.json_size import json_values
+from tallymark_documents.problems import ProblemError
 
 pytestmark = pytest.mark.ci
 
@@ -360,3 +363,17 @@ def test_messages_are_counted_by_their_types_and_malformed_bytes_are_told():
     assert count(body) == 7
     assert {count(body[:end]) for end in range(1, len(body))} == {None}
     assert {count(other) for other in (b"\x0b", b"\x0a" + b"\xff" * 9 + b"\x01", b"\xff" * 11)} == {None}
+
+
+def test_items_in_json_are_counted_in_both_spellings_before_their_fields_are_read(monkeypatch):
+    monkeypatch.setattr(limits, "EVENTS_MAX", 6)
+
+    def read(*spans):
+        scopes = [{"spans": [span]} for span in spans]
+        export = {"resourceSpans": [{"scopeSpans": scopes[:1]}, {"scope_spans": scopes[1:]}]}
+        return TRACES.request(json.dumps(export).encode(), JSON)
+
+    found = read({"trace_id": "01"}, {"traceId": "02", "trace_id": "not read"})
+    assert [span.trace_id for span, _ in spans_of(found)] == [b"\x01", b"\x02"]
+    with pytest.raises(ProblemError, match="over 6 points, spans and scopes"):
+        read({"traceId": "not read"}, {}, {})

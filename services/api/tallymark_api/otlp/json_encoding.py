@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from tallymark_api import limits
 from tallymark_api.otlp.points import bounded, check_item_count
 
 # The fields that lead from a request to its points and spans.
@@ -35,18 +36,22 @@ def read_into(request: Any, body: bytes) -> None:
     The request is filled item by item, because one call for all of it would hold the interpreter's lock for
     too long.
     """
-    decoded = _decoder(request.DESCRIPTOR).decode(body)
-    check_item_count(_count(decoded))
-    _fill(request, decoded)
+    # Each item is an object. Counting the items is much cheaper than converting their fields.
+    if body.count(b"{") > limits.EVENTS_MAX:
+        _count(_decoder(request.DESCRIPTOR, has_values=False).decode(body))
+    _fill(request, _decoder(request.DESCRIPTOR, has_values=True).decode(body))
 
 
-def _count(decoded: Any) -> int:
-    count = 0
+def _count(decoded: Any, count: int = 0) -> int:
+    """Add the items within a message to a count. Raises ProblemError as soon as they are too many."""
     for name in decoded.containers:
         if isinstance(inner := getattr(decoded, name), list):
-            count += len(inner) + (sum(map(_count, inner)) if inner and inner[0].containers else 0)
+            count += len(inner)
+            check_item_count(count)
+            for item in inner if inner and inner[0].containers else ():
+                count = _count(item, count)
         elif inner is not None:
-            count += _count(inner)
+            count = _count(inner, count)
     return count
 
 
@@ -70,46 +75,46 @@ def _fill(message: Any, decoded: Any) -> None:
 
 
 @functools.cache
-def _decoder(descriptor: Any) -> msgspec.json.Decoder[Any]:
-    return msgspec.json.Decoder(_struct(descriptor, {}))
+def _decoder(descriptor: Any, *, has_values: bool) -> msgspec.json.Decoder[Any]:
+    return msgspec.json.Decoder(_struct(descriptor, {}, has_values=has_values))
 
 
-def _struct(descriptor: Any, made: dict[Any, Any]) -> Any:
-    """Return the struct for a type of message.
+def _struct(descriptor: Any, made: dict[Any, Any], *, has_values: bool) -> Any:
+    """Return the struct for a type of message; without `has_values`, it has only the containers.
 
     It accepts a field by its name in JSON, and by its name in protobuf.
     """
     if descriptor in made:
         return made[descriptor]
-    fields = [field for field in descriptor.fields if field.name in _NEEDED]
-    converted = [
-        (field.json_name, field.name, read)
-        for field in fields
-        if (read := _reader(field)) is not None or field.json_name != field.name
+    containers = [
+        field.name for field in descriptor.fields if field.name in _CONTAINERS and field.message_type
     ]
+    fields = [field for field in descriptor.fields if field.name in (_NEEDED if has_values else containers)]
+    spellings = {name: field for field in fields for name in (field.name, field.json_name)}
+    steps = [(spelling, field.name, field.json_name, _reader(field)) for spelling, field in spellings.items()]
+    converts = any(read is not None or name != json_name for _, name, json_name, read in steps)
 
     def convert(self: Any) -> None:
-        for json_name, name, read in converted:
-            given = getattr(self, json_name)
+        for position, given in enumerate(msgspec.structs.astuple(self)):
             if given is not None:
-                setattr(self, json_name, None)
-            elif read is None or (given := getattr(self, name)) is None:
-                continue
-            setattr(self, name, given if read is None else read(given))
+                spelling, name, json_name, read = steps[position]
+                if spelling != name:
+                    setattr(self, spelling, None)
+                elif read is None or (name != json_name and getattr(self, json_name) is not None):
+                    continue  # the name in JSON wins
+                setattr(self, name, given if read is None else read(given))
 
-    containers = [field.name for field in fields if field.name in _CONTAINERS and field.message_type]
-    spellings = {name: field for field in fields for name in (field.name, field.json_name)}
     struct = made[descriptor] = msgspec.defstruct(
         descriptor.name,
         [(name, Any, None) for name in spellings],
-        namespace={"containers": containers} | ({"__post_init__": convert} if converted else {}),
+        namespace={"containers": containers} | ({"__post_init__": convert} if converts else {}),
         omit_defaults=True,
         gc=False,
     )
     # Only now, because a value may contain values.
     for name, field in spellings.items():
         if field.message_type is not None:
-            inner = _struct(field.message_type, made)
+            inner = _struct(field.message_type, made, has_values=has_values)
             hint: Any = list[inner] if field.is_repeated else inner  # type: ignore[valid-type]
             struct.__annotations__[name] = hint | None
     return struct

@@ -103,6 +103,7 @@ class Instrument(NamedTuple):
         is_delta = kind not in {"gauge", "summary"} and data.aggregation_temporality == _DELTA
         form = Form.READING if kind == "gauge" else Form.DELTA if is_delta else Form.CUMULATIVE
         is_counter = kind == "sum" and data.is_monotonic
+        origin, names = self.origin, [path.removeprefix("$.") for path in accounts]
         for point in data.data_points:
             if point.flags & _NO_VALUE:
                 continue
@@ -114,17 +115,16 @@ class Instrument(NamedTuple):
                 numbers = {"value": _value(point.sum) if has_sum else None, "count": point.count}
             start_ns, time_ns, attributes = point.start_time_unix_nano, point.time_unix_nano, point.attributes
             interval_ns = time_ns - start_ns if is_counter and start_ns else None
-            found = Point(
-                fields_of(attributes, wanted) | numbers, self.origin, time_ns, b"", form, b"", interval_ns
-            )
-            if any(found.at(path) is not None for path in accounts):
-                content = f"{start_ns} {time_ns} {numbers['value']} {numbers.get('count')}".encode()
-                texts = _texts(attributes)
-                found = found._replace(
-                    identity=digest(self.origin.digest, type_name.encode(), content, *texts),
-                    series=digest(*texts) if form is Form.READING else b"",
-                )
-            yield found
+            fields = fields_of(attributes, wanted) | numbers
+            identity = series = b""
+            for name in names:
+                if fields.get(name) is not None or origin.get(name) is not None:
+                    content = f"{start_ns} {time_ns} {numbers['value']} {numbers.get('count')}".encode()
+                    texts = _texts(attributes)
+                    identity = digest(origin.digest, type_name.encode(), content, *texts)
+                    series = digest(*texts) if form is Form.READING else b""
+                    break
+            yield Point(fields, origin, time_ns, identity, form, series, interval_ns)
 
 
 def check_item_count(count: int) -> None:
@@ -181,6 +181,8 @@ def spans_of(request: Any) -> Iterator[tuple[Any, Origin]]:
 
 def fields_of(attributes: Any, wanted: Container[str] | None = None) -> dict[str, Any]:
     """Return attributes by name, without lists, maps and bytes. Raises ProblemError if they are too many."""
+    if not attributes:
+        return {}
     return {
         one.key: _value(getattr(one.value, kind))
         for one in bounded(attributes)
@@ -210,6 +212,8 @@ def _value(value: Any) -> Any:
 
 
 def _texts(attributes: Any) -> list[bytes]:
+    if not attributes:
+        return []
     return sorted([one.SerializeToString(deterministic=True) for one in bounded(attributes)])
 
 

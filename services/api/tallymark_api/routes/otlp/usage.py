@@ -243,9 +243,10 @@ def _source(schema: MetricSchema) -> EventSource:
 
 def _is_chosen(point: Point, schema: MetricSchema) -> bool:
     """Return whether a point has the attributes that a metric's source asks for."""
-    return all(
+    where = _source(schema).where
+    return not where or all(
         (found := point.at(path)) is not None and values.property_of(path, found) in texts
-        for path, texts in _source(schema).where.items()
+        for path, texts in where.items()
     )
 
 
