@@ -7,9 +7,11 @@ import signal
 import subprocess
 import sys
 import threading
+from collections.abc import Callable
 from pathlib import Path
 
 import psutil
+from reference_clock import ReferenceClock
 
 ADMIN = "an administrator's key for tests"
 MEMORY_MAX = 1024 * 1024 * 1024  # of the server and its processes
@@ -37,19 +39,19 @@ class Capped:
         self.address, self.api = names["gateway"], names["api"].partition("://")[2].rstrip("/")
         self.addresses = names
         self.pid = self._process.pid
-        self.peak = 0
+        self.folder = data
+        self.clock = ReferenceClock(self.pid, data)
+        self.peak = 0  # below `MEMORY_MAX`, shared pages count once for each process
         self._is_over = threading.Event()
         self._watcher = threading.Thread(target=self._watch)
         self._watcher.start()
 
     def _watch(self) -> None:
-        server = psutil.Process(self.pid)
         while not self._is_over.wait(0.05):
-            size = 0
-            with contextlib.suppress(psutil.Error):
-                for process in (server, *server.children(recursive=True)):
-                    with contextlib.suppress(psutil.Error):  # it has ended
-                        size += process.memory_full_info().pss
+            pids = _with_descendants(self.pid)
+            size = _total(pids, lambda process: process.memory_info().rss)
+            if size >= MEMORY_MAX:  # the exact size takes a walk through all pages
+                size = _total(pids, lambda process: process.memory_full_info().pss)
             self.peak = max(self.peak, size)
             if size > MEMORY_MAX:
                 self._process.kill()
@@ -64,6 +66,7 @@ class Capped:
         """End the server."""
         self._is_over.set()
         self._watcher.join()
+        self.clock.close()
         self._process.send_signal(signal.SIGTERM)
         try:
             self._process.wait(30)
@@ -71,3 +74,22 @@ class Capped:
             self._process.kill()
             self._process.communicate()
             self._log.close()
+
+
+def _with_descendants(pid: int) -> list[int]:
+    """Return a process and its descendants. psutil would read all processes of the machine for that."""
+    pids = [pid]
+    for parent in pids:  # the list grows meanwhile
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended
+            for thread in Path(f"/proc/{parent}/task").iterdir():
+                with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                    pids += map(int, (thread / "children").read_bytes().split())
+    return pids
+
+
+def _total(pids: list[int], size_of: Callable[[psutil.Process], int]) -> int:
+    size = 0
+    for pid in pids:
+        with contextlib.suppress(psutil.Error):  # it has ended
+            size += size_of(psutil.Process(pid))
+    return size

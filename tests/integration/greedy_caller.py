@@ -1,12 +1,13 @@
 """A program that takes as much of one of a test server's resources as it can, until it is killed.
 
-Usage: greedy_caller.py GREED CREDENTIAL ADDRESSES, where ADDRESSES is JSON. It prints a line once it has
-begun.
+Usage: greedy_caller.py GREED CREDENTIAL ADDRESSES PID FOLDER, where ADDRESSES is JSON, and the last
+two are the server's. It prints a line once it has begun.
 """
 
 import asyncio
 import contextlib
 import gzip
+import heapq
 import itertools
 import json
 import resource
@@ -14,10 +15,12 @@ import struct
 import sys
 import time
 import zlib
+from pathlib import Path
 from typing import NamedTuple
 
 import h2.connection
 import uvloop
+from reference_clock import ReferenceClock
 
 from tallymark_framing.addresses import split_address
 from tallymark_protocol.chunks.events import prepare_columns, seal
@@ -34,7 +37,8 @@ from tallymark_protocol.wire.frames import HEADER
 
 ACCOUNT = 7  # of the caller's token
 MANY = 5_000  # connections: more than the server may have files
-CONNECTIONS_PER_SECOND = 1_000
+CONNECTIONS_PER_SECOND = 1_000  # by `_Timers`
+SKIP_SECONDS = 0.1
 _ids = itertools.count(1)
 
 
@@ -104,18 +108,22 @@ def greeds(credential):
     # The route with the largest body that the caller may send.
     upload = "POST /v1/events" if is_key else "PUT /v1/caps" if credential else "POST /v1/stripe/webhook"
     size = 2**24 if is_key else 2**20 if credential else 2**18
-    events = json.dumps([{"account": ACCOUNT, "metric": "calls"}] * 20_000).encode()
     one = b'{"account": 7, "metric": "calls"}'
     rows = b"customer,at,calls\n" + b"7,2026-01-01,5\n" * 100_000
     large_head = b"GET / HTTP/1.1\r\n" + ("X: 😀" + "a" * 8_000 + "\r\n").encode() * 7
-    packer = zlib.compressobj(wbits=31)
-    bomb = packer.compress(bytes(size)) + packer.flush(zlib.Z_SYNC_FLUSH)
     gzipped = "Content-Encoding: gzip"
     data = b"\x00\x40\x00\x00\x00\x00\x00\x00\x01" + bytes(2**14)  # a DATA frame of stream 1
     everybody = AlertsFetch(account_ids=list(range(1_000)), since={}, wait_ms=30_000)
 
     def forever(piece):
         return lambda: piece
+
+    def batch():
+        return gzip.compress(json.dumps([{"account": ACCOUNT, "metric": "calls"}] * 20_000).encode())
+
+    def bomb():
+        packer = zlib.compressobj(wbits=31)
+        return packer.compress(bytes(size)) + packer.flush(zlib.Z_SYNC_FLUSH)
 
     return {
         "HTTP connections": lambda: Greed(
@@ -124,7 +132,7 @@ def greeds(credential):
         "HTTP heads": lambda: Greed("api", MANY, head("GET /v1/rights", credential) + large_head),
         "HTTP bodies": lambda: Greed("api", 600, whole(upload, credential, bytes(size))[:-1]),
         "HTTP compressed bodies": lambda: Greed(
-            "api", 1_000, whole(upload, credential, bomb + b" ", gzipped)[:-1]
+            "api", 1_000, whole(upload, credential, bomb() + b" ", gzipped)[:-1]
         ),
         "HTTP chunks": lambda: Greed(
             "api",
@@ -137,7 +145,7 @@ def greeds(credential):
             "api", 1_500, b"", forever(whole("POST /v1/events", credential, one) * 100)
         ),
         "HTTP batches": lambda: Greed(
-            "api", 200, b"", forever(whole("POST /v1/events", credential, gzip.compress(events), gzipped))
+            "api", 200, b"", forever(whole("POST /v1/events", credential, batch(), gzipped))
         ),
         "HTTP unread responses": lambda: Greed(
             "api", 2_000, head("GET /openapi.json", credential) * 50, reads=False
@@ -168,6 +176,34 @@ def greeds(credential):
     }
 
 
+class _Timers:
+    """Timers that go by a `ReferenceClock`, so that a slower server gets its connections more slowly.
+
+    Whenever the server has nothing to do, they catch up with the wall clock by `SKIP_SECONDS`.
+    """
+
+    def __init__(self, pid, folder):
+        self._clock, self._waits_in = ReferenceClock(pid, folder), Path(f"/proc/{pid}/wchan")
+        self._now, self._due = 0.0, []
+
+    async def sleep(self, seconds):
+        event = asyncio.Event()
+        heapq.heappush(self._due, (self._now + seconds, id(event), event))
+        await event.wait()
+
+    async def run(self):
+        elapsed, began, skipped = self._clock.start(), time.perf_counter(), 0.0
+        while True:
+            await asyncio.sleep(0.01)
+            seconds = elapsed()
+            if b"poll" in self._waits_in.read_bytes():
+                skipped += SKIP_SECONDS
+            self._now = min(time.perf_counter() - began, seconds + skipped)
+            skipped = self._now - seconds
+            while self._due and self._due[0][0] <= self._now:
+                heapq.heappop(self._due)[-1].set()
+
+
 async def _discard(reader):
     while await reader.read(2**20):
         pass
@@ -180,8 +216,8 @@ async def _send(greed, writer):
         await asyncio.sleep(0)
 
 
-async def _keep(greed, address, begun, number):
-    await asyncio.sleep(number / CONNECTIONS_PER_SECOND)
+async def _keep(greed, address, begun, number, timers):
+    await timers.sleep(number / CONNECTIONS_PER_SECOND)
     while True:
         with contextlib.suppress(OSError, ExceptionGroup):
             reader, writer = await asyncio.open_connection(
@@ -199,14 +235,16 @@ async def _keep(greed, address, begun, number):
             finally:
                 writer.transport.abort()
         begun.set()
-        await asyncio.sleep(greed.connections / CONNECTIONS_PER_SECOND)
+        await timers.sleep(greed.connections / CONNECTIONS_PER_SECOND)
 
 
-async def _main(name, credential, addresses):
+async def _main(name, credential, addresses, pid, folder):
     greed = greeds(credential)[name]()
     address = json.loads(addresses)[greed.port]
     begun = [asyncio.Event() for _ in range(greed.connections)]
-    tasks = [asyncio.create_task(_keep(greed, address, event, number)) for number, event in enumerate(begun)]
+    timers = _Timers(int(pid), Path(folder))
+    keeping = [_keep(greed, address, event, number, timers) for number, event in enumerate(begun)]
+    tasks = [asyncio.create_task(work) for work in (*keeping, timers.run())]
     for event in begun:
         await event.wait()
     print("begun", flush=True)

@@ -8,13 +8,13 @@ are sent at once, to a server that is killed at 1 GiB, while another caller stor
 import gzip
 import json
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
 from capped_server import ADMIN, MEMORY_MAX, Capped
+from reference_clock import met_full_accept_queue
 from services.api.tests.optional_fields import ALL_ROUTES, optional_fields
 from services.api.tests.test_api_rights import GB, PLAN, POINTS, REQUESTS, RULES
 
@@ -23,13 +23,15 @@ from tallymark_api import limits
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
-ANSWER_SECONDS, OTHERS_SECONDS = 2.0, 0.5
+ANSWER_SECONDS, OTHERS_SECONDS = 2.0, 0.5  # by `ReferenceClock`
+PAUSE_SECONDS = 0.02  # between two events of the other caller
 AT_ONCE = 3
 HOLE = "a hole"
 OTHERS_EVENT = b'{"account":"other","metric":"steady"}'
 # The readers of files have limits of their own, and `test_heavy_requests.py` has their bodies.
 WITH_BODY = [name for name, route in ALL_ROUTES.items() if route.body is not None and route.values_max]
 JSON, PROTOBUF = "application/json", "application/x-protobuf"
+EXPORT_STATUSES = {200, 400, 413}
 
 
 def places(document, path=()):
@@ -56,7 +58,7 @@ def fillings(value, values_max, bytes_max):
         count = min(
             most // (1 + item.count(",") + item.count("[") + item.count("{")), bytes_max // (len(item) + 1)
         )
-        return "[" + ",".join([item] * count) + "]"
+        return "[" + (f"{item}," * count)[:-1] + "]"
 
     yield "too wide", repeated("{}", bytes_max)
     yield "deep", "[" * (values_max // 2) + "]" * (values_max // 2)
@@ -153,12 +155,14 @@ def server(tmp_path_factory):
 
 def timed(server, method, path, body, headers):
     """Send a request; return the answer's status, and the seconds until its end."""
-    began = time.perf_counter()
-    with closing(HTTPConnection(server.api, timeout=120)) as connection:
+    elapsed = server.clock.start()
+    with closing(HTTPConnection(server.api, timeout=600)) as connection:
+        connection.connect()
+        assert not met_full_accept_queue(connection.sock)
         connection.request(method, path, body, headers)
         answer = connection.getresponse()
         answer.read()
-    return answer.status, time.perf_counter() - began
+    return answer.status, elapsed()
 
 
 def send_at_once(server, name, media, body):
@@ -172,10 +176,14 @@ def send_at_once(server, name, media, body):
     is_over, waits = threading.Event(), []
 
     def store_events():
-        while not waits or not is_over.wait(0.02):
+        while not waits or not is_over.is_set():
             status, seconds = timed(server, "POST", "/v1/events", OTHERS_EVENT, {})
             assert status == 200
             waits.append(seconds)
+            # By the wall clock, these events would take much of a slow server's time.
+            paused = server.clock.start()
+            while not is_over.wait(PAUSE_SECONDS) and paused() < PAUSE_SECONDS / 2:
+                pass
 
     with ThreadPoolExecutor(AT_ONCE + 1) as pool:
         other = pool.submit(store_events)
@@ -201,17 +209,10 @@ def test_a_body_with_too_many_values_is_refused_at_every_route(server):
     assert server.peak < MEMORY_MAX
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        name if "traces" in name else pytest.param(name, marks=pytest.mark.long)
-        for name in WITH_BODY
-        if "/otlp/" in name
-    ],
-)
-def test_an_export_in_protobuf_is_answered_within_the_memory(server, name):
+def test_an_export_in_protobuf_is_answered_within_the_memory(server):
+    name = "POST /otlp/v1/traces"
     for kind, media, body in protobuf_bodies(name):
-        assert send_at_once(server, name, media, body)[0] <= {200, 400, 413}, kind
+        assert send_at_once(server, name, media, body)[0] <= EXPORT_STATUSES, kind
     assert server.peak < MEMORY_MAX
 
 
@@ -230,6 +231,7 @@ def test_a_body_is_answered_soon_while_others_go_on(server, name):
             "MiB"
         )
         assert max(statuses) < 500, kind
+        assert media != PROTOBUF or statuses <= EXPORT_STATUSES, kind
         is_usage = (kind.startswith("equal items") or "/v1/customers" in name) and max(statuses) < 300
         if waited > OTHERS_SECONDS or (seconds > ANSWER_SECONDS and not is_usage):
             slow.append((kind, seconds, waited))

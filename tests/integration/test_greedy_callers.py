@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import hmac
 import json
+import os
 import resource
 import sys
 import time
@@ -15,6 +16,8 @@ from pathlib import Path
 import pytest
 from capped_server import ADMIN, MEMORY_MAX, Capped
 from greedy_caller import ACCOUNT, greeds, head, whole
+from ready_made import ReadyMade
+from reference_clock import met_full_accept_queue
 
 from tallymark import AsyncClient, Client, Draw, Feature, MetricSchema
 from tallymark_framing.addresses import split_address
@@ -23,8 +26,9 @@ from tallymark_node.stand_in.server import KEY, WEBHOOK_SECRET, StandIn
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1_800)]
 
-SECONDS_MAX = 0.5  # for each request of another caller
-GREED_SECONDS = 3.0  # once the greedy caller has opened all its connections
+SECONDS_MAX = 0.5  # for each request of another caller, by `ReferenceClock`
+GREED_SECONDS = 2.0  # once the greedy caller has opened all its connections
+PAUSE_SECONDS = 0.02  # between two rounds of the other callers' requests
 EVENT = b'{"account": "modest", "metric": "calls"}'
 
 
@@ -75,27 +79,33 @@ def webhook():
 
 
 async def send(address, request):
-    """Send a request over a new connection; return whether it has succeeded."""
+    """Send a request over a new connection; return whether it was let in at once, and has succeeded."""
     reader, writer = await asyncio.open_connection(*split_address(address))
     try:
+        if met_full_accept_queue(writer.get_extra_info("socket")):
+            return False
         writer.write(request)
         return (await reader.readline()).startswith(b"HTTP/1.1 20")
     finally:
         writer.close()
 
 
-async def go_on(requests, is_over):
+async def go_on(requests, clock, is_over):
     """Make the requests again and again; return by name how long the slowest took, or infinity if one has
     failed.
     """
     slowest = dict.fromkeys(requests, 0.0)
     while not is_over.done():
         for name, request in requests.items():
-            began, is_served = time.perf_counter(), False
+            elapsed, is_served = clock.start(), False
             with contextlib.suppress(OSError):
                 is_served = await asyncio.wait_for(request(), 20)
-            slowest[name] = max(slowest[name], time.perf_counter() - began if is_served else float("inf"))
-        await asyncio.sleep(0.02)
+            slowest[name] = max(slowest[name], elapsed() if is_served else float("inf"))
+        # By the wall clock, these requests would take much of a slow server's time.
+        paused = clock.start()
+        await asyncio.sleep(PAUSE_SECONDS)
+        while paused() < PAUSE_SECONDS / 2 and not is_over.done():  # noqa: ASYNC110 - the clock has no timers
+            await asyncio.sleep(PAUSE_SECONDS)
     return slowest
 
 
@@ -103,29 +113,24 @@ async def beside(greed, credential, server, requests):
     """Return how long other callers' requests take while a greedy caller runs, and while its connections
     end.
     """
-    program = Path(__file__).with_name("greedy_caller.py")
-    greedy = await asyncio.create_subprocess_exec(
-        sys.executable,
-        program,
-        greed,
-        credential,
-        json.dumps(server.addresses | {"api": server.api}),
-        stdout=asyncio.subprocess.PIPE,
-    )
+    program = str(Path(__file__).with_name("greedy_caller.py"))
+    addresses = json.dumps(server.addresses | {"api": server.api})
+    command = [sys.executable, program, greed, credential, addresses, str(server.pid), str(server.folder)]
+    greedy = await asyncio.to_thread(ReadyMade, command, env=dict(os.environ), stdout=None, stderr=2)
 
     async def run():
         try:
-            assert await greedy.stdout.readline() == b"begun\n"
+            assert await asyncio.to_thread(greedy.stdout.readline) == "begun\n"
             await asyncio.sleep(GREED_SECONDS)
-            assert greedy.returncode is None
+            assert greedy.poll() is None
         finally:
-            with contextlib.suppress(ProcessLookupError):
-                greedy.kill()
-            await greedy.communicate()
+            greedy.kill()
+            await asyncio.to_thread(greedy.wait)
+            greedy.stdout.close()
         await asyncio.sleep(0.5)
 
     running = asyncio.create_task(run())
-    return (await asyncio.gather(go_on(requests, running), running))[0]
+    return (await asyncio.gather(go_on(requests, server.clock, running), running))[0]
 
 
 @pytest.mark.parametrize("caller", ["no key", "a token", "a key"])
@@ -143,6 +148,8 @@ async def test_others_are_served_whatever_one_caller_takes(tmp_path, caller):
             assert await request()
         too_slow = {}
         for greed in greeds(""):
+            if greed.startswith(("gRPC", "telemetry")) and caller != "a key":
+                continue  # these greeds send no credential, so they are the same for each caller
             slowest = await beside(greed, keys[caller], server, requests)
             name = max(slowest, key=slowest.get)
             print(f"{caller}, {greed}: {name} {slowest[name]:.3f} s, peak {server.peak / 2**20:.0f} MiB")

@@ -22,7 +22,7 @@ from tallymark import Client, DimensionFilter, Event, MetricSchema
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-SECONDS_MAX = 0.5  # for another program's request, all the while
+SECONDS_MAX = 0.5  # for another program's request, all the while, by `ReferenceClock`
 VALUES = 300_000  # of a dimension
 HOUR_NS = 3_600 * 10**9
 ROWS = b"acme,2026-11-01,5\n"
@@ -129,7 +129,7 @@ def test_others_go_on_while_one_caller_asks_for_much(server, kind):
         with Client(server.address, key=key) as client:
             key = client.keys.token("acme")
     program = Path(__file__).parent / "steady_user.py"
-    command = [sys.executable, str(program), server.api, ADMIN, str(server.pid)]
+    command = [sys.executable, str(program), server.api, ADMIN, str(server.pid), str(server.folder)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as user:
         try:
             assert user.stdout is not None
