@@ -79,7 +79,7 @@ def test_other_pages_have_their_own_tests(name: str, test: str) -> None:
     assert name in (ROOT / test).read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("name", [name for name in PAGES if name != "guides/upgrade.md"])
+@pytest.mark.parametrize("name", [name for name in PAGES if name != "reference/upgrade.md"])
 def test_commands_have_their_present_names_and_options(name: str) -> None:
     """This covers commands in sentences, too, and blocks that no test can run."""
     page = PAGES[name]

@@ -153,7 +153,7 @@ def test_a_backup_of_a_later_format_is_refused_and_hides_no_other(tmp_path: Path
         ("deploy/kubernetes/kustomization.yaml", "newTag: {}\n"),
         ("docs/reference/javascript.md", "tallymark-{}.tgz"),
         ("docs/reference/kubernetes.md", "newTag: {}"),
-        ("docs/guides/upgrade.md", "\n## {}"),
+        ("docs/reference/upgrade.md", "\n## {}"),
         ("CHANGELOG.md", "\n## {}"),
     ],
 )
