@@ -28,7 +28,7 @@ TOOLS = {
     "services/node": ["systemd"],
     "tests/clients": ["node", "clients", "otel", "aarch64"],
     "tests/hosts": ["hosts"],
-    "tests/integration": ["network"],
+    "tests/integration": ["network", "releases"],
     "tests/models": ["node", "clients"],
     "tests/scenarios": ["node", "proxies"],
     "tests/screens": ["browser"],
