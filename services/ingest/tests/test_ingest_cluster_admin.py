@@ -509,7 +509,12 @@ async def test_grpc_calls_give_the_same_answers(cluster):
         assert told.is_settled
         assert told.replication_factor == 3
         info = await cluster.admin.status(ClusterStatus())
-        for mine, theirs in zip(info.stores + info.partitions, told.stores + told.partitions, strict=True):
+        assert info.nodes
+        for mine, theirs in zip(
+            info.stores + info.partitions + info.nodes,
+            told.stores + told.partitions + told.nodes,
+            strict=True,
+        ):
             for field in mine.__struct_fields__:
                 assert getattr(mine, field) == getattr(theirs, field)
         change = await stub.drain(grpc.DrainRequest(node_id="a"))

@@ -29,6 +29,7 @@ from tallymark_runtime.generated.tallymark.cluster.v1 import (
     DrainRequest,
     EndRestoreRequest,
     Move,
+    Node,
     Partition,
     RebalanceRequest,
     RecoverRequest,
@@ -100,6 +101,7 @@ def _status(info: messages.ClusterInfo) -> StatusResponse:
         replication_factor=info.replication_factor,
         epoch_base=info.epoch_base,
         is_settled=all(item.is_settled for item in info.partitions),
+        nodes=[Node(**asdict(node)) for node in info.nodes],
     )
 
 
@@ -146,6 +148,7 @@ def _partition(item: messages.PartitionInfo) -> Partition:
         error=item.error,
         is_settled=item.is_settled,
         restored_ns=item.restored_ns,
+        data_format=item.data_format,
     )
 
 

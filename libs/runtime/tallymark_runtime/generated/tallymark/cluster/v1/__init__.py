@@ -11,6 +11,7 @@ __all__ = (
     "DrainRequest",
     "EndRestoreRequest",
     "Move",
+    "Node",
     "Partition",
     "RebalanceRequest",
     "RecoverRequest",
@@ -118,6 +119,25 @@ default_message_pool.register_message("tallymark.cluster.v1", "Move", Move)
 
 
 @dataclass(eq=False, repr=False)
+class Node(betterproto2.Message):
+    """
+    A running node in one of its roles.
+    """
+
+    node_id: "str" = betterproto2.field(1, betterproto2.TYPE_STRING)
+
+    role: "str" = betterproto2.field(2, betterproto2.TYPE_STRING)
+
+    version: "str" = betterproto2.field(3, betterproto2.TYPE_STRING)
+    """
+    of its release
+    """
+
+
+default_message_pool.register_message("tallymark.cluster.v1", "Node", Node)
+
+
+@dataclass(eq=False, repr=False)
 class Partition(betterproto2.Message):
     partition: "int" = betterproto2.field(1, betterproto2.TYPE_INT32)
 
@@ -152,6 +172,11 @@ class Partition(betterproto2.Message):
     restored_ns: "int" = betterproto2.field(11, betterproto2.TYPE_INT64)
     """
     -1 but while a restore is not ended
+    """
+
+    data_format: "int" = betterproto2.field(12, betterproto2.TYPE_INT32)
+    """
+    0 if the leader doesn't report it
     """
 
 
@@ -243,6 +268,8 @@ class StatusResponse(betterproto2.Message):
     """
     the fact is what is wished, everywhere
     """
+
+    nodes: "list[Node]" = betterproto2.field(6, betterproto2.TYPE_MESSAGE, repeated=True)
 
 
 default_message_pool.register_message("tallymark.cluster.v1", "StatusResponse", StatusResponse)
