@@ -59,7 +59,8 @@ def _release_lines(info: ClusterInfo) -> dict[str, str]:
         version = "; ".join(f"{one} ({', '.join(nodes)})" for one, nodes in sorted(by_version.items()))
     else:
         version = next(iter(by_version), f"{FIRST_VERSION} (this gateway, which can't tell the other nodes')")
-    return {"version": version, "format": str(info.data_format or "not reported by every partition")}
+    unknown = f"unknown: a node runs {FIRST_VERSION}, or a partition has no leader"
+    return {"version": version, "format": str(info.data_format or unknown)}
 
 
 def _fullest(uses: Mapping[str, ResourceUse], of_what: str) -> str:
