@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import re
 import signal
 import subprocess
 import sys
@@ -23,13 +24,16 @@ def main() -> int:
         prog="make", usage="make test-long [MINUTES=…] [ONLY=…], or make test-release [ONLY=…]"
     )
     parser.add_argument("tier", choices=("long", "release"))
-    parser.add_argument("--minutes", type=float)
+    parser.add_argument("--minutes")
     parser.add_argument("--only")
     args = parser.parse_args()
-    if args.minutes is not None and (args.tier == "release" or not 0 <= args.minutes < 10**6):
-        parser.error("MINUTES is the time for the new seeds of test-long, a number from 0")
+    if args.minutes and args.tier == "release":
+        parser.error("test-release takes no MINUTES, because it has no new seeds")
+    if args.minutes and not re.fullmatch(r"\d+(\.\d+)?", args.minutes):
+        parser.error(f"MINUTES={args.minutes}: the time for new seeds is a number such as 0, 0.5 or 30")
+    minutes = float(args.minutes) if args.minutes else None
     try:
-        plan = long_plan(args.only, args.minutes) if args.tier == "long" else release_plan(args.only)
+        plan = long_plan(args.only, minutes) if args.tier == "long" else release_plan(args.only)
     except ValueError as error:
         parser.error(str(error))
     if status := subprocess.call(["make", "--no-print-directory", *plan.tools], cwd=ROOT):

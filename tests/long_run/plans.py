@@ -15,6 +15,7 @@ from ..sim.profile import NAMES, ROOT
 PROCESSORS = os.cpu_count() or 1
 SEARCH_MINUTES = 30.0  # for new seeds in a whole run
 PART_SEARCH_MINUTES = 5.0
+SEARCH_SECONDS_MIN = 10  # in less time, the calls at once take no backup
 FIRST_NEW_SEED = 1_000_000  # all fixed seeds are lower
 STRIPE_CUSTOMERS = 60
 TESTED = [ROOT / name for name in ("tests", "services", "libs", "benchmarks", "examples")]
@@ -216,8 +217,10 @@ def _calls_at_once(seed: int, seconds: int, _: int) -> list[str]:
 
 def _search_stage(searches: list[Search], minutes: float) -> Stage:
     """Divide the time of all processors evenly among the searches."""
-    at_once = max(min(PROCESSORS, len(searches)), 1)
-    seconds = round(60 * minutes * at_once / max(len(searches), 1))
+    if not searches or not minutes:
+        return Stage([], 1)
+    at_once = min(PROCESSORS, len(searches))
+    seconds = max(round(60 * minutes * at_once / len(searches)), SEARCH_SECONDS_MIN)
     return Stage(
         [
             Part(f"new seeds: {search.name}", search.command(_new_seed(), seconds, PROCESSORS // at_once))

@@ -76,14 +76,14 @@ class Record:
 
     def table(self) -> str:
         """Return a line for each part."""
-        width = max(map(len, self._names))
+        width = max(map(len, self._names), default=0)
         return "\n".join(f"{name:<{width}}  {shown(self.results.get(name))}" for name in self._names)
 
 
 def shown(result: Result | None) -> str:
     """Return a part's duration and result as text."""
     if result is None:
-        return f"{'':>8}  not run"
+        return f"{'':>8}  no result"
     return f"{result.seconds:>6.0f} s  {'FAILED' if result.failures else 'passed'}  {result.summary}".rstrip()
 
 

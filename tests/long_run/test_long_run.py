@@ -71,6 +71,10 @@ def test_every_profile_gets_its_share_of_the_time_with_new_seeds(minutes, second
     assert min(seeds) >= FIRST_NEW_SEED
 
 
+def test_no_minutes_leave_the_new_seeds_out():
+    assert long_plan("keys", 0).stages[-1].parts == []
+
+
 @pytest.mark.parametrize(
     ("only", "path", "searches"),
     [
@@ -138,7 +142,7 @@ async def test_a_stopped_run_goes_on_and_keeps_its_failures_and_a_finished_one_b
 
     may_end.touch()
     record = Record(tmp_path, plan)
-    assert record.table().endswith("not run")
+    assert record.table().endswith("no result")
     stopped_after = record.seconds
     await run(plan, record)
     assert calls.read_text().split() == ["passes", "fails", "waits", "waits"]
