@@ -39,18 +39,25 @@ class _Move(NamedTuple):
     skips_payer: bool  # the credits came back from a paying account that has been erased since
 
 
-async def prepare(grants: Grants, change: ChangedGrant, joins: list[JoinRecord]) -> None:
-    """Check that a change can reach a grant's credits. Raises InvalidRequestError if it can't."""
+async def prepare(grants: Grants, change: ChangedGrant, joins: list[JoinRecord]) -> bool:
+    """Check that a change can reach a grant's credits. Raises InvalidRequestError if it can't.
+
+    Return True: the check holds for every change of the grant.
+    """
     try:
         made = await grants.with_id(change.grant_id)
     except GoneError:
-        return  # only the leader can tell which grant this is
+        return True  # only the leader can tell which grant this is
     async for move in _moves(grants, made, joins):
         await forwarded_changes.note_move(move.source, move.made, await move.source.changes(move.made))
+    return True
 
 
-async def finish(grants: Grants, change: ChangedGrant, joins: list[JoinRecord]) -> None:
-    """Forward a change to the grant that has the credits now. Raises as `prepare`."""
+async def finish(grants: Grants, change: ChangedGrant, joins: list[JoinRecord]) -> bool:
+    """Forward a change to the grant that has the credits now. Raises as `prepare`.
+
+    Return whether that has finished the grant's other stored changes too.
+    """
     try:
         made = await grants.with_id(change.grant_id)
     except GoneError:
@@ -58,15 +65,16 @@ async def finish(grants: Grants, change: ChangedGrant, joins: list[JoinRecord]) 
             offset = (await grants.with_id(change.event_id)).offset
             if any(offset in range(*one.to_forward) for one in (await grants.balances()).grants):
                 raise _untraceable() from None
-        return
+        return False
     async for move in _moves(grants, made, joins):
         balance = await move.source.balance(move.made.offset)
         if balance is None:
-            return
+            break
         if move.skips_payer:
             await _forward_past_payer(move, balance)
         else:
             await forwarded_changes.forward(move.source, balance, move.target, move.moved, str(move.moved.id))
+    return True
 
 
 async def _moves(source: Grants, made: StoredEvent, joins: list[JoinRecord]) -> AsyncIterator[_Move]:
@@ -75,11 +83,14 @@ async def _moves(source: Grants, made: StoredEvent, joins: list[JoinRecord]) -> 
     Each move is read after the caller has handled the previous move, so a concurrent separation is seen.
     """
     by_name = {join_credits.name_of(join, credit): join for join in joins for credit in join.credits}
-    while (name := forwarded_changes.last_move(await source.changes(made))) is not None:
+    while (name := forwarded_changes.last_move(made, await source.changes(made))) is not None:
         join = by_name.get(name.removesuffix("/back"))
         if join is None:
             return  # the join is newer than the caller's list, and the polls forward the change
-        target = source._replace(account=join.account_id if name.endswith("/back") else join.into_id)
+        is_return = name.endswith("/back")
+        if is_return and source.account != join.into_id:
+            return  # a caller has given its own grant the id of another account's move
+        target = source._replace(account=join.account_id if is_return else join.into_id)
         skips_payer = False
         try:
             if not await target.has_id(name) and not await join_credits.move_rest(
@@ -103,7 +114,7 @@ async def _forward_past_payer(move: _Move, balance: GrantBalance) -> None:
     The usage of both accounts is the grant's amount at the separation, less what has returned.
     """
     changes, returned = await move.source.changes(move.made), await move.target.changes(move.moved)
-    wanted = [one for one in changes if one.terms.changes_credits and not forwarded_changes.last_move([one])]
+    wanted = [one for one in changes if one.terms.changes_credits and not forwarded_changes.is_closing(one)]
     if not wanted or wanted[-1].offset not in range(*balance.to_forward):
         return
     had = int(move.made.value) + sum(revisions_of(changes))

@@ -34,10 +34,19 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 _CLOSING: Final = re.compile(rf"({JOIN_PREFIX}\d+/\d+/\d+(?:/back)?)/out(?:/.*)?")
 
 
-def last_move(changes: list[GrantChange]) -> str | None:
-    """Return the id of the grant that has received a grant's credits; None if the grant still has them."""
+def is_closing(change: GrantChange) -> bool:
+    """Return whether a change has the id of an event that sets a grant to 0 for a move."""
+    return _CLOSING.fullmatch(change.id) is not None
+
+
+def last_move(made: StoredEvent, changes: list[GrantChange]) -> str | None:
+    """Return the id of the grant that has received a grant's credits; None if the grant still has them.
+
+    Callers choose the ids of their events, so only a move that is named after this grant counts.
+    """
+    own = re.compile(rf"{JOIN_PREFIX}{made.account_id}/\d+/{made.offset}")
     names = (found[1] for one in reversed(changes) if (found := _CLOSING.fullmatch(one.id)))
-    return next(names, None)
+    return next((name for name in names if own.fullmatch(name) or name == f"{made.id!s}/back"), None)
 
 
 async def note_move(grants: Grants, made: StoredEvent, changes: list[GrantChange]) -> None:
@@ -50,11 +59,11 @@ async def note_move(grants: Grants, made: StoredEvent, changes: list[GrantChange
         InvalidRequestError: the ledger can't note the move.
     """
     assert made.id is not None, "a grant has an id"
-    name = last_move(changes)
+    name = last_move(made, changes)
     balance = None if name is None else await grants.balance(made.offset)
     if balance is None or balance.is_moved:
         return
-    closed = max(one.offset for one in changes if _CLOSING.fullmatch(one.id))
+    closed = max(one.offset for one in changes if is_closing(one))
     if any(one.terms.amount for one in changes if one.offset > closed):
         return
     closing_id = f"{name}/out/noted/{len(changes)}"
@@ -78,8 +87,9 @@ async def forward(
     offsets = range(*balance.to_forward)
     if not offsets:
         return True
-    changes = await source.changes(await source.made_at(balance.offset))
-    if last_move(changes) != name:
+    made = await source.made_at(balance.offset)
+    changes = await source.changes(made)
+    if last_move(made, changes) != name:
         return True
     copies = await target.changes(moved)
     # If the events are newer than the balance, a revision would undo that of another gateway.
@@ -87,7 +97,7 @@ async def forward(
     await note_move(target, moved, copies)
     by_id, used = {one.id: one for one in reversed(copies)}, int128.from_bytes(balance.used)
     for change in changes:
-        if change.offset not in offsets or not change.terms.changes_credits or _CLOSING.fullmatch(change.id):
+        if change.offset not in offsets or not change.terms.changes_credits or is_closing(change):
             continue
         amount = amount_beyond(used, change, changes)
         copy = by_id.get(copy_id := f"{FORWARD_PREFIX}{name}/{change.offset}")

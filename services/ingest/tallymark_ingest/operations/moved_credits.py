@@ -13,6 +13,7 @@ import contextlib
 import contextvars
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from tallymark import AsyncClient
@@ -20,6 +21,7 @@ from tallymark_ingest.accounts.joins import JoinAdmin
 from tallymark_ingest.operations import changed_grants, join_credits
 from tallymark_ingest.operations.account_grants import Grants
 from tallymark_ingest.operations.changed_grants import ChangedGrant
+from tallymark_ingest.operations.shared_runs import SharedRuns
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.rules.joins import JoinRecord
 from tallymark_runtime.system.tasks import stop_tasks, wait_event
@@ -31,6 +33,8 @@ _IDLE_S: Final = 60.0  # between two polls while no credits have moved
 _POLLED_MAX: Final = 100  # joins at a time
 _CALL_S: Final = 5.0
 
+_Step = Callable[[Grants, ChangedGrant, list[JoinRecord]], Awaitable[bool]]
+
 
 class MovedCredits:
     """`start` it, `close` it. `connected` returns a client of this cluster."""
@@ -40,6 +44,7 @@ class MovedCredits:
         self._connected = connected
         self._seen: join_credits.Seen = {}
         self._comparing = asyncio.Lock()  # a comparison makes others due, which must not be under way
+        self._shared = SharedRuns()
         self._is_due = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -60,39 +65,53 @@ class MovedCredits:
 
         The polls repeat a failed attempt.
         """
-        with contextlib.suppress(TallymarkError):
+
+        async def compare_reached() -> bool:
             reached = {account}  # by the credits, which later joins may have moved on
             for join in await self._joins.with_credits():
                 if not reached.isdisjoint((join.account_id, join.into_id)):
                     if not join.is_joined:
                         reached.add(join.account_id)
                     await self._compare(join)
+            return True
+
+        with contextlib.suppress(TallymarkError):
+            await self._shared.run(account, compare_reached)
 
     @contextlib.asynccontextmanager
     async def changing(self, changes: list[ChangedGrant]) -> AsyncIterator[None]:
         """Have the changes that the block stores reach the credits of their grants. Raises TallymarkError."""
         joins = await self._joins.with_credits()
         accounts = {account for join in joins for account in (join.account_id, join.into_id)}
-        concerned = [
-            (Grants(await self._connected(), one.account, one.feature, _CALL_S), one)
-            for one in changes
-            if one.account in accounts
-        ]
-        for grants, change in concerned:
-            await changed_grants.prepare(grants, change, joins)
+        concerned = [one for one in changes if one.account in accounts]
+        await self._run_for_each(changed_grants.prepare, concerned)
         yield
         if concerned:
             self.wake()
-            joins = await self._joins.with_credits()
-        for grants, change in concerned:
-            await changed_grants.finish(grants, change, joins)
-        for account in dict.fromkeys(change.account for _, change in concerned):
+        await self._run_for_each(changed_grants.finish, concerned)
+        for account in dict.fromkeys(change.account for change in concerned):
             await self.follow(account)  # a used-up grant of a joined account moves when its amount rises
 
     async def catch_up(self) -> None:
         """Move the differences of all joins at once. A test clock asks for that. Raises TallymarkError."""
         for join in await self._joins.with_credits():
             await self._compare(join)
+
+    async def _run_for_each(self, step: _Step, changes: list[ChangedGrant]) -> None:
+        """Run a step for each changed grant.
+
+        A step reads all changes of its grant, so concurrent changes of one grant share a run.
+        """
+
+        async def run(change: ChangedGrant) -> bool:
+            grants = Grants(await self._connected(), change.account, change.feature, _CALL_S)
+            return await step(grants, change, await self._joins.with_credits())
+
+        done = set()
+        for change in changes:
+            key = step, change.account, change.feature, change.grant_id
+            if key not in done and await self._shared.run(key, partial(run, change)):
+                done.add(key)
 
     async def _poll(self) -> None:
         pause_s, done = _POLL_S, 0  # differences may have been waiting while no gateway ran
