@@ -29,7 +29,7 @@ from tallymark_node.backup.writer import BackupWriter
 from tallymark_node.config import Settings
 from tallymark_node.stand_in.account import StripeAccount
 from tallymark_node.stand_in.server import KEY, WEBHOOK_SECRET, StandIn
-from tallymark_protocol.definitions.features import change_event
+from tallymark_protocol.definitions.features import change_event, end_event
 from tallymark_protocol.periods.instants import to_ns
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.object_stores.targets import FolderTarget
@@ -326,6 +326,28 @@ async def test_the_payer_cannot_escape_a_refund_with_the_ids_of_its_reservations
     assert await left(client) == [0, 200]
     await client.accounts.separate("branch")
     assert await left(client) == [200, 0]
+
+
+@pytest.mark.parametrize("forged", ["forward/{moved}/{offset}", "{moved}/back/out"])
+async def test_a_key_for_usage_cannot_take_the_ids_of_moves(client, connect, forged):
+    await buy_and_join(client)
+    (moved,) = await client.grants("acme", "api")
+    ids = {forged.format(moved=moved.id, offset=offset) for offset in range(50, 110)}
+    async with connect("acme", ["ingest"]) as acme:
+        with contextlib.suppress(NotAllowedError):
+            await acme.ingest([end_event("acme", "api", "render", id=one) for one in sorted(ids)])
+    await change(client, amount=500)
+    assert await left(client) == [0, 200]
+    await client.accounts.separate("branch")
+    assert await left(client) == [200, 0]
+
+
+async def test_a_refund_with_the_id_of_a_move_is_forwarded_or_refused(client, connect):
+    await buy_and_join(client)
+    async with connect("branch", ["credit"]) as branch:
+        with contextlib.suppress(TallymarkError):
+            await branch.ingest(change_event("branch", "api", "pack", amount=1_000, id="join/again"))
+    assert await left(client) == [0, 700]
 
 
 @pytest.mark.parametrize(

@@ -60,6 +60,7 @@ EVERY_ADD_ON: Final = 16  # added to that: the grant adds to the default allowan
 
 JOIN_PREFIX: Final = "join/"  # of the ids of the events that move credits
 FORWARD_PREFIX: Final = "forward/"  # of the ids of the events that repeat a change where the credits are
+_MOVE: Final = re.compile(rf"(?:{FORWARD_PREFIX})?{JOIN_PREFIX}\d+/\d+/\d+".encode())
 _OF_USAGE: Final = "usage."  # begins the keys of a reservation's properties that are those of its usage
 _CODE: Final = re.compile(rf"[a-zA-Z0-9_.:-]{{1,{limits.FEATURE_CODE_BYTES_MAX}}}")
 
@@ -585,6 +586,16 @@ def is_forwarded(event_id: bytes) -> bool:
     Its id is in the typed form.
     """
     return event_id.startswith(encode_event_id(FORWARD_PREFIX))
+
+
+def moves_credits(event_id: bytes, properties: Mapping[str, str]) -> bool:
+    """Return whether an event of a grants metric has an id by which credits are moved or followed.
+
+    Its id is in the typed form. An application's own grant may have an id such as `join/bonus`.
+    """
+    if not is_of_join(event_id) and not is_forwarded(event_id):
+        return False
+    return "changes" in properties or _MOVE.match(event_id, 1) is not None
 
 
 def ended_by(properties: Mapping[str, str]) -> bytes:

@@ -46,6 +46,7 @@ from tallymark_protocol.chunks.payload import (
     validate_chunk,
 )
 from tallymark_protocol.chunks.single_events import positions_of, read_event
+from tallymark_protocol.definitions.features import FORWARD_PREFIX, JOIN_PREFIX, moves_credits
 from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.definitions.voids import AMENDS
 from tallymark_protocol.errors import (
@@ -496,6 +497,12 @@ def _check_chunk(permissions: Permissions, body: bytes) -> None:
     for right in rights:
         check_right(permissions, right)
     _check_covered(permissions, data, columns, codes)
+    may_move = permissions.accounts is None and Right.CREDIT in permissions.rights
+    if not may_move and (JOIN_PREFIX.encode() in body or FORWARD_PREFIX.encode() in body):
+        for position in _grant_positions(data, columns, codes):
+            event = read_event(data, columns, position)
+            if moves_credits(event.id, parse_properties(event.properties)):
+                raise NotAllowedError("the id is one by which joins move credits: choose another id")
 
 
 def _check_covered(permissions: Permissions, data: Bytes, columns: Columns, codes: list[str]) -> None:
@@ -507,14 +514,18 @@ def _check_covered(permissions: Permissions, data: Bytes, columns: Columns, code
         check_accounts(permissions, np.unique(accounts).tolist())
 
 
-def _only_reserves(data: Bytes, columns: Columns, codes: list[str]) -> bool:
-    """Return whether a chunk's grant events only make and end reservations, which needs no `credit`."""
-    found = [
+def _grant_positions(data: Bytes, columns: Columns, codes: list[str]) -> list[int]:
+    return [
         event
         for index, code in enumerate(codes)
         if kind_of(code) is MetricKind.GRANTS
         for event in positions_of(data, columns, index, None)
     ]
+
+
+def _only_reserves(data: Bytes, columns: Columns, codes: list[str]) -> bool:
+    """Return whether a chunk's grant events only make and end reservations, which needs no `credit`."""
+    found = _grant_positions(data, columns, codes)
     if not 0 < len(found) <= _RESERVING_MAX:
         return False
     events = [read_event(data, columns, event) for event in found]
