@@ -139,4 +139,4 @@ async def test_a_log_of_rules_12_counts_the_entries_and_lists_them_after_the_upg
     async with running(tmp_path) as site:
         await site.client.advance_clock(months=6)
         await site.grant([1], "second")
-        assert (await site.kinds(1), site.partition.fold.rules.version) == (["grant", "grant"], 13)
+        assert (await site.kinds(1), site.partition.fold.rules.version) == (["grant", "grant"], rules.VERSION)

@@ -16,11 +16,13 @@ import pytest
 from tallymark_core.layouts import Cell
 from tallymark_protocol.definitions.metrics import make_record, update_record
 from tallymark_protocol.metric_kinds import AUDIT_CODE
+from tallymark_protocol.release import DATA_FORMAT
 from tallymark_protocol.rules.audit import AUDIT_SCHEMA, UNCOUNTED
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import retention
 from tallymark_store.archive.parquet_files import open_file, write_file
+from tallymark_store.cluster_id_file import encode_cluster_file
 from tallymark_store.fold.tables.cells import PERIOD
 from tallymark_store.partition.account_names import NamesChange
 from tallymark_store.replication.promises import SLOT_BYTES
@@ -290,7 +292,7 @@ async def test_advice_fits_the_damage(recycled: bool) -> None:
     directory = await small(recycled=recycled)
     expected = {
         "REPLICAS": advice.REPLICAS,
-        "CLUSTER": advice.DIRECTORY,
+        "CLUSTER": advice.for_damaged_cluster_file("CLUSTER", directory.cluster.cluster_id),
         "checkpoints/p-0001/state-": (
             advice.for_refused_partition if recycled else advice.for_rebuildable_checkpoint
         )(1),
@@ -347,6 +349,8 @@ async def test_small_files_have_advice_of_their_own() -> None:
     cluster_id = directory.cluster.cluster_id.encode()
     directory.disk.remove("CLUSTER")
     assert directory.verify().advice == [advice.for_damaged_cluster_file("CLUSTER", cluster_id.decode())]
+    directory.disk.create("CLUSTER").write(0, [encode_cluster_file("cd" * 16, DATA_FORMAT)])
+    assert directory.verify().advice == [advice.DIRECTORY]  # it is intact, and another cluster's
     directory.disk.create("CLUSTER").write(0, [cluster_id])
     directory.disk.create("REPLICAS")
     told = directory.verify().advice
