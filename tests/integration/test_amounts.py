@@ -205,7 +205,11 @@ async def wait_archived(server):
 
 @pytest.mark.parametrize(
     ("seed", "accounts", "spills"),
-    [(0, 3, True), *(pytest.param(seed, 50, False, marks=pytest.mark.long) for seed in range(1, 11))],
+    [
+        (0, 3, True),
+        *(pytest.param(seed, 50, False, marks=pytest.mark.long) for seed in range(1, 3)),
+        *(pytest.param(seed, 50, False, marks=pytest.mark.release) for seed in range(3, 11)),
+    ],
 )
 async def test_random_histories_are_counted_exactly(tmp_path, seed, accounts, spills):
     """Ten seeds of ten metrics with 50 accounts each make 5,000 histories.

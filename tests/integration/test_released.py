@@ -31,6 +31,9 @@ MONTHS = ("2026-09", "2026-10", "2026-11")
 
 
 NAMES = sorted(path.stem for path in FOLDER.glob("*.json"))
+MOVED_IN_TIER = {"3e057cd": pytest.mark.ci} | dict.fromkeys(
+    ["b82e97c", "format-13", "format-14"], pytest.mark.long
+)
 
 
 async def started(name: str, folder: Path) -> Server:
@@ -74,7 +77,7 @@ async def test_what_an_earlier_release_stored_is_answered_as_then(name: str, tmp
 
 @pytest.mark.parametrize(
     "name",
-    [name if name == "3e057cd" else pytest.param(name, marks=pytest.mark.long) for name in NAMES],
+    [pytest.param(name, marks=MOVED_IN_TIER.get(name, pytest.mark.release)) for name in NAMES],
 )
 async def test_what_an_earlier_release_stored_is_answered_alike_after_moves(
     name: str, tmp_path: Path

@@ -105,7 +105,11 @@ async def status_when(api, condition):
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("count", "deaths"),
-    [pytest.param(30, 1, marks=pytest.mark.ci), pytest.param(1_000, 4, marks=pytest.mark.long)],
+    [
+        pytest.param(30, 1, marks=pytest.mark.ci),
+        pytest.param(100, 4, marks=pytest.mark.long),
+        pytest.param(1_000, 4, marks=pytest.mark.release),
+    ],
 )
 async def test_every_account_ends_as_stripe_has_it(server, count, deaths):
     """In each round every customer acts once.

@@ -12,6 +12,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from msgspec.structs import replace
+from tests.plugins.tiers import rest_for_release
 
 from tallymark import AggType, Allowance, DimensionFilter, Draw, Event, Feature, MetricSchema, Plan, Rollover
 from tallymark.testing import Server
@@ -179,7 +180,7 @@ def check(server, watched, row, outcome):
     assert outcome.refused_from == watched.first_day(watched.refusals, row)
 
 
-@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 40))
+@pytest.mark.parametrize("seed", rest_for_release(range(FIRST_SEED, FIRST_SEED + 40), 8))
 def test_a_replay_equals_the_bills_of_a_server_that_has_had_the_plan(seed):
     rng = random.Random(seed)
     histories, zone = [History(rng, number) for number in range(HISTORIES)], rng.choice(["UTC", "Asia/Tokyo"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import sys
 from collections import defaultdict
 from collections.abc import Callable
@@ -44,6 +45,7 @@ SPLITS = {
     "tests/integration, stories": ["*_stories.py", "test_clock_*", "test_what_if*"],
     "services/node, Stripe": ["test_node_stripe_*", "test_node_invoiced_*"],
 }
+RELEASE_MARKS = re.compile(r"pytest\.mark\.release|rest_for_release\(|further_batches\(")
 PYTEST = [sys.executable, "-m", "pytest", "-q", "--durations=20"]
 
 
@@ -150,8 +152,7 @@ def _long_tier() -> list[Part]:
 
 
 def _has_release_tests(module: Path) -> bool:
-    source = module.read_text("utf-8")
-    return "pytest.mark.release" in source or "further_batches(" in source
+    return RELEASE_MARKS.search(module.read_text("utf-8")) is not None
 
 
 def _by_part(is_wanted: Callable[[Path], bool]) -> dict[str, list[str]]:

@@ -50,7 +50,9 @@ def test_each_test_module_is_in_one_part_of_the_long_run_which_skips_the_earlier
 
 def test_the_release_run_has_containers_the_soak_and_each_module_of_its_tier():
     parts = release_plan().parts
-    assert modules_of(parts).keys() >= tracked("grep", "-lE", r"mark\.release|further_batches\(")
+    assert modules_of(parts).keys() >= tracked(
+        "grep", "-lE", r"mark\.release|_for_release\(|further_batches\("
+    )
     assert [part.command for part in parts[:2]] == [["make", "integration"], ["make", "soak"]]
     assert [part.name for part in release_plan("soak").parts] == ["soak"]
     with pytest.raises(ValueError, match="names none of the parts: containers; soak"):

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import argparse
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,11 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "ci: too slow for `make test`, or needs a browser, Node.js or root")
     config.addinivalue_line("markers", "long: only for `make test-long`")
     config.addinivalue_line("markers", "release: only for `make test-release`")
+
+
+def rest_for_release(values: Sequence[object], kept: int) -> list[object]:
+    """Return the parameters of a slow test, of which all but the first `kept` are in the tier `release`."""
+    return [*values[:kept], *(pytest.param(value, marks=pytest.mark.release) for value in values[kept:])]
 
 
 def tier_of(item: pytest.Item) -> str:

@@ -37,6 +37,7 @@ DIMENSIONS = [DimensionFilter(key="area", values=AREAS), DimensionFilter(key="ki
 ZONES = ("UTC", "America/New_York", "Asia/Kolkata", "America/Asuncion")
 
 long = functools.partial(pytest.param, marks=pytest.mark.long)
+release = functools.partial(pytest.param, marks=pytest.mark.release)
 
 HISTORY_METRICS = [
     MetricSchema(
@@ -243,13 +244,13 @@ async def compare_all(check, meter, questions):
     ("order", "sizes", "partition_count", "archive", "spills"),
     [
         ("short", "mixed", 2, "on", True),
-        long("blocks", "large", 2, "on", True),
+        release("blocks", "large", 2, "on", True),
         long("shuffled", "large", 2, "on", True),
-        long("shuffled", "large", 4, "off", False),
+        release("shuffled", "large", 4, "off", False),
         long("backwards", "mixed", 1, "off", False),
-        long("blocks", "small", 7, "off", False),
-        long("blocks", "mixed", 3, "on", False),
-        long("blocks", "large", 2, "off", True),
+        release("blocks", "small", 7, "off", False),
+        release("blocks", "mixed", 3, "on", False),
+        release("blocks", "large", 2, "off", True),
     ],
 )
 async def test_history_is_counted_exactly(tmp_path, order, sizes, partition_count, archive, spills):

@@ -54,7 +54,7 @@ def spilling_all_the_time(monkeypatch):
     assert sum(groups > 0 for groups in spilled) > 4
 
 
-@pytest.mark.parametrize("archive", ["off", "on"])
+@pytest.mark.parametrize("archive", [pytest.param("off", marks=pytest.mark.release), "on"])
 async def test_history_is_counted_exactly_from_files(tmp_path, archive):
     """Every answer about the real history equals the oracle's, in random order, with repeats, cuts and
     restarts.
@@ -79,13 +79,13 @@ async def test_history_is_counted_exactly_from_files(tmp_path, archive):
     assert (min(log_starts) > 0) == (archive == "on")
 
 
-@pytest.mark.parametrize("archive", ["off", "on"])
+@pytest.mark.parametrize("archive", [pytest.param("off", marks=pytest.mark.release), "on"])
 async def test_zones_and_periods_are_counted_exactly_from_files(tmp_path, archive):
     """Every period type and zone, with extreme values on the bounds."""
     await history.test_zones_and_periods_are_counted_exactly(tmp_path, archive)
 
 
-@pytest.mark.parametrize("archive", ["off", "on"])
+@pytest.mark.parametrize("archive", [pytest.param("off", marks=pytest.mark.release), "on"])
 async def test_very_many_combinations_are_counted_exactly_from_files(tmp_path, archive):
     """A day with more combinations than cells moves to a file and comes back complete."""
     await history.test_days_of_very_many_combinations_are_counted_exactly(tmp_path, archive)

@@ -112,7 +112,7 @@ class Books:
 @pytest.mark.parametrize(
     ("share", "steps"),
     # Each of the 124 checks reads a file for every month of the history: five minutes on a slow processor.
-    [(80, 16), pytest.param(1, 120, marks=[pytest.mark.long, pytest.mark.timeout(900)])],
+    [(80, 16), pytest.param(1, 120, marks=[pytest.mark.release, pytest.mark.timeout(900)])],
     ids=["short", "whole"],
 )
 @pytest.mark.ci

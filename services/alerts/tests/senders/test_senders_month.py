@@ -9,6 +9,7 @@ import random
 from typing import Any
 
 import pytest
+from tests.plugins.tiers import rest_for_release
 
 from tallymark_alerts.senders.runs import reporter
 from tallymark_protocol.messages import SenderBacklog
@@ -153,7 +154,7 @@ async def prove(seed: int, *, is_corrected: bool = False, has_typos: bool = Fals
     assert (len(month.account.rejected) > 10) is has_typos
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", rest_for_release(range(12), 3))
 def test_a_month_reaches_stripe_exactly_once(seed: int) -> None:
     """The sums on both sides are equal for each customer and hour, after kills, lost answers, refusals and
     rate limits.
@@ -161,14 +162,14 @@ def test_a_month_reaches_stripe_exactly_once(seed: int) -> None:
     run_virtual(prove(seed))
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", rest_for_release(range(12), 3))
 def test_a_month_of_many_accounts_does(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where many accounts have something to report, their hours are read in another way."""
     monkeypatch.setattr(reporter, "FEW", 0)
     run_virtual(prove(seed))
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", rest_for_release(range(6), 2))
 @pytest.mark.parametrize("few", [reporter.FEW, 0])
 def test_a_month_with_corrections_does(seed: int, few: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Events are amended, and loads replaced: usage moves from one hour to another while the sums stay."""
@@ -176,7 +177,7 @@ def test_a_month_with_corrections_does(seed: int, few: int, monkeypatch: pytest.
     run_virtual(prove(seed, is_corrected=True))
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", rest_for_release(range(6), 2))
 def test_a_month_with_wrong_customers_does(seed: int) -> None:
     """Stripe refuses some reports at once and rejects others later, of which it names few."""
     run_virtual(prove(seed, has_typos=True))
