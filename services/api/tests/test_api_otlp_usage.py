@@ -125,6 +125,14 @@ def test_a_value_that_is_an_attribute_counts_once_for_a_span(meter):
     assert [meter.usage(suffix)["total"] for suffix in ("in", "ca", "")] == ["1005", "800", "1046"]
 
 
+def test_a_span_without_an_id_is_refused_and_its_parent_counts(meter):
+    meter.create(SPANS)
+    status, answer = meter.spans((0, 1, call(5, 1)), (1, 0, call(5, 1)))
+    assert status == 200
+    assert "its span has no id" in str(answer)
+    assert meter.usage()["total"] == "6"
+
+
 def test_tokens_by_price_have_each_cached_token_once(meter):
     for kind in ("input", "output", "cache_read", "cache_write"):
         meter.create(SPANS, suffix=kind, value="$.tallymark.tokens", where={"$.gen_ai.token.type": [kind]})

@@ -50,7 +50,7 @@ _CHILDREN_MAX: Final = 200_000
 
 
 class Span(NamedTuple):
-    """A span of GenAI. Without tokens it has no points."""
+    """A span of GenAI. Without tokens it has no points, and without ids its points have no identity."""
 
     points: list[Point]  # one for each type of token, as the histogram of tokens has
     whole: Point  # without a type of token
@@ -98,12 +98,14 @@ class Span(NamedTuple):
 def span_of(span: Any, origin: Origin, wanted: Container[str]) -> Span | None:
     """Return a span with the `wanted` attributes, which include `ATTRIBUTES`; None unless it is GenAI's."""
     own = fields_of(span.attributes, wanted)
+    trace_id, span_id, end_ns = span.trace_id, span.span_id, span.end_time_unix_nano
+    has_ids = any(trace_id) and any(span_id)
     points = [
         Point(
             own | {"gen_ai.token.type": kind, "value": tokens, "count": 1},
             origin,
-            span.end_time_unix_nano,
-            digest(span.trace_id, span.span_id, kind.encode()),
+            end_ns,
+            digest(trace_id, span_id, kind.encode()) if has_ids else b"",
         )
         for kind, names in (_TOKENS.items() if own else ())
         if (tokens := own.get(names[0], own.get(names[1]))) is not None
@@ -111,8 +113,10 @@ def span_of(span: Any, origin: Origin, wanted: Container[str]) -> Span | None:
     if not points:
         if OPERATION.removeprefix("$.") not in own:
             return None
-        return Span([], Point(own, origin, span.end_time_unix_nano, b""), span.trace_id, span.span_id, b"")
-    return Span(points, points[0]._replace(fields=own), span.trace_id, span.span_id, span.parent_span_id)
+        return Span([], Point(own, origin, end_ns, b""), trace_id, span_id, b"")
+    return Span(
+        points, Point(own, origin, end_ns, points[0].identity), trace_id, span_id, span.parent_span_id
+    )
 
 
 class Children:

@@ -131,6 +131,8 @@ class UsageReader:
             span = model_calls.span_of(message, origin, wanted)
             if span is not None and not schemas:
                 self._notes.add(SPAN_TOKENS, None, _UNNAMED)
+            elif span is not None and not span.whole.identity and span.points:
+                await self._refuse_without_id(span, schemas)
             elif span is not None:
                 counted = [
                     _counted(span, schema, points)
@@ -139,15 +141,13 @@ class UsageReader:
                 ]
                 for one in counted:
                     self._children.add(one.subject, span, one.usage)
-                if counted:  # a span counts once; spans without ids are refused, each by itself
-                    calls[span.whole.identity if _has_ids(span) else b"%d" % len(calls)] = span, counted
+                if counted:  # a span counts once
+                    calls[span.whole.identity] = span, counted
             await self._turns.step()
         earlier = self._context.otlp.children
         for span, counted in calls.values():  # only now, because a child may come after its parent
             for schema, points, subject, usage in counted:
-                if not _has_ids(span):
-                    self._refuse(SPAN_TOKENS, schema, "its span has no id")
-                elif usage and self._children.total(subject, span, earlier) == usage:
+                if usage and self._children.total(subject, span, earlier) == usage:
                     self._notes.add(SPAN_TOKENS, schema.code, _REPEATS_CHILDREN)
                 else:
                     self._count(
@@ -155,6 +155,13 @@ class UsageReader:
                     )
             await self._next_place()
         return await self._reading()
+
+    async def _refuse_without_id(self, span: Span, schemas: list[MetricSchema]) -> None:
+        """Refuse a span whose repeats couldn't be recognised. Its parent then counts the usage."""
+        if counting := [schema for schema in schemas if self._points_of(span, schema)]:
+            for schema in counting:
+                self._refuse(SPAN_TOKENS, schema, "its span has no id")
+            await self._next_place()
 
     def _points_of(self, span: Span, schema: MetricSchema) -> list[Point]:
         """Return the points of a span that a metric counts."""
@@ -248,10 +255,6 @@ def _is_chosen(point: Point, schema: MetricSchema) -> bool:
         (found := point.at(path)) is not None and values.property_of(path, found) in texts
         for path, texts in where.items()
     )
-
-
-def _has_ids(span: Span) -> bool:
-    return any(span.trace_id) and any(span.span_id)
 
 
 def _counted(span: Span, schema: MetricSchema, points: list[Point]) -> _Counted:
