@@ -20,6 +20,9 @@ from .profile import BaseOptions, Failure, Profile
 
 CATCHING_SEEDS = Path(__file__).with_name("catching_seeds.txt")
 _IS_RECORDING = "TALLYMARK_RECORD_SEEDS"  # set in the environment by `make catching-seeds`
+_passed: set[str] = (
+    set()
+)  # the commands of the runs that have passed without a defect; many defects share one
 
 Patch = tuple[Any, str, Any]  # an object, the name of its attribute, and the replacement
 
@@ -54,7 +57,9 @@ def check_caught(mutation: Mutation, profile: Profile, seeds: range, *, rule: st
             with mutation.applied():
                 profile.run_seed(seed, mutation.options)
         except Failure as failure:
-            profile.check([seed], mutation.options)
+            if (command := profile.command(seed, mutation.options)) not in _passed:
+                profile.check([seed], mutation.options)
+                _passed.add(command)
             if rule in failure.what:  # a defect may break another rule first
                 if _IS_RECORDING in os.environ:
                     _record(name, seed)
