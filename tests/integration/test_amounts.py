@@ -207,8 +207,8 @@ async def wait_archived(server):
     ("seed", "accounts", "spills"),
     [
         (0, 3, True),
-        *(pytest.param(seed, 50, False, marks=pytest.mark.long) for seed in range(1, 3)),
-        *(pytest.param(seed, 50, False, marks=pytest.mark.release) for seed in range(3, 11)),
+        pytest.param(1, 50, False, marks=pytest.mark.long),
+        *(pytest.param(seed, 50, False, marks=pytest.mark.release) for seed in range(2, 11)),
     ],
 )
 async def test_random_histories_are_counted_exactly(tmp_path, seed, accounts, spills):

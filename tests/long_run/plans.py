@@ -96,10 +96,7 @@ def long_plan(only: str | None = None, minutes: float | None = None) -> Plan:
         seeds = _search_stage(_searches(*TESTED), SEARCH_MINUTES if minutes is None else minutes)
         if only:
             return Plan("seeds", ["etcd", "network", "compiler"], [seeds])
-        posix = Part("portable system calls", ["make", "test-posix", "WORKERS=1"])
-        return Plan(
-            "long", ["test-tools"], [Stage([_stripe_year(), posix, *_long_tier()], PROCESSORS), seeds]
-        )
+        return Plan("long", ["test-tools"], [Stage([_stripe_year(), *_long_tier()], PROCESSORS), seeds])
     paths = [(base / only).resolve() for base in (SIM, ROOT / "tests", ROOT)]
     path = next((path for path in paths if ROOT in path.parents and path.exists() and _modules(path)), None)
     if path is None:
@@ -133,7 +130,11 @@ def release_plan(only: str | None = None) -> Plan:
         "tests/sim/stores": {"sanitized": "sanitized", "others": "not sanitized"},
         "tests/stripe_year": {"first half": "seed1 or seed2", "second half": "not (seed1 or seed2)"},
     }
-    parts = [Part("containers", ["make", "integration"]), Part("soak", ["make", "soak"])]
+    parts = [
+        Part("containers", ["make", "integration"]),
+        Part("soak", ["make", "soak"]),
+        Part("portable system calls", ["make", "test-posix"]),
+    ]
     for folder, modules in _by_part(_has_release_tests).items():
         pytest = [*PYTEST, "--tier=release", "--max-worker-restart=0", f"-n{PROCESSORS}", "--maxschedchunk=1"]
         for suffix, words in choices.get(folder, {"": ""}).items():

@@ -44,7 +44,7 @@ def test_each_test_module_is_in_one_part_of_the_long_run_which_skips_the_earlier
     assert modules.keys() == tracked("ls-files", "--cached", "--others", "--exclude-standard")
     assert set(modules.values()) == {1}
     assert all("--tier=long" in part.command for part in tests.parts if "pytest" in part.command)
-    assert {part.name for part in tests.parts} >= {*SPLITS, "portable system calls"}
+    assert {part.name for part in tests.parts} >= {*SPLITS, "new seed: a year with Stripe"}
     assert all(part.is_idle == part.name.startswith("tests/sim") for part in tests.parts)
 
 
@@ -53,7 +53,9 @@ def test_the_release_run_has_containers_the_soak_and_each_module_of_its_tier():
     assert modules_of(parts).keys() >= tracked(
         "grep", "-lE", r"mark\.release|_for_release\(|further_batches\("
     )
-    assert [part.command for part in parts[:2]] == [["make", "integration"], ["make", "soak"]]
+    assert [part.command for part in parts[:3]] == [
+        ["make", one] for one in ("integration", "soak", "test-posix")
+    ]
     assert [part.name for part in release_plan("soak").parts] == ["soak"]
     with pytest.raises(ValueError, match="names none of the parts: containers; soak"):
         release_plan("nothing")

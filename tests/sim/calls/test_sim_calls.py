@@ -30,7 +30,7 @@ def test_sim_calls(seeds: range) -> None:
 
 
 @pytest.mark.parametrize(
-    "seeds", [*batches(range(1), pytest.mark.ci), *further_batches(range(1, 20), size=4)]
+    "seeds", [*batches(range(1), pytest.mark.ci), *batches(range(1, 20), pytest.mark.release)]
 )
 def test_sim_calls_are_reproducible(seeds: range) -> None:
     check_reproducible(PROFILE, seeds)

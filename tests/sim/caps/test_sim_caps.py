@@ -23,7 +23,7 @@ def test_sim_caps(seeds: range) -> None:
     assert PROFILE.check(seeds).keys() >= {"turns", "settle", "void", "changes", "refused by minute"}
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_sim_caps_are_reproducible() -> None:
     check_reproducible(PROFILE, range(2))
 
