@@ -246,11 +246,6 @@ class GatewayServer(HandlerBase):
         self, connection: ServerConnection, frame: Frame, now_ns: int, caller: CallerId | None
     ) -> None:
         """Take a chunk that may have grants, or other changes that the audit log lists."""
-        try:
-            actor = self._calls.actor_of(connection)
-        except TallymarkError as error:
-            connection.respond_error(frame.request_id, error)
-            return
 
         def ingest(answer: ServerConnection | Answer) -> None:
             receiver = self._audited.receiver_for(answer, frame.body, actor)
@@ -270,10 +265,14 @@ class GatewayServer(HandlerBase):
             ingest(answer)
             self._schedule()
 
-        if not actor.is_operation and (changes := changed_grants_in(frame.body)):
-            self._changing.start(connection, frame.request_id, changes, ingest_later)
-        else:
-            ingest(connection)
+        try:
+            actor = self._calls.actor_of(connection)
+            if not actor.is_operation and (changes := changed_grants_in(frame.body)):
+                self._changing.start(connection, frame.request_id, changes, ingest_later)
+            else:
+                ingest(connection)
+        except TallymarkError as error:
+            connection.respond_error(frame.request_id, error)
 
     def _ingest_own(self, answer: Answer, chunk: bytes, timeout_ms: int) -> None:
         if self._moving.is_closed:
