@@ -167,8 +167,10 @@ browser: .tools/screens/.done ## install Chromium, in which tests look at the sc
 	@.ci/install-browser
 
 .tools/screens/.done: tests/screens/package.json
+.tools/javascript/.done: tools/javascript/package.json
+.tools/screens/.done .tools/javascript/.done:
 	@.ci/install-node
-	@echo "installing axe and React"
+	@echo "installing the packages of $<"
 	@rm -rf $(@D) && mkdir -p $(@D) && cp $< $(@D)
 	@cd $(@D) && npm install --silent --no-audit --no-fund --no-package-lock
 	@touch $@
@@ -288,13 +290,6 @@ $(VENV)/clang-tidy/%.checked: libs/core/%.c $(C_HEADERS) libs/core/.clang-tidy $
 	@touch $@
 
 tidy: $(TIDY)
-
-.tools/javascript/.done: tools/javascript/package.json
-	@.ci/install-node
-	@echo "installing Biome and TypeScript"
-	@rm -rf $(@D) && mkdir -p $(@D) && cp $< $(@D)
-	@cd $(@D) && npm install --silent --no-audit --no-fund --no-package-lock
-	@touch $@
 
 check: $(VENV)/.test .tools/javascript/.done compiler ## format, lint, types, layers
 	$(BIN)/ruff format --check .
