@@ -121,7 +121,7 @@ def long_plan(only: str | None = None, minutes: float | None = None) -> Plan:
 def release_plan(only: str | None = None) -> Plan:
     """Return the plan of `make test-release`, or of its parts whose names contain `only`.
 
-    Each part has the machine to itself, and takes under an hour.
+    Each part has the machine to itself, and a budget of an hour.
 
     Raises:
         ValueError: no part's name contains `only`.

@@ -10,11 +10,11 @@ class LaterFormatError(ServerError):
     """A folder or a backup is intact, but has a format that this release doesn't know."""
 
 
-def check_format(data_format: int, place: str) -> None:
-    """Raise LaterFormatError if this release can't read the format of `place`, a folder or a backup."""
+def check_format(data_format: int, source: str) -> None:
+    """Raise LaterFormatError if this release can't read the format of `source`, a folder or a backup."""
     if data_format > DATA_FORMAT:
         raise LaterFormatError(
-            f"{place} has format {data_format}, and Tallymark {VERSION} reads formats up to {DATA_FORMAT}. "
+            f"{source} has format {data_format}, and Tallymark {VERSION} reads formats up to {DATA_FORMAT}. "
             "Nothing was changed: keep the data, and use the later version that wrote it. To go back, "
             "restore a backup from before the upgrade into a new folder"
         )
