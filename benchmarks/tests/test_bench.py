@@ -15,6 +15,7 @@ import msgspec
 import numpy as np
 import pytest
 from click.testing import CliRunner
+from tests.plugins.tiers import rest_for_release
 
 from tallymark import AsyncClient
 from tallymark_bench.command import main
@@ -240,23 +241,26 @@ def test_a_benchmark_of_a_cluster_needs_etcd(arguments: list[str], monkeypatch: 
 @pytest.mark.long
 @pytest.mark.parametrize(
     "name",
-    [
-        "keys",
-        "names",
-        "http",
-        "takes",
-        "grants",
-        "caps",
-        "plans",
-        "customers",
-        "voids",
-        "backdating",
-        "corrections",
-        "bills",
-        "anchors",
-        "amounts",
-        "scaling",
-    ],
+    rest_for_release(
+        [
+            "keys",
+            "names",
+            "http",
+            "takes",
+            "grants",
+            "caps",
+            "plans",
+            "customers",
+            "voids",
+            "backdating",
+            "corrections",
+            "bills",
+            "anchors",
+            "amounts",
+            "scaling",
+        ],
+        4,
+    ),
 )
 async def test_callers_are_measured(name: str) -> None:
     """Each row about keys, names, HTTP, grants, caps, plans, voids, corrections, bills, amounts and scaling

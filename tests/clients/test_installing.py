@@ -16,6 +16,7 @@ import pytest
 from tallymark import AsyncClient, Event, MetricSchema
 from tallymark_core.library import core
 from tallymark_protocol.release import VERSION
+from tests.plugins.tiers import rest_for_release
 
 from .javascript import ROOT, run, started
 
@@ -63,7 +64,7 @@ async def installed(folder, *packages, **environment):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("others", [OLDEST, []], ids=["oldest", "newest"])
+@pytest.mark.parametrize("others", rest_for_release([OLDEST, []], 1), ids=["oldest", "newest"])
 async def test_the_sdk_works_beside_googles_client(node, tmp_path, others):
     python = await installed(tmp_path, ROOT, "google-cloud-storage", *others, TALLYMARK_CORE="0")
     await run(
@@ -106,7 +107,7 @@ def check_library_of_macos(library):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("version", PYTHONS)
+@pytest.mark.parametrize("version", rest_for_release(PYTHONS, 1))
 async def test_all_packages_have_wheels_for_macos(version):
     """So `make demo` and `make test` compile nothing there but the core."""
     target = ["--python-platform=aarch64-apple-darwin", f"--python-version={version}", "--only-binary=:all:"]

@@ -50,6 +50,14 @@ HOSTS = {
     "Celery's prefork": "python {apps}/celery_app.py {port}",
     "Express": "env EXPRESS={express} node {apps}/node_app.mjs {port}",
 }
+# One host for each kind of server. The other hosts are in the release tier.
+TIERS = {
+    "uvicorn, FastAPI": pytest.mark.ci,
+    "gunicorn with gevent and preload, Django": pytest.mark.long,
+    "uWSGI, Flask": pytest.mark.long,
+    "Celery's prefork": pytest.mark.long,
+    "Express": pytest.mark.long,
+}
 
 
 def free_port():
@@ -155,11 +163,7 @@ async def until(condition):
 
 
 @pytest.mark.parametrize(
-    "host",
-    [
-        pytest.param(host, marks=pytest.mark.ci if number == 0 else pytest.mark.long)
-        for number, host in enumerate(HOSTS)
-    ],
+    "host", [pytest.param(host, marks=TIERS.get(host, pytest.mark.release)) for host in HOSTS]
 )
 async def test_every_served_unit_counts_once(host, tmp_path):
     gateway, api, port = free_port(), free_port(), free_port()

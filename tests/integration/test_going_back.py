@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from moves import move
 from releases import FORMATS, refusal
 from server import Server
+from tests.plugins.tiers import rest_for_release
 
 from tallymark import AsyncClient, Event, MetricSchema
 from tallymark_node.config import Settings
@@ -68,7 +69,9 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("commit", FORMATS)
-@pytest.mark.parametrize("kind", ["upgraded", "interrupted", "processes", "restored", "moved"])
+@pytest.mark.parametrize(
+    "kind", rest_for_release(["upgraded", "interrupted", "processes", "restored", "moved"], 2)
+)
 async def test_no_release_serves_a_marked_folder(folders: Path, kind: str, commit: str) -> None:
     said = await refusal(commit, folders / kind, "dev", "--port", 0, "--data-dir", folders / kind)
     assert UNREADABLE in said

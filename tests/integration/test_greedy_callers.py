@@ -18,6 +18,7 @@ from capped_server import ADMIN, MEMORY_MAX, Capped
 from greedy_caller import ACCOUNT, greeds, head, whole
 from ready_made import ReadyMade
 from reference_clock import met_full_accept_queue
+from tests.plugins.tiers import rest_for_release
 
 from tallymark import AsyncClient, Client, Draw, Feature, MetricSchema
 from tallymark_framing.addresses import split_address
@@ -133,7 +134,7 @@ async def beside(greed, credential, server, requests):
     return (await asyncio.gather(go_on(requests, server.clock, running), running))[0]
 
 
-@pytest.mark.parametrize("caller", ["no key", "a token", "a key"])
+@pytest.mark.parametrize("caller", rest_for_release(["a key", "no key", "a token"], 1))
 async def test_others_are_served_whatever_one_caller_takes(tmp_path, caller):
     async with serving(tmp_path) as (server, keys), AsyncClient(server.address, key=keys["modest"]) as client:
         requests = {

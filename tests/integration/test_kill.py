@@ -80,7 +80,7 @@ async def test_kill_under_load(server, seed):
         assert trial.load.failures, "some caller saw the server die"
 
 
-@pytest.mark.long
+@pytest.mark.release
 async def test_25_kills_under_load(server):
     """`make test-posix` also runs this test, with the portable system calls alone."""
     async with Trial(server, 25).running() as trial:

@@ -19,6 +19,7 @@ from cluster_load import World
 from moves import move, start_move
 from server import own_host, wait_until
 from test_processes import Dev, command
+from tests.plugins.tiers import rest_for_release
 
 from tallymark import AggType, AsyncClient, Draw, Feature, MetricSchema, UnavailableError
 from tallymark_ingest.server import GatewayServer
@@ -125,7 +126,7 @@ async def move_with_kills(server: Moving, data: Path, partitions: int, kills: in
 
 @pytest.mark.timeout(900)
 @pytest.mark.long
-@pytest.mark.parametrize("kills", [0, 20])
+@pytest.mark.parametrize("kills", rest_for_release([4, 0, 20], 1))
 async def test_moves_under_load_lose_and_double_nothing(kills: int, tmp_path: Path) -> None:
     """Callers wait or repeat, totals and limits are exact, and every event keeps its place."""
     server, rng, enough = Moving(tmp_path), random.Random(kills), asyncio.Event()
@@ -232,7 +233,7 @@ async def test_an_sdk_repeats_its_chunks_after_a_move(release: str, tmp_path: Pa
 # ---------------------------------------------------------------- clusters
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(600)
 async def test_a_cluster_moves_to_a_new_cluster_in_the_same_etcd(tmp_path: Path, monkeypatch) -> None:
     """The old processes end. The new cluster begins with one store, and gets three copies while it serves."""

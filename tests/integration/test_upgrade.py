@@ -56,6 +56,7 @@ async def upgrade(role: RoleProcess) -> None:
     await role.start()
 
 
+@pytest.mark.release
 async def test_a_cluster_is_upgraded_under_load(earlier: str, tmp_path: Path) -> None:
     """No event is lost or doubled, no call with time enough fails, and names and features once all nodes know
     them.

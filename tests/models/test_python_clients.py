@@ -24,6 +24,7 @@ from tallymark import (
     UnavailableError,
     billed_to,
 )
+from tests.plugins.tiers import rest_for_release
 
 from .conftest import CLAUDE, DOLLAR, EMBEDDING, GPT, script
 
@@ -385,7 +386,7 @@ async def test_the_account_follows_threads_and_stays_in_no_worker(world):
     assert len(world.providers.answers) == 3
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("seed", rest_for_release([1, 2, 3], 1))
 async def test_64_callers_on_one_budget(world, apis, seed):
     """Half of them are threads.
 

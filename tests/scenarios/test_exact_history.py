@@ -245,7 +245,7 @@ async def compare_all(check, meter, questions):
     [
         ("short", "mixed", 2, "on", True),
         release("blocks", "large", 2, "on", True),
-        long("shuffled", "large", 2, "on", True),
+        release("shuffled", "large", 2, "on", True),
         release("shuffled", "large", 4, "off", False),
         long("backwards", "mixed", 1, "off", False),
         release("blocks", "small", 7, "off", False),
@@ -352,7 +352,7 @@ def zone_facts(schemas, rng, ahead):
     return facts
 
 
-@pytest.mark.long
+@pytest.mark.release  # the long tier runs it in test_exact_spilled.py
 @pytest.mark.parametrize("archive", ["off", "on"])
 async def test_zones_and_periods_are_counted_exactly(tmp_path, archive):
     """Every answer equals the oracle's for every period type, in zones with and without clock changes."""
@@ -384,8 +384,8 @@ async def test_zones_and_periods_are_counted_exactly(tmp_path, archive):
     assert (min(log_starts) > 0) == (archive == "on")
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("archive", [long("off"), "on"])
+@pytest.mark.release  # the long tier runs it in test_exact_spilled.py
+@pytest.mark.parametrize("archive", ["off", "on"])
 async def test_days_of_very_many_combinations_are_counted_exactly(tmp_path, archive):
     """A day with more dimension combinations than cells is as exact as other days, also after a restart."""
     rng = random.Random("combinations")

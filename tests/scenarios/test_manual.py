@@ -50,14 +50,14 @@ def languages_of(page: str) -> list[str]:
 def runs_of(name: str) -> list[object]:
     """Return the runs of a page.
 
-    Outside the quickstart, only the long tier starts a process for each command.
+    Outside the quickstart, only the release tier starts a process for each command.
     """
     languages = languages_of(PAGES[name])
     if name == "start/quickstart.md" or all(kind != "console" for kind, _ in blocks_of(PAGES[name])):
         return [(name, kind, run_command) for kind in languages]
     return [
         *((name, kind, run_in_process) for kind in languages),
-        *(pytest.param(name, kind, run_command, marks=pytest.mark.long) for kind in languages),
+        *(pytest.param(name, kind, run_command, marks=pytest.mark.release) for kind in languages),
     ]
 
 

@@ -13,6 +13,7 @@ import proxies
 import pytest
 from aiohttp import web
 from snippets import blocks_of, run_in_process
+from tests.plugins.tiers import rest_for_release
 
 from tallymark import AsyncClient
 from tallymark_node import dev
@@ -174,9 +175,9 @@ async def test_an_internal_redirect_of_nginx_takes_once(site):
     assert await site.total("acme", 2) == 2
 
 
-async def test_through_nginx_exactly_each_limit_is_served(site):
+@pytest.mark.parametrize("most", rest_for_release([150, 400], 1))
+async def test_through_nginx_exactly_each_limit_is_served(site, most):
     """64 connections for 100 accounts. Limits from 64 on are served from shares at first."""
-    most = 400
     limits = {f"account-{number}": 1 + number * (most - 1) // 99 for number in range(100)}
     for account, limit in limits.items():
         await site.client.grant(account, "api", limit, every="month")

@@ -6,6 +6,7 @@ import math
 import random
 
 import pytest
+from tests.plugins.tiers import rest_for_release
 
 from tallymark import (
     AggType,
@@ -153,7 +154,7 @@ async def check_filters(client, now):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", rest_for_release(range(8), 4))
 async def test_orders_and_filters_agree_with_each_accounts_entitlement(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(account_slices, "_ACCOUNTS_MAX", 7)
     monkeypatch.setattr(customer_lists, "_STEP_S", seed % 2)

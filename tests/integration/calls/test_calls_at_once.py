@@ -5,7 +5,8 @@ compared.
 import pytest
 from calls.at_once import run_in
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(680)]
+# The long run has the same program with a new seed.
+pytestmark = [pytest.mark.release, pytest.mark.timeout(680)]
 
 SECONDS = 60
 

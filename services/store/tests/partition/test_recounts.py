@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from tests.plugins.tiers import rest_for_release
 
 from tallymark.answers.results import alert_of
 from tallymark_protocol import limits
@@ -112,7 +113,7 @@ class RecountedRun(Run):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("seed", range(80))
+@pytest.mark.parametrize("seed", rest_for_release(range(80), 20))
 def test_months_balances_and_alerts_follow_from_the_facts(seed):
     run = RecountedRun(seed, DEFAULTS[seed % len(DEFAULTS)])
     for _ in range(200):

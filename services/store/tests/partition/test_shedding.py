@@ -8,6 +8,7 @@ from collections import Counter
 from contextlib import suppress
 
 import pytest
+from tests.plugins.tiers import rest_for_release
 
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import (
@@ -290,7 +291,7 @@ class History(RecountedRun):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("seed", range(1, 100))
+@pytest.mark.parametrize("seed", rest_for_release(range(1, 100), 20))
 def test_shedding_changes_no_month_balance_or_overage(seed):
     compare(seed, 70)
 

@@ -14,6 +14,7 @@ import google_crc32c
 import msgspec
 import numpy as np
 import pytest
+from tests.plugins.tiers import rest_for_release
 
 from tallymark.answers.results import alert_of
 from tallymark_protocol import limits
@@ -304,9 +305,7 @@ class Run:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(
-    "seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(12, 80))]
-)
+@pytest.mark.parametrize("seed", rest_for_release(range(80), 20))
 def test_months_overage_and_alerts_are_those_of_the_model(seed):
     run = Run(seed, DEFAULTS[seed % len(DEFAULTS)])
     for _ in range(200):

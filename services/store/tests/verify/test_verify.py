@@ -12,6 +12,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 import pytest
+from tests.plugins.tiers import rest_for_release
 
 from tallymark_core.layouts import Cell
 from tallymark_protocol.definitions.metrics import make_record, update_record
@@ -224,9 +225,8 @@ async def test_a_flipped_byte_is_found_in_each_kind_of_file() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    ("recycled", "spilled"), [(False, False), (True, False), (False, True), (True, True)]
-)
+@pytest.mark.parametrize("recycled", [False, True])
+@pytest.mark.parametrize("spilled", rest_for_release([True, False], 1))
 async def test_a_flipped_byte_is_found_wherever_it_is(recycled: bool, spilled: bool) -> None:
     """In each file at its beginning, at its end and at random positions, most of them where something is
     written.
