@@ -19,6 +19,7 @@ PART_SEARCH_MINUTES = 5.0
 SEARCH_SECONDS_MIN = 10  # in less time, the calls at once take no backup
 FIRST_NEW_SEED = 1_000_000  # all fixed seeds are lower
 STRIPE_CUSTOMERS = 60
+STRIPE_YEAR_SECONDS = 900  # of one processor on a Xeon at 2.0 GHz; they count as time for new seeds
 TESTED = [ROOT / name for name in ("tests", "services", "libs", "benchmarks", "examples")]
 SIM, CONTAINERS, POSIX, STRIPE_YEAR = (
     ROOT / "tests" / name for name in ("sim", "containers", "posix", "stripe_year")
@@ -45,6 +46,19 @@ SPLITS = {
     "tests/integration, stories": ["*_stories.py", "test_clock_*", "test_what_if*"],
     "services/node, Stripe": ["test_node_stripe_*", "test_node_invoiced_*"],
 }
+# These parts start first, so that short parts fill the end of a run.
+LONGEST = [
+    "tests/integration, kills",
+    "tests/integration, greedy callers",
+    "tests/integration, clusters",
+    "services/node",
+    "tests/integration",
+    "tests/clients",
+    "services/store",
+    "tests/sim/stores",
+    "tests/sim/bills",
+    "tests/sim/years",
+]
 RELEASE_MARKS = re.compile(r"pytest\.mark\.release|rest_for_release\(|further_batches\(")
 PYTEST = [sys.executable, "-m", "pytest", "-q", "--durations=20"]
 
@@ -93,10 +107,12 @@ def long_plan(only: str | None = None, minutes: float | None = None) -> Plan:
         ValueError: `only` names no tests.
     """
     if only in {None, "seeds"}:
-        seeds = _search_stage(_searches(*TESTED), SEARCH_MINUTES if minutes is None else minutes)
+        minutes = SEARCH_MINUTES if minutes is None else minutes
+        seeds = _search_stage(_searches(*TESTED), minutes, has_stripe_year=not only)
         if only:
             return Plan("seeds", ["etcd", "network", "compiler"], [seeds])
-        return Plan("long", ["test-tools"], [Stage([_stripe_year(), *_long_tier()], PROCESSORS), seeds])
+        # New seeds find the most, so they come first. Many tests wait, so parts outnumber processors.
+        return Plan("long", ["test-tools"], [seeds, Stage(_long_tier(), PROCESSORS + 1)])
     paths = [(base / only).resolve() for base in (SIM, ROOT / "tests", ROOT)]
     path = next((path for path in paths if ROOT in path.parents and path.exists() and _modules(path)), None)
     if path is None:
@@ -153,7 +169,11 @@ def _long_tier() -> list[Part]:
 
 
 def _has_release_tests(module: Path) -> bool:
-    return RELEASE_MARKS.search(module.read_text("utf-8")) is not None
+    return RELEASE_MARKS.search(module.read_text("utf-8")) is not None or _has_property_tests(module)
+
+
+def _has_property_tests(module: Path) -> bool:
+    return "\nfrom hypothesis import" in module.read_text("utf-8")
 
 
 def _by_part(is_wanted: Callable[[Path], bool]) -> dict[str, list[str]]:
@@ -162,7 +182,7 @@ def _by_part(is_wanted: Callable[[Path], bool]) -> dict[str, list[str]]:
     for module in (module for folder in TESTED for module in _modules(folder)):
         if is_wanted(module) and not module.is_relative_to(CONTAINERS):
             found[_part_of(module)].append(_relative(module))
-    return dict(sorted(found.items(), key=lambda item: item[0] not in SPLITS))  # long parts first
+    return dict(sorted(found.items(), key=lambda item: [*LONGEST, item[0]].index(item[0])))
 
 
 def _part_of(module: Path) -> str:
@@ -189,9 +209,9 @@ def _searches(*paths: Path) -> list[Search]:
     ]
     searches = [search for search in known if any(_overlap(search.folder, path) for path in paths)]
     modules = [module for path in paths for module in _modules(path)]
-    if found := [_relative(one) for one in modules if "\nfrom hypothesis import" in one.read_text("utf-8")]:
+    if found := [_relative(one) for one in modules if _has_property_tests(one)]:
         # Property tests take the time that their examples need.
-        pytest = [*PYTEST, "--tier=long", "-m", "hypothesis", *found]
+        pytest = [*PYTEST, "--tier=long,release", "-m", "hypothesis", *found]
         searches.insert(
             0, Search("properties", ROOT, lambda seed, *_: [*pytest, f"--hypothesis-seed={seed}"])
         )
@@ -217,19 +237,18 @@ def _calls_at_once(seed: int, seconds: int, _: int) -> list[str]:
     return ["env", "PYTHONPATH=tests/integration", *program]
 
 
-def _search_stage(searches: list[Search], minutes: float) -> Stage:
-    """Divide the time of all processors evenly among the searches."""
+def _search_stage(searches: list[Search], minutes: float, *, has_stripe_year: bool = False) -> Stage:
+    """Divide the time of all processors evenly among the searches, less the time of the year with Stripe."""
     if not searches or not minutes:
         return Stage([], 1)
     at_once = min(PROCESSORS, len(searches))
-    seconds = max(round(60 * minutes * at_once / len(searches)), SEARCH_SECONDS_MIN)
-    return Stage(
-        [
-            Part(f"new seeds: {search.name}", search.command(_new_seed(), seconds, PROCESSORS // at_once))
-            for search in searches
-        ],
-        at_once,
-    )
+    total_seconds = 60 * minutes * at_once - (STRIPE_YEAR_SECONDS if has_stripe_year else 0)
+    seconds = max(round(total_seconds / len(searches)), SEARCH_SECONDS_MIN)
+    parts = [
+        Part(f"new seeds: {search.name}", search.command(_new_seed(), seconds, PROCESSORS // at_once))
+        for search in searches
+    ]
+    return Stage([_stripe_year(), *parts] if has_stripe_year else parts, at_once)
 
 
 def _new_seed() -> int:

@@ -48,7 +48,8 @@ async def _result_of(part: Part, record: Record) -> Result:
     command = shlex.join(word.removeprefix(f"{ROOT}/") for word in part.command)
     with log.open("w") as output:
         print(f"$ {command}", file=output, flush=True)
-        # Each part leads a process group. `when-idle` makes its own.
+        # Each part leads a session; `when-idle` makes its own. Linux can share the processors among sessions
+        # first, so that a part with twenty busy processes doesn't starve a part with one.
         process = await asyncio.create_subprocess_exec(
             *([".ci/when-idle"] if part.is_idle else []),
             *part.command,
@@ -56,7 +57,7 @@ async def _result_of(part: Part, record: Record) -> Result:
             stdin=asyncio.subprocess.DEVNULL,
             stdout=output,
             stderr=output,
-            process_group=None if part.is_idle else 0,
+            start_new_session=not part.is_idle,
         )
     try:
         status = await process.wait()

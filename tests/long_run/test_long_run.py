@@ -12,7 +12,17 @@ from collections import Counter
 import pytest
 
 from ..sim.profile import NAMES, ROOT
-from .plans import FIRST_NEW_SEED, SPLITS, Part, Plan, Stage, long_plan, release_plan
+from .plans import (
+    FIRST_NEW_SEED,
+    LONGEST,
+    SPLITS,
+    STRIPE_YEAR_SECONDS,
+    Part,
+    Plan,
+    Stage,
+    long_plan,
+    release_plan,
+)
 from .records import Record, commit_of
 from .runner import run
 
@@ -39,19 +49,19 @@ def option(part, name):
 
 
 def test_each_test_module_is_in_one_part_of_the_long_run_which_skips_the_earlier_tiers():
-    tests, _ = long_plan().stages
+    _, tests = long_plan().stages
     modules = modules_of(tests.parts)
     assert modules.keys() == tracked("ls-files", "--cached", "--others", "--exclude-standard")
     assert set(modules.values()) == {1}
-    assert all("--tier=long" in part.command for part in tests.parts if "pytest" in part.command)
-    assert {part.name for part in tests.parts} >= {*SPLITS, "new seed: a year with Stripe"}
+    assert all("--tier=long" in part.command for part in tests.parts)
+    assert {part.name for part in tests.parts} >= {*SPLITS, *LONGEST}
     assert all(part.is_idle == part.name.startswith("tests/sim") for part in tests.parts)
 
 
 def test_the_release_run_has_containers_the_soak_and_each_module_of_its_tier():
     parts = release_plan().parts
     assert modules_of(parts).keys() >= tracked(
-        "grep", "-lE", r"mark\.release|_for_release\(|further_batches\("
+        "grep", "-lE", r"mark\.release|_for_release\(|further_batches\(|^from hypothesis"
     )
     assert [part.command for part in parts[:3]] == [
         ["make", one] for one in ("integration", "soak", "test-posix")
@@ -63,13 +73,15 @@ def test_the_release_run_has_containers_the_soak_and_each_module_of_its_tier():
 
 @pytest.mark.parametrize(("minutes", "seconds"), [(None, 1_800), (60, 3_600)])
 def test_every_profile_gets_its_share_of_the_time_with_new_seeds(minutes, seconds):
-    _, searches = long_plan(None, minutes).stages
+    searches, _ = long_plan(None, minutes).stages
+    year, *others = searches.parts
+    assert option(year, "customers") == 60
+    assert option(year, "seed") >= FIRST_NEW_SEED
     parts = [part for part in searches.parts if "tests.sim.run" in part.command]
     assert {part.name for part in parts} >= {f"new seeds: {name}" for name in NAMES}
     for part in parts:
-        assert option(part, "seconds") * len(searches.parts) / searches.at_once == pytest.approx(
-            seconds, 0.01
-        )
+        total_seconds = option(part, "seconds") * len(others) + STRIPE_YEAR_SECONDS
+        assert total_seconds / searches.at_once == pytest.approx(seconds, 0.01)
     seeds = {option(part, "start") for part in parts}
     assert len(seeds) == len(parts)
     assert min(seeds) >= FIRST_NEW_SEED
@@ -77,6 +89,7 @@ def test_every_profile_gets_its_share_of_the_time_with_new_seeds(minutes, second
 
 def test_no_minutes_leave_the_new_seeds_out():
     assert long_plan("keys", 0).stages[-1].parts == []
+    assert long_plan(None, 0).stages[0].parts == []
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Property tests: the same examples in every run, unless `--hypothesis-seed` asks for others.
 
-Each property test runs twice: with some of its examples, and in the long tier with all of them.
+Each property test runs twice: with some of its examples, and in the release tier with all of them. The long
+run tries as many examples as the release tier, with a new seed.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         "long"
     ):
         metafunc.fixturenames.append("examples")
-        metafunc.parametrize("examples", ["some", pytest.param("all", marks=pytest.mark.long)])
+        metafunc.parametrize("examples", ["some", pytest.param("all", marks=pytest.mark.release)])
 
 
 @pytest.hookimpl(wrapper=True)
