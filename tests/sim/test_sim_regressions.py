@@ -121,3 +121,8 @@ def test_sim_a_failed_sync_right_after_a_removal() -> None:
 def test_sim_a_revert_for_a_sealed_line_without_events() -> None:
     """The review skipped the empty line, so no adjustment billed the restored events."""
     corrections.PROFILE.check([318_163_758])
+
+
+def test_sim_a_repeated_settlement_that_has_waited() -> None:
+    """The repeat had another time, so its chunk was refused, and a reservation made in between stayed."""
+    calls.PROFILE.check([123_240_967])

@@ -196,6 +196,17 @@ def test_a_settlement_before_its_reservation_ends_it_once_repeated(client):
     assert (found.left, found.held) == (90, 0)
 
 
+def test_a_repeated_settlement_with_another_time_ends_the_reservation_too(client):
+    """A repeat that has waited in a client's queue has a time, which the first settlement lacked."""
+    client.grant("delayed", "credits", 100, id="payment")
+    client.settle("delayed", "credits", "job", {"tokens_in": 10})
+    client.hold("delayed", "credits", 50, id="job")
+    now = client.entitlement("delayed", "credits").as_of
+    client.settle("delayed", "credits", "job", {"tokens_in": 10}, timestamp=now)
+    found = client.entitlement("delayed", "credits")
+    assert (found.left, found.held) == (90, 0)
+
+
 def test_usage_beyond_all_numbers_is_shown(client):
     """A grant without a limit was used up far beyond 64 bits, and then got an amount."""
     client.grant("endless", "credits", None, id="all")

@@ -374,7 +374,12 @@ class AsyncReservationCalls(AsyncTakeCalls):
         first = settlement_event(account, feature, digest_of(used), id=f"{name}/settled")
         end = end_event(account, feature, f"{name}/held", id=self._rng.getrandbits(128))
         # One record has all of it, so the usage is stored and the reservation ends, or neither.
-        check_settled(await self._store_together([first, *events, end], timeout), feature)
+        receipt = await self._store_together([first, *events, end], timeout)
+        check_settled(receipt, feature)
+        if not receipt.ok:
+            # A repeat with another time is refused as a whole. The reservation still needs its end if it was
+            # made after the first settlement.
+            await self._store_release(Release(0, account, feature, name), timeout)
 
     async def _store_release(self, release: Release, timeout: float | None) -> None:
         account, feature, held = release.account, release.feature, f"{release.name}/held"
