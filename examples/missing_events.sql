@@ -1,10 +1,11 @@
 -- Exports the events that a server stored after its last backup to missing.jsonl, so that you can load them after a restore.
 --
--- The old data directory's archive contains all of these events except the last few minutes (`archive_interval_seconds`). Stop the
--- old server, restore the backup, start the new server, and create the metrics that are newer than the backup. Below, set your two
--- paths and the names of all derived metrics. Then run these commands, with one --property for each dimension and each other
--- property of your events:
+-- The old data directory's archive contains all of these events except the last few minutes (`archive_interval_seconds`). If the old
+-- server still runs, stop the applications, wait that long, and stop the server. Restore the backup, start the new server, and create
+-- the metrics that are newer than the backup. Below, set your two paths. Then run these commands, with one --property for each
+-- dimension and each other property of your events:
 --
+--   tallymark --json metrics list > metrics.json
 --   duckdb < missing_events.sql
 --   tallymark ingest missing.jsonl --metric-column metric --account account --value value --time time_ns --time-unit ns --id id --operation operation --property region=dimensions.region
 --   tallymark cluster end-restore
@@ -13,6 +14,7 @@
 -- no loads, grants or voids; docs/guides/back-up-and-restore.md explains how to recover those.
 --
 -- - An event that is loaded without one of its properties never gets that property, and the application's retry is a conflict.
+-- - The file has no events of derived metrics. Resend the events that you sent to such a metric directly.
 -- - Ids that were bytes, UUIDs or numbers are strings in the file, so an application's retries of these events aren't recognised.
 -- - New usage that reused a voided event's id has an id such as `again 1:91` in the file. If the voided event is newer than the
 --   backup, an application's retry of the new usage counts twice.
@@ -20,7 +22,7 @@
 -- - With `archive_url`, use the statement for `files` from the section on remote storage in docs/reference/archive.md.
 SET VARIABLE old_directory = 'old';
 SET VARIABLE backup = '/backups/tallymark/backups/00000012.json';
-SET VARIABLE counting_others = ['jobs_by_plan']; -- derived metrics, which the server derives again
+SET VARIABLE left_out = []::VARCHAR[]; -- the codes of deleted metrics
 
 SET VARIABLE files = (
     SELECT list(replace(filename, 'MANIFEST.json', f.name))
@@ -31,15 +33,30 @@ SET VARIABLE files = (
 );
 CREATE TEMP TABLE ends AS
     SELECT p.partition, p."end" FROM (SELECT unnest(partitions) AS p FROM read_json(getvariable('backup')));
+CREATE TEMP TABLE metrics AS
+    SELECT
+        json ->> 'code' AS metric,
+        json ->> 'agg_type' AS agg_type,
+        coalesce(json ->> 'decimals', json ->> 'scaled', '0')::INTEGER AS decimals,
+        coalesce(json ->> '$.source.metric', '') != '' AS is_derived
+    FROM read_json_objects('metrics.json');
 COPY (
     SELECT
-        metric, account, coalesce(value_text, value::VARCHAR) AS value, time_ns, operation,
+        metric, account, time_ns, operation,
+        -- The archive has scaled integers, and the command reads units: 150 with two decimals is 150e-2.
+        CASE
+            WHEN agg_type IS NULL THEN error(format('metrics.json lacks the metric {}: create it and list the metrics again, or add it to left_out', metric))
+            WHEN agg_type = 'COUNT' THEN '1'
+            WHEN agg_type = 'COUNT_UNIQUE' OR decimals = 0 THEN coalesce(value_text, value::VARCHAR)
+            ELSE format('{}e-{}', value, decimals)
+        END AS value,
         coalesce(id, format('archived-{}-{}', partition, "offset")) AS id,
         dimensions::JSON AS dimensions, properties::JSON AS properties
-    FROM read_parquet(getvariable('files')) JOIN ends USING (partition)
+    FROM read_parquet(getvariable('files')) JOIN ends USING (partition) LEFT JOIN metrics USING (metric)
     WHERE
         "offset" >= "end"
         AND NOT starts_with(metric, 'tallymark.')
-        AND NOT list_contains(getvariable('counting_others'), metric)
+        AND is_derived IS NOT true -- the server fills derived metrics again
+        AND NOT list_contains(getvariable('left_out'), metric)
     ORDER BY partition, "offset"
 ) TO 'missing.jsonl';

@@ -38,6 +38,8 @@ METRICS = [
         period_type=PeriodType.CALENDAR,
         filters=[DimensionFilter(key="region")],
     ),
+    MetricSchema(code="gigabytes", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR, decimals=3),
+    MetricSchema(code="micros", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR, scaled=6),
     MetricSchema(code="calls", period_type=PeriodType.CALENDAR),
     MetricSchema(code="calls_again", period_type=PeriodType.CALENDAR, source=EventSource(metric="calls")),
     MetricSchema(
@@ -47,6 +49,7 @@ METRICS = [
         period_type=PeriodType.CALENDAR,
     ),
 ]
+NEWER = MetricSchema(code="newer", agg_type=AggType.SUM, decimals=2)  # than the backup
 
 
 def settings_of(folder: Path) -> Settings:
@@ -57,7 +60,7 @@ async def send(client: AsyncClient, first: int) -> None:
     """Send events of every metric, with and without ids, with repeats, and with values that are removed
     again.
     """
-    events = []
+    events = [Event(account_id=0, metric_code="gigabytes", value=2**61 + 1)]  # too exact for a float
     for i in range(first, first + 300):
         account = i % ACCOUNTS
         events += [
@@ -68,7 +71,9 @@ async def send(client: AsyncClient, first: int) -> None:
                 id=f"sum-{i // 2}",
                 properties={"region": f"r{i % 4}"},
             ),
-            Event(account_id=account, metric_code="calls"),
+            Event(account_id=account, metric_code="gigabytes", value=(i - 300) * 17),
+            Event(account_id=account, metric_code="micros", value=i),
+            Event(account_id=account, metric_code="calls", value=i % 3),  # a count ignores the value
             Event(
                 account_id=account,
                 metric_code="users",
@@ -93,9 +98,10 @@ async def answers(client: AsyncClient) -> list[object]:
     return found
 
 
-async def command(*arguments: str) -> None:
+async def command(*arguments: str) -> str:
     result = await asyncio.to_thread(CliRunner().invoke, cli, list(arguments))
     assert result.exit_code == 0, result.output
+    return result.stdout
 
 
 async def correct(node: dev.Node, client: AsyncClient, folder: Path) -> None:
@@ -127,7 +133,10 @@ async def test_what_came_after_a_backup_is_sent_again(tmp_path: Path) -> None:
     """
     script = SCRIPT.read_text(encoding="utf-8")
     loading = re.search(r"^--   tallymark (ingest .*)$", script, re.MULTILINE)
+    listing = re.search(r"^--   tallymark (.*) > metrics.json$", script, re.MULTILINE)
     assert loading is not None
+    assert listing is not None
+    metrics = tmp_path / "metrics.json"
     old, target, missing = tmp_path / "old", tmp_path / "target", tmp_path / "missing.jsonl"
     async with dev.running(settings_of(old)) as node, AsyncClient([node.address]) as client:
         for schema in METRICS:
@@ -135,6 +144,8 @@ async def test_what_came_after_a_backup_is_sent_again(tmp_path: Path) -> None:
         await client.features.create(Feature("credits"))
         await send(client, 0)
         await command("backup", str(target), "--server", node.address)
+        await client.metrics.create(NEWER)
+        await client.ingest(Event(0, NEWER.code, 150))
         await send(client, 250)
         await correct(node, client, tmp_path)
         expected = await answers(client)
@@ -143,16 +154,22 @@ async def test_what_came_after_a_backup_is_sent_again(tmp_path: Path) -> None:
     for path, own in {
         "'old'": f"'{old}'",
         "'missing.jsonl'": f"'{missing}'",
-        "'jobs_by_plan'": "'calls_again'",
+        "'metrics.json'": f"'{metrics}'",
         "/backups/tallymark/backups/00000012": f"{target}/backups/00000001",
     }.items():
         assert path in script
         script = script.replace(path, own)
-    duckdb.connect().execute(script)
     async with dev.running(settings_of(tmp_path / "new")) as node, AsyncClient([node.address]) as client:
         assert await answers(client) != expected
+        metrics.write_text(await command(*listing[1].split(), "--server", node.address))
+        with pytest.raises(duckdb.Error, match="lacks the metric newer"):
+            duckdb.connect().execute(script)
+        await client.metrics.create(NEWER)
+        metrics.write_text(await command(*listing[1].split(), "--server", node.address))
+        duckdb.connect().execute(script)
         words = shlex.split(loading[1].replace("missing.jsonl", str(missing)))
         for _ in range(2):
             await command(*words, "--server", node.address)
             await correct(node, client, tmp_path)
             assert await answers(client) == expected
+            assert (await client.query(0, NEWER.code, Period(0, 2**63 - 1))).value.sum == 150

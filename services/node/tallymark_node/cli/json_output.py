@@ -92,6 +92,7 @@ def metric(schema: tallymark.MetricSchema) -> Json:
         unique_type=schema.unique_type.name,
         source=msgspec.to_builtins(schema.source),
         **{name: getattr(schema, name) for name in ("time_unit", "ends_with_period") if is_over_time},
+        **({"scaled": schema.scaled} if schema.scaled else {}),
     )
 
 
