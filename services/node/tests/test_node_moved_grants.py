@@ -164,6 +164,15 @@ def test_a_new_expiry_reaches_the_credits(shop, steps, holder):
     assert shop.balances()[holder] == sum(shop.balances()) == 100
 
 
+def test_a_grant_that_is_extended_after_its_expiry_moves_with_the_next_join(shop):
+    shop.client.change_grant(shop.own, shop.code, "pack", expires_at=time.time_ns())
+    shop.run("join")
+    shop.client.change_grant(shop.own, shop.code, "pack", expires_at=None)
+    assert shop.balances() == [700, 0, 0]
+    shop.run("separate join")
+    assert shop.balances() == [0, 700, 0]
+
+
 def test_the_command_changes_and_ends_a_moved_grant(shop, tally):
     shop.run("join")
     tally("grants", "change", shop.own, shop.code, "pack", "--amount", "500")

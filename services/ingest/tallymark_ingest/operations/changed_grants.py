@@ -131,5 +131,6 @@ async def _forward_past_payer(move: _Move, balance: GrantBalance) -> None:
 def _untraceable() -> InvalidRequestError:
     return InvalidRequestError(
         "a join has moved the grant's credits, and the change can't follow them, because the other account "
-        "is erased or the grant's raw events are gone: change the grant `join/…` that has the credits now"
+        "is erased or the grant's raw events are gone: if an account that isn't erased has the credits, "
+        "change its grant `join/…`"
     )
