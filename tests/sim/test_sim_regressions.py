@@ -15,6 +15,7 @@ from .erasures import simulation as erasures
 from .joins import simulation as joins
 from .mixed import simulation as mixed
 from .stores import simulation as stores
+from .years import simulation as years
 
 pytestmark = pytest.mark.ci
 
@@ -126,3 +127,9 @@ def test_sim_a_revert_for_a_sealed_line_without_events() -> None:
 def test_sim_a_repeated_settlement_that_has_waited() -> None:
     """The repeat had another time, so its chunk was refused, and a reservation made in between stayed."""
     calls.PROFILE.check([123_240_967])
+
+
+@pytest.mark.long
+def test_sim_an_erasure_right_after_a_backdated_grant() -> None:
+    """The erasure came before the grant's recount, so covered usage stayed overage."""
+    years.PROFILE.check([1_138_346_519])

@@ -47,6 +47,7 @@ from tallymark_protocol.values.account_names import partition_of_name
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_store.archive import merge_policy, retention, uploader
 from tallymark_store.checkpoints import erasure_purge
+from tallymark_store.engine.ledger_keeper import LedgerKeeper
 from tallymark_store.fold.erased_accounts import erased_string
 
 from .test_node_backup import settings_of, take, wait_spilled
@@ -727,3 +728,15 @@ def test_the_command_and_the_blocking_client(tally, server) -> None:
         assert "its log" in tally("accounts", "erase", "globex", "--yes", "--wait", "0s", status=4).stdout
         assert client.accounts.erasure("globex", wait=60).is_finished
         assert client.query_realtime(client.accounts.erasures()[0].account_id, "jobs").total == 1
+
+
+async def test_a_grant_that_is_backdated_just_before_an_erasure_covers_its_usage(tmp_path, monkeypatch):
+    """The grant starts between two events, so its recount needs the raw events."""
+    monkeypatch.setattr(LedgerKeeper, "claim_for_background", lambda *_: [])
+    async with dev.running(settings_of(tmp_path)) as node, AsyncClient([node.address]) as client:
+        await client.metrics.create(METRICS[0])
+        await client.features.create(Feature("api", [Draw("calls")]))
+        await client.ingest([Event(7, "calls", 5, BEGIN + HOUR), Event(7, "calls", 30, BEGIN + 3 * HOUR)])
+        await client.grant(7, "api", 100, starts_at=BEGIN + 2 * HOUR)
+        await client.accounts.erase(7)
+        assert (await client.entitlement(7, "api")).left == 70

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
+from itertools import product
 from typing import Final
 
 from tallymark_protocol.errors import TallymarkError, UnavailableError
@@ -26,10 +28,12 @@ from tallymark_runtime.catalogs.erasures import ErasureCatalog, advance
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.calls.checks import require_rules
 from tallymark_store.checkpoints.erasure_purge import Purger
+from tallymark_store.corrections.leadership import check_generation
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import V10_ERASURES
 from tallymark_store.partition.account_names import NamesChange
 from tallymark_store.partition.partition import Partition
+from tallymark_store.wal import DamagedError
 
 _log = logging.getLogger(__name__)
 
@@ -111,7 +115,9 @@ class ErasureCalls:
         store = self._store
         partition = self._partition_for_erasure(number)
         generation = store.generation(number)
-        new = [account for account in accounts if partition.judged.erased.offset_of(account) < 0]
+        await self._wait_recounted(partition, _not_erased(partition, accounts))
+        check_generation(store, partition, generation)
+        new = _not_erased(partition, accounts)
         for first in range(0, len(new), _ERASED_MAX):
             some = new[first : first + _ERASED_MAX]
             store.control_records.append_names(partition, NamesChange(forgotten=some, erased=some))
@@ -120,6 +126,12 @@ class ErasureCalls:
         for account in accounts:
             if not self._catalog.found[account].is_logged:
                 await advance(self._catalog.coordinator, account, is_logged=True)
+
+    async def _wait_recounted(self, partition: Partition, accounts: list[int]) -> None:
+        """Finish the accounts' recounts, which may need the raw events that an erasure redacts."""
+        chains = list(product(accounts, partition.judged.ledger.versions.recount_starts))
+        with suppress(DamagedError):  # a damaged file must not keep personal data for ever
+            await self._store.ledger_keeper.wait_recounted(partition, chains)
 
     async def log_due(self) -> None:
         """Write the missing erasures to the logs of the partitions that this store leads.
@@ -146,3 +158,7 @@ class ErasureCalls:
         while True:
             await self.log_due()
             await asyncio.sleep(POLL_S)
+
+
+def _not_erased(partition: Partition, accounts: list[int]) -> list[int]:
+    return [account for account in accounts if partition.judged.erased.offset_of(account) < 0]
