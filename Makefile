@@ -70,7 +70,7 @@ demo: $(VENV)/.server core ## meter a git repository's history, show totals, lea
 
 # The tiers of tests are explained in tests/plugins/tiers.py.
 # Many tests wait, for a lease to run out or a process to end, so three workers share two processors. The faults of clusters
-# in the long tier go by the clock, so there each worker has a processor to itself. A crashed worker ends the run: its
+# in the long tier go by the clock, so `test-part` gives each worker a processor. A crashed worker ends the run: its
 # replacement would get a finished file, and wait for ever.
 PYTEST = $(BIN)/python -m pytest --max-worker-restart 0
 BY_FILE = --dist loadfile --no-loadscope-reorder
@@ -87,7 +87,7 @@ test-ci: $(VENV)/.test $(VENV)/.docs etcd nginx network systemd browser node com
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),3) --tier ci $(addprefix --ignore ,$(WITHOUT))
 
 LONG_RUN = $(BIN)/python -m tests.long_run $(if $(MINUTES),--minutes '$(MINUTES)') $(if $(ONLY),--only '$(ONLY)')
-test-long: $(VENV)/.test core compiler ## ninety minutes: the tier `long`, then new seeds for MINUTES=30; ONLY=… chooses tests
+test-long: $(VENV)/.test core compiler ## ninety minutes: new seeds for MINUTES=30, then the tier `long`; ONLY=… chooses tests
 	@$(LONG_RUN) long
 
 test-release: $(VENV)/.test core compiler ## hours: the other fixed seeds, 1,000 customers, builds of Python, containers, the soak; ONLY=… chooses parts
