@@ -58,6 +58,7 @@ LONGEST = [
     "tests/sim/stores",
     "tests/sim/bills",
     "tests/sim/years",
+    "tests/sim/operations",
 ]
 RELEASE_MARKS = re.compile(r"pytest\.mark\.release|rest_for_release\(|further_batches\(")
 PYTEST = [sys.executable, "-m", "pytest", "-q", "--durations=20"]
