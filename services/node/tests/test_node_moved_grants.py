@@ -51,6 +51,10 @@ class Shop(NamedTuple):
                 client.accounts.join(self.payer, into=self.third)
             elif step == "amount":
                 client.change_grant(own, code, "pack", amount=None if value == "unlimited" else int(value))
+            elif step in {"expire", "extend"}:
+                client.change_grant(
+                    own, code, "pack", expires_at=time.time_ns() if step == "expire" else None
+                )
             elif step == "void":
                 client.void(getattr(self, value or "own"), code, id=value or "job")
             elif step == "amend":
@@ -164,13 +168,28 @@ def test_a_new_expiry_reaches_the_credits(shop, steps, holder):
     assert shop.balances()[holder] == sum(shop.balances()) == 100
 
 
-def test_a_grant_that_is_extended_after_its_expiry_moves_with_the_next_join(shop):
-    shop.client.change_grant(shop.own, shop.code, "pack", expires_at=time.time_ns())
-    shop.run("join")
-    shop.client.change_grant(shop.own, shop.code, "pack", expires_at=None)
-    assert shop.balances() == [700, 0, 0]
-    shop.run("separate join")
-    assert shop.balances() == [0, 700, 0]
+@pytest.mark.parametrize(
+    ("steps", "wanted"),
+    [
+        ("expire join extend payer=100", [0, 600, 0]),
+        slow("expire join extend payer=100 separate", [600, 0, 0]),
+        slow("expire join separate extend", [700, 0, 0]),
+        slow("expire join separate join=third extend", [0, 0, 700]),
+        slow("expire join amount=500 void extend", [0, 500, 0]),
+        slow("own=700 expire join extend amount=1200", [0, 200, 0]),
+        slow("join expire separate join=third extend", [0, 0, 700]),
+    ],
+)
+def test_an_expired_grant_moves_when_it_is_extended(shop, steps, wanted):
+    shop.run(steps)
+    assert shop.balances() == wanted
+
+
+@pytest.mark.long
+def test_an_expired_grant_gives_the_paying_account_no_grant(shop):
+    shop.run("expire join void separate")
+    assert shop.client.grants(shop.payer, shop.code) == []
+    assert [one.amount for one in shop.client.grants(shop.own, shop.code)] == [1_000]
 
 
 def test_the_command_changes_and_ends_a_moved_grant(shop, tally):

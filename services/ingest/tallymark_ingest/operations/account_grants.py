@@ -17,7 +17,7 @@ from tallymark_protocol.model import Event, EventId
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.values.identifiers import encode_event_id
 
-Figures = tuple[int, bytes, tuple[int, int]]  # see `figures_of`
+Figures = tuple[int, bytes, int, tuple[int, int]]  # see `figures_of`
 
 
 class GrantChange(NamedTuple):
@@ -129,7 +129,7 @@ class Grants(NamedTuple):
 
 def figures_of(balance: GrantBalance | None) -> Figures | None:
     """Return the part of a balance on which a move depends."""
-    return None if balance is None else (balance.amount, balance.used, balance.to_forward)
+    return None if balance is None else (balance.amount, balance.used, balance.expires_ns, balance.to_forward)
 
 
 def revisions_of(changes: list[GrantChange], offset: int = -1) -> list[int]:

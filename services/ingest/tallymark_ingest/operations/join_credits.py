@@ -12,8 +12,8 @@ grant's events and its balance. If a recount finds that more or less was used be
 revises the new grant, effective from its start. A later move may have taken that grant's remainder on, and is
 revised in turn.
 
-A grant that is used up doesn't move with the join. The join lists it, and `rebalance` moves it if a
-correction refills it while the accounts are joined.
+A grant that is used up or expired doesn't move with the join. The join lists it, and `rebalance` moves it if
+it is refilled or extended while the accounts are joined.
 
 A later change of the moved grant follows the credits: see `forwarded_changes`.
 """
@@ -72,13 +72,20 @@ class _Balances:
 
     def __init__(self) -> None:
         self._read: dict[tuple[int, str], dict[int, GrantBalance]] = {}
+        self._now_ns = 0
 
     async def of(self, grants: Grants, offset: int) -> GrantBalance | None:
         """Return `grants.balance(offset)` as of the first call for these grants."""
         key = grants.account, grants.feature
         if key not in self._read:
-            self._read[key] = {one.offset: one for one in (await grants.balances()).grants}
+            found = await grants.balances()
+            self._read[key] = {one.offset: one for one in found.grants}
+            self._now_ns = max(self._now_ns, found.now_ns)
         return self._read[key].get(offset)
+
+    def has_expired(self, balance: GrantBalance) -> bool:
+        """Return whether a grant had expired at the latest read, by the store's clock."""
+        return balance.expires_ns <= self._now_ns
 
 
 def _has_rest(balance: GrantBalance) -> bool:
@@ -88,29 +95,30 @@ def _has_rest(balance: GrantBalance) -> bool:
 async def credits_of(client: AsyncQueryCalls, account: int, timeout: float | None) -> list[JoinCredit]:
     """Return an account's credits: the grants that come once, and are of a feature that usage draws on.
 
-    The newest used-up grants are included, as far as a join has room for them.
+    The newest used-up grants are included, and then the newest expired grants, as far as a join has room.
 
     Raises:
         InvalidRequestError: a grant has something left, and its event is gone.
     """
     asked = FeatureList(knows_prices=True, knows_books=True)
     features: FeaturesResult = await internal.call(client, asked, FeaturesResult, timeout)
-    found, used_up = [], []
+    found, inactive = [], []
     for feature in features.features:
         if not feature.draws:
             continue
         grants = Grants(client, account, feature.code, timeout)
         known = await grants.balances()
         for one in known.grants:
-            if one.every != 0 or one.is_of_plan or one.amount == UNLIMITED or one.expires_ns <= known.now_ns:
+            if one.every != 0 or one.is_of_plan or one.amount == UNLIMITED:
                 continue
-            if _has_rest(one):
+            has_expired = one.expires_ns <= known.now_ns
+            if _has_rest(one) and not has_expired:
                 await grants.made_at(one.offset)
                 found.append(JoinCredit(feature.code, one.offset))
             else:
-                used_up.append((one.offset, grants))
-    used_up.sort(key=lambda one: one[0], reverse=True)
-    for offset, grants in used_up[: max(CREDITS_MAX - len(found), 0)]:
+                inactive.append((has_expired, one.offset, grants))
+    inactive.sort(key=lambda one: (one[0], -one[1]))
+    for _, offset, grants in inactive[: max(CREDITS_MAX - len(found), 0)]:
         with suppress(GoneError):
             await grants.made_at(offset)
             found.append(JoinCredit(grants.feature, offset))
@@ -136,8 +144,9 @@ async def move(
         try:
             await other.check_unerased()
             balance = await balances.of(own, credit.offset)
-            if balance is not None and not _has_rest(balance) and not await own.has_id(f"{name}/out"):
-                await own.made_at(credit.offset)  # if this event is gone, the move's events may be gone too
+            if balance is not None and await _stays(
+                own, balance, name, has_expired=balances.has_expired(balance)
+            ):
                 continue
             made = await move_rest(own, credit.offset, other, name)
             if made is not None and not join.is_joined:
@@ -149,6 +158,15 @@ async def move(
         if made is not None:
             moved[credit.feature] = min(moved.get(credit.feature, 0) + int(made.value), limits.VALUE_MAX)
     return moved
+
+
+async def _stays(grants: Grants, balance: GrantBalance, name: str, *, has_expired: bool) -> bool:
+    """Return whether a grant has nothing to move, and the move `name` hasn't begun. Raises GoneError."""
+    if (_has_rest(balance) and not has_expired) or await grants.has_id(f"{name}/out"):
+        return False
+    if balance.is_moved or not has_expired:
+        await grants.made_at(balance.offset)  # if this event is gone, the move's events may be gone too
+    return True
 
 
 async def move_rest(source: Grants, offset: int, target: Grants, name: str) -> StoredEvent | None:
@@ -208,14 +226,16 @@ class _Comparison:
         """Revise the grant that a move has made, or move a refilled grant. Return whether it had moved."""
         key = source.account, source.feature, offset
         last = self._seen.get(key, {}).get(name)
-        if last is not None and last.figures == figures_of(await self._balances.of(source, offset)):
+        figures = figures_of(await self._balances.of(source, offset))
+        if last is not None and last.figures == figures:
             return last.has_moved
         balance = await source.balance(offset)
         if balance is None:
             return False
         is_closed = await source.has_id(f"{name}/out")
+        has_credits = _has_rest(balance) and not self._balances.has_expired(balance)
         # The join is read after the balance: a later separation finds the rest too, and moves it back.
-        if not is_closed and not (_has_rest(balance) and await self._is_in_force(source)):
+        if not is_closed and not (has_credits and await self._is_in_force(source)):
             self._seen.setdefault(key, {})[name] = _Compared(figures_of(balance), has_moved=False)
             return False
         if not is_closed or not await target.has_id(name):

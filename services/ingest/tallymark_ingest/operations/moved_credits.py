@@ -90,7 +90,7 @@ class MovedCredits:
             self.wake()
         await self._run_for_each(changed_grants.finish, concerned)
         for account in dict.fromkeys(change.account for change in concerned):
-            await self.follow(account)  # a used-up grant of a joined account moves when its amount rises
+            await self.follow(account)  # a joined account's grant moves when it is raised or extended
 
     async def catch_up(self) -> None:
         """Move the differences of all joins at once. A test clock asks for that. Raises TallymarkError."""
