@@ -39,6 +39,7 @@ from tallymark import (
 from tallymark_alerts import webhooks
 from tallymark_alerts.senders.spans import DELAY_NS
 from tallymark_node import dev
+from tallymark_node.config import Settings
 from tallymark_node.main import cli
 from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.messages import StoreBackup
@@ -49,6 +50,7 @@ from tallymark_store.archive import merge_policy, retention, uploader
 from tallymark_store.checkpoints import erasure_purge
 from tallymark_store.engine.ledger_keeper import LedgerKeeper
 from tallymark_store.fold.erased_accounts import erased_string
+from tallymark_store.wal import DamagedError
 
 from .test_node_backup import settings_of, take, wait_spilled
 
@@ -740,3 +742,28 @@ async def test_a_grant_that_is_backdated_just_before_an_erasure_covers_its_usage
         await client.grant(7, "api", 100, starts_at=BEGIN + 2 * HOUR)
         await client.accounts.erase(7)
         assert (await client.entitlement(7, "api")).left == 70
+
+
+@pytest.mark.long
+async def test_a_recount_that_needs_a_damaged_file_delays_only_its_own_erasure(tmp_path, monkeypatch):
+    damaged, wait_recounted = {7, 8}, LedgerKeeper.wait_recounted
+
+    async def failing(keeper, partition, chains, **options):
+        if damaged & {account for account, _ in chains}:
+            raise DamagedError("the month file is damaged", partition=0)
+        await wait_recounted(keeper, partition, chains, **options)
+
+    settings = Settings(port=0, data_dir=str(tmp_path), partition_count=1)
+    async with dev.running(settings) as node, AsyncClient([node.address]) as client:
+        await client.metrics.create(METRICS[0])
+        await client.features.create(Feature("api", [Draw("calls")]))
+        await client.ingest([Event(7, "calls", 5), Event(8, "calls", 5)])
+        monkeypatch.setattr(LedgerKeeper, "wait_recounted", failing)
+        for account in (7, 8):
+            with pytest.raises(UnavailableError, match="the month file is damaged"):
+                await client.accounts.erase(account)
+        damaged.remove(8)
+        assert (await client.accounts.erasure(8, wait=60)).is_finished
+        assert not (await client.accounts.erasure(7)).is_finished
+        damaged.clear()
+        assert (await client.accounts.erasure(7, wait=60)).is_finished

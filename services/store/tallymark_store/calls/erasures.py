@@ -127,11 +127,20 @@ class ErasureCalls:
             if not self._catalog.found[account].is_logged:
                 await advance(self._catalog.coordinator, account, is_logged=True)
 
+    async def _erase_undamaged(self, number: int, accounts: list[int]) -> None:
+        """Erase accounts. If a recount needs a damaged file, erase the others, and raise DamagedError."""
+        try:
+            await self._erase_accounts(number, accounts)
+        except DamagedError:
+            for account in accounts:
+                with suppress(DamagedError):
+                    await self._erase_accounts(number, [account])
+            raise
+
     async def _wait_recounted(self, partition: Partition, accounts: list[int]) -> None:
         """Finish the accounts' recounts, which may need the raw events that an erasure redacts."""
         chains = list(product(accounts, partition.judged.ledger.versions.recount_starts))
-        with suppress(DamagedError):  # a damaged file must not keep personal data for ever
-            await self._store.ledger_keeper.wait_recounted(partition, chains)
+        await self._store.ledger_keeper.wait_recounted(partition, chains)
 
     async def log_due(self) -> None:
         """Write the missing erasures to the logs of the partitions that this store leads.
@@ -148,7 +157,7 @@ class ErasureCalls:
             try:
                 if due:
                     async with asyncio.timeout(4 * POLL_S):
-                        await self._erase_accounts(number, due)
+                        await self._erase_undamaged(number, due)
                 self._logged[number] = epoch, count
             except (TallymarkError, TimeoutError) as error:
                 _log.info("partition %d: writing erasures is delayed: %r", number, error)
