@@ -11,10 +11,9 @@
 --   tallymark cluster end-restore
 --
 -- Load the file before applications resend anything: then no event counts twice, however often you load the file. The file contains
--- no loads, grants or voids; docs/guides/back-up-and-restore.md explains how to recover those.
+-- no loads, grants, voids or amendments; docs/guides/back-up-and-restore.md explains how to recover those.
 --
 -- - An event that is loaded without one of its properties never gets that property, and the application's retry is a conflict.
--- - The file has no events of derived metrics. Resend the events that you sent to such a metric directly.
 -- - Ids that were bytes, UUIDs or numbers are strings in the file, so an application's retries of these events aren't recognised.
 -- - New usage that reused a voided event's id has an id such as `again 1:91` in the file. If the voided event is newer than the
 --   backup, an application's retry of the new usage counts twice.
@@ -38,8 +37,27 @@ CREATE TEMP TABLE metrics AS
         json ->> 'code' AS metric,
         json ->> 'agg_type' AS agg_type,
         coalesce(json ->> 'decimals', json ->> 'scaled', '0')::INTEGER AS decimals,
-        coalesce(json ->> '$.source.metric', '') != '' AS is_derived
+        nullif(json ->> '$.source.metric', '') AS source
     FROM read_json_objects('metrics.json');
+CREATE TEMP VIEW events AS
+    FROM read_parquet(getvariable('files')) JOIN ends USING (partition) LEFT JOIN metrics USING (metric)
+    WHERE "offset" >= "end" AND NOT starts_with(metric, 'tallymark.');
+
+-- The server makes a derived metric's copies again. A copy has no id, and was stored with an equal event of the source metric.
+CREATE TEMP MACRO content(e, agg_type) AS (
+    e.partition, e.account, e.append_time_ns, e.time_ns,
+    if(agg_type = 'COUNT', '', coalesce(e.value_text, e.value::VARCHAR)),
+    list_sort(map_entries(json_merge_patch(coalesce(e.dimensions, '{}'), coalesce(e.properties, '{}'))::MAP(VARCHAR, VARCHAR)))
+);
+CREATE TEMP TABLE copies AS
+    SELECT partition, "offset"
+    FROM (SELECT *, content(e, agg_type) AS content FROM events e WHERE source IS NOT NULL AND id IS NULL)
+    JOIN (
+        SELECT m.metric, content(e, m.agg_type) AS content, count(*) AS originals
+        FROM events e JOIN metrics m ON m.source = e.metric GROUP BY ALL
+    ) USING (metric, content)
+    QUALIFY row_number() OVER (PARTITION BY metric, content ORDER BY "offset" DESC) <= originals;
+
 COPY (
     SELECT
         metric, account, time_ns, operation,
@@ -52,11 +70,8 @@ COPY (
         END AS value,
         coalesce(id, format('archived-{}-{}', partition, "offset")) AS id,
         dimensions::JSON AS dimensions, properties::JSON AS properties
-    FROM read_parquet(getvariable('files')) JOIN ends USING (partition) LEFT JOIN metrics USING (metric)
-    WHERE
-        "offset" >= "end"
-        AND NOT starts_with(metric, 'tallymark.')
-        AND is_derived IS NOT true -- the server fills derived metrics again
-        AND NOT list_contains(getvariable('left_out'), metric)
+    FROM events ANTI JOIN copies USING (partition, "offset")
+    WHERE NOT list_contains(getvariable('left_out'), metric)
+        AND starts_with(id, 'amends ') IS NOT true -- a repeated amendment stores its event again
     ORDER BY partition, "offset"
 ) TO 'missing.jsonl';

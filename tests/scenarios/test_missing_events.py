@@ -43,6 +43,12 @@ METRICS = [
     MetricSchema(code="calls", period_type=PeriodType.CALENDAR),
     MetricSchema(code="calls_again", period_type=PeriodType.CALENDAR, source=EventSource(metric="calls")),
     MetricSchema(
+        code="sum_again",
+        agg_type=AggType.SUM,
+        period_type=PeriodType.CALENDAR,
+        source=EventSource(metric="sum"),
+    ),
+    MetricSchema(
         code="users",
         agg_type=AggType.COUNT_UNIQUE,
         unique_type=UniqueType.STRING,
@@ -74,6 +80,13 @@ async def send(client: AsyncClient, first: int) -> None:
             Event(account_id=account, metric_code="gigabytes", value=(i - 300) * 17),
             Event(account_id=account, metric_code="micros", value=i),
             Event(account_id=account, metric_code="calls", value=i % 3),  # a count ignores the value
+            Event(account_id=account, metric_code="calls_again"),  # equal to the copy beside it
+            Event(
+                account_id=account,
+                metric_code="sum_again",
+                value=1_000 + i,
+                id=f"direct-{i}" if i % 2 else None,
+            ),
             Event(
                 account_id=account,
                 metric_code="users",
@@ -105,7 +118,7 @@ async def command(*arguments: str) -> str:
 
 
 async def correct(node: dev.Node, client: AsyncClient, folder: Path) -> None:
-    """Replace a load, void an event, and make a grant: what is done again by itself after a restore."""
+    """Replace a load, void and amend events, and make a grant, as an operator repeats after a restore."""
     bill = folder / "bill.csv"
     rows = [f"{account},{100 + account}" for account in range(ACCOUNTS)]
     bill.write_text("\n".join(["account,cost", *rows, ""]), encoding="utf-8")
@@ -123,6 +136,8 @@ async def correct(node: dev.Node, client: AsyncClient, folder: Path) -> None:
     ]
     await command("ingest", str(bill), *words, "--server", node.address)
     await client.void(0, "sum", id="sum-135")
+    for event_id in ("sum-9", "sum-225"):  # older and newer than the backup
+        await client.amend(0, "sum", id=event_id, value=77)
     await client.grant(1, "credits", 50, id="paid")
 
 
