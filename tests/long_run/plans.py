@@ -128,7 +128,7 @@ def long_plan(only: str | None = None, minutes: float | None = None) -> Plan:
     if path == POSIX:
         targets.insert(0, "test-posix")
     parts = [Part(name, ["make", *targets, "TIER=quick,ci,long", f"TESTS={name}"])]
-    if _overlap(STRIPE_YEAR, path):
+    if _overlap(STRIPE_YEAR, path) and minutes != 0:
         parts.append(_stripe_year())
     tools = [tool for folder, some in TOOLS.items() if _overlap(ROOT / folder, path) for tool in some]
     seeds = _search_stage(_searches(path), PART_SEARCH_MINUTES if minutes is None else minutes)

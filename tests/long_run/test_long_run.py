@@ -90,6 +90,7 @@ def test_every_profile_gets_its_share_of_the_time_with_new_seeds(minutes, second
 def test_no_minutes_leave_the_new_seeds_out():
     assert long_plan("keys", 0).stages[-1].parts == []
     assert long_plan(None, 0).stages[0].parts == []
+    assert [part.name for part in long_plan("stripe_year", 0).parts] == ["tests/stripe_year"]
 
 
 @pytest.mark.parametrize(
