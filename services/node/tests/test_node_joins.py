@@ -7,6 +7,7 @@ import http.client
 import io
 import json
 import random
+import threading
 import time
 import zlib
 
@@ -726,18 +727,20 @@ async def test_credits_arrive_once_wherever_a_step_fails(
     sell(client, code)
     for name, amount in (("a", 100), ("b", 11)):
         client.grant(old, code, amount, id=name)
-    ingest, sent = AsyncClient.ingest, []
+    ingest, sent, held_up = AsyncClient.ingest, [], threading.Event()
 
     async def ingest_some(self, event, **options):
         if len(sent) < stored:
             sent.append(await ingest(self, event, **options))
         if len(sent) == stored:
+            held_up.set()
             raise UnavailableError("the leader is away")
         return sent[-1]
 
     monkeypatch.setattr(AsyncClient, "ingest", ingest_some)
     with pytest.raises(UnavailableError, match="continues in the background"):
         client.accounts.join(old, into=new, timeout=0.4)
+    assert held_up.wait(30)
     assert [one.credits for one in client.accounts.joins() if one.account == old] == [None]
     monkeypatch.undo()
     async with AsyncClient([server]) as one, AsyncClient([server]) as other:
