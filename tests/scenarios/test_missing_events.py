@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import shlex
+import time
 from pathlib import Path
 
 import duckdb
@@ -28,6 +29,7 @@ from tallymark import (
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
+from tallymark_protocol.periods.instants import rfc3339
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "missing_events.sql"
 ACCOUNTS = 9
@@ -141,18 +143,30 @@ async def correct(node: dev.Node, client: AsyncClient, folder: Path) -> None:
     await client.grant(1, "credits", 50, id="paid")
 
 
+async def resend(node: dev.Node, folder: Path, stored_before: str = "2200-01-01") -> None:
+    """Run the script, and the commands in its header."""
+    script = SCRIPT.read_text(encoding="utf-8")
+    for given, own in {
+        "'old'": f"'{folder}/old'",
+        "missing.jsonl": f"{folder}/missing.jsonl",
+        "'metrics.json'": f"'{folder}/metrics.json'",
+        "/backups/tallymark/backups/00000012": f"{folder}/target/backups/00000001",
+        "2200-01-01 00:00:00": stored_before,
+    }.items():
+        assert given in script
+        script = script.replace(given, own)
+    listing, loading = re.findall(r"^--   tallymark ([^>\n]*)", script, re.MULTILINE)
+    (folder / "metrics.json").write_text(await command(*listing.split(), "--server", node.address))
+    duckdb.connect().execute(script)
+    await command(*shlex.split(loading), "--server", node.address)
+
+
 @pytest.mark.ci
 async def test_what_came_after_a_backup_is_sent_again(tmp_path: Path) -> None:
     """The file's own lines, used on an old directory and an older backup, restore every total, also when run
     twice.
     """
-    script = SCRIPT.read_text(encoding="utf-8")
-    loading = re.search(r"^--   tallymark (ingest .*)$", script, re.MULTILINE)
-    listing = re.search(r"^--   tallymark (.*) > metrics.json$", script, re.MULTILINE)
-    assert loading is not None
-    assert listing is not None
-    metrics = tmp_path / "metrics.json"
-    old, target, missing = tmp_path / "old", tmp_path / "target", tmp_path / "missing.jsonl"
+    old, target = tmp_path / "old", tmp_path / "target"
     async with dev.running(settings_of(old)) as node, AsyncClient([node.address]) as client:
         for schema in METRICS:
             await client.metrics.create(schema)
@@ -166,25 +180,50 @@ async def test_what_came_after_a_backup_is_sent_again(tmp_path: Path) -> None:
         expected = await answers(client)
         await node._store.archiver.archive_all()
     await command("restore", str(target), "--data-dir", str(tmp_path / "new"))
-    for path, own in {
-        "'old'": f"'{old}'",
-        "'missing.jsonl'": f"'{missing}'",
-        "'metrics.json'": f"'{metrics}'",
-        "/backups/tallymark/backups/00000012": f"{target}/backups/00000001",
-    }.items():
-        assert path in script
-        script = script.replace(path, own)
     async with dev.running(settings_of(tmp_path / "new")) as node, AsyncClient([node.address]) as client:
         assert await answers(client) != expected
-        metrics.write_text(await command(*listing[1].split(), "--server", node.address))
         with pytest.raises(duckdb.Error, match="lacks the metric newer"):
-            duckdb.connect().execute(script)
+            await resend(node, tmp_path)
         await client.metrics.create(NEWER)
-        metrics.write_text(await command(*listing[1].split(), "--server", node.address))
-        duckdb.connect().execute(script)
-        words = shlex.split(loading[1].replace("missing.jsonl", str(missing)))
         for _ in range(2):
-            await command(*words, "--server", node.address)
+            await resend(node, tmp_path)
             await correct(node, client, tmp_path)
             assert await answers(client) == expected
             assert (await client.query(0, NEWER.code, Period(0, 2**63 - 1))).value.sum == 150
+
+
+@pytest.mark.long
+async def test_names_ids_and_the_order_of_changes_survive(tmp_path: Path) -> None:
+    derived = MetricSchema(code="later", agg_type=AggType.SUM, source=EventSource(metric="sum"))
+    names, region = (
+        ["acme", "-", "N/A", "1,000", "true", '="7"', "null", "Total", "1.0", "1.5E+1", "e\u0301"],
+        {"region": "eu"},
+    )
+    async with dev.running(settings_of(tmp_path / "old")) as node, AsyncClient([node.address]) as client:
+        await client.metrics.create(METRICS[0])
+        await client.metrics.create(METRICS[-1])
+        await command("backup", str(tmp_path / "target"), "--server", node.address)
+        await client.ingest(
+            [Event(name, "sum", 10, id=key, properties=region) for name in names for key in ("k", "k ")]
+        )
+        await client.metrics.create(derived)
+        created = rfc3339(time.time_ns())
+        for name in names:  # the archive gets only events that are counted
+            assert (await client.query(name, "sum", current_month())).total == 20
+        await client.ingest([Event("acme", "sum", 1), Event("acme", "users", "padded ")])
+        assert (await client.query("acme", "later", current_month())).total == 1
+        await node._store.archiver.archive_all()
+    await command("restore", str(tmp_path / "target"), "--data-dir", str(tmp_path / "new"))
+    async with dev.running(settings_of(tmp_path / "new")) as node, AsyncClient([node.address]) as client:
+        await resend(node, tmp_path, stored_before=created)
+        assert {
+            name: (await client.query(name, "sum", current_month())).total for name in names
+        } == dict.fromkeys(names, 20)
+        assert "acme" in await command("accounts", "list", "--server", node.address)
+        await client.metrics.create(derived)
+        with pytest.raises(AssertionError, match="value is empty"):
+            await resend(node, tmp_path)
+        totals = [
+            (await client.query("acme", code, current_month())).total for code in ("sum", "later", "users")
+        ]
+        assert totals == [21, 1, 0]
