@@ -272,6 +272,20 @@ async def test_a_reservation_that_outlasts_nothing_leaves_no_note(site):
 # ---------------------------------------------------------------- no answer from a provisional balance
 
 
+async def test_events_do_not_postpone_the_recount_of_a_backdated_grant(site, monkeypatch):
+    """An event has used the account's turn for a recount, as a steady stream of events does every second."""
+    monkeypatch.setattr(ledger_keeper, "RECOUNT_INTERVAL_S", 3_600)
+    await site.go_to(5, 9)
+    await site.client.ingest([Event("acme", "calls", 5, to_ns(at(5, day))) for day in (2, 4)])
+    await site.go_to(6, 2)
+    await site.use(1, at(5, 5))
+    await site.client.grant("acme", "api", 100, starts_at=at(5, 3))
+    async with asyncio.timeout(20):
+        while site.ledger.stale_chains():  # noqa: ASYNC110 - a call would start the recount
+            await asyncio.sleep(0.02)
+    assert await site.left() == 94
+
+
 @pytest.fixture
 def no_background(monkeypatch):
     """Leave each recount of late events to the caller that needs it."""

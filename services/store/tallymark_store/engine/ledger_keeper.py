@@ -107,6 +107,7 @@ class LedgerKeeper:
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
         self._recounted_s: dict[Chain, float] = {}  # the loop time of each chain's last recount, oldest first
+        self._unfinished: set[Chain] = set()  # the keys of `_recounted_s` whose recount has to read files
         self._early_work = 0  # the `Replay.work` of early recounts since `_early_since_s`
         self._early_since_s = -math.inf
         self._cooldown_ends: dict[Chain, float] = {}  # on the event loop's clock
@@ -128,7 +129,9 @@ class LedgerKeeper:
         if offset is not None and ledger.tables.counters.item(LedgerCounters.HAS_STALE):
             urgent += self._early_recounts(partition, offset, urgent)
         try:
-            self.recount(partition, urgent, work=_URGENT_WORK)
+            progress = self.recount(partition, urgent, work=_URGENT_WORK)
+            if urgent:
+                self._unfinished |= self._recounted_s.keys() & {*progress.unmeasured, *progress.unread}
         except TallymarkError as error:  # the log is full or has failed, or the leadership has ended
             _log.info("partition %d: writing overage and alerts is delayed: %s", partition.partition, error)
         if ledger.tables.counters[LedgerCounters.HAS_STALE]:
@@ -209,7 +212,8 @@ class LedgerKeeper:
         """
         now_s, recent = asyncio.get_running_loop().time(), self._recounted_s
         while recent and next(iter(recent.values())) <= now_s - RECOUNT_INTERVAL_S:
-            del recent[next(iter(recent))]
+            del recent[oldest := next(iter(recent))]
+            self._unfinished.discard(oldest)
         if len(recent) >= _EARLY_MAX:
             return []
         grants = partition.judged.ledger.tables.stale_chains_since(offset)[: _EARLY_MAX - len(recent)]
@@ -228,16 +232,21 @@ class LedgerKeeper:
         return found
 
     def claim_for_background(self, chains: Sequence[Chain]) -> list[Chain]:
-        """Return the chains that the background task may recount now; restart their RECOUNT_INTERVAL_S."""
+        """Return the chains that the background task may recount now; restart their RECOUNT_INTERVAL_S.
+
+        An early recount that had to read files doesn't count: a steady stream of events would otherwise use
+        each of the chain's turns, and its recount would never end.
+        """
         now_s, recent = asyncio.get_running_loop().time(), self._recounted_s
         found = [
             chain
             for chain in chains
-            if recent.get(chain, -math.inf) <= now_s - RECOUNT_INTERVAL_S
+            if (chain in self._unfinished or recent.get(chain, -math.inf) <= now_s - RECOUNT_INTERVAL_S)
             and self._cooldown_ends.get(chain, -math.inf) <= now_s
         ]
         if len(found) < len(chains):
             self.recounts_due.set()
+        self._unfinished.difference_update(found)
         for chain in found[:_EARLY_MAX]:
             recent.pop(chain, None)
             recent[chain] = now_s
