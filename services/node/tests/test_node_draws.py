@@ -406,3 +406,27 @@ async def test_an_account_with_a_long_history_rests_between_the_recounts_for_its
     assert await site.client.take("globex", "calls", 1)
     site.node._store.store.ledger_keeper._cooldown_ends.clear()
     assert await site.left() == 198
+
+
+@pytest.mark.usefixtures("no_background")
+@pytest.mark.parametrize("source", ["plan", "default", "next grant"])
+async def test_a_recount_just_after_the_end_of_a_window_leaves_the_alerts_rearmed(site, source, monkeypatch):
+    default = Allowance(100) if source == "default" else None
+    await site.client.features.update(Feature("api", [Draw("calls")], default=default, alert_below=[20]))
+    if source == "plan":
+        await site.client.subscribe("acme", "plain")
+    elif source == "next grant":
+        await site.client.grant("acme", "api", 100, expires_at=at(7, 1))
+        await site.client.grant("acme", "api", 100, starts_at=at(7, 1))
+    await site.go_to(6, 30)
+    await site.use(90)
+    await site.use(1, at(5, 9))
+    (chain,) = site.ledger.stale_chains()
+    with monkeypatch.context() as patch:  # the recount comes before the timer
+        patch.setattr(ledger_keeper, "due_alert_check", lambda *_: None)
+        patch.setattr(type(site.ledger), "stale_chains", lambda _: [])
+        await site.go_to(7, 2)
+        assert site.ledger.is_stale(*chain)
+        assert await site.left() == 100
+    await site.use(85)
+    assert [alert.left for alert in await site.client.list_alerts("acme")] == [10, 15]

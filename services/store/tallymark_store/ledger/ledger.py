@@ -149,7 +149,9 @@ class Ledger(LedgerState):
         """
         batches.apply_batch(self, data, columns, schemas, verdicts, base_offset, append_ns, version=version)
 
-    def apply_change(self, change: LedgerChange, offset: int, append_ns: int) -> None:
+    def apply_change(
+        self, change: LedgerChange, offset: int, append_ns: int, *, version: int = VERSION
+    ) -> None:
         """Apply the LEDGER record at `offset`."""
         self.feature_rows.move_to(append_ns)
         match change:
@@ -160,7 +162,7 @@ class Ledger(LedgerState):
             case SetCaps():
                 self._set_caps(change, offset, append_ns)
             case Recount() if self.is_recounted(feature_index := self.feature_index_of(change.feature)):
-                apply_recounts(self, change, feature_index, offset, append_ns)
+                apply_recounts(self, change, feature_index, offset, append_ns, version=version)
                 for recount in change.accounts:
                     self.spanning_reservations.forget(recount.account, feature_index)
             case PaceAlerts() if self.is_recounted(feature_index := self.feature_index_of(change.feature)):

@@ -145,7 +145,7 @@ class JudgedState:
         elif isinstance(change, FeatureRecord):
             self.ledger.put_feature(change, offset, append_ns, self.rules.version)
         elif isinstance(change, LedgerChange):
-            self.ledger.apply_change(change, offset, append_ns)
+            self.ledger.apply_change(change, offset, append_ns, version=self.rules.version)
         elif isinstance(change, Step):
             self.taken_out[offset] = unpacked(change.taken_out)
             self.refunds = self.ledger.apply_correction(change, offset, append_ns)

@@ -12,6 +12,7 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.fold.rules import V14_REARMING_RECOUNTS
 from tallymark_store.ledger.grants.plan_rows import PlanRows
 from tallymark_store.ledger.grants.windows import PlanState, Window, Windows
 from tallymark_store.ledger.notes import SealedMonth
@@ -39,7 +40,7 @@ from tallymark_store.ledger.updates.suspended_alerts import resume_alerts
 
 
 def apply_recounts(
-    ledger: LedgerState, change: Recount, feature_index: int, offset: int, append_ns: int
+    ledger: LedgerState, change: Recount, feature_index: int, offset: int, append_ns: int, *, version: int
 ) -> None:
     """Apply the recounts of the record at `offset`, and check the alert thresholds of their accounts."""
     # A recount of a chain that isn't stale only serves to shed months. If it finds a difference and changes
@@ -58,16 +59,23 @@ def apply_recounts(
             offset,
             append_ns,
         )
+    final, tables = [one.account for one in changed if one.is_final], ledger.tables
+    # A recount rearms no threshold, but the time that has passed since the last alert check may.
+    heads: dict[int, int] = {}  # by account, the grant row that has the alert state
+    if version >= V14_REARMING_RECOUNTS and ledger.features[feature_index].feature.has_marks:
+        heads = {
+            one: row for one in final if (row := core.first_grant(tables.native, one, feature_index)) >= 0
+        }
+    if due := [one for one, row in heads.items() if 0 < tables.side_row(row)["due_ns"] <= append_ns]:
+        draws.check_alerts(ledger, due, feature_index, offset, append_ns)
     for recount in change.accounts:
         apply_recount(ledger, feature_index, recount, offset, append_ns)
-    draws.check_alerts(
-        ledger,
-        [one.account for one in changed if one.is_final],
-        feature_index,
-        offset,
-        append_ns,
-        rearms=False,
-    )
+    window_starts = [int(tables.side_row(row)["period_start"]) for row in heads.values()]
+    draws.check_alerts(ledger, final, feature_index, offset, append_ns, rearms=False)
+    for (account, row), start_ns in zip(heads.items(), window_starts, strict=True):
+        if tables.side_row(row)["period_start"] > start_ns:  # that check was the first in a new window
+            tables.save_grant(offset, row)["period_start"] = start_ns
+            draws.check_alerts(ledger, [account], feature_index, offset, append_ns)
 
 
 def apply_recount(
