@@ -10,6 +10,7 @@ import pytest
 from .audit import simulation as audit
 from .bills import simulation as bills
 from .calls import simulation as calls
+from .calls.recount_delays import NO_DELAY
 from .corrections import simulation as corrections
 from .erasures import simulation as erasures
 from .joins import simulation as joins
@@ -97,10 +98,11 @@ def test_sim_a_load_that_is_replaced_before_its_call_is_retried() -> None:
     calls.PROFILE.check([7_700_094])
 
 
-def test_sim_a_grant_in_one_record_with_usage() -> None:
+def test_sim_a_grant_in_one_record_with_usage(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its recount waited for a second after a late event's, so an alert was raised from a provisional
     balance.
     """
+    monkeypatch.setattr("tests.sim.calls.plans.possible_delays", lambda *_: [NO_DELAY])
     calls.PROFILE.check([7_120_025])
 
 
@@ -133,3 +135,9 @@ def test_sim_a_repeated_settlement_that_has_waited() -> None:
 def test_sim_an_erasure_right_after_a_backdated_grant() -> None:
     """The erasure came before the grant's recount, so covered usage stayed overage."""
     years.PROFILE.check([1_138_346_519])
+
+
+@pytest.mark.long
+def test_sim_a_window_that_ends_during_the_recount_for_a_top_up() -> None:
+    """The alerts until the recount's end have the provisional balance."""
+    calls.PROFILE.check([2_119_191_255])

@@ -8,7 +8,6 @@ months and its overage (USAGE-2) have to be those of the model.
 
 from __future__ import annotations
 
-import itertools
 import random
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -27,6 +26,7 @@ from tallymark_protocol.values.identifiers import decode_event_id
 from ..world.clock import EPOCH_NS
 from ..world.loop import MILLISECOND, SECOND, SimulationError
 from .correction_calls import ALWAYS
+from .recount_delays import NO_DELAY, Delay, DelayedAccount, possible_delays
 from .roles import Caller
 
 METRIC, RATE = "plan_tokens", 2
@@ -139,13 +139,13 @@ class Plans:
         """
         for account in ACCOUNTS:
             events = await _stored_events(client, account)
-            known = _replayed(account, events)
-            known.pass_time(EPOCH_NS + self._s.world.now_ns - SETTLING_NS // 2)
+            end_ns = EPOCH_NS + self._s.world.now_ns - SETTLING_NS // 2
+            known = _replayed(account, events, end_ns)
             alerts = [model.alert_of(one) for one in await client.list_alerts(account, timeout=_TIMEOUT_S)]
-            is_same = alerts == known.alerts
-            if _has_usage_around_a_grant(events):
-                is_same = [one.code for one in alerts] == [one.code for one in known.alerts]
-            if not is_same and account not in FLOODED:
+            if account not in FLOODED and not any(
+                alerts == _replayed(account, events, end_ns, delay).alerts
+                for delay in possible_delays(events, FEATURE.code)
+            ):
                 raise SimulationError(
                     f"USAGE-1: account {account} has the alerts {alerts}, not {known.alerts}"
                 )
@@ -177,40 +177,31 @@ async def _stored_events(client: AsyncClient, account: int) -> list[StoredEvent]
     return sorted(events, key=lambda event: event.offset)
 
 
-def _has_usage_around_a_grant(events: list[StoredEvent]) -> bool:
-    """Return whether one record has usage, then a grant, and then more usage.
-
-    The grant covers the earlier usage, which takes a recount. That recount follows the whole record, so its
-    alerts have the balance after the later usage, whereas the model recounts after each event.
-    """
-    for _, record in itertools.groupby(events, key=lambda event: event.stored_at_ns):
-        kinds = "".join("g" if event.metric_code == grants_metric(FEATURE.code) else "u" for event in record)
-        if "g" in kinds.strip("g"):
-            return True
-    return False
-
-
-def _replayed(account: int, events: list[StoredEvent]) -> model.Account:
-    """Return the model of an account after its stored events."""
-    known = model.RecountedAccount(FEATURE, TIME_END_NS)  # the plan starts before the feature's creation
+def _replayed(account: int, events: list[StoredEvent], end_ns: int, delay: Delay = NO_DELAY) -> model.Account:
+    """Return the model of an account at a time after its stored events."""
+    known = DelayedAccount(FEATURE, TIME_END_NS)  # the plan starts before the feature's creation
     notes: dict[int, Any] = {}  # by the offset of each event that was used
-    for event in events:
+    for index, event in enumerate(events):
         now_ns, time_ns, cost = (
             event.stored_at_ns,
             min(event.timestamp_ns, event.stored_at_ns),
             RATE * int(event.value),
         )
+        known.delay(now_ns, 2 * index - 1 in delay)
         if event.metric_code == grants_metric(FEATURE.code):
             _grant(known, event)
         elif place := voided_place(event.properties):
             known.void(now_ns, min(time_ns, place.stored_ns), cost, notes[place.offset])
         else:
-            if str(event.id).startswith(_TAKE) and cost > known.available(now_ns, time_ns):
+            if not delay and str(event.id).startswith(_TAKE) and cost > known.available(now_ns, time_ns):
                 raise SimulationError(
                     f"LIMIT-1: account {account}'s event at {event.offset} has taken more than there was"
                 )
             known.use(now_ns, time_ns, cost)
             notes[event.offset] = known.note()
+        known.delay(now_ns, 2 * index in delay)
+    known.delay(end_ns, is_delayed=False)
+    known.pass_time(end_ns)
     return known
 
 
