@@ -450,6 +450,7 @@ async def test_a_closing_client_waits_for_the_last_answer():
 async def test_a_call_is_cancelled_at_its_deadline():
     """The server does no more work for it."""
     async with serving() as (_, recorder, client):
+        await client.connect()  # otherwise the deadline may pass before the call is sent
         with pytest.raises(UnavailableError):
             await client.call(CoordinatorCall("wait", b""), CoordinatorResult, timeout_s=0.03)
         await client.call(StoreStatus(), StatusResult)
