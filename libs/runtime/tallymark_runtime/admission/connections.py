@@ -441,6 +441,8 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
             self.enqueue(self._deliver_queued)
 
     def _deliver_queued(self) -> None:
+        if self.is_closing():  # a protocol expects no data after it has closed its transport
+            self._undelivered = b""
         try:
             self._deliver()
         except Exception:  # as a transport does when its protocol fails
