@@ -354,6 +354,17 @@ async def test_a_key_with_a_backlog_gets_short_slices_only_beside_other_callers(
     assert await iterations_until(lambda: same_key.received) == iterations
 
 
+async def test_a_closed_connection_gets_none_of_its_queued_data(admission):
+    admission.suspend(SHOP)
+    first, second = Client(admission, SHOP), Client(admission, SHOP)
+    first.send(b"x")
+    second.send(b"y")
+    first.connection.close()
+    admission.resume(SHOP)
+    await until(lambda: second.received)
+    assert first.received == b""
+
+
 async def test_a_suspended_key_isnt_read_from_even_on_a_new_connection(admission):
     admission.suspend(SHOP)
     shop, cron = Client(admission, SHOP), Client(admission, CRON)
