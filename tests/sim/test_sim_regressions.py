@@ -141,3 +141,9 @@ def test_sim_an_erasure_right_after_a_backdated_grant() -> None:
 def test_sim_a_window_that_ends_during_the_recount_for_a_top_up() -> None:
     """The alerts until the recount's end have the provisional balance."""
     calls.PROFILE.check([2_119_191_255])
+
+
+@pytest.mark.long
+def test_sim_a_reservation_between_a_cancelled_settlement_and_its_repeat() -> None:
+    """The client's queue repeats the settlement, which ends the reservation and counts no usage again."""
+    calls.PROFILE.check([1_071_734_714])

@@ -122,6 +122,8 @@ class Errand:
                 self._end(self.deeds[-1], answer, asked_ns)
                 break
             self.deeds[-1].given_up_ns = self._world.now_ns
+            if self.call.is_queued:
+                self.deeds.append(Deed(self.call, self._world.now_ns))
             await asyncio.sleep(patience.pause_s)
         self.is_over = True
 

@@ -42,6 +42,7 @@ class Settle(Call):
     """Store what was used under a reservation, by metric, and end it."""
 
     has_own_attempts = True
+    is_queued = True  # the repeat ends a reservation that was made after the first attempt
 
     def __init__(self, account: int | str, name: str, used: dict[str, int]) -> None:
         super().__init__(account)

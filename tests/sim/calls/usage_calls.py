@@ -32,6 +32,7 @@ class Call:
         resumes: whether the same process goes on with the call by repeating it, so that its answer is about
             all attempts.
         has_own_attempts: whether each attempt is a call of its own, because repeating it does no harm.
+        is_queued: whether the client's queue repeats an attempt that got no answer.
         is_brief: whether the call can't take effect long after its timeout.
         excuses: errors that say that nothing has happened, and need no further reason.
         yields: whether the call has no effect once a newer one that yields as well has had one.
@@ -41,6 +42,7 @@ class Call:
     has_identity = True
     resumes = False
     has_own_attempts = False
+    is_queued = False
     is_brief = False
     excuses: frozenset[str] = frozenset()
     yields = False
