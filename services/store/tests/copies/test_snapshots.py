@@ -702,6 +702,7 @@ async def test_a_lent_checkpoint_keeps_the_log(cluster: Cluster) -> None:
     folder = cluster.disks[leader].at("checkpoints").at("p-0000")
     assert {file.name for file in pin_set.files} <= set(folder.list())
     pin_set.asked_ns -= PIN_LIMITS.idle_ns + 1
+    await cluster.until(lambda: not pinned)  # at the checkpointer's next poll
     await fill(cluster, sequence + 12, batches=2)
     await settled(cluster)  # folded: else there is nothing to take a checkpoint of
     await recycle(cluster, leader)
