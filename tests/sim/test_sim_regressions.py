@@ -147,3 +147,9 @@ def test_sim_a_window_that_ends_during_the_recount_for_a_top_up() -> None:
 def test_sim_a_reservation_between_a_cancelled_settlement_and_its_repeat() -> None:
     """The client's queue repeats the settlement, which ends the reservation and counts no usage again."""
     calls.PROFILE.check([1_071_734_714])
+
+
+@pytest.mark.long
+def test_sim_a_verifier_on_a_slow_disk() -> None:
+    """The verifier reaches the damaged file after more than a minute."""
+    years.PROFILE.check([1_963_099_063])

@@ -98,6 +98,7 @@ class YearSimulation(RoundSimulation, Members):
         kinds = draw_kinds(rng, has_replicas=len(self.processes) > 1)
         self._kinds = (kinds if options.kinds is None else options.kinds) if options.faults else ()
         self._verifies_often = rng.random() < 0.5  # else calls often meet damage first
+        self._verifier_passes: Counter[file_verifier.FileVerifier] = Counter()
         self._counts = Counter[str]()
         plan = Version("pro", 1, rng.randint(40, 120), rng.choice((1, 3, 6)), rng.choice((50, 150, 10**9)))
         self._business = Business(plan, self._now, self._now, self.trace, self._counts)
@@ -161,7 +162,14 @@ class YearSimulation(RoundSimulation, Members):
 
             return mock.patch.object(target, name, step)
 
+        verify_all = file_verifier.FileVerifier.verify_all
+
+        async def counted_pass(verifier: file_verifier.FileVerifier) -> None:
+            await verify_all(verifier)
+            self._verifier_passes[verifier] += 1
+
         with (
+            mock.patch.object(file_verifier.FileVerifier, "verify_all", counted_pass),
             mock.patch.multiple(
                 file_verifier, FIRST_PASS_S=2.0 if self._verifies_often else 900.0, REST_S=8.0
             ),
@@ -214,22 +222,34 @@ class YearSimulation(RoundSimulation, Members):
         elif rng.random() < 0.15:
             self._rest()
 
-    def _wait(self, problems: Callable[[], Any], rule: str) -> None:
+    def _wait(self, problems: Callable[[], Any], rule: str, *, seconds: int = 60) -> None:
         """Run until a function finds no more problems."""
-        for _ in range(4 * 60):
+        for _ in range(4 * seconds):
             if not (found := list(problems())):
                 return
             self.world.run(self.world.now_ns + 250 * MILLISECOND)
             self._raise_defect()
-        raise SimulationError(f"{rule}: after a minute: {'; '.join(found)}")
+        raise SimulationError(f"{rule}: after {seconds} s: {'; '.join(found)}")
 
     def _rest(self) -> None:
         """End all faults, wait until the replicas are whole, and compare them."""
         self.faults.strikes = {}
         self._mend()
+        if self._verifies_often:
+            self._verifier_passes.clear()
+            self._wait(self._unverified_stores, "YEAR-3", seconds=600)
         self._wait(self._rotten_files, "YEAR-3")
         self._go(lambda: not self.world.events % 20 and self.cluster.is_at_rest(), "at rest")
         self._check_digests()
+
+    def _unverified_stores(self) -> Iterator[str]:
+        """Name the stores with a rotten file whose verifier hasn't ended two passes.
+
+        The first pass may have read the file before it rotted. On a slow disk, a pass takes over a minute.
+        """
+        for process in self.faults.rotten_files():
+            if process.store is None or self._verifier_passes[process.node.parts.verifier] < 2:
+                yield f"{process} hasn't verified its files"
 
     def _rotten_files(self) -> list[str]:
         """Return the rotten files that stores still have.
