@@ -65,6 +65,7 @@ def test_a_file_that_nobody_waits_for_is_read_by_nobody(api):
     assert api("POST", "/v1/files/preview", body=b"customer,at,gb\nacme,2026-11-01,5\n")[1]["rows"] == 1
 
 
+@pytest.mark.long
 def test_a_file_that_takes_too_much_memory_is_refused(api):
     """Without harm to the server."""
     status, found, _ = api("POST", "/v1/files/preview", body=WIDE)

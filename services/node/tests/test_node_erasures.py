@@ -464,6 +464,7 @@ async def test_joined_accounts_keep_their_common_set(tmp_path: Path) -> None:
     verified(settings)
 
 
+@pytest.mark.long
 async def test_a_file_of_several_row_groups_is_blanked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

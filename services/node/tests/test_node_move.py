@@ -266,6 +266,7 @@ async def answers(client: AsyncClient) -> dict[object, object]:
     return found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", rest_for_release([0, 2, 1, 3, 4, 5], 2))
 async def test_a_moved_server_answers_like_a_twin_that_has_stayed(seed: int, tmp_path: Path) -> None:
     """Later calls repeat, void, amend and revert what came before each of two moves.

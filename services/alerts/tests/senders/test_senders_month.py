@@ -162,7 +162,8 @@ def test_a_month_reaches_stripe_exactly_once(seed: int) -> None:
     run_virtual(prove(seed))
 
 
-@pytest.mark.parametrize("seed", rest_for_release(range(12), 3))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", rest_for_release(range(12), 2))
 def test_a_month_of_many_accounts_does(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where many accounts have something to report, their hours are read in another way."""
     monkeypatch.setattr(reporter, "FEW", 0)
@@ -177,7 +178,8 @@ def test_a_month_with_corrections_does(seed: int, few: int, monkeypatch: pytest.
     run_virtual(prove(seed, is_corrected=True))
 
 
-@pytest.mark.parametrize("seed", rest_for_release(range(6), 2))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", rest_for_release(range(6), 1))
 def test_a_month_with_wrong_customers_does(seed: int) -> None:
     """Stripe refuses some reports at once and rejects others later, of which it names few."""
     run_virtual(prove(seed, has_typos=True))
