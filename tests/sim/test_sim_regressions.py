@@ -153,3 +153,9 @@ def test_sim_a_reservation_between_a_cancelled_settlement_and_its_repeat() -> No
 def test_sim_a_verifier_on_a_slow_disk() -> None:
     """The verifier reaches the damaged file after more than a minute."""
     years.PROFILE.check([1_963_099_063])
+
+
+@pytest.mark.long
+def test_sim_a_change_of_leader_during_a_backup() -> None:
+    """The backup has the old leader's files, so the next backup stores those of the new leader."""
+    years.PROFILE.check([429_811_696])

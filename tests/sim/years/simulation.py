@@ -483,21 +483,31 @@ class YearSimulation(RoundSimulation, Members):
         self._wait(lambda: contents.deleted_files(self.cluster, self._business.kept), "YEAR-5")
         self.world.run(self.world.now_ns + SECOND)
 
+    def _backup_and_leaders(self) -> tuple[layout.Backup, set[tuple[str, int]]]:
+        """Take a backup. Return it, and each store and partition whose leadership lasted throughout."""
+
+        def epochs() -> set[tuple[str, int, int]]:
+            return {(store, one.partition, one.epoch) for store, one in contents.replicas(self.cluster)}
+
+        before = epochs()
+        backup = self._work(self._back_up())
+        return backup, {(store, partition) for store, partition, epoch in before & epochs() if epoch}
+
     def _check_backups(self) -> None:
         """Check that a backup after a month without late changes shares the older months' files with the last
         backup.
         """
         self._pass(2 * DAY + 2 * HOUR)
         self._shed()
-        first, time = self._work(self._back_up()), self._now
-        leaders = {(store, one.partition) for store, one in contents.replicas(self.cluster) if one.epoch}
+        first, first_leaders = self._backup_and_leaders()
+        time = self._now
         self._pass(31 * DAY + 2 * HOUR)
         for customer in self._active():
             self._work(customer.use())
         self._shed()
-        second = self._work(self._back_up())
+        second, second_leaders = self._backup_and_leaders()
         for store, partition in contents.replicas(self.cluster):
-            if not partition.epoch or (store, partition.partition) not in leaders:
+            if (store, partition.partition) not in first_leaders & second_leaders:
                 continue  # each replica has its own files
             names = contents.old_files(partition, self._business.began, time)
             for file in second.partitions[partition.partition].checkpoint_files:
