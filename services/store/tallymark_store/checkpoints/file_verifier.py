@@ -83,7 +83,7 @@ class FileVerifier:
     def _file_checks(self, partition: Partition) -> list[Callable[[], Awaitable[int]]]:
         checks: list[Callable[[], Awaitable[int]]] = [
             partial(self._verify_checkpoint_file, partition.partition, name)
-            for name in self._checkpoint_file_names(partition.partition)
+            for name in self._checkpoint_file_names(partition)
         ]
         archiver = self._archiving.archiver
         if (
@@ -100,16 +100,17 @@ class FileVerifier:
         partition = self._store.partitions.get(number)
         return partition if partition is not None and partition.error is None else None
 
-    def _checkpoint_file_names(self, number: int) -> list[str]:
-        manifest = self._manifests.get(number)
-        return (
-            [] if manifest is None else [*manifest.month_files, *manifest.cell_files, *manifest.alert_files]
-        )
+    def _checkpoint_file_names(self, partition: Partition) -> list[str]:
+        """Return the files of the newest checkpoint, and the spilled files that the next one will list."""
+        names = partition.fold.file_names()
+        if (manifest := self._manifests.get(partition.partition)) is not None:
+            names = [*manifest.month_files, *manifest.cell_files, *manifest.alert_files, *names]
+        return list(dict.fromkeys(names))
 
     async def _verify_checkpoint_file(self, number: int, name: str) -> int:
         """Verify a checkpoint's file, unless it was removed meanwhile. Return its size."""
         partition = self._served_partition(number)
-        if partition is None or name not in self._checkpoint_file_names(number):
+        if partition is None or name not in self._checkpoint_file_names(partition):
             return 0
         try:
             size: int = await self._offload(_verify_file, self._manifests.folder(number), name, number)
@@ -118,7 +119,7 @@ class FileVerifier:
             async with self._manifests.lock:
                 is_in_use = self._served_partition(
                     number
-                ) is partition and name in self._checkpoint_file_names(number)
+                ) is partition and name in self._checkpoint_file_names(partition)
                 if is_in_use and (damage := replica_damage_error(partition, error)) is not None:
                     if self._store.can_restore(partition):
                         self._store.report_damage(partition, damage)

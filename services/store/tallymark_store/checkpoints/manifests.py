@@ -200,8 +200,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
             names: list[str] = await self._offload(disk.list)
             if not self._is_current_replica(partition):
                 return
-            manifest, fold = self._newest.get(number), partition.fold
-            in_use = {*fold.state.spilled.names, *fold.alerts.files.names, *fold.month_records.names}
+            manifest, in_use = self._newest.get(number), set(partition.fold.file_names())
             unlisted, pinned = checkpoint.unlisted_files(names, manifest, in_use), self._pins.files(number)
             self._kept_for_pins[number] = pinned.intersection(unlisted)
             left = [name for name in unlisted if name not in pinned]

@@ -498,6 +498,10 @@ class Fold:
 
     # ------------------------------------------------------------ memory
 
+    def file_names(self) -> list[str]:
+        """Return the names of the month, cell and alert files, which hold the state that has left memory."""
+        return [*self.month_records.names, *self.state.spilled.names, *self.alerts.files.names]
+
     def memory_bytes(self) -> int:
         """Return the bytes of memory that the totals use."""
         return (
