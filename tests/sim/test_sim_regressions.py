@@ -159,3 +159,15 @@ def test_sim_a_verifier_on_a_slow_disk() -> None:
 def test_sim_a_change_of_leader_during_a_backup() -> None:
     """The backup has the old leader's files, so the next backup stores those of the new leader."""
     years.PROFILE.check([429_811_696])
+
+
+@pytest.mark.long
+def test_sim_damage_in_a_spilled_file_that_no_checkpoint_lists() -> None:
+    """The verifier read only the checkpoint's files."""
+    years.PROFILE.check([769_917_962])
+
+
+@pytest.mark.long
+def test_sim_a_rotten_log_segment_of_a_recovered_store() -> None:
+    """The checker of YEAR-8 took the store for undamaged."""
+    years.PROFILE.check([1_351_050_698])

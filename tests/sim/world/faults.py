@@ -293,6 +293,7 @@ class Faults:
         self._taint(process)
         name, at = self._rng.choice(places)
         log.flip_bit(name, at, self._rng.randrange(8))
+        process.rotten_segments.add(f"wal/{name}")
         self._s.trace("faults", "a bit rots on the disk of %s: %s at %d", process, name, at)
         if self._rng.random() < 0.7 and process.is_up:
             process.crash("after its disk has rotted", is_power_lost=True)
@@ -306,6 +307,7 @@ class Faults:
         self._taint(process)
         process.crash("its disk is lost", is_power_lost=True)
         process.disk = MemoryDisk()
+        process.rotten_segments.clear()
         for number, end in process.durable_ends.items():
             process.lost_ends[number] = max(end, process.lost_ends.get(number, 0))
         process.durable_ends = {}

@@ -111,6 +111,7 @@ class Process:
         self.is_serving = False
         self.is_stopping = False
         self.is_tainted = False
+        self.rotten_segments: set[str] = set()  # the paths of the log's files in which a bit was flipped
         self.wiped = 0  # how often its disk was lost
         self.recorded_end = Position(0, 0)  # the durable end by the last group on disk
         self.ended = False  # whether the process has ended by itself, and must be restarted

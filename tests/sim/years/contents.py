@@ -25,6 +25,7 @@ from ..bills.calendars import DAY
 from ..calls.cluster import Cluster
 from ..erasures.simulation import files_with, store_files
 from ..world.loop import SimulationError
+from ..world.process import Process
 from .customers import Kept
 
 # A billing month of 31 days, the rest of the calendar month in which it ends, and 35 days.
@@ -50,9 +51,14 @@ def _blocks(content: bytes) -> Iterator[bytes]:
 
 
 def check_data(cluster: Cluster) -> None:
-    """Verify the folder of a stopped cluster's first undamaged store, as `tallymark check data` does."""
-    process = next(one for one in cluster.processes.values() if not one.is_tainted)
-    if findings := verify_store(process.disk).findings:
+    """Verify the folder of a stopped cluster's first undamaged store, as `tallymark check data` does.
+
+    A store that has recovered its replicas may still have a rotten log segment, which is a true finding.
+    """
+    recovered = [one for one in cluster.processes.values() if not one.is_tainted]
+    process = min(recovered, key=lambda one: len(one.rotten_segments))
+    findings = [one for one in verify_store(process.disk).findings if one.file not in process.rotten_segments]
+    if findings:
         raise SimulationError(f"YEAR-8: {process} has {findings[:3]}")
 
 
@@ -75,6 +81,15 @@ def old_files(partition: Partition, began: dt.datetime, now: dt.datetime) -> set
     ]
     months = [one for one in fold.month_records.files if one.month < month_number(end_ns)]
     return {one.name for one in (*cells, *months)}
+
+
+def is_unused(process: Process, path: str) -> bool:
+    """Return whether neither a fold nor a checkpoint of a running store has a file."""
+    used: set[str] = set()
+    for number, partition in process.store.partitions.items():
+        manifest = process.node.parts.manifests.get(number)
+        used.update(partition.fold.file_names(), checkpoint.files_of(manifest) if manifest else ())
+    return path.rpartition("/")[2] not in used
 
 
 def deleted_files(cluster: Cluster, kept: Kept) -> Iterator[str]:

@@ -254,11 +254,16 @@ class YearSimulation(RoundSimulation, Members):
     def _rotten_files(self) -> list[str]:
         """Return the rotten files that stores still have.
 
-        Where a verifier's next pass is far off, begin it now.
+        Where a verifier's next pass is far off, begin it now. Do the same with the checkpoint that removes an
+        unused file, such as the input of a merge.
         """
         found = self.faults.rotten_files()
-        for process in () if self._verifies_often else found:
-            if process.store is not None:
+        for process, path in found.items():
+            if process.store is None:
+                continue
+            if contents.is_unused(process, path):
+                process.checkpoint()
+            elif not self._verifies_often:
                 process.loop.create_task(process.node.parts.verifier.verify_all())
         return [f"{process} has {path}" for process, path in found.items()]
 
