@@ -171,3 +171,9 @@ def test_sim_damage_in_a_spilled_file_that_no_checkpoint_lists() -> None:
 def test_sim_a_rotten_log_segment_of_a_recovered_store() -> None:
     """The checker of YEAR-8 took the store for undamaged."""
     years.PROFILE.check([1_351_050_698])
+
+
+@pytest.mark.long
+def test_sim_a_range_void_after_a_reverted_amendment_and_a_single_void() -> None:
+    """The range covered the voided event through its replacement, so the range's revert charged it again."""
+    corrections.PROFILE.check([354_016_940])

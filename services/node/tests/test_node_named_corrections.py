@@ -635,3 +635,32 @@ def test_corrections_over_http(api):
     for wrong in ({"account": None}, {"period": "last"}, choice | {"value": []}, choice | {"value": True}):
         assert api("POST", f"{path}/preview", wrong)[0] == 400
     assert api("POST", f"{path}/missing/revert")[0] == 404
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("is_sealed", [False, True])
+@pytest.mark.parametrize("is_voided", [False, True])
+def test_a_void_ignores_the_events_of_a_reverted_amendment(client, make, month, is_voided, is_sealed):
+    """The original event is voided by itself, or lies outside the filter. Neither may change a number."""
+    code, feature = make(), f"prepaid-{is_voided}-{is_sealed}"
+    client.features.create(Feature(feature, [Draw(code)]))
+    client.grant("acme", feature, 100, starts_at=month.start_ns, id=feature)
+    events = [("first", 7, "eu"), ("second", 20, "us")]
+    assert client.ingest(
+        [Event("acme", code, n, month.start_ns + n, {"region": region}, id=key) for key, n, region in events]
+    ).ok
+    correct(client, code, "moved", where={"region": "eu"}, properties={"region": "us"})
+    client.corrections.revert(code, "moved")
+    if is_voided:
+        client.void("acme", code, id="first")
+    if is_sealed:
+        seal(client, code)
+
+    def billed_and_left():
+        adjusted = sum(one.change.difference for one in client.adjustments.list(code))
+        return (total(client, code) or 0) + adjusted, client.entitlement("acme", feature).left
+
+    correct(client, code, "outage", where={"region": "us"})
+    assert billed_and_left() == ((0, 100) if is_voided else (7, 93))
+    client.corrections.revert(code, "outage")
+    assert billed_and_left() == ((20, 80) if is_voided else (27, 73))

@@ -117,6 +117,14 @@ class Planner:
         # that stored it.
         self._parents = {new: (old, one) for one in corrections for old, new in one.pairs.tolist()}
 
+    def permanently_excluded(self) -> set[int]:
+        """Return the offsets of the events that no revert brings back, such as a reverted amendment's events.
+
+        No correction may select such an event: it would also cover the original event, which counts again.
+        """
+        kept_out = {offset for one in self._corrections for offset in one.kept_out.tolist()}
+        return kept_out - self._values.keys()
+
     def plan_apply(
         self, chosen: Sequence[SlotEvent], copies: Mapping[int, list[SlotEvent]], voided: Container[int]
     ) -> CorrectionPlan:

@@ -35,7 +35,7 @@ class EventSelector:
     Args:
         choice: the filter. The caller has already applied its time range and its account.
         metrics: the affected metrics, of which the first is the corrected one.
-        voided: offsets of the events that were voided individually, and so permanently. None is selected.
+        voided: offsets of the events that a single void or a revert has removed for good. None is selected.
         excluded: offsets of the events that other corrections exclude. The search for repeats ignores them.
 
     Attributes:

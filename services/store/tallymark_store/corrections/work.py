@@ -204,7 +204,8 @@ class CorrectionRun:
         voided = await reader.voided_offsets(window)
         planner = await self._make_planner(reader, terms)
         excluded = await reader.offload(planner.overlay.excluded)
-        selector = EventSelector(choice, metrics, voided, excluded)
+        removed = await reader.offload(lambda: planner.permanently_excluded() | voided)
+        selector = EventSelector(choice, metrics, removed, excluded)
         for slot in (
             metrics.slots[0],
             *(slot for slot, _ in metrics.parts(metrics.slots[0], subtract=False)),
