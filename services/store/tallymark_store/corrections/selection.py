@@ -35,7 +35,7 @@ class EventSelector:
     Args:
         choice: the filter. The caller has already applied its time range and its account.
         metrics: the affected metrics, of which the first is the corrected one.
-        voided: offsets of the events that a single void or a revert has removed for good. None is selected.
+        removed: offsets of the events that a single void or a revert has removed for good. None is selected.
         excluded: offsets of the events that other corrections exclude. The search for repeats ignores them.
 
     Attributes:
@@ -43,12 +43,12 @@ class EventSelector:
     """
 
     def __init__(
-        self, choice: EventChoice, metrics: AffectedMetrics, voided: Container[int], excluded: Container[int]
+        self, choice: EventChoice, metrics: AffectedMetrics, removed: Container[int], excluded: Container[int]
     ) -> None:
         self.firsts: dict[Hashable, SlotEvent] = {}
         self._choice = choice
         self._metrics = metrics
-        self._voided = voided
+        self._removed = removed
         self._excluded = excluded
         self._where = [(one.key, frozenset(one.values)) for one in choice.where]
         self._has_values = metrics.aggregation(metrics.slots[0]).has_values
@@ -72,7 +72,7 @@ class EventSelector:
             if self._choice.id_prefix:
                 self._track_id_prefix(event)
             item = SlotEvent(slot, event)
-            if event.offset in self._voided or self._metrics.owner_slot(item) < 0:
+            if event.offset in self._removed or self._metrics.owner_slot(item) < 0:
                 continue
             found = self._find_repeat(item) if self._choice.repeats else item
             if found is not None and self._matches_choice(found):

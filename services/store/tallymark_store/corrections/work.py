@@ -203,8 +203,9 @@ class CorrectionRun:
         window = Window(choice.account_id, (choice.start_ns, choice.end_ns), offsets)
         voided = await reader.voided_offsets(window)
         planner = await self._make_planner(reader, terms)
-        excluded = await reader.offload(planner.overlay.excluded)
-        removed = await reader.offload(lambda: planner.permanently_excluded() | voided)
+        excluded, removed = await reader.offload(
+            lambda: (planner.overlay.excluded(), planner.permanently_excluded() | voided)
+        )
         selector = EventSelector(choice, metrics, removed, excluded)
         for slot in (
             metrics.slots[0],
