@@ -7,6 +7,7 @@ lacks. It borrows the other libraries, which saves a minute and half a gigabyte 
 """
 
 import asyncio
+import contextlib
 import fcntl
 import os
 import re
@@ -16,6 +17,7 @@ import sys
 import sysconfig
 import tempfile
 import venv
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -55,18 +57,39 @@ def contents(folder: Path) -> dict[Path, bytes | None]:
     return {path: path.read_bytes() if path.is_file() else None for path in folder.rglob("*")}
 
 
-async def refusal(commit: str, data: Path, *arguments: object, settings: dict[str, str] | None = None) -> str:
-    """Run a release's command, which must fail and leave the folder `data` unchanged. Return its output."""
-    command, before = await asyncio.to_thread(command_of, commit), contents(data)
+async def start(
+    commit: str, *arguments: object, settings: dict[str, str] | None = None
+) -> asyncio.subprocess.Process:
+    """Start a release's command, with both of its outputs in one pipe."""
     inherited = {name: text for name, text in os.environ.items() if not name.startswith("TALLYMARK_")}
-    process = await asyncio.create_subprocess_exec(
-        command,
+    return await asyncio.create_subprocess_exec(
+        await asyncio.to_thread(command_of, commit),
         *map(str, arguments),
         env=inherited | (settings or {}),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
     )
+
+
+@contextlib.asynccontextmanager
+async def serving(commit: str, data: Path) -> AsyncIterator[str]:
+    """Run a release's single server on the folder `data`, and yield its gateway's address."""
+    server = await start(commit, "dev", "--port", 0, "--api-port", 0, "--data-dir", data)
+    try:
+        assert server.stdout is not None
+        while not (ready := re.match(rb"ready.*gateway=(\S+)", line := await server.stdout.readline())):
+            assert line, "the release hasn't started"
+        yield ready[1].decode()
+    finally:
+        server.terminate()
+        await server.communicate()
+
+
+async def refusal(commit: str, data: Path, *arguments: object, settings: dict[str, str] | None = None) -> str:
+    """Run a release's command, which must fail and leave the folder `data` unchanged. Return its output."""
+    before = contents(data)
+    process = await start(commit, *arguments, settings=settings)
     assert process.stdout is not None
     said = ""
     try:

@@ -664,3 +664,26 @@ def test_a_void_ignores_the_events_of_a_reverted_amendment(client, make, month, 
     assert billed_and_left() == ((0, 100) if is_voided else (7, 93))
     client.corrections.revert(code, "outage")
     assert billed_and_left() == ((20, 80) if is_voided else (27, 73))
+
+
+@pytest.mark.ci
+def test_a_void_selects_a_reverted_amendments_event_whose_sealed_value_still_counts(client, make, month):
+    code = make()
+    client.features.create(Feature("amended-twice", [Draw(code)]))
+    client.grant("acme", "amended-twice", 100, starts_at=month.start_ns, id="amended-twice")
+    assert client.ingest(Event("acme", code, 7, month.start_ns, {"region": "eu"})).ok
+    correct(client, code, "moved", properties={"region": "us"})
+    seal(client, code)
+    correct(client, code, "doubled", factor=2)
+    client.corrections.revert(code, "moved")
+
+    def billed_and_left():
+        adjusted = sum(one.change.difference for one in client.adjustments.list(code))
+        return total(client, code) + adjusted, client.entitlement("acme", "amended-twice").left
+
+    assert billed_and_left() == (14, 86)
+    correct(client, code, "outage", where={"region": "us"})
+    client.corrections.revert(code, "doubled")
+    assert billed_and_left() == (0, 100)
+    client.corrections.revert(code, "outage")
+    assert billed_and_left() == (7, 93)

@@ -19,6 +19,7 @@ from tallymark_protocol.model import Event, OperationType
 from tallymark_protocol.rules.corrections import amended_value, sealed_error
 from tallymark_store.corrections.legacy_caps import skipped_by_caps
 from tallymark_store.corrections.legacy_grants import LegacyUses
+from tallymark_store.corrections.legacy_voids import wrongly_covered, wrongly_covered_error
 from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import SchemaTable
@@ -87,6 +88,7 @@ class CorrectionPlan(NamedTuple):
     times: tuple[int, int] | None = None  # the time range of the events that `_cover_ancestors` added
     uids: tuple[int, ...] = ()  # the uids of those events' metrics
     reverted: Correction | None = None
+    uncharged: Container[int] = ()  # offsets of events whose cost for features stays as it is
 
 
 class Planner:
@@ -125,6 +127,24 @@ class Planner:
         kept_out = {offset for one in self._corrections for offset in one.kept_out.tolist()}
         return kept_out - self._values.keys()
 
+    def events_to_amend(
+        self, chosen: Sequence[SlotEvent], excluded: Container[int], voided: Container[int]
+    ) -> list[SlotEvent]:
+        """Return the selected events that get a replacement: those that no other correction excludes.
+
+        Raises InvalidRequestError if a replacement would be invalid.
+        """
+        self._check_selected(chosen, voided)
+        events = [item for item in chosen if item.event.offset not in excluded]
+        for bad in encode_events([replacement_event(self._terms, one.event) for one in events], 0, 0, 0).bad:
+            raise InvalidRequestError(f"an amended event can't be stored: {bad.message}")
+        return events
+
+    def _check_selected(self, chosen: Sequence[SlotEvent], voided: Container[int]) -> None:
+        """Refuse events that a void of release 0.1.0 covers by mistake. Raises InvalidRequestError."""
+        for void in wrongly_covered(self._corrections, self._metrics, chosen, voided).values():
+            raise wrongly_covered_error(void)
+
     def plan_apply(
         self, chosen: Sequence[SlotEvent], copies: Mapping[int, list[SlotEvent]], voided: Container[int]
     ) -> CorrectionPlan:
@@ -132,6 +152,7 @@ class Planner:
 
         Raises InvalidRequestError.
         """
+        self._check_selected(chosen, voided)
         changes: defaultdict[int, AccountChange] = defaultdict(AccountChange)
         new: list[list[int]] = []  # the replacement events to store, as rows of `SealedValue`
         for item in chosen:
@@ -308,11 +329,13 @@ class Planner:
         kept = _flat_array([correction.kept_out.tolist(), *(change.kept_out for change in changes.values())])
         wanted = sorted_distinct(excluded_offsets(others), kept)
         self._find_cell_changes(changes.values(), wanted)
+        voids = wrongly_covered(self._corrections, self._metrics, events, voided)
         return CorrectionPlan(
             changes,
             self.overlay,
             _build_overlay(wanted, _covered_offsets(others), _amended_values(others)),
             reverted=correction,
+            uncharged={offset for offset, void in voids.items() if void is correction},
         )
 
 
@@ -342,12 +365,6 @@ def replacement_event(terms: CorrectionTerms, event: EventRecord) -> Event:
         OperationType(event.operation),
         id=id_of_amended(event.partition, event.offset, terms.name or "preview"),
     )
-
-
-def check_amended(terms: CorrectionTerms, events: Sequence[SlotEvent]) -> None:
-    """Check that the replacements for the events are valid. Raises InvalidRequestError."""
-    for bad in encode_events([replacement_event(terms, item.event) for item in events], 0, 0, 0).bad:
-        raise InvalidRequestError(f"an amended event can't be stored: {bad.message}")
 
 
 def overlay_of(corrections: Corrections) -> Overlay:
@@ -409,7 +426,7 @@ class LedgerEffects:
     ) -> Iterator[tuple[EventRecord, Charge]]:
         """Yield the changes to each event's cost: minus its old cost, and plus its new cost."""
         for slot, event in events:
-            if slot not in self._slots:
+            if slot not in self._slots or event.offset in self._plan.uncharged:
                 continue
             values = [(lookup.value_of(event), sign) for lookup, sign in signed_values]
             for value, sign in values if values[0][0] != values[1][0] else ():

@@ -98,11 +98,13 @@ class EventSelector:
         return first
 
     def _matches_choice(self, item: SlotEvent) -> bool:
-        choice, event = self._choice, item.event
-        return (
-            choice.load in {None, self._metrics.load_name(item.slot)}
-            and (not choice.id_prefix or event.offset in self._with_prefix)
-            and all(event.properties.get(key) in values for key, values in self._where)
+        has_prefix = not self._choice.id_prefix or item.event.offset in self._with_prefix
+        return has_prefix and self.has_load_and_properties(item)
+
+    def has_load_and_properties(self, item: SlotEvent) -> bool:
+        """Return whether an event meets the filter's conditions on loads and properties."""
+        return self._choice.load in {None, self._metrics.load_name(item.slot)} and all(
+            item.event.properties.get(key) in values for key, values in self._where
         )
 
 

@@ -44,7 +44,6 @@ from tallymark_store.corrections.plans import (
     CorrectionPlan,
     LedgerEffects,
     Planner,
-    check_amended,
     offsets_to_revert,
     replacement_event,
 )
@@ -217,9 +216,7 @@ class CorrectionRun:
             item for item in selector.chosen if known is None or item.event.account_id not in known.accounts
         ]
         if terms.amendment is not None:
-            # Excluded events get no replacement.
-            chosen = [item for item in chosen if item.event.offset not in excluded]
-            await reader.offload(check_amended, terms, chosen)
+            chosen = await reader.offload(planner.events_to_amend, chosen, excluded, voided)
         copies = await reader.find_derived_copies(chosen)
         plan = await reader.offload(planner.plan_apply, chosen, copies, voided)
         self._check_limits(plan, len(excluded))
