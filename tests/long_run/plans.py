@@ -29,7 +29,7 @@ TOOLS = {
     "benchmarks": ["peers"],
     "libs/core": ["compiler", "aarch64"],
     "services/node": ["systemd"],
-    "tests/clients": ["node", "clients", "otel", "aarch64"],
+    "tests/clients": ["node", "go-cache", "otel", "aarch64"],
     "tests/hosts": ["hosts"],
     "tests/integration": ["network", "releases"],
     "tests/models": ["node", "clients"],
