@@ -88,7 +88,7 @@ def replica_damage_error(partition: Partition, error: checkpoint.CheckpointError
     for file in fold.month_records.files:
         if file.name == error.name:
             return MonthFileDamagedError(partition.partition, file.name, file.month)
-    if error.name in {*fold.state.spilled.names, *fold.alerts.files.names}:
+    if error.name in fold.file_names():
         return TotalsDamagedError(f"partition {partition.partition}: {error}", partition=partition.partition)
     if error.name not in {file.name for file in partition.judged.dedup.files}:
         partition.needs_log = True
