@@ -2,7 +2,8 @@
 
 Such a void selected the replacement that a reverted amendment had stored, and so covered the original too.
 Example: an event of the region `eu` is amended to `us`, and the amendment is reverted. A void of `us` then
-covers the event of `eu`. The void refunded nothing for that event, so its revert must charge nothing.
+covers the event of `eu`. Features got no refund for that event, so the void's revert must charge nothing. The
+event stayed in its total, but if its period was sealed, the void's adjustment credited it.
 """
 
 from __future__ import annotations
@@ -47,15 +48,13 @@ def wrongly_covered(
         earlier = [one for one in known if one.uid == void.uid and _was_active(one, void.created_ns)]
         for offset in rows[is_suspect, 0].tolist():
             item = by_offset[offset]
-            if offset in voided:
-                is_wrong = True
-            elif not metrics.is_sealed(item.slot, item.event.account_id, item.event.event_time_ns):
-                is_wrong = not _contains(corrections.excluded, offset)
+            if not metrics.is_sealed(item.slot, item.event.account_id, item.event.event_time_ns):
+                may_be_right = _contains(corrections.excluded, offset)
             else:  # `excluded` doesn't show what corrections have done in a sealed period
-                is_wrong = not _is_selected(void, metrics, item) and not any(
+                may_be_right = _is_selected(void, metrics, item) or any(
                     _may_have_covered(one, item) for one in earlier
                 )
-            if is_wrong:
+            if offset in voided or not may_be_right:
                 found[offset] = void
     return found
 
@@ -64,7 +63,8 @@ def wrongly_covered_error(void: Correction) -> InvalidRequestError:
     """Return the refusal to correct a wrongly covered event, for which features would get no refund."""
     return InvalidRequestError(
         f"the void {void.terms.name!r} of release 0.1.0 covers some of these events by mistake: revert that "
-        "void, apply it again under a new name, and then repeat this call"
+        "void, void its events again, and then repeat this call. Check the new void's preview for events "
+        "that arrived after the first void"
     )
 
 
@@ -74,6 +74,8 @@ def _is_selected(void: Correction, metrics: AffectedMetrics, item: SlotEvent) ->
     The account and the prefix of the id are the same for both events.
     """
     choice, event = void.terms.choice, item.event
+    if metrics.owner_slot(item) in metrics.slots[1:]:  # a derived metric copies only events outside loads
+        item = SlotEvent(metrics.slots[0], event)
     return (
         choice.offset < 0
         and choice.start_ns <= event.event_time_ns < choice.end_ns

@@ -88,7 +88,7 @@ class CorrectionPlan(NamedTuple):
     times: tuple[int, int] | None = None  # the time range of the events that `_cover_ancestors` added
     uids: tuple[int, ...] = ()  # the uids of those events' metrics
     reverted: Correction | None = None
-    uncharged: Container[int] = ()  # offsets of events whose cost for features stays as it is
+    wrongly_covered: Mapping[int, SlotEvent] = {}  # of the reverted void, by offset: see `legacy_voids`
 
 
 class Planner:
@@ -335,7 +335,9 @@ class Planner:
             self.overlay,
             _build_overlay(wanted, _covered_offsets(others), _amended_values(others)),
             reverted=correction,
-            uncharged={offset for offset, void in voids.items() if void is correction},
+            wrongly_covered={
+                item.event.offset: item for item in events if voids.get(item.event.offset) is correction
+            },
         )
 
 
@@ -426,7 +428,7 @@ class LedgerEffects:
     ) -> Iterator[tuple[EventRecord, Charge]]:
         """Yield the changes to each event's cost: minus its old cost, and plus its new cost."""
         for slot, event in events:
-            if slot not in self._slots or event.offset in self._plan.uncharged:
+            if slot not in self._slots or event.offset in self._plan.wrongly_covered:
                 continue
             values = [(lookup.value_of(event), sign) for lookup, sign in signed_values]
             for value, sign in values if values[0][0] != values[1][0] else ():

@@ -38,6 +38,7 @@ from tallymark_protocol.rules.joins import Bounds, Term
 from tallymark_protocol.totals.bill_lines import spans_periods
 from tallymark_store.corrections.event_reader import EventReader, StoreReads, common_account, time_range_of
 from tallymark_store.corrections.leadership import check_generation
+from tallymark_store.corrections.legacy_void_reverts import with_billed_events
 from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 from tallymark_store.corrections.plans import (
     AccountChange,
@@ -253,6 +254,8 @@ class CorrectionRun:
         plan = await reader.offload(
             (await self._make_planner(reader, known.terms)).plan_revert, known, events, voided
         )
+        if plan.wrongly_covered:
+            plan = await with_billed_events(reader, plan, known.terms.name)
         changes = await changed_totals(reader, plan)
         if not self._call.is_dry_run:
             await self._write_steps(reader, plan, changes)
