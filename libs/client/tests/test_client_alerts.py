@@ -91,13 +91,14 @@ async def test_from_the_first_alert(client, log):
         assert sub.offsets() == {"0": 0, "1": 200, "2": 100, "3": 0}
 
 
-async def test_without_entering(client, log):
+async def test_without_entering(client, log, instance):
     """A subscription that wasn't entered begins at the first request for an alert, and can be closed."""
     sub = client.alerts.subscribe()
     with pytest.raises(InvalidRequestError, match="hasn't begun"):
         sub.offsets()
     log.add(1)
     assert await sub.next(timeout=0.05) is None
+    await until(lambda: instance.waiting)
     log.add(2)
     assert (await sub.next()).account_id == 2
     await sub.close()
