@@ -687,3 +687,14 @@ def test_a_void_selects_a_reverted_amendments_event_whose_sealed_value_still_cou
     assert billed_and_left() == (0, 100)
     client.corrections.revert(code, "outage")
     assert billed_and_left() == (7, 93)
+
+
+@pytest.mark.ci
+def test_a_revert_reaches_a_derived_metric_whose_first_event_is_the_amended_one(client, make, month):
+    code = make()
+    assert client.ingest(Event("acme", code, 7, month.start_ns)).ok
+    derived = make(suffix=".derived", source=EventSource(metric=code))
+    correct(client, code, "doubled", factor=2)
+    assert (total(client, code), total(client, derived)) == (14, 14)
+    client.corrections.revert(code, "doubled")
+    assert (total(client, code), total(client, derived) or 0) == (7, 0)

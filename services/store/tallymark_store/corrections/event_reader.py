@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
+from itertools import compress
 from typing import Protocol, TypeVar
 
 import numpy as np
@@ -216,6 +217,21 @@ class EventReader:
                     if self.metrics.owner_slot(SlotEvent(load, copy)) >= 0:
                         found[backfilled_offset(copy)].append(SlotEvent(load, copy))
         return found
+
+    async def with_copies_of_replacements(
+        self, events: list[SlotEvent], replacements: Ints
+    ) -> list[SlotEvent]:
+        """Add to `events` the copies that derived metrics got when the `replacements` among them were stored.
+
+        An amendment records only the copies in metrics that the partition knew when the amendment began.
+        """
+        if len(self.metrics.slots) == 1 or not len(replacements):
+            return events
+        offsets = np.array([item.event.offset for item in events], np.int64)
+        copies = await self.find_derived_copies(list(compress(events, np.isin(offsets, replacements))))
+        own = (one for found in copies.values() for one in found if one.slot in self.metrics.slots)
+        by_offset = {item.event.offset: item for item in (*events, *own)}
+        return [by_offset[offset] for offset in sorted(by_offset)]
 
 
 def _offsets_voided_by(copies: Iterable[EventRecord]) -> list[int]:

@@ -250,6 +250,7 @@ class CorrectionRun:
         window = Window(known.terms.choice.account_id, known.times or (0, 0), (0, reader.end))
         slots = [reader.metrics.schemas.slot_of_uid(uid) for uid in known.uids]
         events = await reader.events_at_offsets(slots, window, await reader.offload(offsets_to_revert, known))
+        events = await reader.with_copies_of_replacements(events, known.pairs[:, 1])
         voided = await reader.voided_offsets(window)
         plan = await reader.offload(
             (await self._make_planner(reader, known.terms)).plan_revert, known, events, voided
