@@ -177,3 +177,9 @@ def test_sim_a_rotten_log_segment_of_a_recovered_store() -> None:
 def test_sim_a_range_void_after_a_reverted_amendment_and_a_single_void() -> None:
     """The range covered the voided event through its replacement, so the range's revert charged it again."""
     corrections.PROFILE.check([354_016_940])
+
+
+@pytest.mark.long
+def test_sim_a_void_that_waits_while_a_derived_metric_is_created() -> None:
+    """The void found an amendment's replacement, whose copy lay in a metric that the gateway hadn't named."""
+    calls.PROFILE.check([1_988_649_169])

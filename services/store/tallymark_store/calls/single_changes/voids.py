@@ -241,8 +241,9 @@ class Void:
 
     async def _plan_derived_voids(self, event: EventRecord, reason: str) -> _DerivedVoidPlan:
         plan = _DerivedVoidPlan([], [])
-        originals = await self._events_stored_with(event, event.metric_code) if self._derived else []
-        for metric in self._derived:
+        derived = self._derived_metrics()
+        originals = await self._events_stored_with(event, event.metric_code) if derived else []
+        for metric in derived:
             code, aggregation = metric.schema.code, metric.schema.aggregation
             counted = await self._events_stored_with(event, code)
             counterpart = derived_copies(originals, counted, has_values=aggregation.has_values).get(
@@ -257,6 +258,17 @@ class Void:
             elif await self._find_voiding_copy(counterpart) is None:
                 plan.subtracted.append(counterpart)
         return plan
+
+    def _derived_metrics(self) -> list[MetricRecord]:
+        """Return the metrics that may have a copy of the event.
+
+        The gateway's list can be older than the event: a metric is created while the void is on its way, and
+        an amendment stores the replacement that the void then finds.
+        """
+        listed = {metric.schema.code for metric in self._derived}
+        codes = self._store.derived_metrics.derived_codes_of(self._metric.schema.code)
+        newer = (self._store.catalog.get(code) for code in codes if code not in listed)
+        return [*self._derived, *(metric for metric in newer if metric is not None)]
 
     async def _find_backfilled_copy(self, event: EventRecord, code: str) -> EventRecord | None:
         """Return the event's backfilled copy in a derived metric, or None.
