@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pytest
 
+from .amounts import simulation as amounts
 from .audit import simulation as audit
 from .bills import simulation as bills
 from .calls import simulation as calls
@@ -177,6 +178,12 @@ def test_sim_a_rotten_log_segment_of_a_recovered_store() -> None:
 def test_sim_a_range_void_after_a_reverted_amendment_and_a_single_void() -> None:
     """The range covered the voided event through its replacement, so the range's revert charged it again."""
     corrections.PROFILE.check([354_016_940])
+
+
+@pytest.mark.long
+def test_sim_a_late_change_through_another_gateway_just_after_a_grace_period_is_set() -> None:
+    """The update returned before the leader knew the grace period, so a sealed total changed."""
+    amounts.PROFILE.check([526_776_105])
 
 
 @pytest.mark.long

@@ -98,10 +98,16 @@ class DefinitionCalls:
         if call.schema.decimals:
             await self._check_decimals(origin, call.schema)
         known = self.metrics.sources_revision
+        old = None if call.schema.grace_seconds is None else await self.metrics.stored(call.schema.code)
         record = await self._run(origin, partial(self.metrics.update, call.schema, found=call.found))
         await self._loads.follow(call.schema.code)
         self._core.metrics_revision = max(self._core.metrics_revision, self._loads.revision)
-        return await self._announce_metrics(known, [record], origin)
+        result = await self._announce_metrics(known, [record], origin)
+        # A new grace period seals totals, which events through other gateways must not change after the
+        # answer. A call that changes nothing may repeat the call that set the grace period.
+        if old is not None and (old.schema.grace_seconds is None or old.version == record.version):
+            await self._leaders.commit_metrics(self.metrics.revision)
+        return result
 
     @handles
     async def _delete_metric(self, call: MetricDelete, origin: Origin) -> MetricsResult:

@@ -345,6 +345,11 @@ class MetricsAdmin:
                 return msgspec.structs.replace(metric_of(item), deleted=True)
         raise _contended(code)
 
+    async def stored(self, code: str) -> rules.MetricRecord | None:
+        """Return a metric without its units and source; None if there is no such metric."""
+        item = await self._coordinator.get(metric_key(code))
+        return None if item is None else metric_of(item)
+
     async def list(self) -> list[rules.MetricRecord]:
         """Return all metrics, by code."""
         prefixes = (METRICS, UNITS, SOURCES)
