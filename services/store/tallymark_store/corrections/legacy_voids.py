@@ -40,8 +40,10 @@ def wrongly_covered(
     voids = [one for one in known if one.terms.amendment is None]
     covered = np.concatenate([NO_OFFSETS, *(void.covered for void in voids)])
     rows = rows[np.isin(rows[:, 0], list(by_offset)) & np.isin(rows[:, 1], covered)]
+    if not len(rows):
+        return {}
     found = {}
-    for void in voids if len(rows) else ():
+    for void in voids:
         is_suspect = are_among(rows[:, 1], void.covered) & (rows[:, 2] < void.created_ns)
         if not is_suspect.any():
             continue

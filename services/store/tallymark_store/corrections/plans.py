@@ -152,7 +152,8 @@ class Planner:
 
         Raises InvalidRequestError.
         """
-        self._check_selected(chosen, voided)
+        if self._terms.amendment is None:  # `events_to_amend` has checked an amendment's events
+            self._check_selected(chosen, voided)
         changes: defaultdict[int, AccountChange] = defaultdict(AccountChange)
         new: list[list[int]] = []  # the replacement events to store, as rows of `SealedValue`
         for item in chosen:
