@@ -12,8 +12,6 @@ from tallymark_node.config import Settings
 
 from .conftest import ADMIN
 
-pytestmark = pytest.mark.timeout(900)  # without `make go-cache`, the first test compiles the standard library
-
 ROOT = Path(__file__).parents[2]
 MODULE = ROOT / "clients/go"
 GO_MOD = f"module program\n\ngo 1.22\n\nrequire tallymark v0.0.0\n\nreplace tallymark => {MODULE}\n"
