@@ -26,7 +26,9 @@ async def with_billed_events(reader: EventReader, plan: CorrectionPlan, name: st
                 credited[key] = await _adjustments_of(reader, name, *key)
             if not any(one.start_ns <= item.event.event_time_ns < one.end_ns for one in credited[key]):
                 billed.append(item.event.offset)
-    returning = np.setdiff1d(np.array(billed, np.int64), plan.after.skipped)
+    # A later correction may have taken an event out of its total while the period was open.
+    absent = np.union1d(plan.after.skipped, reader.partition.fold.corrections.excluded)
+    returning = np.setdiff1d(np.array(billed, np.int64), absent)
     before = plan.before._replace(skipped=sorted_difference(plan.before.skipped, returning))
     return plan._replace(before=before)
 

@@ -10,11 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 
+import msgspec
 import numpy as np
 
+from tallymark_protocol.definitions.voids import offset_in_id
 from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.messages import Amendment
 from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
-from tallymark_store.corrections.selection import EventSelector
+from tallymark_store.corrections.selection import EventSelector, backfilled_offset, derived_copies, id_text
 from tallymark_store.fold.billing.correction_steps import Ints
 from tallymark_store.fold.billing.corrections import NO_OFFSETS, Correction, Corrections, are_among
 
@@ -35,30 +38,54 @@ def wrongly_covered(
         return {}
     by_offset = {item.event.offset: item for item in events}
     pairs = [one.pairs for one in amendments]
-    reverted_ns = np.repeat([one.reverted_ns for one in amendments], [len(some) for some in pairs])
-    rows = np.column_stack((np.concatenate(pairs), reverted_ns))  # original, replacement, time of the revert
+    numbers = np.repeat(np.arange(len(amendments)), [len(some) for some in pairs])
+    rows = np.column_stack((np.concatenate(pairs), numbers))  # original, replacement, index in `amendments`
+    reverted_ns = np.array([one.reverted_ns for one in amendments])
     voids = [one for one in known if one.terms.amendment is None]
     covered = np.concatenate([NO_OFFSETS, *(void.covered for void in voids)])
     rows = rows[np.isin(rows[:, 0], list(by_offset)) & np.isin(rows[:, 1], covered)]
     if not len(rows):
         return {}
-    found = {}
+    sources = _sources_of_copies(metrics, events)
+    found: dict[int, Correction] = {}
     for void in voids:
-        is_suspect = are_among(rows[:, 1], void.covered) & (rows[:, 2] < void.created_ns)
+        is_suspect = are_among(rows[:, 1], void.covered) & (reverted_ns[rows[:, 2]] < void.created_ns)
         if not is_suspect.any():
             continue
         earlier = [one for one in known if one.uid == void.uid and _was_active(one, void.created_ns)]
-        for offset in rows[is_suspect, 0].tolist():
+        for offset, _, number in rows[is_suspect].tolist():
             item = by_offset[offset]
+            source = sources.get(offset, item)
+            may_be_right = _matches_filter(void, metrics, source) or any(
+                _may_have_covered(one, metrics, source, amendments[number])
+                if one.reverted_ns
+                else _contains(one.covered, offset)
+                for one in earlier
+            )
             if not metrics.is_sealed(item.slot, item.event.account_id, item.event.event_time_ns):
-                may_be_right = _contains(corrections.excluded, offset)
-            else:  # `excluded` doesn't show what corrections have done in a sealed period
-                may_be_right = _is_selected(void, metrics, item) or any(
-                    _may_have_covered(one, item) for one in earlier
-                )
+                may_be_right &= _contains(corrections.excluded, offset)  # it shows only open periods
             if offset in voided or not may_be_right:
-                found[offset] = void
+                found.setdefault(offset, void)
     return found
+
+
+def check_order_of_reverts(corrections: Corrections, void: Correction, offsets: Ints) -> None:
+    """Refuse a void's revert while a later correction covers its wrongly covered events at `offsets`.
+
+    The later correction refunded nothing for those events. If its revert came last, it would charge them.
+    Raises InvalidRequestError.
+    """
+    later = [
+        repr(one.terms.name)
+        for one in corrections
+        if one.created_ns > void.created_ns and are_among(offsets, one.covered).any()
+    ]
+    if later:
+        raise InvalidRequestError(
+            f"the void {void.terms.name!r} of release 0.1.0 covers events by mistake, and later corrections "
+            f"cover the same events. First revert {', '.join(reversed(later))}. Then revert "
+            f"{void.terms.name!r}, and make the corrections that you still need again"
+        )
 
 
 def wrongly_covered_error(void: Correction) -> InvalidRequestError:
@@ -70,17 +97,32 @@ def wrongly_covered_error(void: Correction) -> InvalidRequestError:
     )
 
 
-def _is_selected(void: Correction, metrics: AffectedMetrics, item: SlotEvent) -> bool:
-    """Return whether a void that selected an event's replacement also selected the event.
+def _sources_of_copies(metrics: AffectedMetrics, events: Sequence[SlotEvent]) -> dict[int, SlotEvent]:
+    """Return, by the offset of a derived metric's copy, the event of the corrected metric that it copies."""
+    own = {item.event.offset: item for item in events if item.slot == metrics.slots[0]}
+    sources: dict[int, SlotEvent] = {}
+    for slot in metrics.slots[1:]:
+        matched = derived_copies(
+            [item.event for item in own.values()],
+            [item.event for item in events if item.slot == slot],
+            has_values=metrics.aggregation(slot).has_values,
+        )
+        sources |= {copy.offset: own[offset] for offset, copy in matched.items()}
+        loads = metrics.backfill_slots(slot)
+        backfilled = {
+            item.event.offset: backfilled_offset(item.event) for item in events if item.slot in loads
+        }
+        sources |= {copy: own[offset] for copy, offset in backfilled.items() if offset in own}
+    return sources
 
-    The account and the prefix of the id are the same for both events.
-    """
-    choice, event = void.terms.choice, item.event
-    if metrics.owner_slot(item) in metrics.slots[1:]:  # a derived metric copies only events outside loads
-        item = SlotEvent(metrics.slots[0], event)
+
+def _matches_filter(correction: Correction, metrics: AffectedMetrics, item: SlotEvent) -> bool:
+    """Return whether an event meets a correction's filter. The caller compares the accounts."""
+    choice, event, text = correction.terms.choice, item.event, id_text(item.event)
     return (
-        choice.offset < 0
+        choice.offset in {-1, event.offset}
         and choice.start_ns <= event.event_time_ns < choice.end_ns
+        and (text.startswith(choice.id_prefix) or offset_in_id(text) >= 0)  # such an id inherits a prefix
         and EventSelector(choice, metrics, (), ()).has_load_and_properties(item)
     )
 
@@ -89,13 +131,30 @@ def _was_active(correction: Correction, time_ns: int) -> bool:
     return correction.created_ns < time_ns and not 0 < correction.reverted_ns < time_ns
 
 
-def _may_have_covered(correction: Correction, item: SlotEvent) -> bool:
-    """Return whether a correction covers an event, or may have: a revert forgets the covered offsets."""
-    event = item.event
-    if not correction.reverted_ns:
-        return _contains(correction.covered, event.offset)
-    start_ns, end_ns = correction.times or (0, 0)
-    return event.account_id in correction.accounts and start_ns <= event.event_time_ns < end_ns
+def _may_have_covered(
+    reverted: Correction, metrics: AffectedMetrics, item: SlotEvent, amendment: Correction
+) -> bool:
+    """Return whether a reverted correction may have covered an event that `amendment` had replaced.
+
+    A revert forgets the covered offsets, so the filter decides. The correction may have selected the event
+    or, before the amendment's revert, the replacement.
+    """
+    event, (start_ns, end_ns) = item.event, reverted.times or (0, 0)
+    if event.account_id not in reverted.accounts or not start_ns <= event.event_time_ns < end_ns:
+        return False
+    if _matches_filter(reverted, metrics, item):
+        return True
+    change, pairs = amendment.terms.amendment or Amendment(), amendment.pairs
+    properties = event.properties | change.properties
+    replacement = msgspec.structs.replace(
+        event,
+        offset=int(pairs[pairs[:, 0] == event.offset, 1].max(initial=-1)),
+        event_time_ns=event.event_time_ns if change.time_ns is None else change.time_ns,
+        properties={key: text for key, text in properties.items() if text is not None},
+    )
+    return _was_active(amendment, reverted.created_ns) and _matches_filter(
+        reverted, metrics, SlotEvent(metrics.slots[0], replacement)
+    )
 
 
 def _contains(ascending: Ints, offset: int) -> bool:

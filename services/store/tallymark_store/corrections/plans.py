@@ -19,7 +19,11 @@ from tallymark_protocol.model import Event, OperationType
 from tallymark_protocol.rules.corrections import amended_value, sealed_error
 from tallymark_store.corrections.legacy_caps import skipped_by_caps
 from tallymark_store.corrections.legacy_grants import LegacyUses
-from tallymark_store.corrections.legacy_voids import wrongly_covered, wrongly_covered_error
+from tallymark_store.corrections.legacy_voids import (
+    check_order_of_reverts,
+    wrongly_covered,
+    wrongly_covered_error,
+)
 from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import SchemaTable
@@ -310,7 +314,10 @@ class Planner:
     def plan_revert(
         self, correction: Correction, events: Sequence[SlotEvent], voided: Container[int]
     ) -> CorrectionPlan:
-        """Return the plan that reverts a correction. `events` are the events at `offsets_to_revert`."""
+        """Return the plan that reverts a correction. `events` are the events at `offsets_to_revert`.
+
+        Raises InvalidRequestError.
+        """
         changes: defaultdict[int, AccountChange] = defaultdict(AccountChange)
         own_values = {row[0]: row for row in correction.sealed_values.tolist()}
         for item, is_covered in zip(events, _in_offsets(events, correction.covered), strict=True):
@@ -331,14 +338,18 @@ class Planner:
         wanted = sorted_distinct(excluded_offsets(others), kept)
         self._find_cell_changes(changes.values(), wanted)
         voids = wrongly_covered(self._corrections, self._metrics, events, voided)
+        own = {item.event.offset: item for item in events if voids.get(item.event.offset) is correction}
+        check_order_of_reverts(
+            self._corrections, correction, np.array([one for one in own if one not in voided], np.int64)
+        )
+        for change in changes.values():  # an event that another void covers by mistake stays in its total
+            change.taken_out = [item for item in change.taken_out if item.event.offset not in voids]
         return CorrectionPlan(
             changes,
             self.overlay,
             _build_overlay(wanted, _covered_offsets(others), _amended_values(others)),
             reverted=correction,
-            wrongly_covered={
-                item.event.offset: item for item in events if voids.get(item.event.offset) is correction
-            },
+            wrongly_covered=own,
         )
 
 
