@@ -212,7 +212,7 @@ def test_bad_arguments_of_bench_are_refused(arguments: list[str], said: str) -> 
     assert said in result.output
 
 
-@pytest.mark.long
+@pytest.mark.release
 async def test_a_small_archive_is_measured_and_moved() -> None:
     """The benchmark compares the totals itself, and raises if one differs."""
     plan = large_archive.Plan(events=100_000, accounts=1_000, seconds=0.1, move_to=8)
@@ -282,7 +282,7 @@ def test_a_soak_judges_the_tail_of_the_probe() -> None:
     }
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_few_months_of_the_business_give_right_bills_and_every_figure() -> None:
     """The benchmark of years runs to its end."""
     result = CliRunner().invoke(years.main, ["--accounts", "100", "--months", "4", "--writes", "0.05"])

@@ -260,7 +260,7 @@ async def test_the_express_example_meters_and_limits(beside_others, client, addr
     assert (await client.query("acme", "api_calls", ALL_TIME)).count == 3
 
 
-@pytest.mark.long
+@pytest.mark.release
 async def test_the_next_example_meters(beside_others, client, address, unused_tcp_port):
     shutil.copytree(PACKAGE / "examples/next", beside_others, dirs_exist_ok=True)
     given = {

@@ -217,7 +217,13 @@ def test_an_export_in_protobuf_is_answered_within_the_memory(server):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", WITH_BODY)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(one, marks=pytest.mark.release) if one == "POST /otlp/v1/metrics" else one
+        for one in WITH_BODY
+    ],
+)
 def test_a_body_is_answered_soon_while_others_go_on(server, name):
     """A body that is stored, item by item, asks for the work of as many real items.
 

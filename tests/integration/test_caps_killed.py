@@ -12,7 +12,7 @@ from tests.sim.caps.callers import Callers
 
 from tallymark import AsyncClient, Cap
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
 
 CALLERS, ACCOUNTS, MEMBERS = 64, 100, 50
 KILLS, SECONDS_PER_KILL = 5, 21  # with the time after the last kill, two minutes end

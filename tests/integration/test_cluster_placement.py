@@ -127,6 +127,7 @@ def assert_even(info: ClusterInfo, count: int) -> None:
     assert max(led) - min(led) <= 1
 
 
+@pytest.mark.release
 async def test_copies_move_under_load(world):
     """No call fails while every store gets its share, one is drained and added again, and one is killed and
     replaced.

@@ -17,6 +17,7 @@ from pathlib import Path
 import openpyxl
 import pytest
 from capped_server import ADMIN, MEMORY_MAX, Capped
+from tests.plugins.tiers import rest_for_release
 
 from tallymark import Client, DimensionFilter, Event, MetricSchema
 
@@ -120,7 +121,7 @@ def ask_for_much(server: Capped, key: str) -> None:
         connection.close()
 
 
-@pytest.mark.parametrize("kind", ["a customer's token", "an ordinary key"])
+@pytest.mark.parametrize("kind", rest_for_release(["a customer's token", "an ordinary key"], 1))
 def test_others_go_on_while_one_caller_asks_for_much(server, kind):
     """Their events and totals are answered within half a second, and the server keeps its memory."""
     with Client(server.address, key=ADMIN) as client:

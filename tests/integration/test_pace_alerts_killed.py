@@ -7,7 +7,7 @@ from cluster import Cluster
 
 from tallymark import AggType, AsyncClient, Draw, Event, Feature, MetricSchema
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(420)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(420)]
 
 
 async def put_on_course(client, accounts):

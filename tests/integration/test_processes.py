@@ -121,7 +121,7 @@ async def test_a_folder_of_one_process_is_taken_over_and_outlives_the_parent(dev
     await world.check()
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(600)
 async def test_twenty_killed_workers_lose_and_double_nothing(dev):
     dev.use("--processes", "2")

@@ -12,12 +12,11 @@ from pathlib import Path
 
 import pytest
 from server import Server
-from tests.plugins.tiers import rest_for_release
 from tests.sim.tracking.notes import FEATURE, LABEL, TAKEN, TRACKED, Notes, define
 
 from tallymark import AsyncClient
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 
 WORKERS, ACCOUNTS, LIMIT = 16, 200, 600
 AWAY_SECONDS = 60
@@ -87,7 +86,7 @@ async def take_the_rest(client, notes):
             notes.promised[TAKEN].add(label)
 
 
-@pytest.mark.parametrize("has_deaths", rest_for_release([False, True], 1))
+@pytest.mark.parametrize("has_deaths", [False, True])
 async def test_tracked_events_count_once_and_the_limit_holds(tmp_path, has_deaths):
     """Without deaths of applications, exactly the limit is served. `notes` has the rules."""
     server = Server(tmp_path / "data", log=tmp_path / "log")

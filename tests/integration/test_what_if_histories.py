@@ -180,7 +180,7 @@ def check(server, watched, row, outcome):
     assert outcome.refused_from == watched.first_day(watched.refusals, row)
 
 
-@pytest.mark.parametrize("seed", rest_for_release(range(FIRST_SEED, FIRST_SEED + 40), 3))
+@pytest.mark.parametrize("seed", rest_for_release(range(FIRST_SEED, FIRST_SEED + 40), 1))
 def test_a_replay_equals_the_bills_of_a_server_that_has_had_the_plan(seed):
     rng = random.Random(seed)
     histories, zone = [History(rng, number) for number in range(HISTORIES)], rng.choice(["UTC", "Asia/Tokyo"])

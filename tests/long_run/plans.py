@@ -19,7 +19,7 @@ PART_SEARCH_MINUTES = 5.0
 SEARCH_SECONDS_MIN = 10  # in less time, the calls at once take no backup
 FIRST_NEW_SEED = 1_000_000  # all fixed seeds are lower
 STRIPE_CUSTOMERS = 60
-STRIPE_YEAR_SECONDS = 1_200  # of one processor on a Xeon at 2.0 GHz; they count as time for new seeds
+STRIPE_YEAR_SECONDS = 1_400  # of one processor on a Xeon at 2.0 GHz; they count as time for new seeds
 TESTED = [ROOT / name for name in ("tests", "services", "libs", "benchmarks", "examples")]
 SIM, CONTAINERS, POSIX, STRIPE_YEAR = (
     ROOT / "tests" / name for name in ("sim", "containers", "posix", "stripe_year")

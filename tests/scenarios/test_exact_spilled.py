@@ -79,7 +79,8 @@ async def test_history_is_counted_exactly_from_files(tmp_path, archive):
     assert (min(log_starts) > 0) == (archive == "on")
 
 
-@pytest.mark.parametrize("archive", [pytest.param("off", marks=pytest.mark.release), "on"])
+@pytest.mark.release
+@pytest.mark.parametrize("archive", ["off", "on"])
 async def test_zones_and_periods_are_counted_exactly_from_files(tmp_path, archive):
     """Every period type and zone, with extreme values on the bounds."""
     await history.test_zones_and_periods_are_counted_exactly(tmp_path, archive)

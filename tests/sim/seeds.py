@@ -27,11 +27,14 @@ def batches(seeds: range, *marks: pytest.MarkDecorator, size: int = 20) -> list[
     return [pytest.param(part, marks=marks, id=f"{part[0]}-{part[-1]}") for part in parts]
 
 
-def further_batches(seeds: range, size: int = 20) -> list[object]:
-    """Return batches of which the long tier has the first, and the release tier the others."""
+def further_batches(seeds: range, size: int = 20, long: int | None = None) -> list[object]:
+    """Return batches of which the long tier has the first, and the release tier the others.
+
+    With `long`, the long tier has only that many seeds, and the release tier has all batches.
+    """
     return [
-        *batches(seeds[:size], pytest.mark.long, size=size),
-        *batches(seeds[size:], pytest.mark.release, size=size),
+        *batches(seeds[: long or size], pytest.mark.long, size=size),
+        *batches(seeds if long else seeds[size:], pytest.mark.release, size=size),
     ]
 
 

@@ -51,6 +51,7 @@ def test_mutations_of_the_corpus_pass(program, target, tmp_path):
     finish(FUZZING["loop_command"](program, target, runs=RUNS[target], seed=1, last=tmp_path / "last"))
 
 
+@pytest.mark.release
 def test_arm_gives_the_same_answers(program, tmp_path):
     """The core compiles for 64-bit ARM, and answers there to every input of the corpus as it does here."""
     arm, corpus = tmp_path / "fuzz", FUZZING["CORPUS"]

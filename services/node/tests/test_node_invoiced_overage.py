@@ -413,6 +413,7 @@ async def test_a_followed_plan_has_the_overage_of_each_period_on_its_invoice(sho
     assert (shop.invoiced(), await shop.listed()) == ([60, 2], {})
 
 
+@pytest.mark.release
 @pytest.mark.timeout(900)
 async def test_idle_senders_and_the_follower_read_under_5000_times_a_month(shop):
     """Two senders have reported for 100 subscribers.

@@ -15,7 +15,7 @@ def test_sim_a_short_history_of_bills() -> None:
 
 
 @pytest.mark.parametrize(
-    "seeds", [*batches(range(1, 2), pytest.mark.ci), *further_batches(range(100, 140), size=4)]
+    "seeds", [*batches(range(1, 2), pytest.mark.ci), *further_batches(range(100, 140), size=4, long=2)]
 )
 def test_sim_bills(seeds: range) -> None:
     """No seed breaks a rule."""

@@ -20,7 +20,7 @@ def test_sim_corrections() -> None:
     assert PROFILE.check(range(3)).keys() >= {"corrections", "reverts", "adjustments", "archived", "spilled"}
 
 
-@pytest.mark.parametrize("seeds", further_batches(range(3, 43), size=10))
+@pytest.mark.parametrize("seeds", further_batches(range(3, 43), size=10, long=3))
 def test_sim_more_corrections(seeds: range) -> None:
     """Further seeds, with restored backups."""
     assert PROFILE.check(seeds)["restored"]

@@ -12,7 +12,7 @@ from .mutations import ALL
 from .simulation import PROFILE
 
 
-@pytest.mark.parametrize("seeds", [*batches(range(1)), *further_batches(range(100, 200), size=10)])
+@pytest.mark.parametrize("seeds", [*batches(range(1)), *further_batches(range(100, 200), size=10, long=3)])
 def test_sim_joins(seeds: range) -> None:
     """No seed breaks a rule."""
     PROFILE.check(seeds)

@@ -18,13 +18,20 @@ CHANGING_STEPS = (
 )
 
 
-@pytest.mark.parametrize("seeds", [*batches(range(1)), *batches(range(1, 4), pytest.mark.ci, size=3)])
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        *batches(range(1)),
+        *batches(range(1, 4), pytest.mark.ci, size=3),
+        *batches(range(100, 110), pytest.mark.long),
+    ],
+)
 def test_sim_operations(seeds: range) -> None:
     """No seed breaks a rule."""
     assert PROFILE.check(seeds).keys() >= {"operations", "exports", "reports"}
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_sim_servers_are_killed_at_every_step() -> None:
     happened = PROFILE.check(range(100, 200))
     assert happened.keys() >= {

@@ -18,7 +18,7 @@ def test_sim_a_short_history_with_recoveries() -> None:
     }
 
 
-@pytest.mark.parametrize("seeds", further_batches(range(100, 124), size=4))
+@pytest.mark.parametrize("seeds", further_batches(range(100, 124), size=4, long=2))
 def test_sim_recovery(seeds: range) -> None:
     """No seed breaks a rule."""
     assert PROFILE.check(seeds).keys() >= {"emptied", "put_back", "early_starts", "writers_killed"}

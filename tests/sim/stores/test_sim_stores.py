@@ -17,7 +17,7 @@ from .simulation import PROFILE, Options
     [
         *batches(range(2)),
         *batches(range(2, 8), pytest.mark.ci),
-        *further_batches(range(8, 100)),
+        *further_batches(range(8, 100), long=8),
         *batches(range(500, 600), pytest.mark.release),
         *batches(range(1_000, 2_000), pytest.mark.release),
     ],
@@ -59,7 +59,7 @@ def test_sim_nothing_goes_wrong() -> None:
         assert happened["acknowledged"] > 50
 
 
-@pytest.mark.parametrize("seeds", further_batches(range(30_000, 30_040)))
+@pytest.mark.parametrize("seeds", further_batches(range(30_000, 30_040), long=8))
 def test_sim_unavailable_is_right(seeds: range) -> None:
     """If a majority of copies is lost, a partition may stay unavailable, but never goes on with less than it
     had.

@@ -22,7 +22,7 @@ def test_sim_a_year_with_every_occasion() -> None:
     assert happened.keys() >= _MOVED_MONTHS | _OCCASIONS
 
 
-@pytest.mark.parametrize("seeds", further_batches(range(100, 140)))
+@pytest.mark.parametrize("seeds", further_batches(range(100, 140), long=8))
 def test_sim_years(seeds: range) -> None:
     """No seed breaks a rule, and the seeds reach all that the profile is for."""
     assert PROFILE.check(seeds).keys() >= _MOVED_MONTHS | _OCCASIONS | _OLD_CHANGES | _STRIKES | _REPAIRS

@@ -163,14 +163,14 @@ def test_a_month_reaches_stripe_exactly_once(seed: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", rest_for_release(range(12), 2))
+@pytest.mark.parametrize("seed", rest_for_release(range(12), 1))
 def test_a_month_of_many_accounts_does(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where many accounts have something to report, their hours are read in another way."""
     monkeypatch.setattr(reporter, "FEW", 0)
     run_virtual(prove(seed))
 
 
-@pytest.mark.parametrize("seed", rest_for_release(range(6), 2))
+@pytest.mark.parametrize("seed", rest_for_release(range(6), 1))
 @pytest.mark.parametrize("few", [reporter.FEW, 0])
 def test_a_month_with_corrections_does(seed: int, few: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Events are amended, and loads replaced: usage moves from one hour to another while the sums stay."""
