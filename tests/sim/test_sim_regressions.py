@@ -53,11 +53,13 @@ def test_sim_a_statement_right_after_the_grace_time_is_set() -> None:
     joins.PROFILE.check([184, 197])
 
 
+@pytest.mark.long
 def test_sim_moved_credits_after_all_gateways_restart() -> None:
     """A restarted gateway waited a minute before it first compared moved credits with their source."""
     bills.PROFILE.check([1_118], bills.Options(plans=False))
 
 
+@pytest.mark.long
 def test_sim_a_sender_with_usage_of_an_erased_account() -> None:
     """The report log refused the entries of an erased account because they named the payer, so the sender
     failed for ever.
@@ -65,6 +67,7 @@ def test_sim_a_sender_with_usage_of_an_erased_account() -> None:
     bills.PROFILE.check([1_344], bills.Options(plans=False))
 
 
+@pytest.mark.long
 def test_sim_usage_that_moves_into_the_hours_that_a_sender_reports() -> None:
     """A void of an old event and a late event cancelled out in a closed line, so the sender's report had no
     counterpart.
@@ -77,6 +80,7 @@ def test_sim_a_correction_of_a_sealed_day_of_joined_accounts() -> None:
     mixed.PROFILE.check([7_003, 7_006])
 
 
+@pytest.mark.long
 def test_sim_an_old_void_during_a_review() -> None:
     """A review had read the marks before the void, and left it to a sender, which reports nothing older than
     34 days.

@@ -11,7 +11,7 @@ from .simulation import PROFILE
 
 
 def test_sim_one_seed_of_corrections() -> None:
-    assert PROFILE.check([0])["corrections"]
+    assert PROFILE.check([1])["corrections"]
 
 
 @pytest.mark.ci

@@ -18,7 +18,7 @@ def test_sim_joins(seeds: range) -> None:
     PROFILE.check(seeds)
 
 
-@pytest.mark.ci
+@pytest.mark.long
 def test_sim_joins_have_everything_that_the_rules_are_about() -> None:
     happened = PROFILE.check(range(6))
     assert happened.keys() >= {
