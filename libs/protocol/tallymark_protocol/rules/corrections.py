@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from tallymark_protocol import limits
@@ -140,6 +141,16 @@ def _check_amendment(amendment: Amendment, choice: EventChoice) -> None:
 def _check_size(texts: list[str], what: str) -> None:
     if sum(1 + len(text.encode()) for text in texts) > _CHOICE_BYTES_MAX:
         raise InvalidRequestError(f"{what} of a correction have at most {_CHOICE_BYTES_MAX} bytes")
+
+
+def amended_time(amendment: Amendment, time_ns: int) -> int:
+    """Return the time that replaces an event's time."""
+    return time_ns if amendment.time_ns is None else amendment.time_ns
+
+
+def amended_properties(amendment: Amendment, properties: Mapping[str, str]) -> dict[str, str]:
+    """Return the properties that replace an event's properties."""
+    return {key: text for key, text in {**properties, **amendment.properties}.items() if text is not None}
 
 
 def amended_value(amendment: Amendment, value: int) -> int:

@@ -16,6 +16,7 @@ import numpy as np
 from tallymark_protocol.definitions.voids import offset_in_id
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import Amendment
+from tallymark_protocol.rules.corrections import amended_properties, amended_time
 from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 from tallymark_store.corrections.selection import EventSelector, backfilled_offset, derived_copies, id_text
 from tallymark_store.fold.billing.correction_steps import Ints
@@ -144,17 +145,16 @@ def _may_have_covered(
         return False
     if _matches_filter(reverted, metrics, item):
         return True
+    if not _was_active(amendment, reverted.created_ns):
+        return False
     change, pairs = amendment.terms.amendment or Amendment(), amendment.pairs
-    properties = event.properties | change.properties
     replacement = msgspec.structs.replace(
         event,
         offset=int(pairs[pairs[:, 0] == event.offset, 1].max(initial=-1)),
-        event_time_ns=event.event_time_ns if change.time_ns is None else change.time_ns,
-        properties={key: text for key, text in properties.items() if text is not None},
+        event_time_ns=amended_time(change, event.event_time_ns),
+        properties=amended_properties(change, event.properties),
     )
-    return _was_active(amendment, reverted.created_ns) and _matches_filter(
-        reverted, metrics, SlotEvent(metrics.slots[0], replacement)
-    )
+    return _matches_filter(reverted, metrics, SlotEvent(metrics.slots[0], replacement))
 
 
 def _contains(ascending: Ints, offset: int) -> bool:

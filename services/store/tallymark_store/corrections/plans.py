@@ -16,7 +16,7 @@ from tallymark_protocol.definitions.voids import id_of_amended
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import Amendment, CorrectionTerms, EventRecord
 from tallymark_protocol.model import Event, OperationType
-from tallymark_protocol.rules.corrections import amended_value, sealed_error
+from tallymark_protocol.rules.corrections import amended_properties, amended_time, amended_value, sealed_error
 from tallymark_store.corrections.legacy_caps import skipped_by_caps
 from tallymark_store.corrections.legacy_grants import LegacyUses
 from tallymark_store.corrections.legacy_voids import (
@@ -194,7 +194,7 @@ class Planner:
         Returns the row of its replacement event in a list, which is empty if no replacement changes a total.
         """
         amendment, event = self._terms.amendment, item.event
-        time_ns = event.event_time_ns if amendment is None or amendment.time_ns is None else amendment.time_ns
+        time_ns = event.event_time_ns if amendment is None else amended_time(amendment, event.event_time_ns)
         self._metrics.check_adjustable(item, min(time_ns, event.event_time_ns))
         if not self._terms.may_adjust and self._metrics.is_sealed(
             item.slot, event.account_id, min(time_ns, event.event_time_ns)
@@ -367,15 +367,14 @@ def replacement_event(terms: CorrectionTerms, event: EventRecord) -> Event:
     """Return the replacement event that an amendment stores for an event."""
     amendment = terms.amendment or Amendment()
     changes_value = amendment.value is not None or amendment.factor is not None
-    properties = event.properties | amendment.properties
     return Event(
         event.account_id,
         event.metric_code,
         amended_value(amendment, event.value)
         if changes_value and isinstance(event.value, int)
         else event.value,
-        event.event_time_ns if amendment.time_ns is None else amendment.time_ns,
-        {key: text for key, text in properties.items() if text is not None},
+        amended_time(amendment, event.event_time_ns),
+        amended_properties(amendment, event.properties),
         OperationType(event.operation),
         id=id_of_amended(event.partition, event.offset, terms.name or "preview"),
     )

@@ -41,7 +41,12 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.metric_kinds import AUDIT_CODE
 from tallymark_protocol.model import Event, OperationType
 from tallymark_protocol.rules import audit
-from tallymark_protocol.rules.corrections import sealed_change_error, sealed_error
+from tallymark_protocol.rules.corrections import (
+    amended_properties,
+    amended_time,
+    sealed_change_error,
+    sealed_error,
+)
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.calls.single_changes.levels import is_level_change_id
 from tallymark_store.calls.single_changes.stored_events import OFFSET_END, StoredEvents, place_of
@@ -402,13 +407,12 @@ class Void:
 
 
 def _amended_event(event: EventRecord, amendment: Amendment) -> Event:
-    properties = {**event.properties, **amendment.properties}
     return Event(
         event.account_id,
         event.metric_code,
         event.value if amendment.value is None else amendment.value,
-        event.event_time_ns if amendment.time_ns is None else amendment.time_ns,
-        {key: text for key, text in properties.items() if text is not None},
+        amended_time(amendment, event.event_time_ns),
+        amended_properties(amendment, event.properties),
         OperationType(event.operation),
         id=id_of_amended(event.partition, event.offset),
     )
