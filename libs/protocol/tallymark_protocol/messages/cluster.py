@@ -106,6 +106,9 @@ class BackupFile(Message, frozen=True):
     name: str
     bytes: int
     crc32c: int
+    # Why the store can't serve the file; "" if it knows of no damage. `bytes` and `crc32c` describe the
+    # undamaged file, and are both 0 if the store doesn't know them.
+    damage: str = ""
 
 
 class BackupPlan(Message, frozen=True):
