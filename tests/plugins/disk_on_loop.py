@@ -39,6 +39,8 @@ ALLOWED: Final = (
     "tallymark_store.wal.segments:SegmentStore.ensure_ready",
     # On a copy-on-write disk, a record is accepted only if the file system has space for it at that moment.
     "tallymark_store.wal.writer:WalWriter._disk_has_space",
+    # Month files and alert files, whose blocks a thread has just brought into the page cache.
+    "tallymark_store.immutable_files:ImmutableFile.read",
     # No reader may open a damaged file again.
     "tallymark_store.archive.local_files:LocalFiles.discard_damaged_copy",
 )

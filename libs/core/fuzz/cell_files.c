@@ -23,8 +23,8 @@ static opened open_file(const uint8_t *data, int64_t count, int64_t records) {
     for (int64_t block = 0; block < count; block++) index[block] = cell_group_name(&blocks[block].records[0]);
     uint64_t *filter = allocate(8, sizeof *filter); /* a Bloom filter that every group passes */
     memset(filter, 0xFF, 64);
-    tm_cell_file_view file = {
-        blocks, records, count, index, filter, 1, {INT64_MIN, INT64_MIN}, {INT64_MAX, INT64_MAX}, 0, 0, 0};
+    tm_cell_file_view file = {blocks, records, count, index, filter, 1, {INT64_MIN, INT64_MIN},
+        {INT64_MAX, INT64_MAX}, 0, 0, 0, 0, NULL};
     totals_capacity capacities = {.cells = records,
         .members = MEMBERS_PER_RECORD * records,
         .rows = THRESHOLD_POSITIONS_MAX * records,

@@ -30,7 +30,7 @@ from tallymark_protocol.model import (
     UniqueType,
 )
 from tallymark_store.fold import Fold, cold_groups
-from tallymark_store.fold.files.cell_files import SpillBatch, SpilledFile, encode
+from tallymark_store.fold.files.cell_files import SpillBatch, encode
 from tallymark_store.fold.files.cell_groups import BLOCK_BYTES
 from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE
 from tallymark_store.wal.format import pack_batch_prefix
@@ -159,7 +159,7 @@ def _cell_file(fold: Fold) -> bytes:
     data = np.zeros(max(at + len(part) for at, part in parts), np.uint8)
     for at, part in parts:
         data[at : at + len(part)] = part
-    blocks = -(-SpilledFile("f", data, 0).records // 42)
+    blocks = -(-piece.record_count // 42)
     return bytes(data[BLOCK_BYTES : BLOCK_BYTES * (1 + blocks)])
 
 

@@ -298,6 +298,8 @@ class CellFileView:
     MONTH_KIND: int
     MONTH_START: int
     MONTH_END: int
+    SALT: int
+    FAILURES: int
     WORDS: int
 
 class Floors:
@@ -397,6 +399,7 @@ class CellFileStats:
     LAST_ACCOUNT: int
     LAST_START: int
     FIRST_START: int
+    SALT: int
     WORDS: int
 
 class WantedGroups:

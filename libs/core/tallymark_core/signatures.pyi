@@ -486,6 +486,18 @@ class Signatures:
         capacity: int,
         /,
     ) -> int: ...
+    def find_unreadable_events(
+        self,
+        data: Pointer,
+        columns: Pointer,
+        append_ns: int,
+        slots: Pointer,
+        schemas: Pointer,
+        fold: Pointer,
+        billings: Pointer,
+        is_damaged: Pointer,
+        /,
+    ) -> bool: ...
     def blocks_of_groups(self, files: Pointer, wanted: Pointer, count: int, blocks: Pointer, /) -> None: ...
     def draw_events(
         self,

@@ -13,7 +13,7 @@ from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import ClusterInfo, ClusterStatus, PartitionInfo
 from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.system.randomness import new_random
-from tallymark_store.engine.store import DAMAGE_ADVICE
+from tallymark_store.engine.damage import DAMAGE_ADVICE
 
 _WAIT_S: Final = 30.0
 _CALL_S: Final = 60.0

@@ -161,7 +161,8 @@ def compose(
     make_archiver = partial(_make_archiver, base, remote_threads)
     if config.archive or _must_archive(opened, has_erasure=archiving.has_erasure):
         archiving.archiver = make_archiver()
-    pin_sets = PinSets(files)
+    verifier = FileVerifier(files, ports.rng)
+    pin_sets = PinSets(files, verifier)
     snapshots: Snapshots = _make_snapshots(base, pin_sets, on_erasure)
     copies = HostedReplicas(files, coordination, snapshots, node_id=config.node_id, new_copy_id=ports.new_id)
     backups = Backups(files, opened.disk, pin_sets, ports.new_id)
@@ -193,7 +194,7 @@ def compose(
         capacity=capacity,
         checkpointer=checkpointer,
         purger=purger,
-        verifier=FileVerifier(files, ports.rng),
+        verifier=verifier,
         calls=calls,
         read_threads=read_threads,
         threshold_watch=threshold_watch,
@@ -462,6 +463,7 @@ def background_coroutines(
         parts.spilling.run(PollInterval(store)),
         parts.copies.maintain(),
         parts.verifier.run(),
+        parts.verifier.watch_damaged_files(),
         parts.capacity.watch_disk(),
         ZoneKeeper(ports.coordinator, store.catalog, may_update_time_zones, ports.clock.now_ns).run(),
     ]

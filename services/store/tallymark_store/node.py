@@ -131,7 +131,7 @@ class StoreNode:
             on_erasure=self._has_erasure.set,
             spawn=self._background.spawn,
         )
-        parts.copies.adopt(opened.foundings, opened.outdated)
+        parts.copies.adopt(opened.foundings, opened.outdated, opened.recovered.stopped)
         await check_revision(
             ports.coordinator, parts.store.partitions.values(), flags_outdated=config.copies_coordinator
         )

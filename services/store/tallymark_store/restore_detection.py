@@ -65,8 +65,7 @@ async def begin_disk_version(
     if restored:
         histories.record_restore(restored)  # first, because the new disk version hides the restore
     states = {
-        number: msgspec.structs.replace(state, is_damaged=True) if number in outdated else state
-        for number, state in file.states.items()
+        number: state.as_damaged() if number in outdated else state for number, state in file.states.items()
     }
     file.begin_disk_version(max(file.disk_version, recorded) + 1, states)
     await coordinator.put(key, msgspec.msgpack.encode(DiskVersion(file.disk_version)))

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import hashlib
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from tallymark_protocol.errors import UnavailableError
@@ -39,7 +39,7 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.hosted import checkpointed_memberships
 from tallymark_store.replication.coordination import founding_of
 from tallymark_store.replication.driver import Identity
-from tallymark_store.replication.ports import Member, Membership
+from tallymark_store.replication.ports import DurableState, Member, Membership, Verdict
 from tallymark_store.replication.promises import NAME as REPLICAS
 from tallymark_store.replication.promises import ReplicasFile, ReplicasFileError
 from tallymark_store.replication.wal_log import WalLog
@@ -114,6 +114,7 @@ async def open_data_directory(config: StoreConfig, ports: Ports) -> OpenedData:
             await recovering.take_part(offer, collect_logged(recovered))
             foundings = await _read_foundings(ports.coordinator, None)
         file.use_log(recovered.wal.log_id)
+        _revise_verdicts(file, recovered, ports.report)
         histories = ports.histories(
             disk,
             recovered.wal.partitions,
@@ -290,4 +291,32 @@ def _recover_partitions(
         committed_end=committed_end,
         id_bytes=memory_budget.event_id_budget(config.memory_bytes),
         threads=ports.recovery_threads,
+        suspected=[number for number, state in file.states.items() if _is_provisional(state)],
     )
+
+
+def _is_provisional(state: DurableState) -> bool:
+    """Return whether a replica's recorded damage is of a kind that a whole, intact log disproves.
+
+    An only member was never removed, replaced or outvoted, so only a read can have found its damage.
+    """
+    is_of_only_member = state.verdict is Verdict.UNKNOWN and state.is_only
+    return state.is_damaged and (state.verdict is Verdict.PROVISIONAL or is_of_only_member)
+
+
+def _revise_verdicts(
+    file: ReplicasFile, recovered: recovery.Recovered, report: Callable[[str], None]
+) -> None:
+    """Record which replicas are damaged for good, and which are undamaged again. The caller saves the file.
+
+    A release before format 14 didn't record why a replica was damaged. But only damage that a read had found
+    is also flagged in the log, which makes the partition suspected.
+    """
+    for number, state in sorted(file.states.items()):
+        index = recovered.wal.partitions.get(number)
+        is_intact = index is not None and not index.damaged and not file.is_lost(number)
+        if number in recovered.shortened:
+            file.states[number] = state.as_damaged()
+        elif number in recovered.recovery.suspected and is_intact and state.verdict is not Verdict.FINAL:
+            file.states[number] = state.as_undamaged()
+            report(f"partition {number}: its replica was recorded as damaged, but its log is intact")

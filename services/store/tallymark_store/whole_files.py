@@ -7,9 +7,9 @@ from typing import Final
 
 import google_crc32c
 
-from tallymark_runtime.disk import Disk
+from tallymark_runtime.disk import Disk, File
 
-_READ_BYTES: Final = 4 * 1024 * 1024  # the size of each read while computing a checksum
+_READ_BYTES: Final = 1024 * 1024  # the size of each read for a checksum, which holds the GIL
 
 
 def read_file(disk: Disk, name: str) -> bytes:
@@ -35,7 +35,12 @@ def replace_file(disk: Disk, name: str, data: bytes) -> None:
 def checksum(disk: Disk, name: str) -> tuple[int, int]:
     """Return a file's size and CRC-32C."""
     with contextlib.closing(disk.open(name)) as file:
-        size, crc = file.size(), 0
-        for position in range(0, size, _READ_BYTES):
-            crc = google_crc32c.extend(crc, file.read(position, min(_READ_BYTES, size - position)))
-        return size, int(crc)
+        return checksum_of(file)
+
+
+def checksum_of(file: File) -> tuple[int, int]:
+    """Return an open file's size and CRC-32C."""
+    size, crc = file.size(), 0
+    for position in range(0, size, _READ_BYTES):
+        crc = google_crc32c.extend(crc, file.read(position, min(_READ_BYTES, size - position)))
+    return size, int(crc)

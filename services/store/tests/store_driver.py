@@ -21,7 +21,7 @@ from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.checkpoints import checkpoint, writer
 from tallymark_store.checkpoints.checkpoint_contents import judge_parts, totals_parts, without_resident_ids
 from tallymark_store.checkpoints.id_budget import IdBudget
-from tallymark_store.checkpoints.id_files import id_counts, merge_id_files, open_ids
+from tallymark_store.checkpoints.id_files import id_counts, merge_id_files, open_ids, range_of
 from tallymark_store.checkpoints.id_merger import plan_merge
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.month_writer import write_months
@@ -233,6 +233,7 @@ class Driver:
         flush = records.begin_flush()
         records.end_flush(flush, write_months(self.checkpoints(number), number, manifest.offset, flush))
         manifest = checkpoint.with_month_files(manifest, records.names)
+        manifest = checkpoint.with_entries(manifest, {file.name: file.entry for file in records.files})
         floor = partition.dedup_floor(manifest.last_append_ns)
         ids = np.concatenate(
             [partition.judged.dedup.entries(shard, since, manifest.offset) for shard in range(SHARD_COUNT)]
@@ -273,31 +274,35 @@ class Driver:
         id_files, disk = self.manifests[number].id_files, self.checkpoints(number)
         indexes = [partition.judged.dedup for partition in self.partitions.values()]
         dedup = self.partitions[number].judged.dedup
-        counts = zip([end for _, _, end in id_files], id_counts(disk, id_files), strict=True)
+        counts = zip(
+            [end for _, _, end in id_files], id_counts(disk, self.manifests[number], id_files), strict=True
+        )
         end = self.budget.spill_end(dedup, indexes, list(counts))
         if end and not self.spills_all:
             ends = [end for _, _, end in id_files if end >= dedup.spilled_end]
             end = self.rng.choice([dedup.spilled_end, *ends])
         if end:
             listed = [entry for entry in id_files if entry[1] < end]
-            dedup.spill(end, open_ids(disk, listed, dedup.files))
+            dedup.spill(end, open_ids(disk, self.manifests[number], listed, dedup.files))
 
     def merge(self, number: int) -> bool:
         """Merge files of ids, as the store does beside checkpoints; return whether there were any."""
         manifest, disk, partition = self.manifests[number], self.checkpoints(number), self.partitions[number]
-        first = plan_merge(id_counts(disk, manifest.id_files))
+        first = plan_merge(id_counts(disk, manifest, manifest.id_files))
         if first < 0:
             return False
         listed = list(manifest.id_files)
         floor = partition.dedup_floor(manifest.last_append_ns)
-        entries = merge_id_files(disk, listed[first : first + 4], floor)
+        merged = merge_id_files(disk, open_ids(disk, manifest, listed[first : first + 4]), floor)
         disk.sync_dir()
-        listed[first : first + 4] = entries
-        self.publish(number, msgspec.structs.replace(manifest, id_files=listed))
+        listed[first : first + 4] = map(range_of, merged)
+        manifest = msgspec.structs.replace(manifest, id_files=listed)
+        manifest = checkpoint.with_entries(manifest, {file.name: file.entry for file in merged})
+        self.publish(number, manifest)
         end = partition.judged.dedup.spilled_end
         if end:
             spilled = [entry for entry in listed if entry[1] < end]
-            partition.judged.dedup.spill(end, open_ids(disk, spilled, partition.judged.dedup.files))
+            partition.judged.dedup.spill(end, open_ids(disk, manifest, spilled, partition.judged.dedup.files))
         return True
 
     def wal_start(self) -> None:

@@ -41,7 +41,7 @@ def _keep_erased_texts() -> list[Patch]:
 
 
 def _verify_no_files() -> list[Patch]:
-    return [(FileVerifier, "_checkpoint_file_names", lambda *_: [])]
+    return [(FileVerifier, "_names", lambda *_: [])]
 
 
 def _rewrite_all_months() -> list[Patch]:
@@ -66,8 +66,8 @@ def _split_months_once() -> list[Patch]:
 def _prefer_older_cells() -> list[Patch]:
     original = spill_merger.merged_records
 
-    def merged_records(partition: int, files: Sequence[Any]) -> Any:
-        return original(partition, files[::-1])
+    def merged_records(files: Sequence[Any]) -> Any:
+        return original(files[::-1])
 
     return [(spill_merger, "merged_records", merged_records)]
 

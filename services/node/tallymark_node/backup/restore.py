@@ -36,9 +36,10 @@ from tallymark_runtime.object_stores.targets import Target
 from tallymark_runtime.recovery import encryption
 from tallymark_runtime.recovery.erased import requested_in, with_erasures
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.checkpoints.integrity import check_files
+from tallymark_store.checkpoints.listed_files import verified
 from tallymark_store.checkpoints.loader import restore as restore_checkpoint
 from tallymark_store.engine import histories
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.packed_records import unpack_records
@@ -223,8 +224,8 @@ class Restorer:
             self._copy(disk, item)
         disk.sync_dir()
         try:
-            check_files(disk, manifest)
-        except checkpoint.CheckpointError as error:
+            manifest = verified(disk, manifest)
+        except FileDamagedError as error:
             raise RemoteProtocolError(
                 f"the backup of partition {part.partition} has a damaged checkpoint: {error}"
             ) from None

@@ -8,7 +8,6 @@ call.
 from __future__ import annotations
 
 import random
-from contextlib import suppress
 
 import msgspec
 
@@ -27,20 +26,21 @@ from tallymark_store.ledger.records import (
     SubscriptionChanges,
     decode_ledger_change,
 )
-from tallymark_store.partition.dedup import IdFileError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.remembered_ids import RememberedIds
 from tallymark_store.wal import RecordKind
 
 
 def audit_entry_offset(partition: Partition, entry: AuditEntry | None) -> int:
-    """Return the offset at which an earlier attempt at a call stored its audit entry, or -1."""
+    """Return the offset at which an earlier attempt at a call stored its audit entry, or -1.
+
+    Raises FileDamagedError.
+    """
     schemas = partition.judged.schemas
     slot = schemas.slot_of(AUDIT_CODE)
     if entry is not None and slot >= 0:
-        with suppress(IdFileError):  # the next append reports the damaged file
-            ids = RememberedIds(partition, partition.index)
-            return ids.offset_of(entry.accounts[0], schemas.record(slot).uid, encode_event_id(entry.name))
+        ids = RememberedIds(partition, partition.index)
+        return ids.offset_of(entry.accounts[0], schemas.record(slot).uid, encode_event_id(entry.name))
     return -1
 
 

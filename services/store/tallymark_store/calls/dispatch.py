@@ -24,7 +24,9 @@ from tallymark_store.calls.erasures import ErasureCalls
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.status import StatusCalls
 from tallymark_store.engine.store import Store
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.replicas.damage import refusing_damage
+from tallymark_store.wal import DamagedError
 
 
 class Calls:
@@ -37,7 +39,7 @@ class Calls:
         status: answers calls about replicas.
         entitlements: answers calls about the ledger.
         erasures: answers calls about erasures.
-        reading_files: further objects with handlers, whose DamagedError makes the store report the damage.
+        reading_files: further objects with handlers, for which damage in the log is reported too.
         others: the remaining objects with handlers.
     """
 
@@ -72,9 +74,9 @@ class Calls:
         Raises:
             TallymarkError: the handler's error.
         """
-        if type(call) not in self._reading_files:
-            return await self._handlers.answer(call, caller)
-        with refusing_damage(self._store):
+        with refusing_damage(
+            self._store, DamagedError if type(call) in self._reading_files else FileDamagedError
+        ):
             return await self._handlers.answer(call, caller)
 
     @handles

@@ -13,7 +13,7 @@ import msgspec
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
 from tallymark_protocol.messages import Consistency, StoreEvents
 from tallymark_protocol.values.identifiers import decode_event_id
-from tallymark_store.partition.dedup import IdFileError
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.remembered_ids import RememberedIds
 from tallymark_store.queries.bound_queries import check_account
@@ -46,7 +46,7 @@ def narrow_by_ids(partition: Partition, call: StoreEvents) -> StoreEvents:
         if own := offsets([slot]):
             return msgspec.structs.replace(call, from_offset=min(own), end_offset=max(own) + 1)
         of_loads = offsets([one.slot for one in schemas.parts_of(slot) if not one.part.subtracts])
-    except IdFileError:
+    except FileDamagedError:
         return call  # a full scan finds the ids too; the next append reports the damaged file
     return msgspec.structs.replace(call, end_offset=min(end, max(ids.floor, max(of_loads, default=-1) + 1)))
 

@@ -10,6 +10,8 @@ A partition's folder holds::
     month-..., texts-...  month records, such as closed bills (`month_writer`)
     in-...                files of an incoming snapshot (`incoming_checkpoint`)
 
+The manifest has each file's size, checksum and header (`immutable_files`).
+
 A checkpoint's files are written and synced, and then the folder is synced. The manifest is written under a
 temporary name, synced and renamed, and the folder is synced again. Only then are files removed that the new
 manifest doesn't list. A crash at any step therefore leaves the old or the new manifest, with all of its
@@ -22,7 +24,7 @@ log: the membership, and the epoch and time of the last record.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -31,6 +33,7 @@ from tallymark_protocol.periods.bill_periods import month_name
 from tallymark_runtime.disk import Disk, File, FileMissingError
 from tallymark_runtime.disk.paced import PacedFile
 from tallymark_store.checkpoints import container
+from tallymark_store.immutable_files import FileEntry
 
 FORMAT_VERSION = 3
 # The version of a manifest that lists cell files or alert files, so that releases without them refuse it.
@@ -59,6 +62,9 @@ _REPLACEMENT_SUFFIX = "-again"  # the suffix of a state file that replaces a dam
 _MANIFEST = "MANIFEST"
 
 
+IdRange = tuple[str, int, int]  # a file of event ids: its name, start offset and end offset
+
+
 class Manifest(msgspec.Struct, frozen=True):
     """The list of a checkpoint's files."""
 
@@ -67,7 +73,7 @@ class Manifest(msgspec.Struct, frozen=True):
     offset: int  # the checkpoint contains the state of all records below this offset
     last_append_ns: int  # the append time of the last record below `offset`
     state_file: str = ""
-    id_files: list[tuple[str, int, int]] = []  # name, start offset, end offset
+    id_files: list[IdRange] = []
     epoch: int = 0  # the epoch of the last record below `offset`
     # The memberships below `offset`, ascending. Each has its record's offset (-1 for the initial membership)
     # and its members as (node id, replica id).
@@ -75,6 +81,11 @@ class Manifest(msgspec.Struct, frozen=True):
     cell_files: list[str] = []  # spilled cells, in the order of `SpilledFiles`
     alert_files: list[str] = []  # spilled alert records, oldest file first
     month_files: list[str] = []  # by month; the oldest file of a month first
+    # By name. A checkpoint before format 14 has no entries; each file gains its entry once it is verified.
+    entries: dict[str, FileEntry] = {}
+    # Month files may have texts of the accounts that were erased from this offset on, because a file was
+    # damaged when they were to be removed. -1: no file has such texts.
+    purged_end: int = -1
 
 
 class CheckpointError(Exception):
@@ -94,6 +105,17 @@ def files_of(manifest: Manifest) -> list[str]:
         *manifest.alert_files,
         *manifest.month_files,
     ]
+
+
+def files_without_entries(manifest: Manifest) -> list[str]:
+    """Return the names of the listed files whose checksums the manifest doesn't know."""
+    return [name for name in files_of(manifest) if name not in manifest.entries]
+
+
+def with_entries(manifest: Manifest, entries: Mapping[str, FileEntry | None]) -> Manifest:
+    """Return a copy of the manifest with these entries added, and without the entries of unlisted files."""
+    found = {name: entries.get(name) or manifest.entries.get(name) for name in files_of(manifest)}
+    return msgspec.structs.replace(manifest, entries={name: one for name, one in found.items() if one})
 
 
 def with_month_files(manifest: Manifest, names: list[str]) -> Manifest:
@@ -136,14 +158,16 @@ def month_file_name(month: int, offset: int, number: int, *, has_texts: bool) ->
 # ------------------------------------------------------------ containers
 
 
-def write_container(disk: Disk, name: str, parts: dict[str, container.Section]) -> None:
-    """Write and sync a file of named parts."""
+def write_container(disk: Disk, name: str, parts: dict[str, container.Section]) -> FileEntry:
+    """Write and sync a file of named parts. Return its entry."""
+    buffers = container.encode(parts)
     with contextlib.closing(disk.create(name)) as file:
-        paced, position = PacedFile(file), 0
-        for buffer in container.encode(parts):
+        paced, position, crc = PacedFile(file), 0, 0
+        for buffer in buffers:
             paced.write(position, buffer)
-            position += len(buffer)
+            position, crc = position + len(buffer), container.crc32c(buffer, crc)
         paced.sync()
+    return FileEntry(position, crc, bytes(buffers[0][: container.HEAD_BYTES]))
 
 
 def replace_container(disk: Disk, name: str, parts: dict[str, container.Section]) -> None:
@@ -163,12 +187,6 @@ def read_container(disk: Disk, name: str) -> dict[str, container.Section]:
         return container.read_parts(file.read, file.size())[0]
 
 
-def check_container(disk: Disk, name: str) -> None:
-    """Verify a file of named parts without keeping its contents. Raises like `read_container`."""
-    with _open_checked(disk, name) as file:
-        container.check(file.read, file.size())
-
-
 @contextlib.contextmanager
 def open_container(disk: Disk, name: str, later: Collection[str]) -> Iterator[dict[str, Any]]:
     """Open a file of named parts.
@@ -183,17 +201,12 @@ def open_container(disk: Disk, name: str, later: Collection[str]) -> Iterator[di
         yield {**parts, **left}
 
 
-def open_file(disk: Disk, name: str) -> File:
-    """Open a file of a checkpoint; the caller closes it. Raises CheckpointError if it is missing."""
-    try:
-        return disk.open(name)
-    except FileMissingError:
-        raise CheckpointError(f"checkpoint file {name} is missing") from None
-
-
 @contextlib.contextmanager
 def _open_checked(disk: Disk, name: str) -> Iterator[File]:
-    file = open_file(disk, name)
+    try:
+        file = disk.open(name)
+    except FileMissingError:
+        raise CheckpointError(f"checkpoint file {name} is missing") from None
     try:
         yield file
     except container.ContainerError as error:

@@ -50,6 +50,7 @@ def judge_parts(
         ],
         cell_files=cell_files,
         alert_files=alert_files,
+        entries={file.name: file.entry for file in partition.fold.files() if file.entry is not None},
     )
     return manifest, parts
 

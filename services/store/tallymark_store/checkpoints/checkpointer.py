@@ -13,7 +13,6 @@ from collections.abc import Callable, Collection
 
 from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints.id_budget import IdBudget
-from tallymark_store.checkpoints.id_damage import IdDamage
 from tallymark_store.checkpoints.id_merger import IdMerger
 from tallymark_store.checkpoints.id_spiller import IdSpilling
 from tallymark_store.checkpoints.log_recycler import Recycler
@@ -64,8 +63,7 @@ class Checkpointer:
         id_budget: IdBudget,
         expire: Callable[[], None],
     ) -> None:
-        damage = IdDamage(files)
-        self.merger = IdMerger(files, damage)
+        self.merger = IdMerger(files)
         self.recycled_bytes = self.count = self.took_ns = 0
         self.finished_ns = files.store.clock.monotonic_ns()
         self._store = files.store
@@ -74,7 +72,7 @@ class Checkpointer:
         self._interval_ns = int(interval_s * 1e9)
         self._events_max = events_max
         self._log_bytes_max = log_bytes_max
-        self._ids = IdSpilling(files, id_budget, damage)
+        self._ids = IdSpilling(files, id_budget)
         self._partitions = PartitionCheckpoints(files, self._ids)
         self._recycler = Recycler(files)
         self._expire = expire

@@ -32,6 +32,7 @@ Read = Callable[[int, int], npt.NDArray[np.uint8]]
 
 _MAGIC = b"TMKFILE1"
 _HEAD = struct.Struct("<8sII")
+HEAD_BYTES = _HEAD.size
 _PIECE_BYTES = 1024 * 1024
 _SMALL_BYTES = 16 * 1024  # up to this size, copying a part is cheaper than a separate write
 
@@ -77,12 +78,11 @@ def _as_byte_array(part: Section) -> npt.NDArray[np.uint8]:
     return np.ascontiguousarray(part).reshape(-1).view(np.uint8)
 
 
-def _crc32c(raw: bytes | npt.NDArray[np.uint8]) -> int:
-    """Return the CRC-32C of bytes.
+def crc32c(raw: bytes | npt.NDArray[np.uint8], crc: int = 0) -> int:
+    """Return the CRC-32C of bytes, continued from `crc`.
 
     The bytes are processed in pieces, because each call holds the GIL.
     """
-    crc = 0
     for start in range(0, len(raw), _PIECE_BYTES):
         crc = google_crc32c.extend(crc, raw[start : start + _PIECE_BYTES])
     return int(crc)
@@ -101,7 +101,7 @@ def encode(parts: dict[str, Section]) -> list[bytes | npt.NDArray[np.uint8]]:
         else:
             described, shape = _describe_dtype(part.dtype), list(part.shape)
             raw = part.tobytes() if part.nbytes <= _SMALL_BYTES else _as_byte_array(part)
-        entries.append(_SectionHeader(name, described, shape, len(raw), _crc32c(raw)))
+        entries.append(_SectionHeader(name, described, shape, len(raw), crc32c(raw)))
         buffers.append(raw)
     header = msgspec.msgpack.encode(entries)
     head = _HEAD.pack(_MAGIC, len(header), google_crc32c.value(header))

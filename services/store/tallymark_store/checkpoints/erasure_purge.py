@@ -119,6 +119,11 @@ class Purger:
             names = incoming + [name for name in unlisted if not name.startswith(checkpoint.SPILLED)]
         if names or (offset >= 0 and (manifest is None or manifest.offset <= offset)):
             locations.append("checkpoints")
+        elif manifest is not None and 0 <= manifest.purged_end <= offset:
+            partition = self._store.partitions[number]
+            damaged = [name for name in partition.damaged_files if name.startswith(checkpoint.TEXTS)]
+            partition.needs_log |= not damaged  # the files are back, and a checkpoint rewrites them
+            locations.append(f"damaged file {damaged[0]}" if damaged else "checkpoints")
         archiver = self._archiving.archiver
         return locations + (
             ["archive"] if archiver is None else await archiver.locations_awaiting_erasure(number, offset)

@@ -1,44 +1,40 @@
-"""Verifies a store's immutable files in the background: month, cell, alert and archive files.
+"""Verifies a running store's immutable files: all of them now and then, and the damaged ones again and again.
 
 An old month may go unread for years, and a closed bill can't be recomputed. Damage must therefore be found
 while another replica or a backup still has the file. A pass begins soon after startup, and then once a week.
 It visits the files in random order, so that a store that restarts often still reaches all of them.
+
+A file that was found damaged is verified again every few seconds. If it is still damaged, the replica tells
+its leader (`engine.damage`), or the next checkpoint writes the file anew from memory. If the right bytes are
+back, the file is read again.
 """
 
 from __future__ import annotations
 
 import asyncio
-import errno
+import contextlib
 import logging
 import random
-from collections.abc import Awaitable, Callable
-from functools import partial
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
-from tallymark_runtime.disk import Disk, DiskError
-from tallymark_store.archive.manifest import ArchiveError
+from tallymark_protocol.errors import UnavailableError
+from tallymark_runtime.disk import DiskError
+from tallymark_runtime.system.tasks import wait_event
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.checkpoints.incoming_checkpoint import size_and_checksum
-from tallymark_store.checkpoints.integrity import (
-    DamagedFileError,
-    check_blocks,
-    opener_of,
-    replica_damage_error,
-)
+from tallymark_store.checkpoints.listed_files import ListedFiles
 from tallymark_store.checkpoints.store_files import StoreFiles
+from tallymark_store.fold.files.cell_files import SpilledFile
+from tallymark_store.immutable_files import FileDamagedError, FileEntry, ImmutableFile
 from tallymark_store.partition.partition import Partition
-from tallymark_store.wal import DamagedError
-
-if TYPE_CHECKING:
-    from tallymark_store.archive.archiver import Archiver
-    from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 _log = logging.getLogger(__name__)
 
 FIRST_PASS_S: Final = 900.0  # the delay between startup and the first pass
 REST_S: Final = 7 * 86_400.0  # the pause between two passes
+RECHECK_S: Final = 2.0  # the least pause between two verifications of a damaged file
 BYTES_PER_SECOND: Final = 8 * 1024 * 1024
-_READ_ATTEMPTS: Final = 3  # after this many I/O errors, a file counts as damaged
+_UPGRADE_BYTES_PER_SECOND: Final = 8 * BYTES_PER_SECOND  # for files that have no entry yet
 
 
 class FileVerifier:
@@ -56,8 +52,11 @@ class FileVerifier:
         self._rng = rng
         self._offload = files.store.offload
 
+    # ------------------------------------------------------------ all files
+
     async def run(self) -> None:
-        """Verify all files in one pass after another, forever."""
+        """Give the files of an earlier format their entries, and then verify all files, pass after pass."""
+        await self.add_entries()
         await asyncio.sleep(FIRST_PASS_S)
         while True:
             await self.verify_all()
@@ -65,109 +64,184 @@ class FileVerifier:
 
     async def verify_all(self) -> None:
         """Verify each file that exists now, at a limited rate."""
-        checks = [
-            check for partition in self._store.partitions.values() for check in self._file_checks(partition)
-        ]
-        self._rng.shuffle(checks)
-        for check in checks:
-            try:
-                size = await check()
-            except Exception as error:  # an error in one file must not end the pass
-                _log.warning(
-                    "a file could not be verified: %r", error, exc_info=not isinstance(error, DiskError)
-                )
-                continue
-            self.verified_bytes += size
-            await asyncio.sleep(size / BYTES_PER_SECOND)
+        partitions = self._served_partitions()
+        files = [(partition, name) for partition in partitions for name in self._names(partition)]
+        self._rng.shuffle(files)
+        for partition, name in files:
+            await self._verify_in_background(partition, name, BYTES_PER_SECOND)
+        for partition in partitions:
+            await self._verify_manifest(partition)
 
-    def _file_checks(self, partition: Partition) -> list[Callable[[], Awaitable[int]]]:
-        checks: list[Callable[[], Awaitable[int]]] = [
-            partial(self._verify_checkpoint_file, partition.partition, name)
-            for name in self._checkpoint_file_names(partition)
-        ]
-        archiver = self._archiving.archiver
-        if (
-            archiver is not None
-            and (archive := archiver.archives.stable_archive(partition.partition)) is not None
-        ):
-            files = [file for file in archive.manifest.files if not file.is_remote]
-            checks += [
-                partial(self._verify_archive_file, archiver, partition.partition, file) for file in files
-            ]
-        return checks
+    async def add_entries(self) -> None:
+        """Verify the listed files that have no entry, and publish the entries of those that pass."""
+        for partition in self._served_partitions():
+            manifest, found = self._manifests.get(partition.partition), {}
+            for name in [] if manifest is None else checkpoint.files_without_entries(manifest):
+                if entry := await self._verify_in_background(partition, name, _UPGRADE_BYTES_PER_SECOND):
+                    found[name] = entry
+            if found and manifest is not None:
+                with contextlib.suppress(DiskError):  # the next checkpoint, or the next start, adds them
+                    await self._manifests.add_entries(partition, manifest, found)
 
-    def _served_partition(self, number: int) -> Partition | None:
-        partition = self._store.partitions.get(number)
-        return partition if partition is not None and partition.error is None else None
-
-    def _checkpoint_file_names(self, partition: Partition) -> list[str]:
-        """Return the files of the newest checkpoint, and the spilled files that the next one will list."""
-        names = partition.fold.file_names()
-        if (manifest := self._manifests.get(partition.partition)) is not None:
-            names = [*manifest.month_files, *manifest.cell_files, *manifest.alert_files, *names]
-        return list(dict.fromkeys(names))
-
-    async def _verify_checkpoint_file(self, number: int, name: str) -> int:
-        """Verify a checkpoint's file, unless it was removed meanwhile. Return its size."""
-        partition = self._served_partition(number)
-        if partition is None or name not in self._checkpoint_file_names(partition):
-            return 0
+    async def _verify_in_background(self, partition: Partition, name: str, rate: int) -> FileEntry | None:
         try:
-            size: int = await self._offload(_verify_file, self._manifests.folder(number), name, number)
-        except DamagedFileError as error:
-            # Check again under the lock: a snapshot may have replaced the file, or a checkpoint removed it.
-            async with self._manifests.lock:
-                is_in_use = self._served_partition(
-                    number
-                ) is partition and name in self._checkpoint_file_names(partition)
-                if is_in_use and (damage := replica_damage_error(partition, error)) is not None:
-                    if self._store.can_restore(partition):
-                        self._store.report_damage(partition, damage)
-                    else:
-                        self._store.report_damaged_file(partition, name, damage.message)
-            return 0
+            entry = await self.verify(partition, name)
+        except UnavailableError:
+            return None  # the file is damaged, which is reported, or isn't in use any more
+        except Exception as error:  # an error in one file must not end the pass
+            _log.warning("a file could not be verified: %r", error, exc_info=not isinstance(error, DiskError))
+            return None
+        await asyncio.sleep(entry.size / rate)
+        return entry
+
+    async def _verify_manifest(self, partition: Partition) -> None:
+        async with self._manifests.lock:
+            if not self._is_served(partition) or partition.needs_log:
+                return
+            try:
+                is_intact = await self._manifests.is_on_disk(partition)
+            except DiskError as error:
+                _log.warning("a manifest could not be verified: %r", error)
+                return
+        if not is_intact:
+            _log.error("partition %d: its file MANIFEST is damaged, and is written anew", partition.partition)
+            partition.needs_log = True
+
+    def _served_partitions(self) -> list[Partition]:
+        return [partition for partition in self._store.partitions.values() if partition.error is None]
+
+    def _is_served(self, partition: Partition) -> bool:
+        return self._store.partitions.get(partition.partition) is partition and partition.error is None
+
+    # ------------------------------------------------------------ one file
+
+    def _archive_files(self, partition: Partition) -> list[ImmutableFile]:
+        archiver, number = self._archiving.archiver, partition.partition
+        archive = None if archiver is None else archiver.archives.current_archive(number)
+        if archive is None:
+            return []
+        return [
+            ImmutableFile(archive.disk, number, file.name, FileEntry(file.bytes, file.crc32c))
+            for file in archive.manifest.files
+            if not file.is_remote
+        ]
+
+    def _names(self, partition: Partition) -> list[str]:
+        """Return the files that the replica reads, and the other files of its newest checkpoint."""
+        manifest = self._manifests.get(partition.partition)
+        names = [file.name for file in (*partition.files(), *self._archive_files(partition))]
+        return list(dict.fromkeys([*names, *([] if manifest is None else checkpoint.files_of(manifest))]))
+
+    def _needed_file(self, partition: Partition, name: str) -> ImmutableFile | None:
+        """Return the file with this name, if the replica reads it. Memory has the contents of the others."""
+        return _named(partition.files(), name) or _named(self._archive_files(partition), name)
+
+    async def verify(self, partition: Partition, name: str) -> FileEntry:
+        """Verify every byte of one of a replica's files, act on the result, and return the file's entry.
+
+        Raises:
+            FileDamagedError: the file is damaged, which is reported.
+            UnavailableError: the replica doesn't have the file any more.
+            DiskError: the disk can't be read.
+        """
+        number = partition.partition
+        file, manifest = self._needed_file(partition, name), self._manifests.get(number)
+        gone = UnavailableError(
+            f"partition {number}: its file {name} was replaced: begin again", retriable=False
+        )
+        if not self._is_served(partition):
+            raise gone
+        try:
+            if file is not None:
+                entry: FileEntry = await self._offload(file.verify)
+            elif manifest is not None and name in checkpoint.files_of(manifest):
+                listed = ListedFiles(self._manifests.folder(number), manifest)
+                entry = await self._offload(lambda: listed.named(name).verify())
+            else:
+                partition.damaged_files.pop(name, None)
+                raise gone
+        except FileDamagedError as error:
+            # A checkpoint or a merge may have removed or rewritten the file meanwhile.
+            if file is None:
+                async with self._manifests.lock:
+                    if not self._is_served(partition) or not self._is_still_listed(number, manifest, name):
+                        raise gone from None
+                    partition.needs_log = True  # the next checkpoint writes the file anew
+            elif not self._is_served(partition) or self._needed_file(partition, name) is None:
+                raise gone from None
+            else:
+                await self._on_confirmed_damage(partition, name, error)
+            self._store.report_damage(partition, error)
+            raise
+        self.verified_bytes += entry.size
+        if name in partition.damaged_files:
+            await self._read_again(partition, name)
+        return entry
+
+    def _is_still_listed(self, number: int, earlier: checkpoint.Manifest | None, name: str) -> bool:
+        newest = self._manifests.get(number)
+        return (
+            newest is not None
+            and earlier is not None
+            and name in checkpoint.files_of(newest)
+            and newest.entries.get(name) == earlier.entries.get(name)
+        )
+
+    async def _on_confirmed_damage(self, partition: Partition, name: str, error: FileDamagedError) -> None:
+        await partition.totals_lock.wait()
+        file, archiver = _named(partition.files(), name), self._archiving.archiver
+        if file is not None and not file.is_readable_despite(error):
+            file.close()
+            _rebuild_file_table(partition, file)
+        if file is None and archiver is not None and partition.index.log_start == 0:
+            archiver.archives.mark_damaged(partition.partition, error.message)  # the log has all events
+        else:
+            self._store.damage.confirm(partition)
+
+    async def _read_again(self, partition: Partition, name: str) -> None:
+        file = _named(partition.files(), name)
+        if file is not None:
+            await self._offload(file.open)
+            await partition.totals_lock.wait()
+            _rebuild_file_table(partition, file)
+        elif (archiver := self._archiving.archiver) and (
+            archive := archiver.archives.get(partition.partition)
+        ):
+            archive.reader.release(name)
+        if partition.damaged_files.pop(name, None):
+            _log.warning("partition %d: the file %s is intact again", partition.partition, name)
+
+    # ------------------------------------------------------------ damaged files
+
+    async def watch_damaged_files(self) -> None:
+        """Verify the damaged files again, forever: at once when there is a new one, and then periodically."""
+        found = self._store.damage.found
+        while True:
+            found.clear()
+            size = await self.verify_damaged_files()
+            if any(partition.damaged_files for partition in self._served_partitions()):
+                await wait_event(found, max(RECHECK_S, size / BYTES_PER_SECOND))
+            else:
+                await found.wait()
+
+    async def verify_damaged_files(self) -> int:
+        """Verify each file that was found damaged. Return about how many bytes were read."""
+        size = 0
+        for partition in self._served_partitions():
+            for name in list(partition.damaged_files):
+                file = self._needed_file(partition, name)
+                size += 0 if file is None else file.size
+                await self._verify_in_background(partition, name, _UPGRADE_BYTES_PER_SECOND)
+            if not partition.damaged_files:
+                self._store.damage.clear(partition)
         return size
 
-    async def _verify_archive_file(self, archiver: Archiver, number: int, file: ArchiveFile) -> int:
-        """Verify an archive file, unless it was removed meanwhile. Return its size."""
-        from tallymark_store.archive.merge import verify_checksum
 
-        partition, archive = self._served_partition(number), archiver.archives.stable_archive(number)
-        if partition is None or archive is None or file not in archive.manifest.files:
-            return 0
-        try:
-            await self._offload(verify_checksum, archiver.archives.folder(number), file)
-        except ArchiveError as error:
-            async with archiver.archives.lock:
-                if (
-                    archiver.archives.stable_archive(number) is not archive
-                    or file not in archive.manifest.files
-                ):
-                    return 0
-                message = f"partition {number}: {error}"
-                if partition.index.log_start == 0:
-                    archiver.archives.mark_damaged(number, str(error))
-                elif self._store.can_restore(partition):
-                    self._store.report_damage(partition, DamagedError(message, partition=number))
-                else:
-                    self._store.report_damaged_file(partition, file.name, message)
-        return file.bytes
+def _named(files: Iterable[ImmutableFile], name: str) -> ImmutableFile | None:
+    return next((file for file in files if file.name == name), None)
 
 
-def _verify_file(disk: Disk, name: str, number: int) -> int:
-    """Verify a file, and return its size. Raises DamagedFileError, DiskError."""
-    # Read the file without mapping it first, because a bad sector in a mapping kills the process.
-    for attempt in range(_READ_ATTEMPTS):
-        try:
-            size, _ = size_and_checksum(disk, name)
-        except checkpoint.CheckpointError as error:
-            raise DamagedFileError(name, str(error)) from None
-        except DiskError as error:
-            if error.errno != errno.EIO:
-                raise
-            if attempt == _READ_ATTEMPTS - 1:
-                raise DamagedFileError(name, f"checkpoint file {name} can't be read: {error}") from None
-        else:
-            break
-    check_blocks(disk, name, number, opener_of(name))
-    return size
+def _rebuild_file_table(partition: Partition, file: ImmutableFile) -> None:
+    """Tell the core that a cell file was opened or closed."""
+    if isinstance(file, SpilledFile) and file in partition.fold.state.spilled.files:
+        partition.fold.state.replace_files([file], file)

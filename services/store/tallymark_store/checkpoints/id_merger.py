@@ -17,19 +17,13 @@ import msgspec
 
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError
-from tallymark_store.checkpoints.checkpoint import CheckpointError, Manifest, ids_name
-from tallymark_store.checkpoints.id_damage import IdDamage
-from tallymark_store.checkpoints.id_files import (
-    ID_FILE_BYTES,
-    Entry,
-    begin_merge,
-    id_counts,
-    merge_step,
-    open_ids,
-)
+from tallymark_store.checkpoints.checkpoint import IdRange, Manifest, ids_name, with_entries
+from tallymark_store.checkpoints.id_files import ID_FILE_BYTES, id_counts, open_ids
+from tallymark_store.checkpoints.manifests import may_republish
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.engine.disk_reserve import NO_RESERVE, DiskReserve
-from tallymark_store.partition.dedup.id_file import IdMerge
+from tallymark_store.immutable_files import FileDamagedError, FileEntry
+from tallymark_store.partition.dedup.id_file import IdFile, IdMerge
 from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)
@@ -59,22 +53,12 @@ def plan_merge(counts: Sequence[int]) -> int:
     return best
 
 
-def _may_publish(partition: Partition, manifest: Manifest) -> bool:
-    """Return whether the manifest may be republished.
-
-    It may not if a snapshot is about to replace it, or if its checkpoint was withdrawn.
-    """
-    return (
-        manifest.offset >= partition.index.log_start and partition.error is None and not partition.needs_log
-    )
-
-
 class _MergePlan(NamedTuple):
     """A planned merge."""
 
     partition: Partition
-    last_append_ns: int  # from the manifest that lists the inputs
-    inputs: list[Entry]
+    manifest: Manifest  # lists the inputs
+    inputs: list[IdRange]
     written_as: str  # the output's temporary name
     bytes: int  # an upper bound for the output's size
 
@@ -86,12 +70,11 @@ class IdMerger:
         count: the number of merges published since startup.
     """
 
-    def __init__(self, files: StoreFiles, damage: IdDamage) -> None:
+    def __init__(self, files: StoreFiles) -> None:
         self.count = 0
         self._store = files.store
         self._manifests = files.manifests
         self._pins = files.pins
-        self._damage = damage
         self._offload = files.store.offload
         self._reserve = DiskReserve(files.store.wal.segment_bytes)
         self._wake = asyncio.Event()
@@ -112,7 +95,7 @@ class IdMerger:
                 try:
                     while await self.merge(number):
                         pass
-                except (DiskError, CheckpointError, UnavailableError) as error:
+                except (DiskError, UnavailableError) as error:
                     self._record_failed_merge(number)
                     _log.warning("partition %d: files of event ids were not merged: %s", number, error)
                 except Exception:
@@ -128,10 +111,10 @@ class IdMerger:
 
         Raises:
             DiskError: a disk operation failed. The manifest is either unchanged or lists the merged file.
-            CheckpointError: a file is damaged or missing.
+            FileDamagedError: a file is damaged, which is reported.
         """
         disk = self._manifests.folder(number)
-        owner, plan, merge = object(), None, None
+        owner, partition, merge = object(), self._store.partitions.get(number), None
         try:
             async with self._manifests.lock:
                 plan = await self._plan_next_merge(number, disk)
@@ -141,17 +124,18 @@ class IdMerger:
                 self._pins.pin(owner, number, [plan.written_as])
                 # Use the dedup window as of the manifest, not as of now: a restart from this checkpoint needs
                 # all ids in that window.
-                floor = plan.partition.dedup_floor(plan.last_append_ns)
-                merge, entry = await self._offload(
-                    _begin_merge_or_clean_up, disk, plan.inputs, floor, plan.written_as
-                )
+                floor = plan.partition.dedup_floor(plan.manifest.last_append_ns)
+                merge = await self._offload(_begin_merge_or_clean_up, disk, plan, floor)
             while await self._offload(_merge_step_or_clean_up, disk, merge, plan.written_as):
                 pass
+            entry = await self._offload(_verify_output, disk, plan) if merge.count else None
             async with self._manifests.lock:
-                await self._publish_output(plan, disk, [entry] if merge.count else [])
-        except (CheckpointError, DiskError) as error:
-            if plan is not None:
-                await self._damage.investigate(plan.partition, disk, plan.inputs, error)
+                await self._publish_output(plan, disk, entry)
+        except FileDamagedError as error:
+            # A checkpoint may have removed an input meanwhile.
+            listed = self._manifests[number].id_files if number in self._manifests else []
+            if partition is not None and any(name == error.file_name for name, _, _ in listed):
+                self._store.report_damage(partition, error)
             raise
         except asyncio.CancelledError:
             # The process is exiting, and a thread may still be running a step. Leave the descriptors open: if
@@ -168,14 +152,12 @@ class IdMerger:
         manifest, partition = self._manifests.get(number), self._store.partitions.get(number)
         if manifest is None or partition is None or self._failed.get(number) is manifest:
             return None
-        if not _may_publish(partition, manifest):
+        if not may_republish(partition, manifest):
             return None  # otherwise the same files would be merged over and over
-        try:
-            counts = await self._offload(id_counts, disk, manifest.id_files)
-        except (CheckpointError, DiskError) as error:
-            await self._damage.investigate(partition, disk, manifest.id_files, error)
-            raise
-        index = plan_merge(counts)
+        counts = await self._offload(id_counts, disk, manifest, manifest.id_files)
+        # A damaged file counts as too large to be merged.
+        is_damaged = [name in partition.damaged_files for name, _, _ in manifest.id_files]
+        index = plan_merge([MERGED_IDS_MAX if is_damaged[at] else count for at, count in enumerate(counts)])
         if index < 0:
             return None
         inputs = manifest.id_files[index : index + _FILES_PER_MERGE]
@@ -183,7 +165,7 @@ class IdMerger:
         name = ids_name(inputs[0][1], inputs[-1][2]) + _MERGING
         return _MergePlan(
             partition,
-            manifest.last_append_ns,
+            manifest,
             inputs,
             name,
             sum(counts[index : index + _FILES_PER_MERGE]) * ID_FILE_BYTES,
@@ -192,8 +174,11 @@ class IdMerger:
     def _is_current_replica(self, partition: Partition) -> bool:
         return self._store.partitions.get(partition.partition) is partition
 
-    async def _publish_output(self, plan: _MergePlan, disk: Disk, merged: list[Entry]) -> None:
-        """Republish the newest manifest with the merged file replacing its inputs, if it still has them."""
+    async def _publish_output(self, plan: _MergePlan, disk: Disk, entry: FileEntry | None) -> None:
+        """Republish the newest manifest with the merged file replacing its inputs, if it still has them.
+
+        `entry` is the merged file's, or None if no id was left.
+        """
         partition, inputs = plan.partition, plan.inputs
         if not self._is_current_replica(partition):
             # The replica was replaced. The folder's files and manifest now belong to its successor.
@@ -202,33 +187,40 @@ class IdMerger:
         manifest = self._manifests.get(partition.partition)
         if not self._is_current_replica(partition) or manifest is None:
             return
-        if not _may_publish(partition, manifest):
+        if not may_republish(partition, manifest):
             return
         listed = manifest.id_files
         index = listed.index(inputs[0]) if inputs[0] in listed else -1
         if index < 0 or listed[index : index + len(inputs)] != inputs:
             return
+        start, end = inputs[0][1], inputs[-1][2]
+        name = ids_name(start, end)
+        merged = [] if entry is None else [(name, start, end)]
         listed = [*listed[:index], *merged, *listed[index + len(inputs) :]]
-        for name, _, _ in merged:
+        manifest = with_entries(msgspec.structs.replace(manifest, id_files=listed), {name: entry})
+        if merged:
             await self._offload(disk.rename, plan.written_as, name)
             await self._offload(disk.sync_dir)
         dedup = partition.judged.dedup
         spilled_end = dedup.spilled_end
-        spilled = [entry for entry in listed if entry[1] < spilled_end]
-        files = await self._offload(open_ids, disk, spilled, dedup.files)
-        if await self._manifests.publish(partition, msgspec.structs.replace(manifest, id_files=listed)):
+        spilled = [one for one in listed if one[1] < spilled_end]
+        files = await self._offload(open_ids, disk, manifest, spilled, dedup.files)
+        if await self._manifests.publish(partition, manifest):
             dedup.spill(spilled_end, files)
             self.count += 1
             await self._manifests.remove_unlisted(partition)
 
 
-def _begin_merge_or_clean_up(
-    disk: Disk, inputs: Sequence[Entry], floor: int, name: str
-) -> tuple[IdMerge, Entry]:
-    with NO_RESERVE.removed_on_failure(disk, name):
-        return begin_merge(disk, inputs, floor, name)
+def _begin_merge_or_clean_up(disk: Disk, plan: _MergePlan, floor: int) -> IdMerge:
+    with NO_RESERVE.removed_on_failure(disk, plan.written_as):
+        return IdMerge(disk, open_ids(disk, plan.manifest, plan.inputs), plan.written_as, floor)
 
 
 def _merge_step_or_clean_up(disk: Disk, merge: IdMerge, name: str) -> bool:
     with NO_RESERVE.removed_on_failure(disk, name):
-        return merge_step(merge)
+        return merge.step()
+
+
+def _verify_output(disk: Disk, plan: _MergePlan) -> FileEntry:
+    with NO_RESERVE.removed_on_failure(disk, plan.written_as):
+        return IdFile(disk, plan.partition.partition, plan.written_as).verify()

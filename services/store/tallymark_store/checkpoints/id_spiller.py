@@ -7,28 +7,23 @@ The oldest ids are evicted, whole files at a time, and are looked up in the file
 from __future__ import annotations
 
 import asyncio
-import logging
 
-from tallymark_runtime.disk import DiskError
-from tallymark_store.checkpoints.checkpoint import CheckpointError, Manifest
+from tallymark_store.checkpoints.checkpoint import Manifest
 from tallymark_store.checkpoints.id_budget import IdBudget
-from tallymark_store.checkpoints.id_damage import IdDamage
 from tallymark_store.checkpoints.id_files import id_counts, open_ids
 from tallymark_store.checkpoints.store_files import StoreFiles
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.dedup.id_index import SHARD_COUNT
 from tallymark_store.partition.partition import Partition
-
-_log = logging.getLogger(__name__)
 
 
 class IdSpilling:
     """Keeps the event ids of a store's partitions within their budget."""
 
-    def __init__(self, files: StoreFiles, budget: IdBudget, damage: IdDamage) -> None:
+    def __init__(self, files: StoreFiles, budget: IdBudget) -> None:
         self._store = files.store
         self._manifests = files.manifests
         self._budget = budget
-        self._damage = damage
         self._offload = files.store.offload
 
     def is_checkpoint_due(self) -> bool:
@@ -57,22 +52,21 @@ class IdSpilling:
         end = dedup.spilled_end
         resident = [entry for entry in manifest.id_files if entry[2] > end]
         indexes = [other.judged.dedup for other in self._store.partitions.values()]
+        # Memory may have the only intact copy of these ids.
+        is_suspect = partition.needs_log or any(name in partition.damaged_files for name, _, _ in resident)
         try:
-            if self._budget.is_exceeded(indexes):
-                counts = await self._offload(id_counts, disk, resident)
+            if self._budget.is_exceeded(indexes) and not is_suspect:
+                counts = await self._offload(id_counts, disk, manifest, resident)
                 ends = [file_end for _, _, file_end in resident]
                 end = self._budget.spill_end(dedup, indexes, list(zip(ends, counts, strict=True)))
             if end == 0:
                 return
             # Reopen the list of files even if no more ids are spilled, to release files of expired ids.
             listed = [entry for entry in manifest.id_files if entry[1] < end]
-            files = await self._offload(open_ids, disk, listed, dedup.files)
-        except (CheckpointError, DiskError) as error:
-            # These files' ids are still in memory, so the next checkpoint writes them to a new file.
-            await self._damage.investigate(partition, disk, resident, error)
-            if isinstance(error, DiskError):
-                raise
-            _log.warning("partition %d: its event ids stay in memory: %s", partition.partition, error)
+            files = await self._offload(open_ids, disk, manifest, listed, dedup.files)
+        except FileDamagedError as error:
+            # The file's ids stay in memory, and the next checkpoint writes them to a new file.
+            self._store.report_damage(partition, error)
             return
         if self._store.partitions.get(partition.partition) is partition:
             dedup.spill(end, files)

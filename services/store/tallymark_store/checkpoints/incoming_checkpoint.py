@@ -24,9 +24,10 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_runtime.disk import Disk, FileMissingError
 from tallymark_store.archive.incoming_archive import MANIFEST_BYTES_MAX as ARCHIVE_MANIFEST_BYTES_MAX
 from tallymark_store.checkpoints import checkpoint
+from tallymark_store.immutable_files import FileEntry
 from tallymark_store.replication.membership import MEMBERS_MAX
 from tallymark_store.replication.messages import Offer
-from tallymark_store.whole_files import checksum
+from tallymark_store.whole_files import checksum, write_synced
 
 FILES_MAX = (
     2 * checkpoint.ID_FILES_MAX
@@ -98,8 +99,10 @@ def manifest_of(offer: Offer) -> checkpoint.Manifest:
         memberships=[(offer.members_offset, list(offer.members))],
         cell_files=cell_files,
         alert_files=alert_files,
+        purged_end=offer.purged_end,
     )
-    return checkpoint.with_month_files(manifest, month_files)
+    damaged = {name: FileEntry(*entry) for name, entry in offer.damaged.items()}
+    return checkpoint.with_entries(checkpoint.with_month_files(manifest, month_files), damaged)
 
 
 def _check_offer_limits(offer: Offer) -> None:
@@ -111,7 +114,9 @@ def _check_offer_limits(offer: Offer) -> None:
         or not -1 <= offer.members_offset < offer.offset
     ):
         raise RemoteProtocolError("a snapshot is offered with invalid members")
-    if any(not 0 < size <= FILE_BYTES_MAX or not 0 <= crc < 2**32 for _, size, crc in offer.files):
+    sums = [(size, crc) for name, size, crc in offer.files if size or name not in offer.damaged]
+    sums += [(size, crc) for size, crc, _ in offer.damaged.values()]
+    if any(not 0 < size <= FILE_BYTES_MAX or not 0 <= crc < 2**32 for size, crc in sums):
         raise RemoteProtocolError("a snapshot is offered with an invalid file size or checksum")
     if offer.archive is not None:
         size, crc = offer.archive
@@ -136,15 +141,24 @@ def size_and_checksum(disk: Disk, name: str) -> tuple[int, int]:
 def check_offered(disk: Disk, offer: Offer) -> None:
     """Verify that the received files have the offer's sizes and checksums. Raises CheckpointError."""
     for index, (_, size, crc) in enumerate(offer.files):
+        if not size:  # the sender's file is missing or empty, so no piece has created it here
+            write_synced(disk, incoming_name(index), b"")
         if size_and_checksum(disk, incoming_name(index)) != (size, crc):
             raise checkpoint.CheckpointError(f"file {index} of the snapshot doesn't match the offer")
 
 
+def temporary_names(manifest: checkpoint.Manifest) -> dict[str, str]:
+    """Return the temporary name of each of a snapshot's files, by its final name."""
+    return {name: incoming_name(index) for index, name in enumerate(checkpoint.files_of(manifest))}
+
+
 def with_temporary_names(manifest: checkpoint.Manifest) -> checkpoint.Manifest:
     """Return a copy of the manifest that lists each file under its temporary name."""
-    names = (incoming_name(index) for index, _ in enumerate(checkpoint.files_of(manifest)))
+    renamed = temporary_names(manifest)
+    names = iter(renamed.values())
     return msgspec.structs.replace(
         manifest,
+        entries={renamed[name]: entry for name, entry in manifest.entries.items()},
         state_file=next(names),
         id_files=[(next(names), start, end) for _, start, end in manifest.id_files],
         cell_files=[next(names) for _ in manifest.cell_files],

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
+
 import msgspec
 import numpy as np
 
@@ -9,17 +13,20 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.id_budget import first_resident_file
-from tallymark_store.checkpoints.id_files import id_counts, open_ids, read_ids
-from tallymark_store.checkpoints.spilled_files import open_alerts, open_cells, open_month_file
+from tallymark_store.checkpoints.id_files import ID_FILE_BYTES
+from tallymark_store.checkpoints.listed_files import ListedFiles
 from tallymark_store.fold.month_records import MonthRecords
 from tallymark_store.fold.snapshots import restore_fold
+from tallymark_store.immutable_files import FileDamagedError, ImmutableFile
 from tallymark_store.ledger import restored_ledger
 from tallymark_store.partition.account_names import AccountNames
-from tallymark_store.partition.dedup import WindowTimes
+from tallymark_store.partition.dedup import IdFile, WindowTimes
 from tallymark_store.partition.dedup.producer_windows import ENTRY_DTYPE as WINDOW_DTYPE
 from tallymark_store.partition.outcomes import Outcomes
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.refusals import Refusals
+
+F = TypeVar("F", bound=ImmutableFile)
 
 # These parts make up nearly all of a state file, so they are read directly into the fold's arrays.
 _TABLES = frozenset({"fold.cells", "fold.members", "fold.threshold_rows", "fold.alerts"})
@@ -30,6 +37,9 @@ def restore(
 ) -> None:
     """Load a checkpoint into a new partition.
 
+    A damaged file of ids, cells, alerts or months is noted in `Partition.damaged_files`. Only the reads that
+    need it fail.
+
     Args:
         partition: a partition with the log's index and no state yet.
         disk: the partition's folder.
@@ -38,10 +48,18 @@ def restore(
             looked up in their files. None loads all ids.
 
     Raises:
-        CheckpointError: files are missing or damaged, or are of another partition or offset.
+        FileDamagedError: the state file is damaged, or neither the manifest nor a file of ids, cells or
+            alerts says what that file holds.
+        CheckpointError: the state file is damaged, or is of another offset.
         RemoteProtocolError: a file's checksums are correct, but its content is invalid.
     """
-    number = partition.partition
+    number, files = partition.partition, ListedFiles(disk, manifest)
+
+    def opened(file: F) -> F:
+        _note_damage(partition, file.open)
+        return file
+
+    files.state().open()
     with checkpoint.open_container(disk, manifest.state_file, later=_TABLES) as state:
         fold_parts = {
             name.removeprefix("fold."): part for name, part in state.items() if name.startswith("fold.")
@@ -50,11 +68,11 @@ def restore(
             number,
             fold_parts,
             hash_seed=partition.salt,
-            spilled=[open_cells(disk, name, number) for name in manifest.cell_files],
-            alert_files=[open_alerts(disk, name, number) for name in manifest.alert_files],
+            spilled=[opened(files.cells(name)) for name in manifest.cell_files],
+            alert_files=[opened(files.alerts(name)) for name in manifest.alert_files],
         )
-    month_files = [open_month_file(disk, name, number) for name in manifest.month_files]
-    partition.fold.month_records = MonthRecords(month_files, partition.fold.erased)
+    month_files = [opened(files.month(name)) for name in manifest.month_files]
+    partition.fold.month_records = MonthRecords(month_files, partition.fold.erased, manifest.purged_end)
     # The judge needs its own copy of the schemas, because it runs ahead of the fold from here on.
     partition.judged.schemas = partition.fold.schemas.copy()
     partition.judged.rules = partition.fold.rules
@@ -89,27 +107,46 @@ def restore(
         raise checkpoint.CheckpointError(f"the state file holds no valid refusals: {error}") from None
     partition.judged.ledger.use_rules(partition.fold.rules)
     partition.fold.billings.follow(partition.judged.ledger.billings, manifest.offset)
-    _restore_ids(partition, disk, manifest, id_bytes)
+    _restore_ids(partition, files, manifest, id_bytes)
     partition.judged.end = manifest.offset
     partition.judged.last_append_ns = manifest.last_append_ns
 
 
+def _note_damage(partition: Partition, read: Callable[[], None]) -> bool:
+    """Call `read`. If a file is damaged, note that and return False."""
+    try:
+        read()
+    except FileDamagedError as error:
+        partition.damaged_files[error.file_name] = error.message
+        return False
+    return True
+
+
 def _restore_ids(
-    partition: Partition, disk: Disk, manifest: checkpoint.Manifest, id_bytes: int | None
+    partition: Partition, listed: ListedFiles, manifest: checkpoint.Manifest, id_bytes: int | None
 ) -> None:
-    dedup, id_files = partition.judged.dedup, manifest.id_files
-    counts = id_counts(disk, id_files)
-    resident = 0 if id_bytes is None else first_resident_file(id_bytes, counts)
-    if resident:
-        dedup.spill(id_files[resident - 1][2], open_ids(disk, id_files[:resident]))
-    if not id_files:
+    dedup, files = partition.judged.dedup, [listed.ids(one) for one in manifest.id_files]
+    if not files:
         return
+    counts = [file.size // ID_FILE_BYTES for file in files]
+    resident = 0 if id_bytes is None else first_resident_file(id_bytes, counts)
     # Size the table up front, including an estimate for the ids in the log after the checkpoint. Growing a
     # full table is slower than filling it.
-    _, start, end = id_files[-1]
-    ahead = max(partition.index.log_end - manifest.offset, 0) * min(counts[-1] / (end - start), 1.0)
+    last = files[-1]
+    ahead = max(partition.index.log_end - manifest.offset, 0) * min(counts[-1] / (last.end - last.start), 1.0)
     dedup.reserve(sum(counts[resident:]) + int(ahead))
-    # Load one file at a time, because a file's ids are in memory twice while they are loaded.
-    for entry in id_files[resident:]:
-        (file,) = open_ids(disk, [entry])
-        dedup.load(read_ids(file))
+
+    def load(file: IdFile) -> None:
+        file.open()
+        dedup.load(file.entries())
+        file.close()
+
+    # Load one file at a time, because a file's ids are in memory twice while they are loaded. The ids in
+    # memory are the newest, so a damaged file and all older files stay on disk.
+    spilled = len(files)
+    while spilled > resident and _note_damage(partition, partial(load, files[spilled - 1])):
+        spilled -= 1
+    for file in files[:spilled]:
+        _note_damage(partition, file.open)
+    if spilled:
+        dedup.spill(files[spilled - 1].end, files[:spilled])

@@ -18,8 +18,19 @@ from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.dedicated_threads import wait_despite_cancel
 from tallymark_store.engine.ports import Offload
+from tallymark_store.immutable_files import FileEntry
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
+
+
+def may_republish(partition: Partition, manifest: checkpoint.Manifest) -> bool:
+    """Return whether a replica's newest manifest may be published again, with changes.
+
+    It may not if a snapshot is about to replace it, or if its checkpoint was withdrawn.
+    """
+    return (
+        manifest.offset >= partition.index.log_start and partition.error is None and not partition.needs_log
+    )
 
 
 class Manifests(Mapping[int, checkpoint.Manifest]):
@@ -84,6 +95,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
             measured, known = self._sizes.get(number, (None, {}))
             if measured is not manifest:
                 names = checkpoint.files_of(manifest)
+                known = known | {name: entry.size for name, entry in manifest.entries.items()}
                 self._sizes[number] = (
                     manifest,
                     await self._offload(_read_file_sizes, self.folder(number), names, known),
@@ -121,6 +133,36 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
             return False
         self._newest[number] = manifest
         return True
+
+    async def add_entries(
+        self, partition: Partition, earlier: checkpoint.Manifest, entries: Mapping[str, FileEntry]
+    ) -> None:
+        """Publish the newest manifest again, with entries for files that an earlier one listed without.
+
+        This method takes `lock` itself. Raises DiskError.
+        """
+        async with self.lock:
+            await self.resolve_failed_publish(partition)
+            newest = self._newest.get(partition.partition)
+            if (
+                newest is None
+                or not self._is_current_replica(partition)
+                or not may_republish(partition, newest)
+            ):
+                return
+            lacking = set(checkpoint.files_without_entries(newest)) & set(checkpoint.files_of(earlier))
+            if gained := {name: entry for name, entry in entries.items() if name in lacking}:
+                await self.publish(partition, checkpoint.with_entries(newest, gained))
+
+    async def is_on_disk(self, partition: Partition) -> bool:
+        """Return whether the disk has the newest manifest, if there is one. Hold `lock`. Raises DiskError."""
+        await self.resolve_failed_publish(partition)
+        newest = self._newest.get(partition.partition)
+        try:
+            found = await self._offload(checkpoint.load_manifest, self.folder(partition.partition))
+        except checkpoint.CheckpointError:
+            found = None
+        return newest is None or found == newest
 
     async def resolve_failed_publish(self, partition: Partition) -> None:
         """After a failed `publish`, find out which manifest is on disk.
@@ -183,6 +225,8 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
         if error is not None:
             raise error
         if found is not None:
+            for file in partition.files():
+                file.staged_name = ""  # the next snapshot's files get these names
             self._newest[number] = found
             await self.remove_unlisted(partition)
         return found

@@ -10,18 +10,15 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import logging
 from collections.abc import Sequence
 from typing import Final
 
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_runtime.disk.paced import PacedFile
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.checkpoints.spilled_files import open_month_file
-from tallymark_store.fold.files.month_files import MonthFile, MonthFileDamagedError, MonthFileEncoder
-from tallymark_store.fold.month_records import FileGroup, Flush
-
-_log = logging.getLogger(__name__)
+from tallymark_store.fold.files.month_files import MonthFile, MonthFileEncoder
+from tallymark_store.fold.month_records import FileGroup, Flush, Flushed
+from tallymark_store.immutable_files import FileDamagedError
 
 SMALL_BYTES: Final = 16 * 1024  # a file with at most this many bytes of records is always merged
 
@@ -55,25 +52,34 @@ class MonthFileWriter:
         self._stack.close()
 
 
-def write_months(disk: Disk, partition: int, offset: int, flush: Flush) -> dict[FileGroup, list[MonthFile]]:
+def write_months(disk: Disk, partition: int, offset: int, flush: Flush) -> Flushed:
     """Write new records durably, and rewrite the files with texts of erased accounts.
 
-    Return the files of all months.
+    A damaged file stays as it is, and the month's new records go to a file of their own. Its texts are
+    removed by the first flush that can read it.
 
     Raises:
         DiskError: a disk operation failed. The files written so far are removed.
-        MonthFileDamagedError: a file that may have texts of an erased account is damaged.
+        FileDamagedError: a file that was just written is damaged.
     """
     found = {group: list(files) for group, files in flush.files.items()}
     changed = flush.changed_groups()
     kept_counts = {
         group: _count_unmerged_files(found.get(group, ()), size) for group, size in changed.items()
     }
-    purged = {group for group, files in found.items() if any(map(flush.has_erased_texts, files))}
+    damage: list[FileDamagedError] = []
+    purged, purged_end = set[FileGroup](), flush.erased.end
+    for group, files in found.items():
+        try:
+            if any(map(flush.has_erased_texts, files)):
+                purged.add(group)
+        except FileDamagedError as error:
+            damage.append(error)
+            purged_end = flush.purged_end
     kept_counts |= dict.fromkeys(purged, 0)
     if not kept_counts:
-        return found
-    taken, written = set(disk.list()), list[str]()
+        return Flushed(found, purged_end, damage)
+    taken, written = {*disk.list(), *(file.name for files in found.values() for file in files)}, list[str]()
 
     def rewrite(group: FileGroup, kept_count: int) -> list[MonthFile]:
         # Never reuse the name of an existing file, which a manifest or a reader may still need.
@@ -87,28 +93,24 @@ def write_months(disk: Disk, partition: int, offset: int, flush: Flush) -> dict[
             for entry in flush.entries(group, files[kept_count:]):
                 writer.add(*entry)
             has_records = writer.finish()
-        return [
-            *files[:kept_count],
-            *([_open_written_file(disk, name, partition, group)] if has_records else []),
-        ]
+        return [*files[:kept_count], *([MonthFile.written(disk, partition, name)] if has_records else [])]
 
     try:
         for group, kept_count in sorted(kept_counts.items()):
             try:
                 found[group] = rewrite(group, kept_count)
-            except MonthFileDamagedError as error:
-                if group in purged or error.file_name in written:
+            except FileDamagedError as error:
+                if error.file_name in written:
                     raise
-                # Write the new records without merging, so that damage in an old file doesn't block
-                # checkpoints.
-                _log.error("%s", error.message)
+                damage.append(error)
+                purged_end = flush.purged_end if group in purged else purged_end
                 found[group] = rewrite(group, len(found[group]))
         disk.sync_dir()
     except BaseException:
         with contextlib.suppress(DiskError):
             checkpoint.remove(disk, written)
         raise
-    return {group: files for group, files in found.items() if files}
+    return Flushed({group: files for group, files in found.items() if files}, purged_end, damage)
 
 
 def _count_unmerged_files(files: Sequence[MonthFile], new_bytes: int) -> int:
@@ -118,10 +120,3 @@ def _count_unmerged_files(files: Sequence[MonthFile], new_bytes: int) -> int:
         count -= 1
         new_bytes += files[count].record_bytes
     return count
-
-
-def _open_written_file(disk: Disk, name: str, partition: int, group: FileGroup) -> MonthFile:
-    try:
-        return open_month_file(disk, name, partition)
-    except checkpoint.CheckpointError as error:
-        raise MonthFileDamagedError(partition, name, group.month) from error

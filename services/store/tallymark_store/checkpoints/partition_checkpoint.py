@@ -17,6 +17,7 @@ import logging
 from functools import partial
 from typing import Any, NamedTuple
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -29,13 +30,13 @@ from tallymark_store.checkpoints.month_writer import write_months
 from tallymark_store.checkpoints.snapshot_publisher import retry_snapshot_publish
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.fold import Fold
-from tallymark_store.fold.month_records import Flush, files_in_manifest_order
+from tallymark_store.fold.month_records import Flush, Flushed, files_in_manifest_order
 from tallymark_store.fold.snapshots import snapshot_of
 from tallymark_store.fold.tables.growing_arrays import transient_rows
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE
 from tallymark_store.partition.dedup.id_index import SHARD_COUNT
 from tallymark_store.partition.partition import Partition
-from tallymark_store.wal import DamagedError
 
 _log = logging.getLogger(__name__)
 
@@ -105,12 +106,12 @@ class PartitionCheckpoints:
         if partition.error is not None:
             return
         state = await self._write_month_files(partition, state)
+        if partition.error is not None:
+            return  # a damaged month file has begun a recount
         offset = state.manifest.offset
         ids = await self._copy_event_ids(partition, previous.offset if previous else 0, offset)
         seen = partition.judged.end
         written = await self._write_files(partition, previous, state, ids, damaged_state_file)
-        if written is None:
-            return
         await self._wait_committed_or_resign(partition, seen, generation)
         await store.committer.wait_durable(partition, offset)
         if not await manifests.publish(partition, written):
@@ -139,18 +140,21 @@ class PartitionCheckpoints:
         Return the state that lists the files.
         """
         number, flush = partition.partition, state.month_records
-        files = flush.files
-        if flush.generations or flush.erased is not flush.erased_before:
-            try:
-                disk = self._manifests.folder(number)
-                files = await self._offload(write_months, disk, number, state.manifest.offset, flush)
-            except DamagedError as error:
-                self._store.report_damage(partition, error)
-                raise
+        flushed = Flushed(flush.files, flush.purged_end)
+        if flush.generations or flush.purged_end < flush.erased.end:
+            disk = self._manifests.folder(number)
+            flushed = await self._offload(write_months, disk, number, state.manifest.offset, flush)
             await partition.totals_lock.wait()
-            state.fold.month_records.end_flush(flush, files)
-        names = [file.name for file in files_in_manifest_order(files)]
-        return state._replace(manifest=checkpoint.with_month_files(state.manifest, names))
+            state.fold.month_records.end_flush(flush, flushed)
+            for error in flushed.damage:
+                self._store.report_damage(partition, error)
+        files = files_in_manifest_order(flushed.files)
+        manifest = msgspec.structs.replace(
+            checkpoint.with_month_files(state.manifest, [file.name for file in files]),
+            entries=state.manifest.entries | {file.name: file.entry for file in files if file.entry},
+            purged_end=flushed.purged_end if flushed.purged_end < flush.erased.end else -1,
+        )
+        return state._replace(manifest=manifest)
 
     async def _copy_event_ids(self, partition: Partition, since: int, offset: int) -> npt.NDArray[Any]:
         """Return the remembered ids of events in [since, offset)."""
@@ -173,8 +177,8 @@ class PartitionCheckpoints:
         state: _CopiedState,
         ids: npt.NDArray[Any],
         damaged_state_file: str,
-    ) -> checkpoint.Manifest | None:
-        """Write the checkpoint's files. Return None if an id file is damaged and its ids aren't in memory."""
+    ) -> checkpoint.Manifest:
+        """Write the checkpoint's files. Raises UnavailableError if it finds an id file damaged."""
 
         async def write(previous: checkpoint.Manifest | None, ids: npt.NDArray[Any]) -> checkpoint.Manifest:
             written: checkpoint.Manifest = await self._offload(
@@ -186,20 +190,18 @@ class PartitionCheckpoints:
                 new_ids=ids,
                 id_floor=state.id_floor,
                 damaged_state_file=damaged_state_file,
+                damaged=frozenset(partition.damaged_files),
             )
             return written
 
         try:
             return await write(previous, ids)
-        except checkpoint.CheckpointError as error:
-            number = partition.partition
+        except FileDamagedError as error:
             if partition.judged.dedup.spilled_end > state.id_floor:
-                self._store.report_damage(
-                    partition, DamagedError(f"partition {number}: {error}", partition=number)
-                )
-                return None
+                self._store.report_damage(partition, error)  # the next attempt doesn't merge the file
+                raise
             # Merging id files found the damage, but all ids that are still needed are in memory.
-            _log.warning("rewriting all event ids of partition %d: %s", number, error)
+            _log.warning("%s; all event ids are written anew", error.message)
         return await write(None, await self._copy_event_ids(partition, state.id_floor, state.manifest.offset))
 
     async def _wait_committed_or_resign(self, partition: Partition, seen: int, generation: int) -> None:

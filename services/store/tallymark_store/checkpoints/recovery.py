@@ -2,10 +2,13 @@
 
 The log is the source of truth. If a partition's log is complete, a missing, damaged or unreadable checkpoint
 only costs time: the partition is folded again from its first record. If the log begins later, only the
-checkpoint holds the earlier state. Without a checkpoint that reaches the log's start the replica is damaged,
-unless a complete snapshot arrived before the process ended, in which case recovery publishes it. Damage in
-the log itself is different: the affected partitions are refused, with a message that says where the damage is
-and what to do, and the other partitions are served.
+checkpoint holds the earlier state. A damaged file of ids, cells, alerts or months then costs the answers that
+need it. Without a manifest and a state file that reach the log's start, the partition is **stopped**, unless
+a complete snapshot arrived before the process ended, in which case recovery publishes it. So is a partition
+whose next record needs a damaged file. Nothing records that on disk, so the next start tries again.
+
+Damage in the log itself is different: the affected replicas may have lost records. They are refused, with a
+message that says where the damage is and what to do, and the other partitions are served.
 
 The log doesn't record which of its records are committed. A checkpoint contains only committed records, and
 the REPLICAS file records the high watermark periodically. On a partition's only replica all records are
@@ -16,8 +19,9 @@ not applied until a leader reports them committed.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
 
 import msgspec
 
@@ -28,8 +32,9 @@ from tallymark_store.archive.manifest import ArchiveError
 from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
 from tallymark_store.checkpoints.loader import restore
 from tallymark_store.checkpoints.wal_start import load_wal_start
+from tallymark_store.engine.damage import DAMAGE_ADVICE
 from tallymark_store.engine.logged_runs import replay
-from tallymark_store.engine.store import DAMAGE_ADVICE
+from tallymark_store.immutable_files import REPAIR_ADVICE, FileDamagedError
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError, Recovery, Wal, WalConfig, open_wal
@@ -49,10 +54,24 @@ class Recovered(msgspec.Struct, frozen=True):
     manifests: dict[int, checkpoint.Manifest]  # the newest checkpoint of each partition
     recovery: Recovery
     records_replayed: int
+    stopped: frozenset[int] = frozenset()  # the partitions whose log is intact, but whose state isn't
+    shortened: frozenset[int] = frozenset()  # the partitions whose log ends below their checkpoint
 
 
-class _UnreadableError(DamagedError):
-    """A file that a replica needs can't be read: a bad sector, or a transient disk failure."""
+class _StoppedError(Exception):
+    """A partition's log is intact, but its state can't be loaded."""
+
+
+class _RecordsLostError(DamagedError):
+    """An intact checkpoint has records that the log lacks."""
+
+
+class _RecoveredPartition(NamedTuple):
+    partition: Partition
+    manifest: checkpoint.Manifest | None = None
+    replayed: int = 0  # the number of replayed records
+    is_stopped: bool = False
+    has_lost_records: bool = False
 
 
 def recover(
@@ -67,6 +86,7 @@ def recover(
     committed_end: Callable[[Wal, int, checkpoint.Manifest | None], int] | None = None,
     id_bytes: int | None = None,
     threads: int = 1,
+    suspected: Collection[int] = (),
 ) -> Recovered:
     """Open a store's data directory.
 
@@ -83,6 +103,7 @@ def recover(
         id_bytes: the memory for the event ids of all partitions; None: no limit. At most `START_ID_BYTES` are
             loaded from checkpoints in any case.
         threads: how many partitions are loaded and folded in parallel.
+        suspected: partitions whose records are all verified, besides those that the log itself suspects.
 
     Raises:
         DiskError: the disk cannot be read or written.
@@ -105,6 +126,7 @@ def recover(
         report(f"reading the whole log: {error}")
         start = None
     wal, recovery = open_wal(disk.at("wal"), new_log_id=new_log_id, config=wal_config, start=start)
+    recovery = msgspec.structs.replace(recovery, suspected=recovery.suspected.union(suspected))
     for finding in recovery.findings:
         report(f"{finding.file} at {finding.position}: {finding.sentence}; no record was lost")
     id_bytes_each = min(START_ID_BYTES if id_bytes is None else id_bytes, START_ID_BYTES) // partition_count
@@ -129,10 +151,12 @@ def recover(
         found = {number: recovered(number) for number in numbers}
     return Recovered(
         wal,
-        {number: partition for number, (partition, _, _) in found.items()},
-        {number: manifest for number, (_, manifest, _) in found.items() if manifest is not None},
+        {number: one.partition for number, one in found.items()},
+        {number: one.manifest for number, one in found.items() if one.manifest is not None},
         recovery,
-        sum(replayed for _, _, replayed in found.values()),
+        sum(one.replayed for one in found.values()),
+        stopped=frozenset(number for number, one in found.items() if one.is_stopped),
+        shortened=frozenset(number for number, one in found.items() if one.has_lost_records),
     )
 
 
@@ -143,10 +167,6 @@ def _offsets_to_replay(disk: Disk, wal: Wal, number: int) -> int:
     except (checkpoint.CheckpointError, DiskError):
         manifest = None
     return wal.log_end(number) - (0 if manifest is None else manifest.offset)
-
-
-# The int is the number of replayed records.
-_RecoveredPartition = tuple[Partition, checkpoint.Manifest | None, int]
 
 
 def _recover_partition(
@@ -163,10 +183,12 @@ def _recover_partition(
         partition.error = _log_damage_error(number, recovery)
         report(partition.error.message)
         partition.high_watermark = 0
-        return partition, None, 0
+        return _RecoveredPartition(partition)
     manifest: checkpoint.Manifest | None = None
-    replayed = 0
+    replayed, failure = 0, None
     try:
+        if number in recovery.suspected:
+            wal.verify_records(number)
         partition, manifest = _load_checkpoint(
             disk, partition, report, id_bytes, is_of_other_log=recovery.start_ignored
         )
@@ -175,36 +197,50 @@ def _recover_partition(
             upto = max(committed_end(wal, number, manifest), partition.applied)
         try:
             replayed = replay(wal, partition, upto)
-        except DamagedError:
-            if manifest is None or not manifest.cell_files or partition.index.log_start > 0:
+        except FileDamagedError as error:
+            if partition.index.log_start > 0:
                 raise
-            # The damage may be in a cell file, whose blocks are read only when a record needs them. The log
-            # is complete, so try again without the checkpoint.
-            report(f"partition {number}: perhaps the checkpoint cannot be used, folding the log again")
+            report(f"{error.message}; folding the log again")
             again = partition.empty_copy()
             replayed = replay(wal, again, upto)
-            # Replaying the log alone worked, so the checkpoint was damaged.
             checkpoint.discard(disk.at("checkpoints").at(folder(number)))
             partition, manifest = again, None
-    except DamagedError as error:
-        if not isinstance(error, _UnreadableError):  # an unreadable file gets another try at the next start
-            wal.mark_damaged(number)
-        partition.error = _damaged_wire_error(f"{error.message}; {DAMAGE_ADVICE}")
-        report(partition.error.message)
+    except (_StoppedError, DamagedError) as error:
+        failure = error
+        partition.error = _damaged_wire_error(f"{error}; {DAMAGE_ADVICE}")
     except RemoteProtocolError as error:
         # The checksums are correct but the content is invalid: a later release or a bug wrote it.
         partition.error = _damaged_wire_error(
             f"partition {number} cannot be read back: {error.message}; {DAMAGE_ADVICE}"
         )
+    is_stopped = isinstance(failure, _StoppedError | FileDamagedError)
+    if isinstance(failure, _StoppedError):
+        error_for_calls, partition = partition.error, partition.empty_copy()  # the state may be half loaded
+        partition.error = error_for_calls
+        manifest = _manifest_or_none(disk.at("checkpoints").at(folder(number)), partition)
+    elif failure is not None and not is_stopped:
+        wal.mark_damaged(number)
+    for message in partition.damaged_files.values():
+        report(f"{message}; {REPAIR_ADVICE}")
+    if partition.error is not None:
         report(partition.error.message)
-    partition.high_watermark = partition.applied
-    return partition, manifest, replayed
+    partition.high_watermark = min(partition.applied, partition.log_end)
+    return _RecoveredPartition(
+        partition, manifest, replayed, is_stopped, isinstance(failure, _RecordsLostError)
+    )
 
 
-_LOST_STATE_ADVICE = (
-    "the state below that offset was only in the checkpoint, and can't be recounted here; earlier raw "
-    "events are in the archive, if there is one"
-)
+def _manifest_or_none(disk: Disk, partition: Partition) -> checkpoint.Manifest | None:
+    """Return a stopped partition's manifest if it is intact, because it names the partition's members."""
+    try:
+        manifest = checkpoint.load_manifest(disk)
+    except (checkpoint.CheckpointError, DiskError):
+        return None
+    is_own = manifest is not None and manifest.partition == partition.partition
+    return manifest if manifest and is_own and manifest.offset >= partition.index.log_start else None
+
+
+_LOST_STATE_ADVICE = "the state below that offset was only in the checkpoint"
 
 
 def _damaged_wire_error(message: str) -> WireError:
@@ -229,7 +265,7 @@ def _load_checkpoint(
 ) -> tuple[Partition, checkpoint.Manifest | None]:
     number = partition.partition
     disk = root.at("checkpoints").at(folder(number))
-    start = partition.index.log_start
+    start, manifest, is_ahead = partition.index.log_start, None, False
     try:
         manifest = _find_usable_manifest(root, disk, number, start, report)
         if manifest is None:
@@ -239,39 +275,45 @@ def _load_checkpoint(
             # The checkpoint probably belongs to that other log too. Refuse it rather than risk silently wrong
             # totals.
             raise checkpoint.CheckpointError("the saved start state (wal-start) belongs to another log")
-        if manifest.offset > partition.log_end:
-            # A checkpoint is published only when its records are durable, so the log has lost acknowledged
-            # records.
-            raise DamagedError(
-                f"partition {number}: the log ends at offset {partition.log_end}, but a checkpoint shows "
-                f"that it held everything below {manifest.offset}",
-                partition=number,
-            )
+        is_ahead = manifest.offset > partition.log_end
         restore(partition, disk, manifest, id_bytes)
-        _remove_unlisted_files(disk, manifest)
-    except (DamagedError, MemoryError):
+        if start == 0 and partition.damaged_files:
+            raise checkpoint.CheckpointError(next(iter(partition.damaged_files.values())))
+        if not is_ahead:
+            _remove_unlisted_files(disk, manifest)
+    except (_StoppedError, MemoryError):
         raise
     except Exception as error:
         if isinstance(error, DiskError) and not error.is_bad_sector:
             raise
+        if isinstance(error, DamagedError) and not isinstance(error, FileDamagedError):
+            raise
         # Whether the checkpoint or its reader is at fault, a complete log can rebuild the state.
         sentence = str(error)
-        if not isinstance(error, (checkpoint.CheckpointError, RemoteProtocolError, DiskError)):
+        if not isinstance(error, checkpoint.CheckpointError | RemoteProtocolError | DiskError | DamagedError):
             _log.exception("partition %d: restoring the checkpoint failed", number)
             sentence = f"{type(error).__name__} {error}".strip()
-        if start > 0:
-            kind = _UnreadableError if isinstance(error, DiskError) else DamagedError
-            raise kind(
+        if not is_ahead and start > 0:
+            raise _StoppedError(
                 f"partition {number}: the log begins at offset {start}, and the checkpoint cannot be used: "
-                f"{sentence}; {_LOST_STATE_ADVICE}",
-                partition=number,
+                f"{sentence}; {_LOST_STATE_ADVICE}"
             ) from error
-        report(f"partition {number}: the checkpoint cannot be used, folding the log again: {sentence}")
-        if not isinstance(error, checkpoint.OtherVersionError):
-            # Keep another release's checkpoint until the next checkpoint, as a fallback if the log is
-            # damaged.
-            checkpoint.discard(disk)
-        return partition.empty_copy(), None
+        if not is_ahead:
+            report(f"partition {number}: the checkpoint cannot be used, folding the log again: {sentence}")
+            if not isinstance(error, checkpoint.OtherVersionError):
+                # Keep another release's checkpoint until the next checkpoint, as a fallback if the log is
+                # damaged.
+                checkpoint.discard(disk)
+            return partition.empty_copy(), None
+    if is_ahead:
+        # A checkpoint is published only when its records are durable, so the log has lost acknowledged
+        # records.
+        assert manifest is not None, "its offset was compared"
+        raise _RecordsLostError(
+            f"partition {number}: the log ends at offset {partition.log_end}, but a checkpoint shows that it "
+            f"held everything below {manifest.offset}",
+            partition=number,
+        )
     return partition, manifest
 
 
@@ -282,24 +324,25 @@ def _find_usable_manifest(
 
     If no checkpoint reaches the log's start, a completely received snapshot is published.
     """
-    reason = "there is no checkpoint"
+    reason = "its checkpoint's file MANIFEST is missing"
     try:
         manifest = checkpoint.load_manifest(disk)
+        if manifest is not None and manifest.partition != number:
+            raise checkpoint.CheckpointError(f"checkpoint file MANIFEST is of partition {manifest.partition}")
     except checkpoint.CheckpointError as error:
         if start == 0:
             raise
         manifest, reason = None, str(error)
     if manifest is not None and manifest.offset < start:
-        reason = f"the checkpoint is at offset {manifest.offset}"
+        reason = f"its checkpoint's file MANIFEST is of offset {manifest.offset}"
         manifest = None
     if start > 0 and manifest is None:
         if incoming_checkpoint.has_complete_marker(disk):
             _publish_received_archive(root, number, start, report)
         manifest = incoming_checkpoint.finish(disk, number, start)
         if manifest is None:
-            raise DamagedError(
-                f"partition {number}: the log begins at offset {start}, and {reason}; {_LOST_STATE_ADVICE}",
-                partition=number,
+            raise _StoppedError(
+                f"partition {number}: the log begins at offset {start}, and {reason}; {_LOST_STATE_ADVICE}"
             )
         report(f"partition {number}: the received snapshot of offset {start} is now in use")
     incoming_checkpoint.clear(disk)

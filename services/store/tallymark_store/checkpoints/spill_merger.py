@@ -4,14 +4,15 @@ Files of different months are never merged, so a backup stores an ended month on
 whole files. While a month's files are being written, adjacent files of similar size are merged, smallest
 first (`merge`). An ended month is compacted to a large file and a few much smaller files
 (`compact_old_months`). After a disk error the merge is retried, with a delay that grows with each failure.
-Meanwhile smaller files are still merged, and spilling continues.
+Meanwhile smaller files are still merged, and spilling continues. A damaged file is never merged, so that its
+right bytes can come back.
 """
 
 from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 
 from tallymark_core.layouts import Cutoff
@@ -25,6 +26,7 @@ from tallymark_store.fold import cell_floors
 from tallymark_store.fold.files import cell_months
 from tallymark_store.fold.files.alert_files import AlertFile
 from tallymark_store.fold.files.cell_files import SpilledFile, SpilledFiles, merged_records
+from tallymark_store.immutable_files import ImmutableFile
 from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)
@@ -77,7 +79,7 @@ class SpillMerger:
 
     async def _merge_cells(self, partition: Partition, key: _Key) -> None:
         spilled = partition.fold.state.spilled
-        while old := _next_cell_files_to_merge(spilled):
+        while old := _next_cell_files_to_merge(spilled, partition.damaged_files):
             count = sum(file.records for file in old)
             if not await self._merge_with_backoff(
                 key, count, partial(self._write_merged_cells, partition, old)
@@ -86,7 +88,7 @@ class SpillMerger:
 
     async def _merge_alerts(self, partition: Partition, key: _Key) -> None:
         files = partition.fold.alerts.files
-        while old := _next_alert_files_to_merge(files.files):
+        while old := _next_alert_files_to_merge(files.files, partition.damaged_files):
             count = old[-1].end - old[0].start
             if not await self._merge_with_backoff(
                 key, count, partial(self._write_merged_alerts, partition, old)
@@ -94,7 +96,7 @@ class SpillMerger:
                 return
 
     async def _write_merged_cells(self, partition: Partition, old: Sequence[SpilledFile]) -> None:
-        state, records = partition.fold.state, merged_records(partition.partition, old)
+        state, records = partition.fold.state, merged_records(old)
         counts = sum(file.records for file in old), sum(file.groups for file in old)
         is_warm = any(file.is_warm for file in old)
         async with self._writer.cells(partition, records, *counts, is_warm=is_warm) as file:
@@ -117,19 +119,25 @@ class SpillMerger:
             UnavailableError: the replica was discarded meanwhile, or a file is damaged.
         """
         state, alerts = partition.fold.state, partition.fold.alerts
-        if unsorted := state.spilled.unsorted:
+        damaged = partition.damaged_files
+        if (unsorted := state.spilled.unsorted) and not has_damage(unsorted, damaged):
             async with self._writer.cells_by_month(partition, unsorted) as written:
                 state.replace_files(unsorted, *written)
         if state.has_dropped:
             await self._remove_expired_groups(partition)
         for key, files in state.spilled.by_month().items():
-            if cell_months.is_old(key, cut) and (old := files_to_compact(files)):
+            if cell_months.is_old(key, cut) and (old := files_to_compact(_before_damage(files, damaged))):
                 await self._write_merged_cells(partition, old)
         await partition.totals_lock.wait()
         alerts.files.remove_below(alerts.first)
         for month in _group_by_month(alerts.files.files):
             is_small = month[-1].end - month[0].start <= MERGED_ALERTS_MAX
-            if len(month) > 1 and is_small and month[0].month < cut[Cutoff.PERIODS_UNTIL]:
+            if (
+                len(month) > 1
+                and is_small
+                and not has_damage(month, damaged)
+                and month[0].month < cut[Cutoff.PERIODS_UNTIL]
+            ):
                 await self._write_merged_alerts(partition, month)
 
     async def _remove_expired_groups(self, partition: Partition) -> None:
@@ -138,22 +146,35 @@ class SpillMerger:
         All files of a month are processed together, so that a group with copies in several files is counted
         once.
         """
-        number, state = partition.partition, partition.fold.state
+        state = partition.fold.state
         floors = state.floors
         for key, files in state.spilled.by_month().items():
             if not cell_floors.may_have_expired_groups(key, floors):
                 continue
-            dropped = await self._offload(cell_floors.count_dropped, number, files, floors)
+            if has_damage(files, partition.damaged_files):
+                await self._remove_expired_damaged_files(partition, key, files)
+                continue
+            dropped = await self._offload(cell_floors.count_dropped, files, floors)
             await partition.totals_lock.wait()
             self._writer.check(partition)
             if not dropped.kept_records:
                 state.replace_files(files)
             elif dropped.cells:
-                records, count = cell_floors.kept_records(number, files, floors), dropped.kept_records
+                records, count = cell_floors.kept_records(files, floors), dropped.kept_records
                 async with self._writer.cells(partition, records, count, count) as file:
                     state.replace_files(files, file)
             state.reduce_spilled_counts(dropped.cells, dropped.members)
         state.has_dropped = state.floors is not floors
+
+    async def _remove_expired_damaged_files(
+        self, partition: Partition, key: int, files: Sequence[SpilledFile]
+    ) -> None:
+        """Remove a month's files unread, once all metrics' groups of that month have expired."""
+        await partition.totals_lock.wait()
+        self._writer.check(partition)
+        fold = partition.fold
+        if cell_floors.has_only_expired_groups(key, fold.state.floors, fold.schemas.count):
+            fold.state.remove_uncounted_files(files)
 
     # ------------------------------------------------------------ failures
 
@@ -174,25 +195,36 @@ class SpillMerger:
         return True
 
 
-def _next_cell_files_to_merge(spilled: SpilledFiles) -> list[SpilledFile]:
+def has_damage(files: Iterable[ImmutableFile], damaged: Collection[str]) -> bool:
+    """Return whether one of the files has one of these names."""
+    return any(file.name in damaged for file in files)
+
+
+def _before_damage(files: Sequence[SpilledFile], damaged: Collection[str]) -> list[SpilledFile]:
+    """Return the files of a month that are newer than all its damaged files."""
+    return list(itertools.takewhile(lambda file: file.name not in damaged, files))
+
+
+def _next_cell_files_to_merge(spilled: SpilledFiles, damaged: Collection[str]) -> list[SpilledFile]:
     """Return the cell files to merge next: of all months, the smallest mergeable adjacent files."""
     is_crowded = len(spilled.files) >= checkpoint.CELL_FILES_MAX // 2
     if spilled.month_files_max < spilled_files.MERGED_FILES and not is_crowded:
         return []
-    months = spilled.by_month().values()
+    months = [_before_damage(files, damaged) for files in spilled.by_month().values()]
     runs = [run for files in months if (run := choose_files_to_merge(files, lambda file: file.records))]
     if not runs and is_crowded:
         runs = [files for files in months if len(files) > 1]
     return min(runs, key=lambda run: sum(file.records for file in run), default=[])
 
 
-def _next_alert_files_to_merge(files: Sequence[AlertFile]) -> list[AlertFile]:
+def _next_alert_files_to_merge(files: Sequence[AlertFile], damaged: Collection[str]) -> list[AlertFile]:
     """Return the files of alert records to merge next.
 
     Files of different months are merged only if there are too many files.
     """
     is_crowded = len(files) >= checkpoint.ALERT_FILES_MAX // 2
-    for some in [files] if is_crowded else _group_by_month(files):
+    for group in [files] if is_crowded else _group_by_month(files):
+        some = group[max((at + 1 for at, file in enumerate(group) if file.name in damaged), default=0) :]
         if len(some) >= spilled_files.MERGED_FILES and (
             run := choose_files_to_merge(
                 some,

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.release import FIRST_MARKED_FORMAT
 from tallymark_runtime.disk import Disk, DiskError, File
 from tallymark_store.checkpoints.checkpoint import alerts_name, cells_name
 from tallymark_store.checkpoints.legacy_record_bins import RecordBins
@@ -81,7 +83,7 @@ class SpillWriter:
         """
 
         def write(*all_arguments: Any) -> SpilledFile:
-            file = write_cells(*all_arguments)
+            file = write_cells(*all_arguments, is_salted=_has_salts(partition))
             if is_warm:
                 file.warm_up()
             return file
@@ -99,8 +101,8 @@ class SpillWriter:
         number = partition.partition
 
         def fill(disk: Disk, name: str, bins: RecordBins) -> None:
-            self._reserve.check(disk, name, 2 * sum(file.file_bytes for file in files))
-            for records in merged_records(number, files):
+            self._reserve.check(disk, name, 2 * sum(file.size for file in files))
+            for records in merged_records(files):
                 bins.add(cell_months.keys_of_records(records), records)
 
         async with contextlib.AsyncExitStack() as stack:
@@ -115,8 +117,9 @@ class SpillWriter:
                     stack.enter_context(self._pins.pinned(number, [new]))
                     unwanted.append(new)
                     arguments = bins.pieces(key), count, count, self._reserve
+                    write = partial(write_cells, is_salted=_has_salts(partition))
                     written.append(
-                        await wait_despite_cancel(self._offload(write_cells, disk, new, number, *arguments))
+                        await wait_despite_cancel(self._offload(write, disk, new, number, *arguments))
                     )
                 del unwanted[1:]
             except DamagedError:
@@ -163,6 +166,11 @@ class SpillWriter:
                 self.check(partition)
                 raise
             yield file
+
+
+def _has_salts(partition: Partition) -> bool:
+    """Return whether all stores that may get a snapshot of the partition can read salted cell files."""
+    return partition.fold.rules.version >= FIRST_MARKED_FORMAT
 
 
 def _close_and_remove(disk: Disk, scratch: File, names: list[str]) -> None:

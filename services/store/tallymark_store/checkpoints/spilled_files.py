@@ -1,4 +1,4 @@
-"""Writes and opens files of spilled cells and alert records, and chooses which to merge.
+"""Writes files of spilled cells and alert records, and chooses which to merge.
 
 `fold.files.cell_files` and `fold.files.alert_files` define the formats. A file that can't be completed is
 removed immediately, and no file is started without enough free space for it: failed attempts must not keep a
@@ -14,21 +14,16 @@ from typing import TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_runtime.disk import ByteArray, Disk, File
+from tallymark_runtime.disk import ByteArray, Disk
 from tallymark_runtime.disk.paced import PacedFile
-from tallymark_store.checkpoints.checkpoint import CheckpointError, open_file
 from tallymark_store.engine.disk_reserve import NO_RESERVE, DiskReserve
 from tallymark_store.fold.files import alert_files, cell_files
 from tallymark_store.fold.files.alert_files import AlertFile
-from tallymark_store.fold.files.cell_files import (
-    SpilledFile,
-    TotalsDamagedError,
-)
-from tallymark_store.fold.files.file_headers import SpilledFileError
-from tallymark_store.fold.files.month_files import MonthFile
+from tallymark_store.fold.files.cell_files import SpilledFile
+from tallymark_store.immutable_files import ImmutableFile
 
 Ints = npt.NDArray[np.int64]
-F = TypeVar("F")  # the type of an opened file
+F = TypeVar("F", bound=ImmutableFile)
 
 MERGED_FILES = 8  # the number of adjacent files of similar size that triggers a merge
 _SIZE_FACTOR_MAX = 8  # sizes count as similar up to this factor
@@ -44,6 +39,8 @@ def write_cells(
     record_count: int,
     group_count: int,
     reserve: DiskReserve = NO_RESERVE,
+    *,
+    is_salted: bool = False,
 ) -> SpilledFile:
     """Write, sync and open a cell file.
 
@@ -55,14 +52,16 @@ def write_cells(
         record_count: an upper bound for the number of records.
         group_count: an upper bound for the number of cell groups.
         reserve: the disk space to leave free.
+        is_salted: whether all replicas can read a file with a salt.
 
     Raises:
         DiskError: a disk operation failed. The file is removed.
         DamagedError: a file that supplies the records is damaged. The new file is removed.
     """
     reserve.check(disk, name, cell_files.file_bytes_max(record_count, group_count))
-    buffers = cell_files.encode(partition, records, record_count, group_count)
-    return _write_and_open(disk, name, partition, buffers, open_cells, reserve)
+    salt = cell_files.salt_of(partition, name) if is_salted else 0
+    buffers = cell_files.encode(partition, records, record_count, group_count, salt)
+    return _write_and_open(disk, name, partition, buffers, SpilledFile, reserve)
 
 
 def write_alerts(
@@ -80,7 +79,7 @@ def write_alerts(
     """
     reserve.check(disk, name, alert_files.file_bytes(count))
     return _write_and_open(
-        disk, name, partition, alert_files.encode(partition, start, parts, count), open_alerts, reserve
+        disk, name, partition, alert_files.encode(partition, start, parts, count), AlertFile, reserve
     )
 
 
@@ -89,7 +88,7 @@ def _write_and_open(
     name: str,
     partition: int,
     buffers: Iterator[tuple[int, ByteArray]],
-    open_one: Callable[[Disk, str, int], F],
+    kind: type[F],
     reserve: DiskReserve,
 ) -> F:
     with reserve.removed_on_failure(disk, name):
@@ -101,35 +100,7 @@ def _write_and_open(
                 else:
                     paced.seal(data)  # the header, at position 0
         disk.sync_dir()
-        try:
-            return open_one(disk, name, partition)
-        except CheckpointError as error:
-            raise TotalsDamagedError(f"partition {partition}: {error}", partition=partition) from error
-
-
-def open_cells(disk: Disk, name: str, partition: int) -> SpilledFile:
-    """Open a cell file. Raises CheckpointError if it is missing or damaged."""
-    return _open_and_parse(disk, name, lambda file: SpilledFile(name, file.map(), partition, file.read))
-
-
-def open_alerts(disk: Disk, name: str, partition: int) -> AlertFile:
-    """Open a file of alert records. Raises CheckpointError if it is missing or damaged."""
-    return _open_and_parse(disk, name, lambda file: AlertFile(name, file.map(), partition, file.read))
-
-
-def open_month_file(disk: Disk, name: str, partition: int) -> MonthFile:
-    """Open a month file. Raises CheckpointError if it is missing or damaged."""
-    return _open_and_parse(disk, name, lambda file: MonthFile(name, file.map(), partition))
-
-
-def _open_and_parse(disk: Disk, name: str, kind: Callable[[File], F]) -> F:
-    file = open_file(disk, name)
-    try:
-        return kind(file)
-    except SpilledFileError as error:
-        raise CheckpointError(str(error)) from None
-    finally:
-        file.close()
+        return kind.written(disk, partition, name)
 
 
 def choose_files_to_merge(

@@ -221,7 +221,7 @@ class Spilling:
                 break
         await self.merger.compact_old_months(partition, cut)
         for file in list(fold.state.spilled.files):
-            if file.is_warm != cell_months.is_old(file.month, cut):
+            if file.is_warm != cell_months.is_old(file.month, cut) or file.name in partition.damaged_files:
                 continue
             changed = await self._offload(file.cold_copy if file.is_warm else file.warm_up)
             await partition.totals_lock.wait()

@@ -29,24 +29,27 @@ def write_wal_start(disk: Disk, start: WalStart) -> None:
 
 
 def load_wal_start(disk: Disk) -> WalStart | None:
-    """Return the log's saved state, or None if there is none.
+    """Return the log's saved state, or None if there is none. Of two intact copies, the later one counts.
 
     Raises:
         CheckpointError: all copies of it are damaged.
         DiskError: all copies of it are damaged, and the first can't be read.
     """
     damage: CheckpointError | DiskError | None = None
+    found: WalStart | None = None
     for name in WAL_STARTS:
         try:
             start = read_wal_start(disk, name)
         except (CheckpointError, DiskError) as error:
             damage = damage or error
             continue
-        if start is not None:
-            return start
-    if damage is not None:
+        if start is not None and (
+            found is None or (start.log_id == found.log_id and start.number > found.number)
+        ):
+            found = start
+    if found is None and damage is not None:
         raise damage
-    return None
+    return found
 
 
 def read_wal_start(disk: Disk, name: str) -> WalStart | None:

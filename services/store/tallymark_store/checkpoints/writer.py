@@ -9,7 +9,7 @@ that the disk has space.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import msgspec
@@ -17,8 +17,8 @@ import numpy.typing as npt
 
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.checkpoints import checkpoint, container
-from tallymark_store.checkpoints.id_files import ID_FILE_BYTES, Entry, id_counts, merge_id_files
-from tallymark_store.partition.dedup import write_id_file
+from tallymark_store.checkpoints.id_files import ID_FILE_BYTES, id_counts, merge_id_files, open_ids, range_of
+from tallymark_store.partition.dedup import IdFile, write_id_file
 
 
 def write(
@@ -30,6 +30,7 @@ def write(
     new_ids: npt.NDArray[Any],
     id_floor: int,
     damaged_state_file: str = "",
+    damaged: Collection[str] = (),
 ) -> checkpoint.Manifest:
     """Write the files of a checkpoint, durably; return the manifest to publish.
 
@@ -43,18 +44,21 @@ def write(
         damaged_state_file: the name of the newest checkpoint's state file, if that is damaged. A new state
             file of the same offset then gets another name, because a restart may still find the old manifest,
             which lists other cell files.
+        damaged: the names of the files that are known to be damaged, which aren't merged.
 
     Raises:
         DiskError: a disk operation failed. The files written so far are removed.
-        CheckpointError: an id file to be merged is damaged. Write again, with `previous` None and all ids.
+        FileDamagedError: an id file to be merged is damaged.
     """
     with _remove_new_files_on_failure(disk):
         since = previous.offset if previous else 0
         listed = [entry for entry in (previous.id_files if previous else []) if entry[2] > id_floor]
+        entries = ({} if previous is None else previous.entries) | manifest.entries
         if len(new_ids):
             name = checkpoint.ids_name(since, manifest.offset)
             with _atomic_write_name(disk, name) as temporary:
                 write_id_file(disk, temporary, new_ids, since, manifest.offset)
+                entries[name] = IdFile(disk, manifest.partition, temporary).verify()
             listed.append((name, since, manifest.offset))
         state_file, other = checkpoint.state_names(manifest.offset)
         if state_file == damaged_state_file:
@@ -62,14 +66,19 @@ def write(
         elif previous is not None and previous.state_file == state_file and not damaged_state_file:
             return previous
         with _atomic_write_name(disk, state_file) as temporary:
-            checkpoint.write_container(disk, temporary, state)
+            entries[state_file] = checkpoint.write_container(disk, temporary, state)
+        manifest = msgspec.structs.replace(manifest, state_file=state_file, id_files=listed, entries=entries)
         # Merge last, with the space that remains: many id files are better than no checkpoint, as long as a
         # snapshot can still carry them.
         most = checkpoint.ID_FILES_MAX
-        if len(listed) > most and (len(listed) > 2 * most or _has_space_to_merge(disk, listed)):
-            listed = merge_id_files(disk, listed, id_floor)
+        first = max((at + 1 for at, (name, _, _) in enumerate(listed) if name in damaged), default=0)
+        inputs, merged = listed[first:], list[IdFile]()
+        is_due = len(listed) > most and len(inputs) > 1
+        if is_due and (len(listed) > 2 * most or _has_space_to_merge(disk, manifest, inputs)):
+            merged = merge_id_files(disk, open_ids(disk, manifest, inputs), id_floor)
+            manifest = msgspec.structs.replace(manifest, id_files=[*listed[:first], *map(range_of, merged)])
         disk.sync_dir()
-        return msgspec.structs.replace(manifest, state_file=state_file, id_files=listed)
+        return checkpoint.with_entries(manifest, {file.name: file.entry for file in merged})
 
 
 @contextlib.contextmanager
@@ -103,6 +112,6 @@ def _atomic_write_name(disk: Disk, name: str) -> Iterator[str]:
     disk.rename(temporary, name)
 
 
-def _has_space_to_merge(disk: Disk, entries: list[Entry]) -> bool:
+def _has_space_to_merge(disk: Disk, manifest: checkpoint.Manifest, inputs: list[checkpoint.IdRange]) -> bool:
     """Return whether the merged file would fit on the disk, and leave as much space again for the log."""
-    return disk.free_bytes() >= 2 * ID_FILE_BYTES * sum(id_counts(disk, entries))
+    return disk.free_bytes() >= 2 * ID_FILE_BYTES * sum(id_counts(disk, manifest, inputs))

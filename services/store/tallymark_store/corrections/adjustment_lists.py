@@ -37,7 +37,7 @@ def adjustment_for_response(partition: Partition, line: AdjustmentLine, due_ns: 
 class AdjustmentLists:
     """Reads the adjustments of one metric, for one account or for all accounts.
 
-    Methods raise MonthFileDamagedError.
+    Methods raise FileDamagedError.
     """
 
     def __init__(self, partition: Partition, offload: Offload, uid: int, account: int | None) -> None:

@@ -23,8 +23,8 @@ from tallymark_store.corrections.leadership import check_generation, wait_folded
 from tallymark_store.corrections.usage_rows import DraftMeasurement, Measurement
 from tallymark_store.corrections.work import Tools
 from tallymark_store.engine.ledger_keeper import RECOUNT_INTERVAL_S, Chain, RecountProgress
-from tallymark_store.fold.files.month_files import MonthFileDamagedError
 from tallymark_store.fold.rules import V13_TERMS
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.recount.shedding import NO_MONTH, chains_to_shed, last_month_to_shed
@@ -80,13 +80,13 @@ class LedgerRecounts:
             await asyncio.sleep(began_s + RECOUNT_INTERVAL_S - loop.time())
 
     async def _recount_skipping_damage(self, partition: Partition, chains: Sequence[Chain]) -> None:
-        """Recount chains, and isolate those with a damaged month file by bisection.
+        """Recount chains, and isolate those with a damaged file by bisection.
 
         A partition's only replica keeps serving despite such a file, which must not block other accounts.
         """
         try:
             await self._recount_chains(partition, chains)
-        except MonthFileDamagedError:
+        except FileDamagedError:
             if len(chains) > 1:
                 await self._recount_skipping_damage(partition, chains[::2])
                 await self._recount_skipping_damage(partition, chains[1::2])

@@ -58,13 +58,21 @@ from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.progress import Progress
 from tallymark_store.engine.store_counters import StoreCounters
 from tallymark_store.fold.rules import V4_FEATURES, version_for
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition import judge
-from tallymark_store.partition.dedup import IdFileError
 from tallymark_store.partition.derived_events import add_derived_events
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition.prepared import Bytes, LoggedVerdicts, Prepared, as_array, as_columns
+from tallymark_store.partition.prepared import (
+    Bytes,
+    LoggedVerdicts,
+    Prepared,
+    Unreadable,
+    as_array,
+    as_columns,
+)
 from tallymark_store.partition.reused_ids import NewUsage, find_new_usage, merge_verdicts
 from tallymark_store.partition.takes import chains_of, stale_chains
+from tallymark_store.partition.unreadable_events import find_unreadable
 from tallymark_store.wal import DamagedError, PartitionIndex, RecordKind, RecordMeta, Wal
 from tallymark_store.wal.errors import WouldWaitError
 from tallymark_store.wal.format import batch_bytes_max, parse_batch
@@ -81,7 +89,7 @@ _LOOK_UPS = int(FrameType.APPEND_LOOK_UPS)
 class Appends:
     """Judges the payloads that a leader receives, and writes them to the log's buffer.
 
-    `on_damage` is called when a partition's log or one of its files of event ids is found damaged.
+    `on_damage` is called when a partition's log or one of its files is found damaged.
     """
 
     def __init__(
@@ -273,11 +281,10 @@ class Appends:
             judge.roll_back(
                 partition, base, partition.judged.found.array if checked is None else checked.columns
             )
-            if isinstance(error, IdFileError):
-                # Without the file this replica can't detect duplicates, so another replica has to lead.
-                damage = DamagedError(f"partition {number}: {error}", partition=number)
-                self._on_damage(partition, damage)
-                raise damage from error
+            if isinstance(error, FileDamagedError) and error.file_name not in partition.damaged_files:
+                # The judge has met a damaged id file. Now that it is known, only its events are refused.
+                self._on_damage(partition, error)
+                return self._judge_and_log(request, self._led.serving(number), checked, at_ns)
             raise
         if item is not None:
             judge.remember(partition, prepared)
@@ -320,8 +327,16 @@ class Appends:
         check: PageCheck | None,
     ) -> Prepared:
         payload, without_memory = request.payload, memory_full_mask(request, partition, checked, now_ns)
-        if partition.restrictions is not None and without_memory is None and may_be_fresh(request, checked):
-            fresh = judge.prepare_fresh(partition, index, bytes(payload), request.header.checksum, now_ns)
+        unreadable = self._find_unreadable(request, partition, checked, now_ns, check)
+        # In these two cases the fast path was skipped only for checks that the payload has now passed.
+        was_skipped = partition.restrictions is not None or (
+            bool(partition.fold.state.spilled.files) and now_ns < partition.spilled_until_ns()
+        )
+        if was_skipped and without_memory is None and unreadable is None and may_be_fresh(request, checked):
+            checksum = request.header.checksum
+            fresh = judge.prepare_fresh(
+                partition, index, bytes(payload), checksum, now_ns, are_cells_readable=True
+            )
             if fresh is not None:
                 return fresh
         prepared = judge.prepare(
@@ -335,6 +350,7 @@ class Appends:
             functools.partial(self._read_verdicts, partition.partition),
             takes=request.kind == _TAKES,
             without_memory=without_memory,
+            unreadable=unreadable,
             check=check,
         )
         if checked.derived and prepared.item is not None:
@@ -343,6 +359,28 @@ class Appends:
             data, columns = as_array(prepared.item.data), as_columns(prepared.item.columns)
             return add_derived_events(partition, prepared, data, columns, checked.derived)
         return prepared
+
+    def _find_unreadable(
+        self,
+        request: AppendRequest,
+        partition: Partition,
+        checked: CheckedPayload,
+        now_ns: int,
+        check: PageCheck | None,
+    ) -> Unreadable | None:
+        """Return the events that need damaged files. A payload of the leader's own is refused as a whole."""
+        if not partition.fold.state.spilled.files and not partition.damaged_files:
+            return None
+        append_ns = partition.judged.stamp(now_ns)
+        found = find_unreadable(
+            partition, checked[:2], checked.metrics.slots, checked.derived, append_ns, check
+        )
+        if found is not None:
+            self._on_damage(partition, found.error)
+            self._led.serving(partition.partition)  # raises if the totals are now being recounted
+            if isinstance(request, OwnAppend):
+                raise UnavailableError(found.refusal.message, code=found.refusal.code, retriable=True)
+        return found
 
     async def _store_reused_id_events(
         self, request: AppendRequest, partition: Partition, prepared: Prepared, usage: list[NewUsage]

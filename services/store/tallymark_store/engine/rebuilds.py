@@ -22,7 +22,7 @@ from tallymark_protocol.errors import ErrorCode, WireError
 from tallymark_store.dedicated_threads import wait_despite_cancel
 from tallymark_store.engine.logged_runs import replay
 from tallymark_store.engine.ports import Offload
-from tallymark_store.fold.files.cell_files import TotalsDamagedError
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replication.replica import Replica
 from tallymark_store.wal import DamagedError, Wal
@@ -65,16 +65,20 @@ class TotalsRebuilds:
         self._on_rebuilt = on_rebuilt
         self._tasks: dict[int, asyncio.Task[None]] = {}
 
-    def begin(self, partition: Partition, error: DamagedError) -> bool:
+    def is_running(self, number: int) -> bool:
+        """Return whether a partition's totals are being recounted."""
+        return number in self._tasks
+
+    def begin(self, partition: Partition, error: FileDamagedError) -> bool:
         """Start a recount if that can repair the damage. Return whether a recount is running."""
         number = partition.partition
         if number in self._tasks:
             return True  # the running recount reads the whole log, and finds any other damage
         replica = self._replicas.get(number)
         is_only = replica is not None and len(replica.membership.members) == 1
-        if not isinstance(error, TotalsDamagedError) or partition.error is not None or not is_only:
+        if partition.error is not None or not is_only or partition.index.log_start > 0:
             return False
-        if partition.index.log_start > 0:
+        if error.file_name not in partition.fold.file_names():
             return False
         message = f"{error.message}; its totals are being recounted from the log"
         _log.warning("%s", message)
@@ -121,6 +125,8 @@ class TotalsRebuilds:
             async with partition.totals_lock.exclusive():
                 await partition.totals_lock.wait()  # an erasure's scan may read the totals without the lock
                 if counted.applied == partition.applied:
+                    for name in partition.fold.file_names():
+                        partition.damaged_files.pop(name, None)
                     partition.fold = counted.fold
                     partition.needs_log = True
                     return

@@ -23,6 +23,7 @@ from tallymark_store.engine.alert_tail import AlertTail
 from tallymark_store.engine.appends import Appends
 from tallymark_store.engine.committer import Committer
 from tallymark_store.engine.control_records import ControlRecords
+from tallymark_store.engine.damage import Damage
 from tallymark_store.engine.definitions import Definitions
 from tallymark_store.engine.estimates import Estimates
 from tallymark_store.engine.fold_scheduler import Folding
@@ -34,7 +35,6 @@ from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.progress import Progress
 from tallymark_store.engine.rebuilds import TotalsRebuilds
 from tallymark_store.engine.store_counters import StoreCounters
-from tallymark_store.fold.files.month_files import MonthFileDamagedError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.totals_lock import LOCKED_PARTITIONS_MAX
 from tallymark_store.replication.driver import Identity, Replicating, SnapshotPort
@@ -48,14 +48,6 @@ from tallymark_store.wal import DamagedError, Wal
 _log = logging.getLogger(__name__)
 
 CLOCK_POLL_S = 0.02  # how often a new leader checks whether it has heard the other members' clocks
-DAMAGED_FILE_ADVICE = (
-    "stop the server, and replace the file with the object in your backup whose name ends in the same way"
-)
-DAMAGE_ADVICE = (
-    "the files on disk were left unchanged. A partition with replicas on other stores recovers from them "
-    "automatically; if this is the only replica, restore the whole data directory from a backup. Until "
-    "then the partition is unavailable"
-)
 
 
 class Checkpoints(Protocol):
@@ -136,7 +128,7 @@ class Store:
             partitions,
             clock,
             pause_reading=ports.pause_reading,
-            on_damage=self.report_damage,
+            on_damage=self._report_unapplied,
             on_failed=self.log_failed,
             on_folded=self.tail.wake_after_fold,
             watched=self.tail.watching,
@@ -212,6 +204,7 @@ class Store:
             on_damage=self.report_damage,
             on_rebuilt=self._on_rebuilt,
         )
+        self.damage = Damage(wal, partitions, committer, self.rebuilds, self.tail.wake_partition_calls)
         # Shortcuts to the methods that most request handlers need.
         self.serving = self._led.serving
         self.leading = self._led.leading
@@ -233,52 +226,19 @@ class Store:
     # ------------------------------------------------------------ damage
 
     def report_damage(self, partition: Partition, error: DamagedError) -> None:
-        """Stop serving a partition whose files are damaged, and durably mark its replica as damaged.
+        """Handle damage that a read has found; see `Damage.report`."""
+        self.damage.report(partition, error)
 
-        There are two exceptions for a partition without other replicas. If its log is complete, damaged
-        totals are recounted from the log (`rebuilds`). If it isn't, a damaged month file fails only the calls
-        that need the file.
-        """
-        if isinstance(error, MonthFileDamagedError) and not self.can_restore(partition):
-            self.report_damaged_file(partition, error.file_name, error.message)
-            return
-        _log.error("%s", error.message)
-        if self.partitions.get(partition.partition) is not partition:
-            return  # the damaged replica was already replaced by an empty replica
-        if self.rebuilds.begin(partition, error):
-            self.tail.wake_partition_calls(partition.partition)
-            return
-        replica = self.replicas.get(partition.partition)
-        if partition.error is None:
-            partition.error = self.damage_error(partition.partition, to_wire(error))
-        self.tail.wake_partition_calls(partition.partition)
-        if replica is not None and replica.role is not Role.DAMAGED:
-            self.replicating.call(partition.partition, replica.damaged, error.message)
-        self.wal.mark_damaged(partition.partition)
-        self.committer.write_marker()
+    def _report_unapplied(self, partition: Partition, error: DamagedError) -> None:
+        self.damage.report_unapplied(partition, error)
 
     def _on_rebuilt(self, number: int) -> None:
         self.tail.wake_partition_calls(number)
         self.folding.schedule_fold()
 
-    def can_restore(self, partition: Partition) -> bool:
-        """Return whether a partition's files can be restored from other replicas or from a complete log."""
-        replica = self.replicas.get(partition.partition)
-        return replica is None or len(replica.membership.members) > 1 or partition.index.log_start == 0
-
-    def report_damaged_file(self, partition: Partition, name: str, message: str) -> None:
-        """Report a damaged file that only a backup can replace. The partition is still served."""
-        if name not in partition.damaged_files:
-            partition.damaged_files[name] = f"{message}; {DAMAGED_FILE_ADVICE}"
-            _log.error("%s", partition.damaged_files[name])
-
     def damage_error(self, number: int, error: WireError) -> WireError:
-        """Return the error for requests to a damaged replica. It is retriable if other replicas exist."""
-        replica = self.replicas.get(number)
-        if replica is None or len(replica.membership.members) > 1:
-            return WireError(int(ErrorCode.NOT_LEADER), True, error.message, error.details)
-        message = error.message if DAMAGE_ADVICE in error.message else f"{error.message}; {DAMAGE_ADVICE}"
-        return WireError(error.code, False, message, error.details)
+        """Return the error for requests to a damaged replica; see `Damage.error_for_calls`."""
+        return self.damage.error_for_calls(number, error)
 
     # ------------------------------------------------------------ definitions
 

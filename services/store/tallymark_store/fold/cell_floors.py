@@ -65,6 +65,13 @@ def may_have_expired_groups(key: int, floors: Ints) -> bool:
     return max(start, 0) < int(floors[:, Floors.PERIODS if is_period else Floors.DAYS].max())
 
 
+def has_only_expired_groups(key: int, floors: Ints, metrics: int) -> bool:
+    """Return whether a month key lies below the floors of all of the fold's `metrics`."""
+    is_period, _, end = cell_months.decode_month_key(key)
+    column = Floors.OWN_MONTHS if end <= OWN_MONTHS_END else Floors.PERIODS if is_period else Floors.DAYS
+    return len(floors) == metrics and (end & _HIGHEST) <= int(floors[:, column].min())
+
+
 class Dropped(NamedTuple):
     """The numbers of cells and set entries below the floors, and of the records that are kept."""
 
@@ -73,19 +80,19 @@ class Dropped(NamedTuple):
     kept_records: int
 
 
-def count_dropped(partition: int, files: Sequence[SpilledFile], floors: Ints) -> Dropped:
+def count_dropped(files: Sequence[SpilledFile], floors: Ints) -> Dropped:
     """Count the cells and set entries that the floors drop from one month's files. Raises DamagedError."""
     cells = members = kept = 0
-    for records in merged_records(partition, files):
+    for records in merged_records(files):
         dropped = records[_are_below_floors(records, floors)]
         more_cells, more_members = cell_groups.count_cells_and_set_entries(dropped)
         cells, members, kept = cells + more_cells, members + more_members, kept + len(records) - len(dropped)
     return Dropped(cells, members, kept)
 
 
-def kept_records(partition: int, files: Sequence[SpilledFile], floors: Ints) -> Iterator[Ints]:
+def kept_records(files: Sequence[SpilledFile], floors: Ints) -> Iterator[Ints]:
     """Yield the files' merged cell records, except those older than their floor. Raises DamagedError."""
-    for records in merged_records(partition, files):
+    for records in merged_records(files):
         if len(kept := records[~_are_below_floors(records, floors)]):
             yield kept
 

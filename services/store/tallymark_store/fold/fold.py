@@ -60,6 +60,7 @@ from tallymark_store.fold.rules import (
     LogRules,
 )
 from tallymark_store.fold.state import HELD, FoldState
+from tallymark_store.immutable_files import ImmutableFile
 from tallymark_store.wal.errors import DamagedError
 from tallymark_store.wal.pages import PageCheck
 
@@ -498,9 +499,13 @@ class Fold:
 
     # ------------------------------------------------------------ memory
 
+    def files(self) -> list[ImmutableFile]:
+        """Return the month, cell and alert files, which hold the state that has left memory."""
+        return [*self.month_records.files, *self.state.spilled.files, *self.alerts.files.files]
+
     def file_names(self) -> list[str]:
-        """Return the names of the month, cell and alert files, which hold the state that has left memory."""
-        return [*self.month_records.names, *self.state.spilled.names, *self.alerts.files.names]
+        """Return the names of `files`."""
+        return [file.name for file in self.files()]
 
     def memory_bytes(self) -> int:
         """Return the bytes of memory that the totals use."""

@@ -13,6 +13,7 @@ file.
 from __future__ import annotations
 
 import bisect
+import contextlib
 import enum
 import heapq
 import itertools
@@ -22,14 +23,16 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from tallymark_protocol import limits
+from tallymark_protocol.errors import UnavailableError
 from tallymark_store.fold.erased_accounts import NOBODY, Erased
 from tallymark_store.fold.files.month_files import BLOCK_BYTES, Block, MonthFile, digest_of_records
+from tallymark_store.immutable_files import FileDamagedError
 
 Entry = tuple[int, list[bytes]]  # an account and its records
 
 _CACHED_BLOCKS: Final = 32
 _RECORD_OVERHEAD: Final = 200  # bytes of the Python objects around a record in memory
-_FILE_OVERHEAD: Final = 5_000  # bytes of an open file's objects, and the page of its header
+_FILE_OVERHEAD: Final = 1_000  # bytes of a file's objects, without its index
 
 
 class RecordKind(enum.IntEnum):
@@ -87,7 +90,7 @@ class Flush(NamedTuple):
     files: Mapping[FileGroup, Sequence[MonthFile]]  # the oldest first
     generations: Sequence[_Generation]  # the unwritten records, the oldest generation first
     erased: Erased
-    erased_before: Erased  # the accounts whose texts are already gone from the files
+    purged_end: int  # the texts of accounts that were erased below this offset are gone from the files
 
     def changed_groups(self) -> dict[FileGroup, int]:
         """Return the approximate bytes of new records, by file group."""
@@ -99,12 +102,12 @@ class Flush(NamedTuple):
         return found
 
     def has_erased_texts(self, file: MonthFile) -> bool:
-        """Return whether a file has texts of an erased account. Raises MonthFileDamagedError."""
-        if self.erased is self.erased_before or not group_of(file).has_texts:
+        """Return whether a file has texts of an erased account. Raises FileDamagedError."""
+        if self.erased.end <= self.purged_end or not group_of(file).has_texts:
             return False
-        accounts = self.erased.accounts[self.erased.offsets >= self.erased_before.end].tolist()
+        accounts = self.erased.accounts[self.erased.offsets >= self.purged_end].tolist()
         return any(
-            account in file.read(block)
+            account in file.records(block)
             for kind, account in itertools.product(file.kinds, accounts)
             for block in file.blocks(kind, account, account)
         )
@@ -128,20 +131,32 @@ class Flush(NamedTuple):
             yield from ((kind, *entry) for entry in _merge_by_account(sources) if entry[0] not in erased)
 
 
+class Flushed(NamedTuple):
+    """The result of a flush."""
+
+    files: Mapping[FileGroup, Sequence[MonthFile]]  # of all months, the oldest first
+    purged_end: int  # as in `Flush`. A damaged file of texts keeps it from rising.
+    damage: Sequence[FileDamagedError] = ()  # the damaged files that the flush has met, and left as they are
+
+
 class MonthRecords:
-    """The month records of one fold. Reads raise MonthFileDamagedError.
+    """The month records of one fold. Reads raise FileDamagedError.
 
     Args:
         files: a checkpoint's month files, the oldest of each group first.
         erased: the erased accounts as of that checkpoint.
+        purged_end: as in `Flush`; -1 if no file has texts of these accounts.
 
     Attributes:
         erased: the accounts whose texts are gone.
         pending_bytes: the memory used by records that aren't in a file yet.
     """
 
-    def __init__(self, files: Iterable[MonthFile] = (), erased: Erased = NOBODY) -> None:
-        self.erased = self._erased_in_files = erased
+    def __init__(
+        self, files: Iterable[MonthFile] = (), erased: Erased = NOBODY, purged_end: int = -1
+    ) -> None:
+        self.erased = erased
+        self.purged_end = erased.end if purged_end < 0 else purged_end
         self.pending_bytes = 0
         self._files: dict[FileGroup, list[MonthFile]] = {}
         for file in files:
@@ -256,7 +271,7 @@ class MonthRecords:
 
     def _read_cached_block(self, file: MonthFile, block: int) -> Block:
         # Pop and reinsert are each atomic, which matters because a thread may read the records too.
-        found = self._cache.pop((file, block), None) or file.read(block)
+        found = self._cache.pop((file, block), None) or file.records(block)
         self._cache[file, block] = found
         if len(self._cache) > _CACHED_BLOCKS:
             self._cache.popitem(last=False)
@@ -281,25 +296,28 @@ class MonthRecords:
         """
         generations = [generation for generation in self._generations if generation]
         self._generations, self._dropped_before = [*generations, {}], 0
-        return Flush(dict(self._files), generations, self.erased, self._erased_in_files)
+        return Flush(dict(self._files), generations, self.erased, self.purged_end)
 
-    def end_flush(self, flush: Flush, files: Mapping[FileGroup, Sequence[MonthFile]]) -> None:
+    def end_flush(self, flush: Flush, flushed: Flushed) -> None:
         """Switch to the files that a flush wrote, and free the flushed records. Call it only on success."""
-        self._erased_in_files = flush.erased
+        files, self.purged_end = flushed.files, flushed.purged_end
         if flush.generations or files != flush.files:
             kept = {group: list(own) for group, own in files.items() if group.month >= self._dropped_before}
             self._set_contents(kept, self._generations[-1:])
 
     def memory_bytes(self) -> int:
         """Return the approximate memory used by new records, cached blocks and open files."""
-        file_count = sum(map(len, self._files.values()))
-        return self.pending_bytes + 2 * BLOCK_BYTES * len(self._cache) + _FILE_OVERHEAD * file_count
+        of_files = sum(_FILE_OVERHEAD + file.memory_bytes for own in self._files.values() for file in own)
+        return self.pending_bytes + 2 * BLOCK_BYTES * len(self._cache) + of_files
 
     def digest(self) -> int:
         """Return a digest of all records except texts.
 
         Texts are left out because each replica removes erased texts from its files at a different time.
         """
+        for file in self.files:
+            if not file.head:
+                raise file.damage("its header is corrupt", 0)
         in_files = sum(file.digest for file in self.files if not group_of(file).has_texts)
         return in_files + sum(
             digest_of_records(kind, month, account, records)
@@ -328,4 +346,6 @@ def _prefetch_blocks(
     wanted: Sequence[tuple[MonthFile, int]], first: int, last: int, count: int | None
 ) -> None:
     for file, kind in wanted:
-        file.load(kind, first, last, count)
+        # The file may have been merged and removed meanwhile. A read that needs damaged bytes reports them.
+        with contextlib.suppress(UnavailableError):
+            file.load(kind, first, last, count)

@@ -21,7 +21,6 @@ from tallymark_store.fold.billing.corrections import Corrections
 from tallymark_store.fold.erased_accounts import NOBODY, Erased
 from tallymark_store.fold.files.alert_files import AlertFile, AlertFiles
 from tallymark_store.fold.files.cell_files import SpilledFile, SpilledFiles
-from tallymark_store.fold.files.file_headers import SpilledFileError
 from tallymark_store.fold.fold import Fold, FoldContent
 from tallymark_store.fold.metrics.dimensions import Dimensions
 from tallymark_store.fold.metrics.schemas import SchemaTable
@@ -181,14 +180,7 @@ def restore_fold(
         dimensions = Dimensions.restore(parts, seed=hash_seed)
         if not dimensions.is_consistent:
             raise ValueError("a combination refers to a missing value")
-    except (
-        KeyError,
-        ValueError,
-        TypeError,
-        IndexError,
-        msgspec.DecodeError,
-        SpilledFileError,
-    ) as error:
+    except (KeyError, ValueError, TypeError, IndexError, msgspec.DecodeError) as error:
         raise RemoteProtocolError(f"malformed snapshot of partition {partition}: {error}") from error
     counts = (spilled_counts[_CELLS], spilled_counts[_MEMBERS]) if has_files else None
     saved = SavedTables(tables, counts, schemas.count, dimensions.combo_count, floors, has_dropped)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections.abc import Iterator
 from typing import Protocol
@@ -19,6 +20,7 @@ from tallymark_store.fold.metrics.dimensions import Dimensions
 from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.fold.state import FoldState
 from tallymark_store.fold.tables.state_arrays import StateArrays
+from tallymark_store.immutable_files import FileDamagedError
 
 ALL = -1  # the `kind` that selects every cell group
 _COPIED_RECORDS = 2 * GROUP_RECORDS_MAX  # the most records that a scan copies per batch
@@ -53,7 +55,8 @@ def spilled_copies(
     # Warm the newer files of each month, because every group of an older file is looked up in them.
     for newer, older in itertools.pairwise(files):
         if not newer.is_warm and older.month in (newer.month, UNSORTED):
-            newer.warm_up()
+            with contextlib.suppress(FileDamagedError):  # lookups work without the index and the filter
+                newer.warm_up()
             spilled.use_warm_index(newer)
     copy = _allocate_scan_buffers(fold, min(longest, _COPIED_RECORDS))
     for number, file, (start, stop) in zip(numbers, files, ranges, strict=True):

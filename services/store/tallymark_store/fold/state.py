@@ -226,6 +226,15 @@ class FoldState:
         self.floors, self.has_dropped = floors, True
         self.arrays = self._build_arrays()
 
+    def remove_uncounted_files(self, files: Sequence[SpilledFile]) -> None:
+        """Remove expired cell files whose cells can't be counted, because a file is damaged.
+
+        The counts of spilled cells and set entries are statistics, and stay too high while any file is left.
+        """
+        self.replace_files(files)
+        if not self.spilled.files:
+            self.counters[[Counters.SPILLED, Counters.SPILLED_MEMBERS]] = 0
+
     def reduce_spilled_counts(self, cells: int, members: int) -> None:
         """Reduce the counts of spilled cells and set entries, after retention removed these from files."""
         self.counters[[Counters.SPILLED, Counters.SPILLED_MEMBERS]] -= cells, members

@@ -75,6 +75,7 @@ from tallymark_store.partition.prepared import (
     JudgedChunks,
     LoggedVerdicts,
     Prepared,
+    Unreadable,
     Words,
     as_array,
     as_columns,
@@ -120,12 +121,15 @@ def prepare_fresh(
     checksum: int,
     now_ns: int,
     remaining: Remaining | None = None,
+    *,
+    are_cells_readable: bool = False,
 ) -> Prepared | None:
     """Judge a small payload whose chunks and events are all new, in one call to the core.
 
     The payload's chunks and event ids are remembered. For any other payload the result is None, nothing
     changes, and the caller uses `prepare`. `payload` need not be validated. If it is a single take that the
-    caller has allowed, `remaining` is the balance after it. The other arguments are those of `prepare`.
+    caller has allowed, `remaining` is the balance after it. Unless the caller has found that
+    `are_cells_readable`, no event may need a cell file. The other arguments are those of `prepare`.
     """
     judged = partition.judged
     schemas = judged.schemas
@@ -150,6 +154,11 @@ def prepare_fresh(
     sealing_ns = judged.rules.sealing_ns(append_ns) if schemas.has_grace else append_ns
     base = index.log_end
     earliest_ns = judged.rules.announced.sealed_ns
+    if partition.fold.state.spilled.files and not are_cells_readable:
+        spilled_ns = partition.spilled_until_ns()
+        if append_ns < spilled_ns:
+            return None
+        earliest_ns = max(earliest_ns, spilled_ns)
     context = _APPEND_CONTEXT.pack(base, append_ns, sealing_ns, earliest_ns, max(floor, table_low), table_low)
     if not core.judge_fresh_payload(
         judged.native.address,
@@ -196,6 +205,7 @@ def prepare(
     takes: bool = False,
     stores: bool = True,
     without_memory: Mask | None = None,
+    unreadable: Unreadable | None = None,
     check: PageCheck | None = None,
 ) -> Prepared:
     """Judge a validated payload, and build its record and its response.
@@ -215,6 +225,7 @@ def prepare(
         takes: whether the events are takes, which are stored only if their account has enough left.
         stores: False for a dry run, which remembers nothing and only computes the response.
         without_memory: a mask of the events to reject because memory is nearly full, or None.
+        unreadable: the events that need damaged files (`unreadable_events`). Their chunks are refused.
         check: is called with the file blocks of event ids before they are read. If it raises, nothing is
             remembered.
     """
@@ -234,10 +245,12 @@ def prepare(
         moved = _retime_sealed_changes(partition, index, payload, columns, slots, append_ns, check)
         if moved is not None:
             payload, columns, checksum = moved
-    if takes and n == 1 and stores and redacted is None and without_memory is None:
+    if takes and n == 1 and stores and redacted is None and without_memory is None and unreadable is None:
         remaining = judge_single_take(ledger, payload, columns, partition.judged.schemas, slots, append_ns)
         if remaining is not None:
-            fresh = prepare_fresh(partition, index, payload.tobytes(), checksum, now_ns, remaining)
+            fresh = prepare_fresh(
+                partition, index, payload.tobytes(), checksum, now_ns, remaining, are_cells_readable=True
+            )
             if fresh is not None:
                 return fresh
     chunks = chunk_words(payload, columns)
@@ -245,6 +258,8 @@ def prepare(
     firsts = counts.cumsum()  # the offset of each chunk's first event
     firsts += base - counts
     judged, new = judge_chunks(partition, chunks, base, append_ns, now_ns)
+    if unreadable is not None:
+        new -= retried_chunks.refuse_unreadable(judged, unreadable, firsts - base, base)
     verdicts = np.zeros(n, dtype=np.uint8)
     if redacted is not None:
         verdicts[redacted.is_erased] = _ACCOUNT_ERASED
@@ -302,6 +317,8 @@ def prepare(
         outcomes, earlier_end = retried_chunks.chunk_outcomes(
             partition.judged.outcomes, index, judged, firsts, counts, stored_counts, found, read_verdicts
         )
+        if unreadable is not None:
+            retried_chunks.name_damage(outcomes, judged, unreadable)
         answer = build_append_response(outcomes, base, remaining_after)
         if not new:
             return Prepared(answer, earlier_end, earlier_end > 0)
@@ -424,7 +441,7 @@ def _judge_each_event(
     schemas = partition.judged.schemas
     stored = core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
     has_ids = columns[C_ID_ENCODING] == PLAIN
-    rejected = _sealed_or_memory_full(partition, payload, columns, slots, append_ns, verdicts, without_memory)
+    rejected = sealed_or_memory_full(partition, payload, columns, slots, append_ns, verdicts, without_memory)
     if rejected is None and not has_ids:
         return NO_OFFSETS, stored
     originals = NO_OFFSETS
@@ -446,7 +463,7 @@ def _judge_each_event(
     return originals, len(verdicts) - int(np.count_nonzero(verdicts))
 
 
-def _sealed_or_memory_full(
+def sealed_or_memory_full(
     partition: Partition,
     payload: Bytes,
     columns: Ints,
@@ -500,7 +517,7 @@ def _judge_takes(
     schemas, ledger = partition.judged.schemas, partition.judged.ledger
     n = len(verdicts)
     core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
-    rejected = _sealed_or_memory_full(partition, payload, columns, slots, append_ns, verdicts, without_memory)
+    rejected = sealed_or_memory_full(partition, payload, columns, slots, append_ns, verdicts, without_memory)
     if rejected is not None:
         np.copyto(verdicts, rejected, where=verdicts == _ACCEPTED)
     if columns[C_ID_ENCODING] != PLAIN:

@@ -34,7 +34,6 @@ from tallymark_store.partition.dedup import (
     LOOK_UP_ONLY,
     DedupIndex,
     ElapsedTime,
-    IdFileError,
     ProducerWindows,
     WindowTimes,
 )
@@ -44,7 +43,7 @@ from tallymark_store.partition.prepared import Bytes, Control, FoldItem, Ints
 from tallymark_store.partition.record_runs import Run
 from tallymark_store.partition.refusals import Refusals
 from tallymark_store.partition.takes import logged_refusals
-from tallymark_store.wal import DamagedError, PartitionIndex, RecordMeta
+from tallymark_store.wal import PartitionIndex, RecordMeta
 from tallymark_store.wal.format import BatchView
 
 _REPEAT_VERDICT = int(Reason.REPEAT)
@@ -237,14 +236,11 @@ class JudgedState:
         if hashed is not verdicts:
             is_stored = verdicts[stored] == _ACCEPTED
             stored, repeats = stored[is_stored], stored[~is_stored]
-        try:
-            if len(stored):
-                offsets = meta.base_offset + stored
-                self.dedup.apply(ids.keys_lo[stored], ids.keys_hi[stored], ids.fingerprints[stored], offsets)
-            if len(repeats):
-                self._renew_ids(ids, repeats, verdicts, originals, meta, index)
-        except IdFileError as error:
-            raise DamagedError(f"partition {meta.partition}: {error}", partition=meta.partition) from error
+        if len(stored):
+            offsets = meta.base_offset + stored
+            self.dedup.apply(ids.keys_lo[stored], ids.keys_hi[stored], ids.fingerprints[stored], offsets)
+        if len(repeats):
+            self._renew_ids(ids, repeats, verdicts, originals, meta, index)
 
     def _renew_ids(
         self,

@@ -20,10 +20,13 @@ from tallymark_protocol.chunks.payload import C_EVENTS, OK, explain, locate_payl
 from tallymark_protocol.definitions.features import decode_feature
 from tallymark_protocol.definitions.metrics import MetricRecord, shared_record
 from tallymark_protocol.errors import RemoteProtocolError, WireError
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold, erased_values, rules
 from tallymark_store.fold.alerts.reached_totals import ReachedTotals, decode_reached
 from tallymark_store.fold.billing.correction_steps import CorrectionChange, decode_correction
 from tallymark_store.fold.digests import digest_of
+from tallymark_store.immutable_files import ImmutableFile
 from tallymark_store.ledger.records import LedgerChange, decode_ledger_change
 from tallymark_store.ledger.updates.review_flags import fold_ledger_change
 from tallymark_store.partition import record_runs
@@ -96,8 +99,9 @@ class Partition:
         self.totals_lock = TotalsLock(lambda: self.fold)
         # Whether the newest checkpoint may be damaged. The log is then kept until the next checkpoint.
         self.needs_log = False
-        # An error message for each damaged file that only a backup can replace, by file name.
-        self.damaged_files: dict[str, str] = {}
+        self.damaged_files: dict[str, str] = {}  # the message for each damaged file, by the file's name
+        # The result of `spilled_until_ns`, with the table of files and the schemas' changes that it is for.
+        self._spilled_until: tuple[object, int, int] = (None, 0, 0)
 
     def empty_copy(self) -> Partition:
         """Return a new partition with the same number, settings and log, and no state."""
@@ -134,6 +138,23 @@ class Partition:
     def has_corrections(self) -> bool:
         """Whether the log has a correction."""
         return bool(self.fold.corrections.by_name or self.judged.taken_out)
+
+    def files(self) -> list[ImmutableFile]:
+        """Return the files that the replica reads: those with the totals and ids that have left memory."""
+        return [*self.fold.files(), *self.judged.dedup.files]
+
+    def spilled_until_ns(self) -> int:
+        """Return a time from which on no event needs a cell file."""
+        spilled, schemas = self.fold.state.spilled, self.judged.schemas
+        table, changes, until_ns = self._spilled_until
+        if table is not spilled.table or changes != schemas.changes:
+            day_ns, period_ns, own_month_ns = spilled.latest_starts()
+            until_ns = min(max(day_ns + 2 * DAY_NS, own_month_ns + 32 * DAY_NS), TIME_END_NS)
+            for slot in range(schemas.count):
+                start_ns, end_ns = schemas.period_of(slot, max(period_ns, 0))
+                until_ns = max(until_ns, end_ns if spilled.may_have(1, start_ns, start_ns + 1) else start_ns)
+            self._spilled_until = spilled.table, schemas.changes, until_ns
+        return until_ns
 
     def dedup_floor(self, append_ns: int) -> int:
         """Return the lowest offset whose event ids are remembered at `append_ns`, by the log alone."""

@@ -11,11 +11,12 @@ import numpy.typing as npt
 
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.definitions.metrics import MetricRecord
-from tallymark_protocol.errors import Reason
+from tallymark_protocol.errors import ErrorCode, Reason, WireError
 from tallymark_protocol.messages import Appended
 from tallymark_store.fold.alerts.reached_totals import ReachedTotals
 from tallymark_store.fold.billing.correction_steps import CorrectionChange
 from tallymark_store.fold.rules import Change
+from tallymark_store.immutable_files import REPAIR_ADVICE, FileDamagedError
 from tallymark_store.ledger.records import LedgerChange
 from tallymark_store.partition.account_names import NamesChange
 from tallymark_store.partition.dedup import CHUNK_WORDS
@@ -67,6 +68,19 @@ class Prepared(msgspec.Struct, frozen=True):
     stored: int = 0  # the number of accepted events
     may_alert: bool = False  # whether one of the record's metrics has thresholds
     refused: Sequence[Refusal] = ()  # the takes that were refused because too little is left
+
+
+class Unreadable(NamedTuple):
+    """The events of a payload that need a damaged file."""
+
+    events: npt.NDArray[np.bool_]
+    error: FileDamagedError
+
+    @property
+    def refusal(self) -> WireError:
+        """The error for the callers of these events."""
+        message = f"{self.error.message}; no event of this call was stored in this partition: {REPAIR_ADVICE}"
+        return WireError(int(ErrorCode.PARTITION_DAMAGED), True, message, self.error.details)
 
 
 class JudgedChunks(NamedTuple):

@@ -15,7 +15,7 @@ from tallymark_store.wal import PartitionIndex
 
 
 class RememberedIds:
-    """A partition's event ids as of the log's end. A lookup raises IdFileError if a file is damaged.
+    """A partition's event ids as of the log's end. A lookup raises FileDamagedError if a file is damaged.
 
     Attributes:
         floor: the start of the dedup window. The id of an earlier event is remembered only if a repeat has

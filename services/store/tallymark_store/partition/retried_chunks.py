@@ -1,6 +1,7 @@
 """Rebuilds the original response for retried chunks that are, or may be, in the log already.
 
-Retried chunks stay in the record, marked as retries, so that the gateway's bytes are stored unchanged.
+Retried chunks stay in the record, marked as retries, so that the gateway's bytes are stored unchanged. A
+chunk that needs a damaged file is marked in the same way, so no replica counts or remembers it.
 """
 
 from __future__ import annotations
@@ -20,12 +21,14 @@ from tallymark_store.partition.prepared import (
     Ints,
     JudgedChunks,
     LoggedVerdicts,
+    Unreadable,
     Words,
     unstored_events,
 )
 from tallymark_store.wal import PartitionIndex
 
 _REPEAT_VERDICT = int(Reason.REPEAT)
+_UNREADABLE = 255  # a chunk's verdict, beside those of the producer windows
 _REUSED_ERROR = WireError(
     int(ErrorCode.SEQUENCE_REUSED),
     False,
@@ -45,6 +48,26 @@ def write_repeat_verdicts(verdicts: Bytes, chunk_verdicts: Bytes, starts: Ints, 
     for c in np.flatnonzero(chunk_verdicts != NEW).tolist():
         start = int(starts[c])
         verdicts[start : start + int(counts[c])] = _REPEAT_VERDICT
+
+
+def refuse_unreadable(judged: JudgedChunks, unreadable: Unreadable, starts: Ints, base: int) -> int:
+    """Change the verdict of each new chunk that has an unreadable event. Return the number of such chunks.
+
+    `starts` has the position of each chunk's first event, and `base` is the record's offset.
+    """
+    numbers = starts.searchsorted(np.flatnonzero(unreadable.events), side="right") - 1
+    is_refused = np.isin(np.arange(len(starts)), numbers) & (judged.verdicts == NEW)
+    # The payload may also have a retry of such a chunk.
+    is_retry = (judged.verdicts != NEW) & (judged.record_offsets == base)
+    is_retry &= np.isin(judged.first_offsets, judged.first_offsets[is_refused])
+    judged.verdicts[is_refused | is_retry] = _UNREADABLE
+    return int(np.count_nonzero(is_refused))
+
+
+def name_damage(outcomes: list[ChunkOutcome], judged: JudgedChunks, unreadable: Unreadable) -> None:
+    """Put the damaged file's error into the outcomes of the chunks that `refuse_unreadable` has refused."""
+    for number in np.flatnonzero(judged.verdicts == _UNREADABLE).tolist():
+        outcomes[number] = ChunkOutcome(-1, [], unreadable.refusal)
 
 
 def rely_on_earlier_chunk(judged: JudgedChunks) -> bool:
@@ -101,7 +124,7 @@ def chunk_outcomes(
             commit_offset = max(commit_offset, min(int(judged.first_offsets[c]) + 1, base))
             outcomes.append(ChunkOutcome(-1, [], _REUSED_ERROR))
             continue
-        if verdict == UNKNOWN:
+        if verdict in (UNKNOWN, _UNREADABLE):
             outcomes.append(ChunkOutcome(-1, [], _UNKNOWN_ERROR))
             continue
         if verdict == REPEAT:

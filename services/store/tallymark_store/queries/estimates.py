@@ -135,7 +135,7 @@ class Estimator:
             _CELLS_PER_CALL,
         )
         if count < 0:
-            raise fold.state.spilled.damaged(-1)
+            raise fold.state.spilled.damaged()
         return self._fill_run_out_dates(rows[:count], now_ns)
 
     def _fill_run_out_dates(self, rows: Ints, now_ns: int) -> Ints:
@@ -260,7 +260,7 @@ class Estimator:
             self._recent.address,
         )
         if cells < 0:
-            raise fold.state.spilled.damaged(-1)
+            raise fold.state.spilled.damaged()
         if cells > _CELLS_MAX:
             if len(self._cached) >= _CACHED_MAX:
                 self._cached.clear()

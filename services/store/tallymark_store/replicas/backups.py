@@ -36,6 +36,7 @@ from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.archive import manifest as archives
 from tallymark_store.checkpoints.store_files import StoreFiles
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.damage import has_other_replicas, refuse_damaged
@@ -74,7 +75,6 @@ class Backups:
             InvalidRequestError: the caller is of an earlier release, or the token is too long or in use.
             UnavailableError: this store doesn't lead the partition, has too many pin sets, or hasn't yet
                 published the snapshot at which its log begins.
-            DamagedError: a file of the checkpoint is damaged.
             DiskError: a file can't be read.
         """
         if call.is_kept:
@@ -115,7 +115,10 @@ class Backups:
             await self._store.wait_committed(partition, partition.log_end)
             pin_set.log_end, digest = partition.high_watermark, ""
             if call.digest:
-                digest, pin_set.log_end = await self._store.folding.digest(partition)
+                try:
+                    digest, pin_set.log_end = await self._store.folding.digest(partition)
+                except FileDamagedError as error:  # the backup goes on without a digest
+                    refuse_damaged(self._store, partition, error)
             if not call.token:
                 await self._pin_sets.check(pin_set, is_incremental=True)
             if self._store.serving(number) is not partition:
@@ -197,8 +200,7 @@ class Backups:
             InvalidRequestError: the backup has no such piece.
             UnavailableError: the pin set has ended, or another replica takes over from this damaged one. The
                 backup must begin again.
-            DamagedError: an only replica's log is damaged, or a file of the archive is missing or can't be
-                read.
+            DamagedError: an only replica's log is damaged, or the file is.
             DiskError: another file can't be read.
         """
         pin_set = self._active_pin_set(call.token)
@@ -324,6 +326,12 @@ def _log_gone_error(number: int) -> UnavailableError:
 
 def _as_backup_files(files: Iterable[PinnedFile]) -> list[BackupFile]:
     return [
-        BackupFile("checkpoint" if file.is_of_checkpoint else "archive", file.name, file.size, file.crc32c)
+        BackupFile(
+            "checkpoint" if file.is_of_checkpoint else "archive",
+            file.name,
+            file.size,
+            file.crc32c,
+            file.damage,
+        )
         for file in files
     ]

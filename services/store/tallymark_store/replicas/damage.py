@@ -1,7 +1,4 @@
-"""Takes a replica out of service when a read finds damage in it.
-
-The replica is then restored from the other replicas, or rebuilt from its own log.
-"""
+"""Reports the damage that a call has found, and chooses the caller's error."""
 
 from __future__ import annotations
 
@@ -10,6 +7,7 @@ from collections.abc import Iterator
 
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_store.engine.store import Store
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 from tallymark_store.wal import DamagedError
@@ -30,7 +28,7 @@ def has_other_replicas(store: Store, number: int) -> bool:
 
 
 def refuse_damaged(store: Store, partition: Partition, error: DamagedError) -> None:
-    """Take a damaged replica out of service, unless `are_raw_events_lost`.
+    """Report damage that a call has found, unless `are_raw_events_lost`.
 
     Raises:
         UnavailableError: the replica is being rebuilt, or another replica takes over. The caller may retry.
@@ -38,20 +36,23 @@ def refuse_damaged(store: Store, partition: Partition, error: DamagedError) -> N
     if are_raw_events_lost(store, error):
         return
     store.report_damage(partition, error)
+    store.folding.check_not_discarded(partition)
     found = partition.error
     if found is not None and found.code in {ErrorCode.PARTITION_UNAVAILABLE, ErrorCode.NOT_LEADER}:
         raise UnavailableError(found.message, code=found.code, retriable=found.retriable) from error
+    if isinstance(error, FileDamagedError) and store.damage.can_fail_over(partition.partition):
+        raise UnavailableError(error.message, code=ErrorCode.NOT_LEADER) from error
 
 
 @contextlib.contextmanager
-def refusing_damage(store: Store) -> Iterator[None]:
-    """Call `refuse_damaged` if the block raises DamagedError.
+def refusing_damage(store: Store, kind: type[DamagedError] = DamagedError) -> Iterator[None]:
+    """Call `refuse_damaged` if the block raises an error of this kind.
 
     Raises the error of `refuse_damaged`, or else the block's error.
     """
     try:
         yield
-    except DamagedError as error:
+    except kind as error:
         if (partition := store.partitions.get(error.partition)) is not None:
             refuse_damaged(store, partition, error)
         raise

@@ -19,7 +19,7 @@ from tallymark_runtime.system.tasks import wait_event
 from tallymark_store.checkpoints.checkpoint import Manifest
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.dedicated_threads import wait_despite_cancel
-from tallymark_store.engine.store import DAMAGE_ADVICE
+from tallymark_store.engine.damage import DAMAGE_ADVICE
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.snapshots import Snapshots
 from tallymark_store.replication.coordination import Coordination
@@ -57,12 +57,15 @@ class HostedReplicas:
 
     # ------------------------------------------------------------ creating
 
-    def adopt(self, foundings: dict[int, Membership], older: Collection[int] = ()) -> None:
+    def adopt(
+        self, foundings: dict[int, Membership], older: Collection[int] = (), stopped: Collection[int] = ()
+    ) -> None:
         """Start the replicas that were found on disk at startup.
 
         Args:
             foundings: by partition, the founding members, if the coordinator has recorded them.
             older: the partitions whose replicas have acknowledged more records than this disk has.
+            stopped: the partitions whose log is intact, but whose state couldn't be loaded.
         """
         store = self._store
         file = store.replicating.file
@@ -83,10 +86,18 @@ class HostedReplicas:
                     "the data directory is older than this store's record at the coordinator: "
                     "it was restored from a backup"
                 )
-            self._start_replica(number, state, foundings.get(number), damage)
+            self._start_replica(
+                number, state, foundings.get(number), damage, is_stopped=number in stopped and not damage
+            )
 
     def _start_replica(
-        self, number: int, state: DurableState, founding: Membership | None, damage: str
+        self,
+        number: int,
+        state: DurableState,
+        founding: Membership | None,
+        damage: str,
+        *,
+        is_stopped: bool = False,
     ) -> None:
         store = self._store
         partition = store.partitions[number]
@@ -100,10 +111,11 @@ class HostedReplicas:
             known,
             founding=founding,
             earlier=checkpointed_memberships(self._manifests.get(number)),
-            is_damaged=partition.error is not None,
+            is_damaged=partition.error is not None and not is_stopped,
+            is_stopped=is_stopped,
         )
         replica = store.replicas[number]
-        if replica.role is Role.DAMAGED:
+        if replica.role is Role.DAMAGED or is_stopped:
             if partition.error is None:
                 self._flag_damaged(partition, replica.why)
             assert partition.error is not None
@@ -146,7 +158,7 @@ class HostedReplicas:
         elif registered and founding is not None:
             # The files of the registered replica are gone. A new replica replaces it only once a majority of
             # the other replicas is reachable, because the disk may just be unmounted.
-            state = DurableState(registered, is_damaged=True)
+            state = DurableState(registered).as_damaged()
             store.replicating.persist(number, state)  # so that a restart also knows of the damage
             damage = "its files are gone, though the replica is registered"
         else:

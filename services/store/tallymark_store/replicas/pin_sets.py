@@ -3,17 +3,15 @@
 One reader's pinned files are a `PinSet`. Snapshots (`snapshot_sender`) and backups (`backups`) use separate
 messages, but both pin files here. A pin set covers the files of the newest checkpoint, the log from a given
 offset, and optionally archive files. The files are verified before they are read. A backup skips the files
-that its target already has, so an immutable file that this process has verified before is verified again only
-if the backup reads it. A pin set ends when its reader releases it, when the reader has been idle for too
-long, or when the replica is discarded.
+that its target already has, so a file is verified only if the backup reads it. A pin set ends when its reader
+releases it, when the reader has been idle for too long, or when the replica is discarded.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import google_crc32c
@@ -22,13 +20,12 @@ import msgspec
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, FileMissingError
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.checkpoints.incoming_checkpoint import size_and_checksum
-from tallymark_store.checkpoints.integrity import DamagedFileError, check_files, replica_damage_error
+from tallymark_store.checkpoints.file_verifier import FileVerifier
+from tallymark_store.checkpoints.listed_files import ListedFiles
 from tallymark_store.checkpoints.store_files import StoreFiles
-from tallymark_store.fold import Fold
+from tallymark_store.immutable_files import FileDamagedError, FileEntry
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.archived_files import ArchiveFile
-from tallymark_store.wal import DamagedError
 
 
 class PinLimits(msgspec.Struct, frozen=True):
@@ -46,6 +43,7 @@ class PinnedFile(NamedTuple):
     crc32c: int
     archived: ArchiveFile | None = None  # the file's entry in the archive's manifest, if it has one
     content: bytes | None = None  # the bytes of a file that exists only in memory
+    damage: str = ""  # why the file is known to be damaged; `size` and `crc32c` are the undamaged file's
 
     @property
     def is_of_checkpoint(self) -> bool:
@@ -63,7 +61,7 @@ class PinSet:
         log_start: the log is pinned from this offset on. No log is pinned if it equals `log_end`.
         log_end: the reader may read the log below this offset.
         files: the checkpoint's files once they are verified, followed by the other files.
-        unchecked: the names of files that were verified for an earlier pin set, but not for this one.
+        unchecked: the names of the files that are verified when they are first read.
         is_ready: whether the reader may request files.
     """
 
@@ -94,17 +92,15 @@ class PinSet:
 class PinSets:
     """All pin sets of a store."""
 
-    def __init__(self, files: StoreFiles) -> None:
+    def __init__(self, files: StoreFiles, verifier: FileVerifier) -> None:
         self._store = files.store
+        self._verifier = verifier
         self._manifests = files.manifests
         self._pins = files.pins
         self._clock = files.store.clock
         self._archiving = files.archiving
         self._offload = files.store.offload
         self._pin_sets: dict[str, PinSet] = {}  # by name
-        # For each fold, by name, the immutable files (cells, alerts and month records) that passed the last
-        # verification.
-        self._sound: weakref.WeakKeyDictionary[Fold, dict[str, PinnedFile]] = weakref.WeakKeyDictionary()
 
     # ------------------------------------------------------------ pinning
 
@@ -134,65 +130,57 @@ class PinSets:
         return pin_set
 
     async def check(self, pin_set: PinSet, *, is_incremental: bool = False) -> None:
-        """Verify and list the checkpoint's files, so that damage isn't copied.
+        """Verify and list the checkpoint's files, so that no damage is copied unnoticed.
 
-        With `is_incremental`, a file that was verified for an earlier pin set is verified only when it is
-        read.
+        With `is_incremental`, a file whose checksum the manifest has is verified only when it is read.
 
         Raises:
-            DamagedError: a file is damaged. If the replica itself reads that file, the replica is taken out
-                of service. Otherwise the next checkpoint replaces the file.
-            UnavailableError: a newer checkpoint has replaced this one, and the reader must begin again.
+            UnavailableError: the reader must begin again: a newer checkpoint replaces this one, or another
+                replica takes over from this damaged one.
             DiskError: a file can't be read.
         """
-        manifest, number = pin_set.manifest, pin_set.number
+        manifest, partition = pin_set.manifest, pin_set.partition
         if manifest is None:
             return
-        disk = self._manifests.folder(number)
-        fold = pin_set.partition.fold
-        sound = self._sound.get(fold, {}) if is_incremental else {}
-        others = msgspec.structs.replace(
-            manifest,
-            cell_files=[name for name in manifest.cell_files if name not in sound],
-            alert_files=[name for name in manifest.alert_files if name not in sound],
-            month_files=[name for name in manifest.month_files if name not in sound],
-        )
-        found = dict(sound)
-        with self._reporting_damage(pin_set):
-            await self._offload(check_files, disk, others)
-            for name in checkpoint.files_of(others):
-                found[name] = PinnedFile(name, *await self._offload(size_and_checksum, disk, name))
-        listed = [found[name] for name in checkpoint.files_of(manifest)]
+        listed = []
+        for name in checkpoint.files_of(manifest):
+            entry, damage = manifest.entries.get(name), ""
+            if entry is None or not is_incremental or name in partition.damaged_files:
+                try:
+                    entry = await self._verify(pin_set, name)
+                except FileDamagedError as error:
+                    damage = error.message
+            else:
+                pin_set.unchecked.add(name)
+            size, crc32c = (0, 0) if entry is None else (entry.size, entry.crc32c)
+            listed.append(PinnedFile(name, size, crc32c, damage=damage))
         pin_set.files = [*listed, *(file for file in pin_set.files if not file.is_of_checkpoint)]
-        pin_set.unchecked = set(sound)
-        lasting = (*manifest.cell_files, *manifest.alert_files, *manifest.month_files)
-        self._sound[fold] = {name: found[name] for name in lasting}
 
-    async def _verify_file_again(self, pin_set: PinSet, file: PinnedFile) -> None:
-        """Verify that a file still has the size and checksum found earlier. Raises as `check`."""
-        with self._reporting_damage(pin_set):
-            found = await self._offload(size_and_checksum, self._manifests.folder(pin_set.number), file.name)
-            if found != (file.size, file.crc32c):
-                raise DamagedFileError(file.name, f"checkpoint file {file.name} is damaged")
-        pin_set.unchecked.discard(file.name)
+    async def _verify(self, pin_set: PinSet, name: str) -> FileEntry:
+        """Verify a file of the pinned checkpoint.
 
-    @contextlib.contextmanager
-    def _reporting_damage(self, pin_set: PinSet) -> Iterator[None]:
-        """Turn a block's CheckpointError into the errors of `check`."""
-        number = pin_set.number
+        Raises:
+            FileDamagedError: the file is damaged, and no better copy is to be expected.
+            UnavailableError, DiskError: as `check`.
+        """
+        partition, manifest = pin_set.partition, pin_set.manifest
+        assert manifest is not None, "the file is a checkpoint's"
+        listed = ListedFiles(self._manifests.folder(pin_set.number), manifest)
+        with contextlib.suppress(FileDamagedError):
+            entry: FileEntry = await self._offload(lambda: listed.named(name).verify())
+            return entry
         try:
-            yield
-        except checkpoint.CheckpointError as error:
-            self._sound.pop(pin_set.partition.fold, None)
-            if self._manifests.get(number) is not pin_set.manifest:
-                raise UnavailableError(
-                    f"partition {number}: its checkpoint was replaced: begin again", retriable=False
-                ) from None
-            damage = replica_damage_error(pin_set.partition, error)
-            if damage is not None:
-                self._store.report_damage(pin_set.partition, damage)
-                raise damage from None
-            raise DamagedError(f"partition {number}: {error}", partition=number) from None
+            await self._verifier.verify(partition, name)
+        except FileDamagedError as error:
+            is_needed = partition.error is None and any(file.name == name for file in partition.files())
+            if is_needed and not self._store.damage.can_fail_over(pin_set.number):
+                raise
+            raise UnavailableError(
+                f"{error.message}; it is being replaced: begin again", retriable=False
+            ) from None
+        raise UnavailableError(
+            f"partition {pin_set.number}: its file {name} has changed: begin again", retriable=False
+        )
 
     def open(self, pin_set: PinSet) -> None:
         """Allow the reader to request files.
@@ -225,15 +213,16 @@ class PinSets:
         Raises:
             FileMissingError: the file is gone, as happens when a damaged archive is rebuilt from the log.
             DiskError: the file can't be read.
-            DamagedError: as in `check`.
-            UnavailableError: the file is in remote storage, which doesn't respond.
+            FileDamagedError: the file is damaged.
+            UnavailableError: as in `check`, or the file is in remote storage, which doesn't respond.
         """
         data: bytes
         if file.content is not None:
             return file.content[position : position + length]
         if file.archived is None:
             if file.name in pin_set.unchecked:
-                await self._verify_file_again(pin_set, file)
+                await self._verify(pin_set, file.name)
+                pin_set.unchecked.discard(file.name)
             disk = self._manifests.folder(pin_set.number)
             data = await self._offload(read_piece, disk, file.name, position, length)
             return data

@@ -24,12 +24,13 @@ from tallymark_protocol.errors import BackpressureError
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.archive import incoming_archive
 from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
-from tallymark_store.checkpoints.integrity import check_files
+from tallymark_store.checkpoints.listed_files import verified
 from tallymark_store.checkpoints.loader import restore
 from tallymark_store.checkpoints.snapshot_publisher import publish_snapshot, retry_snapshot_publish
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.transfers import Transfer, TransferAbandonedError
+from tallymark_store.replication.effects import Role
 from tallymark_store.replication.ports import Member, Membership
 
 _log = logging.getLogger(__name__)
@@ -103,20 +104,19 @@ class Installer:
         manifest, staged = transfer.manifest, incoming_checkpoint.with_temporary_names(transfer.manifest)
         incoming_checkpoint.check_offered(disk, transfer.offer)
         # Check the files' own checksums too: the offer's checksums may be those of damaged files.
-        check_files(disk, staged)
+        staged = verified(disk, staged, skipped=set(staged.entries))
         partition = self._store.partitions[transfer.number].empty_copy()
         restore(partition, disk, staged, self._id_bytes)
-        # Give the open files the names that they will have once they are published.
-        for cells, name in zip(partition.fold.state.spilled.files, manifest.cell_files, strict=True):
-            cells.name = name
-        for alerts, name in zip(partition.fold.alerts.files.files, manifest.alert_files, strict=True):
-            alerts.name = name
-        renamed = dict(zip(staged.month_files, manifest.month_files, strict=True))
-        for file in partition.fold.month_records.files:
-            file.name = renamed[file.name]
-        names = {(start, end): name for name, start, end in manifest.id_files}
-        for ids in partition.judged.dedup.files:
-            ids.name = names[ids.start, ids.end]
+        final = {staged: name for name, staged in incoming_checkpoint.temporary_names(manifest).items()}
+        partition.damaged_files = {
+            name: f"partition {transfer.number}: the file {name} is damaged, as at the store that sent it"
+            for name in manifest.entries
+        }
+        transfer.manifest = checkpoint.with_entries(
+            manifest, {final[name]: entry for name, entry in staged.entries.items()}
+        )
+        for file in partition.files():
+            file.staged_name, file.name = file.name, final[file.name]
         partition.high_watermark = transfer.offer.offset
         return partition
 
@@ -148,7 +148,8 @@ class Installer:
         replica = store.replicas.get(number)
         return (
             replica is not None
-            and store.partitions[number].error is None
+            and (store.partitions[number].error is None or replica.is_stopped)
+            and replica.role is not Role.DAMAGED
             and replica.lacks(offer.offset, offer.last_epoch)
         )
 
@@ -170,6 +171,8 @@ class Installer:
         store.replicating.call(
             number, replica.installed, offer.offset, Membership(members, offer.members_offset)
         )
+        if partition.damaged_files:
+            store.damage.found.set()
         _log.info("partition %d: installed the snapshot of offset %d", number, offer.offset)
 
     async def _publish(self, transfer: Transfer, partition: Partition) -> None:

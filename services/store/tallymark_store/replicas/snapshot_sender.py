@@ -7,18 +7,22 @@ are archived first.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 import google_crc32c
+from msgspec.structs import astuple
 
 from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.release import FIRST_MARKED_FORMAT
 from tallymark_runtime.disk import DiskError
 from tallymark_store.archive import manifest as archives
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.replicas.pin_sets import PinLimits, PinnedFile, PinSet, PinSets, archived, in_memory_file
 from tallymark_store.replication.messages import Ask, Offer, Piece
+from tallymark_store.whole_files import checksum
 
 _log = logging.getLogger(__name__)
 
@@ -80,6 +84,8 @@ class SnapshotSender:
             files=[(file.name, file.size, file.crc32c) for file in files],
             archive=(archive[0].size, archive[0].crc32c) if archive else None,
             has_erasure=self._archiving.has_erasure,
+            damaged={file.name: astuple(manifest.entries[file.name]) for file in files if file.damage},
+            purged_end=manifest.purged_end,
         )
         self._store.replicating.send(number, to, offer)
 
@@ -100,6 +106,9 @@ class SnapshotSender:
     async def _prepare(self, pin_set: PinSet, offset: int) -> None:
         try:
             await self._pin_sets.check(pin_set)
+            for index, file in enumerate(pin_set.files):
+                if file.damage:
+                    pin_set.files[index] = await self._as_it_is(pin_set, file)
             if self._archiving.archiver is not None:
                 manifest = await self._archiving.archiver.snapshots.pin_up_to(pin_set, pin_set.number, offset)
                 if manifest is not None:
@@ -114,6 +123,23 @@ class SnapshotSender:
         except BaseException:
             self._pin_sets.end(pin_set)  # otherwise the log would stay pinned for ever
             raise
+
+    async def _as_it_is(self, pin_set: PinSet, file: PinnedFile) -> PinnedFile:
+        """Return a damaged file with the length and the checksum that it has on the disk.
+
+        No member has the file intact, and a new replica with a damaged file is better than none.
+
+        Raises:
+            UnavailableError: the receiver couldn't tell that the file is damaged.
+        """
+        if not file.size or pin_set.partition.fold.rules.version < FIRST_MARKED_FORMAT:
+            raise UnavailableError(file.damage)
+        size, crc32c = 0, 0
+        with contextlib.suppress(DiskError):
+            size, crc32c = await self._store.offload(
+                checksum, self._manifests.folder(pin_set.number), file.name
+            )
+        return file._replace(size=size, crc32c=crc32c)
 
     def on_ask(self, sender: str, message: Ask) -> None:
         """Send the requested piece of a pinned snapshot. Never waits."""

@@ -48,7 +48,7 @@ from tallymark_store.replication.effects import (
 from tallymark_store.replication.fitness import Fitness
 from tallymark_store.replication.key_requests import KeyRequests
 from tallymark_store.replication.messages import AnyMessage, Ask, Offer, Piece
-from tallymark_store.replication.ports import DurableState, Membership, ReplicaConfig
+from tallymark_store.replication.ports import DurableState, Membership, ReplicaConfig, Verdict
 from tallymark_store.replication.promises import ReplicasFile
 from tallymark_store.replication.replica import Replica
 from tallymark_store.replication.wal_log import WalLog
@@ -209,8 +209,12 @@ class Replicating:
         founding: Membership | None,
         earlier: Sequence[Membership] = (),
         is_damaged: bool,
+        is_stopped: bool = False,
     ) -> None:
-        """Create the state machine of a replica on disk. `earlier` has its checkpoint's memberships."""
+        """Create the state machine of a replica on disk. `earlier` has its checkpoint's memberships.
+
+        `is_damaged` says that its log is damaged, and `is_stopped` that only its state can't be loaded.
+        """
         log = self.logs[number] = WalLog(self._wal, number, self._commits.sync_soon)
         history = [founding] if founding is not None else []
         history += [m for m in earlier if (m.offset >= 0 or not history) and m.offset < log.log_start]
@@ -229,6 +233,7 @@ class Replicating:
             history=history,
             new_copy_id=self._new_copy_id,
             is_damaged=is_damaged,
+            is_stopped=is_stopped,
             now_ns=self._clock.monotonic_ns(),
         )
         self._arm_timer(number)
@@ -249,7 +254,7 @@ class Replicating:
         # The reset may become durable at any moment. If the process then ends, the replica must not vote with
         # an empty log: a member that hasn't heard of the removal would count that vote.
         state = self.file.states[number]
-        self._save(number, msgspec.structs.replace(state, is_damaged=True))
+        self._save(number, state.as_damaged())
         try:
             self.logs[number].reset()
         except BackpressureError as error:
@@ -283,10 +288,11 @@ class Replicating:
                     state,
                     high_watermark=max(state.high_watermark, known.high_watermark),
                     is_damaged=state.is_damaged or known.is_damaged,
+                    verdict=max(state.verdict, known.verdict),
                 )
             else:
                 # Until the log's reset is durable, the disk still has the discarded replica's records.
-                state = msgspec.structs.replace(state, is_damaged=True)
+                state = state.as_damaged()
         self._save(number, state)
 
     def _save(self, number: int, state: DurableState | None) -> None:
@@ -420,7 +426,8 @@ class Replicating:
         state = self.file.states.get(number)
         if state is not None and state.copy_id == self.replicas[number].copy_id:
             is_only = self.replicas[number].state.is_only
-            self.persist(number, msgspec.structs.replace(state, is_damaged=True, is_only=is_only))
+            verdict = Verdict.FINAL if effect.is_final else Verdict.PROVISIONAL
+            self.persist(number, msgspec.structs.replace(state.as_damaged(verdict), is_only=is_only))
 
     def _on_offer_snapshot(self, number: int, effect: OfferSnapshot) -> None:
         self._snapshots().offer(number, effect.to, effect.epoch)
@@ -462,7 +469,7 @@ class Replicating:
         self._emptying.discard(number)
         state = self.file.states.get(number)
         if state is not None and state.copy_id == self.replicas[number].copy_id:
-            self._save(number, msgspec.structs.replace(state, is_damaged=False))
+            self._save(number, state.as_undamaged())
 
     # ------------------------------------------------------------ the log
 

@@ -97,9 +97,10 @@ class Install(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """This replica is damaged: it no longer counts for any quorum, even after a restart."""
+    """This replica is damaged: it no longer counts for any quorum."""
 
     reason: str
+    is_final: bool = True  # False: a start that finds the whole log intact ends the verdict
 
 
 Effect = (

@@ -69,7 +69,7 @@ def key_created(replica: ReplicaState, epoch: int, now_ns: int) -> None:
     """Become a candidate, because `CreateKey` has succeeded with this epoch."""
     replica.creating_key = False
     replica.key_holder, replica.key_epoch = replica.node_id, epoch
-    if replica.role is not Role.FOLLOWER or not replica.is_member:
+    if replica.role is not Role.FOLLOWER or not replica.is_member or replica.is_stopped:
         replica.effects.append(DeleteKey(epoch))
         return
     if epoch <= replica.promised:

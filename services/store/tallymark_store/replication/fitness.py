@@ -1,7 +1,7 @@
-"""Decides whether a store is fit to lead, based on its clock and on the free space in its log.
+"""Decides whether a store is fit to lead, based on its clock, the free space in its log, and its files.
 
 `peer_states` defines the rules. `Fitness` applies them: it resigns leaderships that this node can't exercise,
-and tells leaders which other members are unfit.
+tells leaders which other members are unfit, and has them rebuild the members that have damaged files.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any
 from tallymark_runtime.system.clock import Clock
 from tallymark_store.fold.rules import VERSION as RULES_VERSION
 from tallymark_store.replication.effects import LEADING, Role
+from tallymark_store.replication.membership_changes import is_alive, member_followers
 from tallymark_store.replication.peer_states import (
     PeerStates,
     is_any_clock_skewed,
@@ -65,12 +66,13 @@ class Fitness:
         self._synced_ns = clock.monotonic_ns()  # when the log was last idle or last finished a sync
         self._lacks_space = False  # the log is full, or its disk hangs
         self._lacks_since_ns = _NEVER
-        self._some_differ = False  # at the last check, some store had a skewed clock or a full log
+        self._some_differ = False  # at the last check, some store was unfit
+        self._damaged: tuple[int, ...] = ()  # at the last check, the partitions with damaged files here
         self.rules_known: Mapping[str, int] = {}
 
     def status(self) -> StoreStatus:
         """Return the status that this store sends with each bundle."""
-        return StoreStatus(self._clock.now_ns(), self._lacks_space, RULES_VERSION)
+        return StoreStatus(self._clock.now_ns(), self._lacks_space, RULES_VERSION, self._damaged)
 
     def heard(self, sender: str, status: StoreStatus) -> None:
         """Record the status that another store has sent."""
@@ -80,6 +82,7 @@ class Fitness:
             is_full=status.is_full,
             now_ns=self._clock.monotonic_ns(),
             rules_version=status.rules_version,
+            damaged=status.damaged,
         )
         if status.rules_version != self.rules_known.get(sender):
             self.rules_known = {**self.rules_known, sender: status.rules_version}
@@ -157,7 +160,12 @@ class Fitness:
     def consider(self, now_ns: int) -> None:
         """Give up the leaderships for which this node is unfit, and tell its leaders the unfit members."""
         self._check_space(now_ns)
-        some_differ = self._lacks_space or not self.peers.all_are_fit(self._clock.now_ns(), now_ns)
+        self._damaged = tuple(number for number, one in self._replicas.items() if one.has_damaged_files)
+        some_differ = (
+            self._lacks_space
+            or bool(self._damaged)
+            or not self.peers.all_are_fit(self._clock.now_ns(), now_ns)
+        )
         if not some_differ and not self._some_differ:
             return
         self._some_differ = some_differ
@@ -170,7 +178,29 @@ class Fitness:
             elif replica.role is Role.LEADER:
                 replica.unfit = self._unfit_members(replica, now_ns)
                 if now_ns - self._lacks_since_ns >= self._lease_ns:
-                    self._hand_over_for_space(number, replica, now_ns)
+                    self._hand_over(number, replica, "the log is full", now_ns)
+                elif replica.has_damaged_files:
+                    self._hand_over(number, replica, "a file is damaged", now_ns)
+                elif damaged := self._damaged_followers(replica, now_ns):
+                    self._call(number, replica.rebuild_damaged_member, damaged)
+
+    def _damaged_followers(self, replica: Replica, now_ns: int) -> frozenset[str]:
+        has_damage = self.peers.has_damaged_files
+        return frozenset(node for node in replica.followers if has_damage(node, replica.partition, now_ns))
+
+    def has_undamaged_peer(self, number: int) -> bool:
+        """Return whether another member may answer in this replica's stead: it is up, and not damaged.
+
+        A follower doesn't know the other members' state, and assumes so.
+        """
+        replica, now_ns = self._replicas.get(number), self._clock.monotonic_ns()
+        if replica is None or replica.role is not Role.LEADER:
+            return replica is None or len(replica.membership.members) > 1
+        damaged = self._damaged_followers(replica, now_ns)
+        return any(
+            is_alive(replica, one, now_ns) and not one.is_damaged and one.node_id not in damaged
+            for one in member_followers(replica)
+        )
 
     def _check_space(self, now_ns: int) -> None:
         """Update `_lacks_space`. A hanging disk counts as full, because the log's buffer then fills up."""
@@ -181,20 +211,21 @@ class Fitness:
         self._lacks_since_ns = min(self._lacks_since_ns, now_ns) if self._lacks_space else _NEVER
 
     def _unfit_members(self, replica: Replica, now_ns: int) -> frozenset[str]:
-        """Return the members that couldn't keep the leadership, because of a full log or a skewed clock."""
+        """Return the members that couldn't keep the leadership, for a full log, damage or a skewed clock."""
         nodes = [member.node_id for member in replica.membership.members]
         found = self.peers.differences(nodes, self._clock.now_ns(), now_ns)
         if self._node_id in nodes:
             found[self._node_id] = 0
         unfit = {node for node in nodes if self.peers.is_full(node, now_ns)}
+        unfit |= self._damaged_followers(replica, now_ns)
         for node, own_ns in found.items():
             others = [other_ns - own_ns for other, other_ns in found.items() if other != node]
             if skew_from_majority_ns(others, len(nodes)) or skew_of_new_leader_ns(others):
                 unfit.add(node)
         return frozenset(unfit)
 
-    def _hand_over_for_space(self, number: int, replica: Replica, now_ns: int) -> None:
-        """Hand over to a caught-up member with free space, since this log has been full for a lease time."""
+    def _hand_over(self, number: int, replica: Replica, why: str, now_ns: int) -> None:
+        """Hand over to a caught-up member that is fit to lead, if there is one."""
         if not replica.accepts_appends:
             return  # the leadership is being handed over
         best, best_end = "", -1
@@ -210,7 +241,7 @@ class Fitness:
             ):
                 best, best_end = node, progress.match_end
         if best:
-            _log.warning("partition %d: the log is full: handing leadership to %s", number, best)
+            _log.warning("partition %d: %s: handing leadership to %s", number, why, best)
             self._call(number, replica.hand_over, best)
 
 

@@ -215,22 +215,30 @@ def installed(replica: ReplicaState, offset: int, membership: Membership, now_ns
     replica.has_caught_up = False
     founding = replica.history[:1] if replica.history and replica.history[0].offset < 0 else []
     replica.history = [membership] if membership.offset < 0 else [*founding, membership]
+    replica.has_damaged_files = replica.is_stopped = False
     replica.why = f"installed a snapshot of offset {offset}"
     replica.consider_candidacy(now_ns)
 
 
-def on_rebuild(replica: ReplicaState, message: Rebuild) -> None:
-    """Discard this damaged replica and start empty under a new id, as a leader with a quorum demands."""
-    if (
-        replica.role is not Role.DAMAGED
-        or message.copy_id != replica.copy_id
-        or message.epoch < replica.promised
-    ):
+def on_rebuild(replica: ReplicaState, message: Rebuild, now_ns: int) -> None:
+    """Discard this damaged replica and start empty under a new id, as a leader with a quorum demands.
+
+    A follower with a damaged file first stops acknowledging, because the leader may still count on it. The
+    leader repeats the demand once a majority has all committed records without this replica.
+    """
+    if message.copy_id != replica.copy_id or message.epoch < replica.promised:
+        return
+    if replica.role is not Role.DAMAGED:
+        if replica.role is Role.FOLLOWER and replica.has_damaged_files:
+            replica.declare_damaged(
+                "a file is damaged, so the other replicas rebuild it", now_ns, is_final=False
+            )
         return
     # The promises stay, because they bind the node, whatever its replica id.
     replica.state = msgspec.structs.replace(
-        replica.state, copy_id=replica.new_copy_id(), high_watermark=0, is_damaged=False, is_only=False
+        replica.state.as_undamaged(), copy_id=replica.new_copy_id(), high_watermark=0
     )
+    replica.has_damaged_files = replica.is_stopped = False
     replica.effects.append(Persist(replica.state))
     replica.effects.append(Discarded(replica.state.copy_id))
     replica.role = Role.FOLLOWER

@@ -143,6 +143,26 @@ def consider_rebuild(replica: ReplicaState, progress: Progress, now_ns: int) -> 
         replica.send(progress.node_id, Rebuild(replica.partition, replica.epoch, progress.copy_id))
 
 
+def rebuild_damaged_member(replica: ReplicaState, damaged: frozenset[str], now_ns: int) -> None:
+    """Tell one of these nodes, which have damaged files, to rebuild its replica.
+
+    That replica's log and other files are intact, so it is given up only while nothing depends on them: this
+    leader is undamaged, and all other members are a majority that has all committed records.
+    """
+    followers = [progress for _, progress in sorted(replica.followers.items())]
+    wanted = next((progress for progress in followers if progress.node_id in damaged), None)
+    if replica.role is not Role.LEADER or replica.has_damaged_files or wanted is None:
+        return
+    is_current = {
+        other.node_id: is_alive(replica, other, now_ns) and other.match_end >= replica.high_watermark
+        for other in member_followers(replica)
+        if other is not wanted and not other.is_damaged
+    }
+    others = len(replica.membership.members) - replica.membership.has(wanted.node_id, wanted.copy_id)
+    if replica.is_member + sum(is_current.values()) == others >= replica.membership.quorum:
+        replica.send(wanted.node_id, Rebuild(replica.partition, replica.epoch, wanted.copy_id))
+
+
 # ------------------------------------------------------------ handing over
 
 

@@ -145,6 +145,10 @@ class Offer(Message, frozen=True, gc=False):
     # manifest's file index is `len(files)`, and the files that it lists have the next indexes.
     archive: tuple[int, int] | None = None
     has_erasure: bool = False  # an account of any partition was erased, so every store has to archive
+    # The files that are damaged at the sender, and are sent as they are because no member has them intact:
+    # by name, the length, CRC-32C and header of the undamaged file.
+    damaged: dict[str, tuple[int, int, bytes]] = {}
+    purged_end: int = -1  # as in the checkpoint's manifest
 
 
 class Ask(Message, frozen=True, gc=False):

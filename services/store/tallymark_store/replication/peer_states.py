@@ -11,7 +11,7 @@ within a second is used: its bundle was the fastest. Pure: time is an argument.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 CLOCK_DIFFERENCE_MAX_NS: Final = 10_000_000_000
@@ -22,7 +22,7 @@ _PEERS_MAX: Final = 1_024
 
 
 class _Peer:
-    __slots__ = ("distance_ns", "distance_since_ns", "heard_ns", "is_full", "rules_version")
+    __slots__ = ("damaged", "distance_ns", "distance_since_ns", "heard_ns", "is_full", "rules_version")
 
     def __init__(self) -> None:
         self.distance_ns = 0  # the peer's wall time minus this node's monotonic time
@@ -30,6 +30,7 @@ class _Peer:
         self.heard_ns = 0
         self.is_full = False
         self.rules_version = 1
+        self.damaged: Collection[int] = ()  # the partitions with damaged files
 
 
 class PeerStates:
@@ -46,7 +47,14 @@ class PeerStates:
         self.high_ns = _ANY_NS
 
     def heard(
-        self, node_id: str, *, wall_ns: int, is_full: bool, now_ns: int, rules_version: int = 1
+        self,
+        node_id: str,
+        *,
+        wall_ns: int,
+        is_full: bool,
+        now_ns: int,
+        rules_version: int = 1,
+        damaged: Collection[int] = (),
     ) -> None:
         """Record the status in a peer's bundle.
 
@@ -56,6 +64,7 @@ class PeerStates:
             is_full: whether the sender's log is full.
             now_ns: this node's monotonic time.
             rules_version: the newest rules version that the sender supports.
+            damaged: the partitions whose replicas on the sender have damaged files.
         """
         peer = self._peers.get(node_id)
         if peer is None:
@@ -69,6 +78,7 @@ class PeerStates:
         peer.heard_ns = now_ns
         peer.is_full = is_full
         peer.rules_version = rules_version
+        peer.damaged = damaged
         distance_ns = wall_ns - now_ns
         if wall_ns and (
             peer.distance_since_ns < 0
@@ -117,18 +127,23 @@ class PeerStates:
         peer = self._peers.get(node_id)
         return peer is not None and now_ns - peer.heard_ns <= HEARD_NS and peer.is_full
 
+    def has_damaged_files(self, node_id: str, number: int, now_ns: int) -> bool:
+        """Return whether a peer has recently reported a damaged file in its replica of a partition."""
+        peer = self._peers.get(node_id)
+        return peer is not None and now_ns - peer.heard_ns <= HEARD_NS and number in peer.damaged
+
     def rules_version(self, node_id: str, now_ns: int) -> int:
         """Return the newest rules version that a peer supports; 0 without a recent status."""
         peer = self._peers.get(node_id)
         return 0 if peer is None or now_ns - peer.heard_ns > HEARD_NS else peer.rules_version
 
     def all_are_fit(self, wall_ns: int, now_ns: int) -> bool:
-        """Return whether all recently heard peers have free space, and clocks close to this node's."""
+        """Return whether all recently heard peers have free space, intact files and unskewed clocks."""
         for node_id, peer in self._peers.items():
             difference_ns = self.difference_ns(node_id, wall_ns, now_ns)
             if difference_ns is not None and abs(difference_ns) > CLOCK_DIFFERENCE_MAX_NS:
                 return False
-            if peer.is_full and now_ns - peer.heard_ns <= HEARD_NS:
+            if (peer.is_full or peer.damaged) and now_ns - peer.heard_ns <= HEARD_NS:
                 return False
         return True
 

@@ -5,6 +5,7 @@ The log's methods never block. Records are durable only once the driver reports 
 
 from __future__ import annotations
 
+import enum
 from typing import Protocol
 
 import msgspec
@@ -84,6 +85,14 @@ class Membership(msgspec.Struct, frozen=True):
         return Member(node_id, copy_id) in self.members
 
 
+class Verdict(enum.IntEnum):
+    """How final it is that a replica is damaged. A higher verdict replaces a lower one."""
+
+    UNKNOWN = 0  # a release before format 14 has recorded the damage, perhaps of just one file
+    PROVISIONAL = 1  # the replica is undamaged again if a start finds its whole log intact
+    FINAL = 2  # the replica may have lost records or votes, however intact its log looks
+
+
 class DurableState(msgspec.Struct, frozen=True):
     """The state that a replica must never forget.
 
@@ -97,6 +106,15 @@ class DurableState(msgspec.Struct, frozen=True):
     # Set by the driver: the replica counts for no quorum, even if its log looks intact.
     is_damaged: bool = False
     is_only: bool = False  # the damage was found while this replica was the only member
+    verdict: Verdict = Verdict.UNKNOWN  # meaningful while `is_damaged`
+
+    def as_damaged(self, verdict: Verdict = Verdict.FINAL) -> DurableState:
+        """Return a copy that records damage."""
+        return msgspec.structs.replace(self, is_damaged=True, verdict=max(self.verdict, verdict))
+
+    def as_undamaged(self) -> DurableState:
+        """Return a copy that records no damage."""
+        return msgspec.structs.replace(self, is_damaged=False, is_only=False, verdict=Verdict.UNKNOWN)
 
 
 class ReplicaConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -47,6 +47,7 @@ class Replica(ReplicaState):
         new_copy_id: returns a random replica id.
         is_damaged: recovery found damage.
         now_ns: the monotonic time.
+        is_stopped: the log is intact, but recovery couldn't load the state.
     """
 
     # These functions of the role modules double as methods, which the driver calls.
@@ -59,6 +60,7 @@ class Replica(ReplicaState):
     key_refused = election.key_refused
     key_changed = election.key_changed
     hand_over = membership_changes.hand_over
+    rebuild_damaged_member = membership_changes.rebuild_damaged_member
 
     # ------------------------------------------------------------ messages
 
@@ -90,7 +92,7 @@ class Replica(ReplicaState):
             case Fetched():
                 election.on_fetched(self, sender, message, records, now_ns)
             case Rebuild():
-                follower.on_rebuild(self, message)
+                follower.on_rebuild(self, message, now_ns)
             case HandOver():
                 election.on_hand_over(self, sender, message, now_ns)
             case Offer():
@@ -115,8 +117,14 @@ class Replica(ReplicaState):
         return [membership for membership in self.history if membership.offset < offset]
 
     def damaged(self, reason: str, now_ns: int) -> None:
-        """Record that a read has found damage in this replica."""
-        self.declare_damaged(reason, now_ns)
+        """Record that a read has found damage in this replica's log."""
+        self.declare_damaged(reason, now_ns, is_final=False)
+
+    def stop_leading_for_good(self, reason: str, now_ns: int) -> None:
+        """Never lead again, because the state can't follow the log without a damaged file."""
+        self.is_stopped = self.has_damaged_files = True
+        self.resign(reason, now_ns)
+        self.consider_candidacy(now_ns)
 
     def resign(self, reason: str, now_ns: int) -> None:
         """Stop leading or campaigning for at least a lease time, because this node is unfit to lead."""

@@ -74,6 +74,7 @@ class ReplicaState:
         new_copy_id: Callable[[], str],
         is_damaged: bool,
         now_ns: int,
+        is_stopped: bool = False,
     ) -> None:
         self.partition = partition
         self.node_id = node_id
@@ -116,6 +117,10 @@ class ReplicaState:
         self.registered: frozenset[str] = frozenset()  # the nodes with a registered replica
         # The nodes whose software is too old to read this log. The driver sets them.
         self.outdated: frozenset[str] = frozenset()
+        # Whether a file is damaged that some answers need. The log is intact, so the replica votes and
+        # acknowledges; but it leads only if no other member does, and the leader has it rebuilt.
+        self.has_damaged_files = is_stopped
+        self.is_stopped = is_stopped  # the state can't follow the log without that file: it never leads
         self.forget_leadership()
         if log.log_end and (last := log.epoch_before(log.log_end)) > state.promised:
             # The epoch's records reached the disk before the promise of that epoch did.
@@ -128,6 +133,8 @@ class ReplicaState:
                 else f"the log ends at {log.log_end}, "
                 f"below the high watermark {state.high_watermark} recorded before"
             )
+        elif is_stopped and len(self.membership.members) <= 1:
+            self.role, self.why = Role.DAMAGED, "a file is damaged"  # nothing records this on disk
 
     # ------------------------------------------------------------ properties
 
@@ -270,7 +277,7 @@ class ReplicaState:
         can_try = (
             self.key_holder == "" and self.role is Role.FOLLOWER and self.is_member and not self.creating_key
         )
-        if not can_try:
+        if not can_try or self.is_stopped:
             self.candidacy_ns = NEVER
             return
         if self.candidacy_ns == NEVER:
@@ -280,6 +287,8 @@ class ReplicaState:
                 wait_ns = self.rank() * self.config.candidacy_step_ns
                 if self.log.log_end < self.leader_end:
                     wait_ns += self.config.candidacy_step_ns  # other replicas probably have more records
+                if self.has_damaged_files:
+                    wait_ns += (len(self.membership.members) - 1) * 2 * self.config.candidacy_step_ns
             self.candidacy_ns = max(now_ns + wait_ns, self.not_before_ns)
 
     def rank(self) -> int:
@@ -289,8 +298,8 @@ class ReplicaState:
         nodes = sorted(member.node_id for member in self.membership.members)
         return len(self.assignment) + nodes.index(self.node_id)
 
-    def declare_damaged(self, reason: str, now_ns: int) -> None:
-        """Declare this replica damaged, so that it counts for no quorum any more."""
+    def declare_damaged(self, reason: str, now_ns: int, *, is_final: bool = True) -> None:
+        """Declare this replica damaged, so that it counts for no quorum. `is_final` is as in `Fault`."""
         if self.role is Role.DAMAGED:
             return
         if self.epoch:
@@ -299,7 +308,7 @@ class ReplicaState:
         self.why = reason
         self.candidacy_ns = NEVER
         self.state = msgspec.structs.replace(self.state, is_only=self.is_only_member)
-        self.effects.append(Fault(reason))
+        self.effects.append(Fault(reason, is_final))
 
     # ------------------------------------------------------------ the log
 
@@ -321,7 +330,7 @@ class ReplicaState:
         try:
             return self.log.read(start, bytes_max)
         except DamagedError as error:
-            self.declare_damaged(error.message, now_ns)
+            self.declare_damaged(error.message, now_ns, is_final=False)
             return []
 
     def append(self, records: list[Record]) -> None:

@@ -88,6 +88,7 @@ class StoreStatus(msgspec.Struct, frozen=True, array_like=True):
     wall_ns: int = 0  # the store's wall time when the bundle was made; 0 = unknown
     is_full: bool = False  # the store's log is full
     rules_version: int = 1  # the newest rules version that the store supports
+    damaged: tuple[int, ...] = ()  # the partitions whose replicas on the store have damaged files
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True):

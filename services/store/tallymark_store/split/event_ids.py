@@ -14,7 +14,7 @@ import numpy as np
 
 from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.checkpoints.id_files import Entry, merge_id_files
+from tallymark_store.checkpoints.id_files import merge_id_files
 from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE, ENTRY_WORDS, IdFile, IdWriter
 from tallymark_store.partition.dedup.id_index import stored_offsets
 from tallymark_store.split.successors import UNKNOWN, Owners, Successors
@@ -31,17 +31,17 @@ class IdSplit:
         owners: the successor of each event.
 
     Attributes:
-        files: each successor's id files, as entries for its manifest.
+        files: each successor's id files.
     """
 
     def __init__(self, successors: Successors, disks: Sequence[Disk], owners: Owners) -> None:
-        self.files: list[list[Entry]] = [[] for _ in disks]
+        self.files: list[list[IdFile]] = [[] for _ in disks]
         self._successors = successors
         self._disks = disks
         self._owners = owners
 
     def add(self, file: IdFile) -> None:
-        """Split the next id file, after its events' archive files. Raises IdFileError, DiskError."""
+        """Split the next id file, after its events' archive files. Raises FileDamagedError, DiskError."""
         counts = np.zeros(1 + len(self._disks), np.int64)  # element 0: the ids that every successor gets
         for words in file.pieces():
             row_successors = self._owners.of(stored_offsets(words.view(ENTRY_DTYPE)))
@@ -64,15 +64,16 @@ class IdSplit:
                         writers[successor].add(words.reshape(-1, ENTRY_WORDS)[rows].reshape(-1))
             for successor, writer in writers.items():
                 writer.finish()
-                self.files[successor].append((name, file.start, file.end))
+                number = self._successors.numbers[successor]
+                self.files[successor].append(IdFile.written(self._disks[successor], number, name))
 
     def limit_files(self) -> None:
         """Merge id files of each successor that has as many as a checkpoint can list.
 
-        Raises CheckpointError, DiskError.
+        Raises FileDamagedError, DiskError.
         """
         for disk, files in zip(self._disks, self.files, strict=True):
             while len(files) >= checkpoint.ID_FILES_MAX:
                 newest = files[-_MERGED_FILES:]
                 files[-_MERGED_FILES:] = merge_id_files(disk, newest, 0)
-                checkpoint.remove(disk, [name for name, _, _ in newest])
+                checkpoint.remove(disk, [file.name for file in newest])

@@ -31,7 +31,10 @@ class MonthsSplit:
         """
         records = fold.month_records
         flush = records.begin_flush()
-        records.end_flush(flush, write_months(folder, fold.partition, fold.applied, flush))
+        flushed = write_months(folder, fold.partition, fold.applied, flush)
+        if flushed.damage:
+            raise flushed.damage[0]
+        records.end_flush(flush, flushed)
         for file in records.files:
             if file.name not in self._has_records:
                 self._has_records[file.name] = self._split_file(file)

@@ -29,7 +29,8 @@ from tallymark_store.archive.name_column import AccountNameLookup
 from tallymark_store.archive.slices import SLICE_EVENTS, plan_slice, write_slice
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.checkpoint_contents import judge_parts, totals_parts
-from tallymark_store.checkpoints.id_files import open_ids
+from tallymark_store.checkpoints.id_files import open_ids, range_of
+from tallymark_store.checkpoints.listed_files import verified
 from tallymark_store.checkpoints.loader import restore
 from tallymark_store.checkpoints.log_recycler import recycle_floor, trim_log
 from tallymark_store.checkpoints.spilled_files import write_alerts
@@ -38,7 +39,7 @@ from tallymark_store.engine.logged_runs import replay
 from tallymark_store.fold.alerts.alert_positions import AlertPositions
 from tallymark_store.fold.rules import Predecessor, encode_rules
 from tallymark_store.fold.snapshots import encode_fold_meta, snapshot_of
-from tallymark_store.partition.dedup import write_id_file
+from tallymark_store.partition.dedup import IdFile, write_id_file
 from tallymark_store.partition.dedup.id_index import SHARD_COUNT
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
@@ -145,7 +146,7 @@ class PartitionSplit:
         if manifest is not None:
             restore(self.partition, self.checkpoint_folder, manifest, id_bytes=0)
             self.partition.judged.dedup.spill(
-                manifest.offset, open_ids(self.checkpoint_folder, manifest.id_files)
+                manifest.offset, open_ids(self.checkpoint_folder, manifest, manifest.id_files)
             )
 
     @property
@@ -231,7 +232,7 @@ class PartitionSplit:
         if len(entries := dedup.entries(0, start, end, shards=SHARD_COUNT)):
             name = checkpoint.ids_name(start, end)
             write_id_file(disk, name, entries, start, end)
-            files += open_ids(disk, [(name, start, end)])
+            files += [IdFile.written(disk, partition.partition, name)]
         dedup.spill(end, files)
         dedup.sweep(floor, SHARD_COUNT, end)
         for file in files:
@@ -277,13 +278,14 @@ class PartitionSplit:
                 state_file=checkpoint.state_name(manifest.offset),
                 # Another store accepts a checkpoint as a snapshot only if it lists members.
                 memberships=[(-1, [(copy.node_id, copy.copy_id)])],
-                id_files=self._ids.files[successor],
+                id_files=[range_of(file) for file in self._ids.files[successor]],
+                entries={},
                 cell_files=totals.cell_files,
                 alert_files=manifest.alert_files if number == fold.partition else [],
             )
             listed = checkpoint.with_month_files(listed, month_files[successor])
             checkpoint.write_container(disk, listed.state_file, state)
-            checkpoint.publish(disk, listed)
+            checkpoint.publish(disk, verified(disk, listed))
             if earlier := checkpoint.unlisted_files(disk.list(), listed):
                 checkpoint.remove(disk, earlier)
             self._raw_events.publish(successor, self._archive, copy.copy_id)

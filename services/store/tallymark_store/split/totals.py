@@ -86,7 +86,7 @@ class TotalsSplit:
         with contextlib.closing(scratch.create(_RECORDS)) as file:
             bins = RecordBins(file)
             for files in [spilled.files] if spilled.unsorted else spilled.by_month().values():
-                for records in merged_records(fold.partition, files):
+                for records in merged_records(files):
                     row_successors = self._successors.of(records[:, Cell.ACCOUNT]).astype(np.int64)
                     bins.add(row_successors * KEY_COUNT + keys_of_records(records), records)
             for successor, numbers in itertools.groupby(bins.numbers, lambda number: number // KEY_COUNT):
@@ -113,9 +113,8 @@ class TotalsSplit:
         for name, month in zip(names, months, strict=True):
             renumbered = (_renumber_combos(records.copy(), combos) for records in bins.pieces(month))
             count = bins.count(month)
-            write_cells(
-                self._disks[successor], name, self._successors.numbers[successor], renumbered, count, count
-            )
+            number = self._successors.numbers[successor]
+            write_cells(self._disks[successor], name, number, renumbered, count, count, is_salted=True)
         return _CellFiles(names, combos, of_others, cells, members)
 
     # ------------------------------------------------------------ memory
@@ -169,7 +168,7 @@ def _count_superseded_in_files(fold: Fold) -> Ints:
     if fold.state.spilled.files and not core.count_shadowed_groups(
         fold.state.arrays.native, len(counts), counts
     ):
-        raise fold.state.spilled.damaged(-1)
+        raise fold.state.spilled.damaged()
     used: Ints = counts[fold.state.cells.array[: len(counts), Cell.KEY] != FREE]
     return used
 

@@ -12,10 +12,9 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.checkpoints import checkpoint
+from tallymark_store.checkpoints.listed_files import ListedFiles
 from tallymark_store.checkpoints.loader import restore
-from tallymark_store.fold.files.alert_files import AlertFile
-from tallymark_store.fold.files.cell_files import SpilledFile
-from tallymark_store.fold.files.month_files import MonthFile
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.record_source import WalSource
@@ -55,7 +54,7 @@ class PartitionCheck:
         self._number = number
         self._scratch = store.scratch
         self._is_damaged = found.is_damaged(number)
-        self._corrupt_blocks = 0  # in immutable files only, which can be replaced from a backup
+        self._damaged_files = 0  # of those that the checkpoint lists
         self._disk = store.disk
         self._checkpoints = f"{store.prefix}checkpoints/{folder(number)}"
         self._archive = f"{store.prefix}archive/{folder(number)}"
@@ -78,7 +77,7 @@ class PartitionCheck:
         running = self._load_checkpoint()
         index = self._wal.partitions.get(self._number)
         is_sound = self._report.count == count
-        is_repairable = not self._is_damaged and 0 < self._corrupt_blocks == self._report.count - count
+        is_repairable = not self._is_damaged and 0 < self._damaged_files == self._report.count - count
         recounted: Partition | None = None
         if self._is_damaged or index is None:
             if index is not None:
@@ -177,11 +176,11 @@ class PartitionCheck:
                     expected=f"at least {manifest.offset}",
                     found=log_end,
                 )
+            if not self._verify_listed_files(disk, manifest):
+                return None
             partition = self._empty_partition()
             restore(partition, disk, manifest)
-            if not self._verify_checkpoint_files(partition):
-                return None
-        except (checkpoint.CheckpointError, RemoteProtocolError) as error:
+        except (checkpoint.CheckpointError, RemoteProtocolError, FileDamagedError) as error:
             report.add_finding(str(error), file=self._checkpoints, partition=number)
             return None
         except (DiskError, MemoryError):
@@ -195,30 +194,26 @@ class PartitionCheck:
             return None
         return partition
 
-    def _verify_checkpoint_files(self, partition: Partition) -> bool:
-        """Verify every byte of the files of cells, alerts and month records; damage is a finding."""
-        count = self._report.count
-        fold = partition.fold
-        files: list[SpilledFile | AlertFile | MonthFile] = [
-            *fold.state.spilled.files,
-            *fold.alerts.files.files,
-            *fold.month_records.files,
-        ]
-        for file in files:
-            for position in file.damage():
-                self._report.progress(f"partition {self._number}: {file.name}")
-                if position >= 0:
-                    self._report.add_finding(
-                        "a block of this file is corrupt",
-                        file=f"{self._checkpoints}/{file.name}",
-                        position=position,
-                        partition=self._number,
-                    )
-            self._report.count_verified(
-                "month files" if isinstance(file, MonthFile) else "files of cells and alerts"
-            )
-        self._corrupt_blocks = self._report.count - count
-        return not self._corrupt_blocks
+    def _verify_listed_files(self, disk: Disk, manifest: checkpoint.Manifest) -> bool:
+        """Verify every byte of a checkpoint's files; damage is a finding. Return whether all are intact."""
+        files = ListedFiles(disk, manifest)
+        for name in checkpoint.files_of(manifest):
+            self._report.progress(f"partition {self._number}: {name}")
+            try:
+                files.named(name).verify()
+            except FileDamagedError as error:
+                self._damaged_files += 1
+                self._report.add_finding(
+                    f"the file is damaged: {error.reason}",
+                    file=f"{self._checkpoints}/{name}",
+                    position=error.position,
+                    partition=self._number,
+                )
+            if name in manifest.month_files:
+                self._report.count_verified("month files")
+            elif name.startswith(checkpoint.SPILLED):
+                self._report.count_verified("files of cells and alerts")
+        return not self._damaged_files
 
     # ------------------------------------------------------------ the log from its first record
 

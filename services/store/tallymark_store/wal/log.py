@@ -165,6 +165,11 @@ class Wal(WalWriter):
             row = -1 if index is None else index.find(offset)
         return None if row < 0 else self.read_record(partition, row)
 
+    def verify_records(self, partition: int) -> None:
+        """Read all of a partition's records. Raises as `read_record`."""
+        for row in range(len(self.partitions.get(partition, ()))):
+            self.read_parts(partition, row)
+
     def read_record(self, partition: int, row: int) -> tuple[RecordMeta, ByteArray]:
         """Return the metadata and payload of the record in a row of the partition's index.
 

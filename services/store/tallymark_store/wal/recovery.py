@@ -99,6 +99,8 @@ class Recovery(msgspec.Struct, frozen=True):
     end: Position  # where the next group will be written
     tail_bytes: int  # the size of the dropped torn tail, none of which was acknowledged
     start_ignored: bool = False  # the checkpoint's `WalStart` belonged to another log
+    # The partitions that were recorded as damaged, and have lost no record. `Wal.verify_records` decides.
+    suspected: frozenset[int] = frozenset()
 
     def is_damaged(self, partition: int) -> bool:
         """Return whether a partition's replica in this log is damaged, or may be."""
@@ -300,6 +302,7 @@ def _repair_files(
             known=frozenset(replay.partitions),
             end=location,
             tail_bytes=tail_bytes,
+            suspected=frozenset(replay.suspected - replay.damages.keys()),
         ),
         sizes={number: segment.size for number, segment in segments.items()},
         ready=ready,

@@ -46,6 +46,8 @@ class Replay:
         self.unproven = unproven
         self.damages: dict[int, Damage] = {}  # by partition
         self.findings: list[Damage] = []  # damage that cost no partition any record
+        # The partitions that a marker calls damaged, although the log shows no loss of their records.
+        self.suspected: set[int] = set()
         self._gaps: list[tuple[Position, str]] = []  # where records may be lost, with a description
         # By partition, how many of the gaps are known to have cost it no record.
         self._proven: dict[int, int] = {}
@@ -88,6 +90,7 @@ class Replay:
             index.reset(meta.base_offset, epoch=meta.epoch, append_ns=meta.append_ns)
             index.next_sequence = header.sequence + 1
             self.damages.pop(meta.partition, None)
+            self.suspected.discard(meta.partition)
             self._proven[meta.partition] = len(self._gaps)
             return
         if index.damaged:
@@ -129,7 +132,11 @@ class Replay:
         return ""
 
     def marker(self, entries: list[MarkerEntry], location: Position, *, complete: bool) -> None:
-        """Check each partition's end against its entry in a marker."""
+        """Check each partition's end against its entry in a marker.
+
+        An entry's flag of damage proves no loss, because the right bytes may be back. If no gap comes before
+        it, and the log has all records that it counts, the partition is only suspected.
+        """
         for entry in entries:
             index = self.partitions.get(entry.partition)
             if index is None:
@@ -137,7 +144,11 @@ class Replay:
             if index.damaged:
                 continue
             if entry.flags & ENTRY_DAMAGED:
-                self.damage(index, location, "was recorded as damaged before")
+                has_no_gap = self._proven.get(entry.partition, 0) == len(self._gaps)
+                if has_no_gap and index.next_sequence >= entry.next_sequence:
+                    self.suspected.add(entry.partition)
+                else:
+                    self.damage(index, location, "was recorded as damaged before")
             elif (entry.next_sequence, entry.log_end) != (index.next_sequence, index.log_end):
                 self._flag_lost_records(
                     index,
@@ -148,6 +159,7 @@ class Replay:
                 )
             else:
                 self._proven[entry.partition] = len(self._gaps)
+                self.suspected.discard(entry.partition)
         self.unproven = not complete
 
     def finish(self) -> None:

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 from tallymark_core.layouts import Cell, Counters
+from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import StoreBackup, StoreBackupRead
 from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, PeriodType
 from tallymark_protocol.release import DATA_FORMAT
@@ -32,7 +33,6 @@ from tallymark_store.fold.reads.account_totals import day_rows, period_stats
 from tallymark_store.fold.reads.day_cells import memory_and_spilled
 from tallymark_store.fold.snapshots import snapshot_of
 from tallymark_store.partition.folder import folder
-from tallymark_store.replicas import pin_sets
 from tallymark_store.wal import DamagedError
 
 from ..cluster_driver import Cluster
@@ -234,11 +234,11 @@ def test_a_sort_that_fails_leaves_no_file(monkeypatch: pytest.MonkeyPatch) -> No
     years = unsorted_years()
     before, calls = years.files(), []
 
-    def write(*arguments: Any) -> Any:
+    def write(*arguments: Any, **options: Any) -> Any:
         calls.append(arguments)
         if len(calls) == 3:
             raise DiskError("write", "cells", 5)
-        return write_cells(*arguments)
+        return write_cells(*arguments, **options)
 
     monkeypatch.setattr(spill_writer, "write_cells", write)
     years.age()
@@ -319,11 +319,11 @@ def test_cells_that_are_deleted_while_their_file_is_written_stay_deleted(
     cutoffs = {SUM: (start_of(2), start_of(1))}
     calls = []
 
-    def write(*arguments: Any) -> Any:
+    def write(*arguments: Any, **options: Any) -> Any:
         calls.append(arguments)
         if len(calls) == 2:
             drop_cells(years.fold.state, years.fold.schemas, cutoffs)
-        return write_cells(*arguments)
+        return write_cells(*arguments, **options)
 
     monkeypatch.setattr(spill_writer, "write_cells", write)
     years.age(6)
@@ -380,23 +380,16 @@ async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
 
 
 @pytest.mark.ci
-async def test_a_later_backup_reads_only_the_old_files_that_it_asks_for(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_later_backup_reads_only_the_old_files_that_it_asks_for(cluster: Cluster) -> None:
     """It finds damage in such a file before it hands out any of its bytes."""
     node = cluster.nodes[await cluster.wait_leader()]
     name = node.manifests[0].cell_files[0]
     first = await node.backups.begin(StoreBackup(0, data_format=DATA_FORMAT))
-    measured, measure = [], pin_sets.size_and_checksum
-    monkeypatch.setattr(
-        pin_sets, "size_and_checksum", lambda disk, name: measured.append(name) or measure(disk, name)
-    )
     node.disk.at("checkpoints").at(folder(0)).flip_bit(name, 4_200)
     second = await node.backups.begin(StoreBackup(0, data_format=DATA_FORMAT))
     assert [file for file in second.files if file.name == name] == [
         one for one in first.files if one.name == name
     ]
-    assert measured
-    assert name not in measured
-    with pytest.raises(DamagedError, match=name):
+    assert not node.store.partitions[0].damaged_files, "the list is the manifest's, and no file was read"
+    with pytest.raises(TallymarkError, match=name):
         await node.backups.read(StoreBackupRead(second.token, name, 0, 100))

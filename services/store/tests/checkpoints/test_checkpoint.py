@@ -13,7 +13,8 @@ import pytest
 
 from tallymark_runtime.disk import DiskError, DiskFullError, MemoryDisk
 from tallymark_store.checkpoints import checkpoint, container, wal_start, writer
-from tallymark_store.checkpoints.id_files import open_ids, read_ids
+from tallymark_store.checkpoints.id_files import open_ids
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.dedup.id_index import ENTRY_DTYPE
 from tallymark_store.wal import PartitionIndex, Position, WalConfig, WalStart, open_wal
 
@@ -57,7 +58,7 @@ def take(
 
 def listed_ids(disk: MemoryDisk, manifest: Manifest) -> list[np.ndarray]:
     """Return a checkpoint's remembered ids, an array for each file."""
-    return [read_ids(file) for file in open_ids(disk, manifest.id_files)]
+    return [file.entries() for file in open_ids(disk, manifest, manifest.id_files)]
 
 
 def loaded(disk: MemoryDisk) -> tuple[int, list[int]] | None:
@@ -142,8 +143,8 @@ def test_a_damaged_id_file_cannot_be_joined() -> None:
     for i in range(1, checkpoint.ID_FILES_MAX + 1):
         manifest = take(disk, manifest, 10 * i)
     assert manifest is not None
-    disk.flip_bit(manifest.id_files[4][0], 100)
-    with pytest.raises(checkpoint.CheckpointError, match="ids-"):
+    disk.flip_bit(manifest.id_files[4][0], 4_100)
+    with pytest.raises(FileDamagedError, match="ids-"):
         take(disk, manifest, 1_000)
     assert checkpoint.load_manifest(disk) == manifest
     take(disk, None, 1_000)
@@ -242,7 +243,7 @@ def test_damage_is_an_error_and_never_another_state() -> None:
                 continue
             else:
                 disk.remove(name)
-            with pytest.raises(checkpoint.CheckpointError):
+            with pytest.raises((checkpoint.CheckpointError, FileDamagedError)):
                 loaded(disk)
             disk.create(name).write(0, [whole])
         assert loaded(disk) == (9, list(range(9)))
@@ -271,8 +272,8 @@ def test_ids_of_another_shape_are_refused() -> None:
     disk = MemoryDisk()
     manifest = take(disk, None, 5)
     checkpoint.write_container(disk, manifest.id_files[0][0], {"entries": np.zeros(5)})
-    with pytest.raises(checkpoint.CheckpointError, match="holds no event ids"):
-        listed_ids(disk, manifest)
+    with pytest.raises(FileDamagedError, match="header is corrupt"):
+        listed_ids(disk, msgspec.structs.replace(manifest, entries={}))
 
 
 def test_discarding_leaves_nothing() -> None:

@@ -5,7 +5,6 @@ nothing.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 from collections.abc import AsyncIterator
 from typing import Any
@@ -20,6 +19,7 @@ from tallymark_store.archive import merge_policy
 from tallymark_store.checkpoints import checkpoint, checkpointer, id_merger, log_recycler, writer
 from tallymark_store.checkpoints.checkpointer import Checkpointer
 from tallymark_store.engine.disk_reserve import DiskReserve
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.node import StoreNode
 from tallymark_store.partition.folder import folder
 
@@ -182,8 +182,8 @@ async def test_a_file_of_ids_that_can_not_be_opened_stops_nothing(
         await cluster.append_anywhere([event(1, "sum", value=1, time=TIME)], (2, turn), partition=1)
         await node.store.wait_applied(node.store.partitions[1])
         await archive(cluster)
-        with pytest.raises(DiskError) if (damage, turn) == ("bad sector", 1) else contextlib.nullcontext():
-            await taker(cluster).take()
+        await taker(cluster).take()
+        await node.verifier.verify_damaged_files()
         assert node.manifests[1].offset == node.store.partitions[1].applied
         if turn == 0:
             ((name, _, _),) = node.manifests[0].id_files
@@ -193,7 +193,7 @@ async def test_a_file_of_ids_that_can_not_be_opened_stops_nothing(
             elif damage == "missing":
                 disk.remove(name)
             else:
-                for _ in range(2):
+                for _ in range(2):  # a read that fails only once is no damage
                     disk.fail_next("read", name=name)
             taker(cluster)._ids._budget.limit_bytes = 0
     partition = node.store.partitions[0]
@@ -328,10 +328,11 @@ async def test_a_bad_sector_in_a_file_of_ids_is_left_behind(
     """
     node = await with_small_id_files(cluster, monkeypatch)
     name = node.manifests[0].id_files[1][0]
-    cluster.disks["a"].fail_next("read", name=name)
-    with pytest.raises(DiskError):
+    for _ in range(2):
+        cluster.disks["a"].fail_next("read", name=name)
+    with pytest.raises(FileDamagedError):
         await taker(cluster).merger.merge(0)
-    assert node.store.partitions[0].needs_log
+    await cluster.until(lambda: node.store.partitions[0].needs_log)
     await taker(cluster).take([0])
     assert name not in checkpoint.files_of(node.manifests[0])
     assert not node.store.partitions[0].needs_log
@@ -418,7 +419,7 @@ async def test_a_merge_that_fails_touches_no_file_of_a_checkpoint(
         return await offload(call, *args)
 
     monkeypatch.setattr(merger, "_offload", slow)
-    with pytest.raises(checkpoint.CheckpointError):
+    with pytest.raises(FileDamagedError):
         await merger.merge(0)
     assert len(node.manifests[0].id_files) == 1
     assert set(disk.list()) == {"MANIFEST", *checkpoint.files_of(node.manifests[0])}
@@ -431,9 +432,9 @@ async def test_a_missing_file_of_ids_is_written_anew(
     """The merger notices that the file is missing, long before a start does."""
     node = await with_small_id_files(cluster, monkeypatch)
     written_to(node, 0).remove(node.manifests[0].id_files[0][0])
-    with pytest.raises(checkpoint.CheckpointError):
+    with pytest.raises(FileDamagedError):
         await taker(cluster).merger.merge(0)
-    assert node.store.partitions[0].needs_log
+    await cluster.until(lambda: node.store.partitions[0].needs_log)
     await taker(cluster).take([0])
     assert set(checkpoint.files_of(node.manifests[0])) <= set(written_to(node, 0).list())
 

@@ -13,6 +13,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.messages import Appended, BackupPlan, StoreBackup, StoreBackupRead
 from tallymark_protocol.release import DATA_FORMAT
 from tallymark_protocol.values.identifiers import encode_event_id
@@ -420,7 +421,7 @@ async def test_a_backup_that_begins_while_files_are_exchanged(cluster: Cluster) 
     assert not held & {name for name in folder_of(cluster).list() if name.startswith("ids-")}
 
 
-async def test_damage_of_a_file_refuses_the_partition(cluster: Cluster) -> None:
+async def test_damage_of_a_file_refuses_the_events_that_need_it(cluster: Cluster) -> None:
     """An append that needs the damaged block gets an error that says so, and no id is taken for a new one."""
     await cluster.start()
     await checkpointed(cluster, range(3))
@@ -433,6 +434,7 @@ async def test_damage_of_a_file_refuses_the_partition(cluster: Cluster) -> None:
     events = [event(1, "sum", value=1, id=encode_event_id(i)) for i in range(50)]
     async with asyncio.timeout(20):
         answer = await cluster.append("a", events, (5, 0))
-    assert not isinstance(answer, Appended)
-    assert "event ids is damaged" in answer.message
-    assert cluster.nodes["a"].store.partitions[0].error is not None
+    (outcome,) = answer.chunks
+    assert "with event ids, is damaged" in outcome.error.message
+    assert (outcome.error.code, outcome.error.retriable) == (ErrorCode.PARTITION_DAMAGED, True)
+    assert (await cluster.append("a", [event(1, "sum", value=1)], (5, 1))).chunks is None

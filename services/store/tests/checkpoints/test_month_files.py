@@ -13,15 +13,16 @@ from tallymark_protocol.values.identifiers import partition_of
 from tallymark_runtime.disk import DiskError, MemoryDisk
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.month_writer import write_months
-from tallymark_store.checkpoints.spilled_files import open_month_file
 from tallymark_store.fold import Fold
 from tallymark_store.fold.files import month_files
-from tallymark_store.fold.files.month_files import MonthFileDamagedError
+from tallymark_store.fold.files.month_files import MonthFile
 from tallymark_store.fold.month_records import MonthRecords, RecordKind
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.split.month_records import MonthsSplit
 from tallymark_store.split.successors import Successors
 
 from ..store_driver import inline, run
+from ..written_files import opened
 
 BILL, TEXTS = RecordKind.BILL, RecordKind.BILL_TEXTS
 JANUARY = 2027 * 12
@@ -37,7 +38,7 @@ def flush(records, disk, meanwhile=lambda: None):
 
 
 def reopened(disk, names, partition=0, **more):
-    return MonthRecords([open_month_file(disk, name, partition) for name in names], **more)
+    return MonthRecords([opened(MonthFile, disk, name, partition) for name in names], **more)
 
 
 def content(records):
@@ -128,7 +129,7 @@ def test_an_erasure_rewrites_only_the_texts_that_name_the_account():
     assert list(reopened(disk, records.names).scan(TEXTS, JANUARY)) == [(2, [b"bob@example.com"])]
 
 
-@pytest.mark.parametrize("operation", ["create", "write", "sync", "map", "sync_dir"])
+@pytest.mark.parametrize("operation", ["create", "write", "sync", "open", "sync_dir"])
 def test_a_failed_flush_leaves_no_file_and_loses_no_record(operation):
     disk = MemoryDisk()
     records = with_bills(disk, 5)
@@ -146,17 +147,18 @@ def test_every_damaged_byte_is_found_and_never_read_as_a_record():
     disk = MemoryDisk()
     records = with_bills(disk, 3)
     (name,), expected = records.names, content(records)
-    for position in range(records.files[0].file_bytes):
+    for position in range(records.files[0].size):
         disk.flip_bit(name, position)
         try:
             damaged = reopened(disk, [name])
-        except checkpoint.CheckpointError:
+        except FileDamagedError:
             pass
         else:
-            assert max(damaged.files[0].damage()) >= 0
+            with pytest.raises(FileDamagedError):
+                damaged.files[0].verify()
             try:
                 found = content(damaged)
-            except MonthFileDamagedError:
+            except FileDamagedError:
                 found = expected
             assert found == expected
         disk.flip_bit(name, position)

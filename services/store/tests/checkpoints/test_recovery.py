@@ -93,7 +93,7 @@ def test_a_damaged_checkpoint_only_costs_time(part: str, kind: str) -> None:
     disk = driver.checkpoints(0)
     name = next(name for name in disk.list() if name.startswith(part))
     if kind == "flip":
-        disk.flip_bit(name, 60)
+        disk.flip_bit(name, 20)
     elif kind == "cut":
         disk.cut(name, 20)
     elif kind == "unreadable":
@@ -286,7 +286,7 @@ def test_rot_below_a_checkpoint_is_found_when_the_log_is_folded() -> None:
     driver.crash()
     error = driver.partitions[0].error
     assert error is not None
-    assert "restore" in error.message.lower()
+    assert "--repair" in error.message.lower()
     assert driver.partitions[1].error is None
     driver.sync()
     driver.crash()

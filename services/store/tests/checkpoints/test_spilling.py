@@ -15,8 +15,8 @@ import msgspec
 import pytest
 
 from tallymark_core.layouts import CellFileView
-from tallymark_protocol.errors import ErrorCode, UnavailableError
-from tallymark_protocol.messages import StoreBackup
+from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.messages import StoreBackup, StoreBackupRead
 from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, PeriodType
 from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.disk import DiskError, DiskFullError, MemoryDisk
@@ -30,10 +30,11 @@ from tallymark_store.checkpoints import (
 from tallymark_store.checkpoints import checkpointer as checkpointer_module
 from tallymark_store.checkpoints import spiller as spilling_module
 from tallymark_store.checkpoints.checkpointer import Checkpointer
-from tallymark_store.checkpoints.integrity import DamagedFileError, check_files, replica_damage_error
+from tallymark_store.checkpoints.listed_files import verified
 from tallymark_store.fold import cold_groups
 from tallymark_store.fold.files.cell_groups import BLOCK_BYTES
 from tallymark_store.fold.spilled_copies import spilled_copies
+from tallymark_store.immutable_files import FileDamagedError, ImmutableFile
 from tallymark_store.memory_budget import cell_budget
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
@@ -182,12 +183,12 @@ def test_a_state_that_replaces_a_rotten_one_does_not_stand_in_for_it(is_switched
     disk.flip_bit(before.state_file, 100)
     written = driver.write_checkpoint(0, damaged_state_file=before.state_file)
     assert written.offset == before.offset
-    with pytest.raises(DamagedFileError):
-        check_files(disk, before)
+    with pytest.raises(FileDamagedError):
+        verified(disk, before)
     if is_switched:
         driver.publish(0, written)
         assert before.state_file not in disk.list()
-        check_files(disk, written)
+        verified(disk, written)
     driver.crash()
     assert driver.partitions[0].error is None
     assert driver.partitions[0].digest() == expected
@@ -267,7 +268,7 @@ def test_a_failing_disk_leaves_everything_in_memory(operation: str) -> None:
     assert driver.partitions[0].digest() == before
 
 
-@pytest.mark.parametrize("operation", ["write", "sync", "sync_dir", "map"])
+@pytest.mark.parametrize("operation", ["write", "sync", "sync_dir", "read"])
 @pytest.mark.parametrize("kind", ["cells-", "alerts-"])
 def test_a_failing_disk_keeps_no_unfinished_file(operation: str, kind: str) -> None:
     """An unfinished file is removed at once, so that it doesn't keep a full disk full."""
@@ -372,8 +373,8 @@ def test_a_damaged_filter_hides_no_cell() -> None:
     file.write_sync(file.size() - 64, [bytes(64)])
     driver.crash()
     assert driver.partitions[0].digest() == before
-    with pytest.raises(DamagedFileError):
-        check_files(disk, driver.manifests[0])
+    with pytest.raises(FileDamagedError):
+        verified(disk, driver.manifests[0])
     with pytest.raises(DamagedError, match=name):
         driver.partitions[0].fold.state.spilled.files[-1].warm_up()
 
@@ -470,13 +471,12 @@ def test_a_copy_that_begins_anew_has_no_damage(kind: str, monkeypatch: pytest.Mo
     spilling = driver.spilling()
     fresh = Partition(0, dedup_window_ns=1, indexes=driver.wal.partitions, salt=1)
 
-    def begins_anew(disk: Any, name: str, number: int) -> Any:
+    def begins_anew(file: ImmutableFile) -> Any:
         checkpoint.discard(Driver.checkpoints(driver, 0))
         driver.partitions[0] = fresh
-        raise checkpoint.CheckpointError(f"checkpoint file {name} is missing")
+        raise file.damage("it is missing")
 
-    monkeypatch.setattr(spilled_files, "open_cells", begins_anew)
-    monkeypatch.setattr(spilled_files, "open_alerts", begins_anew)
+    monkeypatch.setattr(ImmutableFile, "verify", begins_anew)
     asyncio.run(spilling.enforce_budget() if kind == "cells-" else spilling.enforce_alert_budget())
     assert driver.partitions[0] is fresh
     assert fresh.error is None
@@ -503,11 +503,11 @@ def test_a_merge_that_fails_stops_nothing_else(monkeypatch: pytest.MonkeyPatch) 
     spilling = driver.spilling()
     real, tries = spilled_files.write_cells, []
 
-    def write(disk: Any, name: str, number: int, records: Any, count: int, *args: Any) -> Any:
+    def write(disk: Any, name: str, number: int, records: Any, count: int, *args: Any, **more: Any) -> Any:
         if spilling.merger._polls == turn:
             tries.append(count)
             raise DiskFullError("write", name, errno.ENOSPC)
-        return real(disk, name, number, records, count, *args)
+        return real(disk, name, number, records, count, *args, **more)
 
     turn = 1
     monkeypatch.setattr(spill_writer, "write_cells", write)
@@ -607,12 +607,12 @@ def test_rot_does_not_come_in_with_a_snapshot(kind: str) -> None:
     driver = filled()
     manifest = driver.manifests[0]
     disk = Driver.checkpoints(driver, 0)
-    check_files(disk, manifest)
+    verified(disk, manifest)
     name = getattr(manifest, kind)[-1]
     disk.flip_bit(name, 4_200 if kind != "alert_files" else 100)
-    with pytest.raises(DamagedFileError, match=name) as found:
-        check_files(disk, manifest)
-    assert replica_damage_error(driver.partitions[0], found.value) is not None
+    with pytest.raises(FileDamagedError, match=name):
+        verified(disk, manifest)
+    manifest = msgspec.structs.replace(manifest, entries={})
     files = []
     for position, listed in enumerate(checkpoint.files_of(manifest)):
         disk.rename(listed, f"in-{position}")
@@ -621,13 +621,13 @@ def test_rot_does_not_come_in_with_a_snapshot(kind: str) -> None:
         number=0, manifest=manifest, offer=SimpleNamespace(files=files, offset=manifest.offset)
     )
     taker: Any = SimpleNamespace(_store=driver, _id_bytes=0)
-    with pytest.raises(DamagedFileError):
+    with pytest.raises(FileDamagedError):
         Installer._load_snapshot(taker, transfer, disk)
 
 
 async def test_rot_is_neither_sent_nor_backed_up(cluster: Cluster) -> None:
-    """A leader checks the files before it offers them or backs them up, and is refused if it reads from a
-    rotten one.
+    """A leader checks the files before it offers them or backs them up, and lets another replica
+    take over if one is rotten.
     """
     await cluster.start()
     await fill(cluster, 0, batches=3)
@@ -638,9 +638,11 @@ async def test_rot_is_neither_sent_nor_backed_up(cluster: Cluster) -> None:
     manifest = node.manifests[0]
     node.disk.at("checkpoints").at(folder(0)).flip_bit(manifest.cell_files[0], 4_200)
     partition = store.partitions[0]
-    with pytest.raises(DamagedError, match=manifest.cell_files[0]):
-        await node.backups.begin(StoreBackup(0, data_format=DATA_FORMAT))
-    assert partition.error is not None
+    plan = await node.backups.begin(StoreBackup(0, data_format=DATA_FORMAT))
+    with pytest.raises(UnavailableError, match=f"{manifest.cell_files[0]}.*begin again"):
+        await node.backups.read(StoreBackupRead(plan.token, manifest.cell_files[0], 0, 100))
+    await cluster.until(lambda: store.partitions[0] is not partition and store.replicas[0].is_member)
+    await cluster.check_digests()
 
 
 @pytest.fixture
@@ -691,7 +693,7 @@ async def test_an_only_copy_counts_rotten_totals_again(
     assert await alone.count("a", 1) == 120 * 5
 
 
-async def test_an_only_copy_without_its_whole_log_is_refused(alone: Cluster) -> None:
+async def test_an_only_copy_without_its_whole_log_refuses_only_the_read(alone: Cluster) -> None:
     """Nothing else has the records that were in the rotten files."""
     node = alone.nodes["a"]
     partition = node.store.partitions[0]
@@ -699,9 +701,9 @@ async def test_an_only_copy_without_its_whole_log_is_refused(alone: Cluster) -> 
     partition.index.log_start = 1
     with pytest.raises(DamagedError, match="is damaged"):
         await alone.count("a", 1)
-    assert partition.error is not None
-    assert partition.error.code == ErrorCode.PARTITION_DAMAGED
-    assert node.store.replicas[0].role is Role.DAMAGED
+    assert partition.error is None
+    assert partition.damaged_files
+    assert node.store.replicas[0].role is Role.LEADER
 
 
 async def test_the_error_names_the_rotten_file_when_a_read_folds_the_next_record(

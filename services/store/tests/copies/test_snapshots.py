@@ -23,7 +23,6 @@ from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints import (
     checkpoint,
     incoming_checkpoint,
-    integrity,
     log_recycler,
     wal_start,
     writer,
@@ -123,14 +122,14 @@ async def test_a_snapshot_that_could_not_be_prepared_keeps_no_log(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whatever the reason was, its pin is removed, and the member gets the next snapshot."""
-    tried = []
+    tried, verify = [], pin_sets.PinSets._verify
 
     def fail_once(*args: Any) -> None:
-        monkeypatch.setattr(pin_sets, "check_files", integrity.check_files)
+        monkeypatch.setattr(pin_sets.PinSets, "_verify", verify)
         tried.append(args)
         raise MemoryError
 
-    monkeypatch.setattr(pin_sets, "check_files", fail_once)
+    monkeypatch.setattr(pin_sets.PinSets, "_verify", fail_once)
     _, name, _ = await behind(cluster)
     await cluster.start(name)
     await cluster.until(lambda: cluster.nodes[name].snapshots.installed)  # type: ignore[union-attr]

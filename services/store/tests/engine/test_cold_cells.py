@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import traceback
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
@@ -132,7 +133,9 @@ async def test_appends_go_on_while_the_fold_waits_for_its_cells(monkeypatch: pyt
     may_go_on = threading.Event()
 
     def check(pages: object) -> None:
-        if isinstance(pages, WantedGroups) and len(pages):
+        # The leader has verified the blocks before it logs an event. They have left memory again by the fold.
+        is_of_fold = any(frame.f_code is Fold.apply.__code__ for frame, _ in traceback.walk_stack(None))
+        if isinstance(pages, WantedGroups) and len(pages) and is_of_fold:
             raise WouldWaitError(lambda: may_go_on.wait(30))
 
     cluster = Cluster(lease_ttl_s=3.0, ages=Ages(interval_ns=10**7))

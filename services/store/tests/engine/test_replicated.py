@@ -667,7 +667,7 @@ async def test_a_damaged_only_replica_reports_it_though_others_are_wanted() -> N
         await cluster.start("a")
         await cluster.append_anywhere(ids(10), (1, 0))
         store = cluster.nodes["a"].store
-        store.replicating.call(0, store.replicas[0].damaged, "rot")
+        store.replicating.call(0, store.replicas[0].declare_damaged, "records are lost")
         await cluster.start("b")
         await cluster.assign(0, "a", "b")
         for _ in range(2):

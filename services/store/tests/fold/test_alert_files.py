@@ -11,21 +11,22 @@ import pytest
 from tallymark_protocol.model import AggType, AlertThreshold
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.checkpoints import spilled_files
-from tallymark_store.checkpoints.checkpoint import ALERT_FILES_MAX, CheckpointError
+from tallymark_store.checkpoints.checkpoint import ALERT_FILES_MAX
 from tallymark_store.checkpoints.spill_merger import merged_alerts
-from tallymark_store.checkpoints.spilled_files import choose_files_to_merge, open_alerts, write_alerts
+from tallymark_store.checkpoints.spilled_files import choose_files_to_merge, write_alerts
 from tallymark_store.checkpoints.spiller import HOT_ALERTS, alerts_kept_in_memory
 from tallymark_store.fold import Fold
 from tallymark_store.fold.alerts.alert_records import AlertChoice
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.files.alert_files import AlertFile, AlertFiles, in_pieces
-from tallymark_store.fold.files.file_headers import SpilledFileError
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.wal import DamagedError
 
 from ..fold_reference import alerts_of
 from ..payload_builder import build_payload, event, with_columns
 from ..store_driver import BASE, metric
+from ..written_files import opened
 
 SECOND = 10**9
 SCHEMAS = [
@@ -97,7 +98,7 @@ def test_reads_do_not_depend_on_where_alert_records_are(counts: list[int] | None
     assert fold.alerts.record_bytes() == (twin.alerts.count - fold.alerts.files.end) * 96
     assert fold.memory_bytes() < twin.memory_bytes()
     assert questions(fold) == expected
-    files = [open_alerts(disk, name, 3) for name in fold.alerts.files.names]
+    files = [opened(AlertFile, disk, name, 3) for name in fold.alerts.files.names]
     restored = restore_fold(3, snapshot_of(fold), hash_seed=5, alert_files=files)
     assert questions(restored) == expected
     with pytest.raises(Exception, match="alert records end at position"):
@@ -131,19 +132,19 @@ def test_neighbouring_alert_files_are_merged() -> None:
     fold.alerts.files.replace(old, new)
     assert fold.alerts.files.names == ["alerts-all"]
     assert questions(fold) == questions(twin)
-    with pytest.raises(SpilledFileError, match="begins at position"):
+    with pytest.raises(ValueError, match="begins at position"):
         AlertFiles(3, [old[1]])
 
 
 def test_a_flipped_bit_in_an_alert_file_is_damage() -> None:
     """The fold finds it when it opens the file or reads the record.
 
-    `damage` finds it in a check of the whole file.
+    `verify` finds it in a check of the whole file.
     """
     fold, disk = made(24), MemoryDisk()
     count = fold.alerts.count
     file = spill(fold, disk, count, "alerts-1")
-    assert set(file.damage()) == {-1}
+    assert file.verify() == file.entry
     written = disk.open("alerts-1")
     size = written.size()
     rng = random.Random(3)
@@ -152,21 +153,25 @@ def test_a_flipped_bit_in_an_alert_file_is_damage() -> None:
         data[position] ^= 1 << rng.randrange(8)
         disk.create("rotten").write_sync(0, [data.tobytes()])
         try:
-            rotten = open_alerts(disk, "rotten", 3)
-        except CheckpointError:
+            rotten = opened(AlertFile, disk, "rotten", 3)
+        except FileDamagedError:
             continue
-        assert max(rotten.damage()) >= 64
+        with pytest.raises(FileDamagedError) as found:
+            rotten.verify()
+        assert found.value.position >= 64
         with pytest.raises(DamagedError, match="rotten"):
             list(rotten.pieces(0, count))
         # Records elsewhere in the file are still readable.
         record = (position - 64) // 96
+        if record >= count:
+            continue  # the bit is in the checksums of all blocks
         far = 0 if record >= 256 else 256
         assert (rotten.rows(far, far + 1) == file.rows(far, far + 1)).all()
     disk.create("cut").write_sync(0, [np.array(written.read(0, size - 1)).tobytes()])
-    with pytest.raises(CheckpointError, match="bytes"):
-        open_alerts(disk, "cut", 3)
-    with pytest.raises(CheckpointError, match="belong to partition 4"):
-        open_alerts(disk, "alerts-1", 4)
+    with pytest.raises(FileDamagedError, match="bytes"):
+        opened(AlertFile, disk, "cut", 3)
+    with pytest.raises(FileDamagedError, match="another partition"):
+        opened(AlertFile, disk, "alerts-1", 4)
 
 
 def test_the_newest_alert_records_stay_in_memory() -> None:

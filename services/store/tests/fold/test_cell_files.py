@@ -18,16 +18,17 @@ from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.files import cell_files as spilled_module
 from tallymark_store.fold.files.cell_files import SpillBatch, SpilledFile, encode, merged_records
 from tallymark_store.fold.files.cell_groups import BLOCK_BYTES, BLOCK_RECORDS
-from tallymark_store.fold.files.file_headers import SpilledFileError
 from tallymark_store.fold.reads.account_totals import day_rows, period_stats
 from tallymark_store.fold.reads.day_cells import memory_and_spilled, scan_days
 from tallymark_store.fold.reads.rankings import top_period
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.fold.spilled_copies import spilled_copies
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.wal.errors import DamagedError
 
 from ..fold_reference import alerts_of, check_alerts
 from ..payload_builder import build_payload, event, with_columns
+from ..written_files import opened_bytes
 from .test_fold import ACCOUNTS, BASE, DAY, SCHEMAS, random_log, recount, rows_of, run
 
 
@@ -43,7 +44,7 @@ def pack_in_memory(*what):
 def make_file(fold: Fold, piece: SpillBatch, name: str = "f") -> SpilledFile:
     """Return the file of a piece, in memory."""
     data = pack_in_memory(fold.partition, piece.sorted_records(), piece.record_count, piece.group_count)
-    return SpilledFile(name, data, fold.partition)
+    return opened_bytes(SpilledFile, name, data, fold.partition)
 
 
 def spill(fold: Fold, fraction: float = 1.0, log_time_ns: int = 0, piece_records: int = 1) -> int:
@@ -68,10 +69,8 @@ def merge(fold: Fold, first: int, end: int) -> None:
     """Merge some of the files."""
     old = fold.state.spilled.files[first:end]
     records = sum(file.records for file in old)
-    data = pack_in_memory(
-        fold.partition, merged_records(fold.partition, old), records, sum(file.groups for file in old)
-    )
-    fold.state.replace_files(old, SpilledFile("merged", data, fold.partition))
+    data = pack_in_memory(fold.partition, merged_records(old), records, sum(file.groups for file in old))
+    fold.state.replace_files(old, opened_bytes(SpilledFile, "merged", data, fold.partition))
 
 
 def run_spilling(fold: Fold, log: list[tuple[Any, ...]], rng: random.Random, *, all_of_it: bool) -> Fold:
@@ -280,26 +279,26 @@ def test_a_damaged_file_of_cells_never_gives_a_total(monkeypatch: pytest.MonkeyP
         bad[at] ^= 1 << rng.randrange(8)
         other = run(Fold(2), log)
         try:
-            other.state.add_file(SpilledFile("f", bad, 2))
-        except SpilledFileError:
+            other.state.add_file(opened_bytes(SpilledFile, "f", bad, 2))
+        except FileDamagedError:
             continue
         assert cold_groups.evict(other, piece, 0, piece.group_count) == piece.group_count
         try:
             assert digest_of(other) == digest_of(twin)
             other.state.spilled.files[0].warm_up()
         except DamagedError:
-            assert at >= BLOCK_BYTES
+            assert at >= BLOCK_BYTES or 92 <= at < 100  # a block, or the salt of all blocks
         else:  # the bit lies in padding
             meaningless += 1
             place_in_block = at % BLOCK_BYTES
-            assert (at < BLOCK_BYTES and at >= 92) or place_in_block >= 8 * (BLOCK_RECORDS * 12 + 2)
+            assert (at < BLOCK_BYTES and at >= 100) or place_in_block >= 8 * (BLOCK_RECORDS * 12 + 2)
     assert meaningless < 100
-    with pytest.raises(SpilledFileError, match="partition 3"):
-        SpilledFile("f", good, 3)
-    with pytest.raises(SpilledFileError):
-        SpilledFile("f", good[:-64], 2)
-    with pytest.raises(SpilledFileError):
-        SpilledFile("f", np.zeros(0, dtype=np.uint8), 2)
+    with pytest.raises(FileDamagedError, match="another partition"):
+        opened_bytes(SpilledFile, "f", good, 3)
+    with pytest.raises(FileDamagedError):
+        opened_bytes(SpilledFile, "f", good[:-64], 2)
+    with pytest.raises(FileDamagedError):
+        opened_bytes(SpilledFile, "f", np.zeros(0, dtype=np.uint8), 2)
 
 
 def test_a_damaged_index_of_a_cold_file_hides_no_cell_group() -> None:
@@ -314,9 +313,11 @@ def test_a_damaged_index_of_a_cold_file_hides_no_cell_group() -> None:
     spill(fold)
     (file,) = fold.state.spilled.files
     blocks = -(-file.records // BLOCK_RECORDS)
-    index = file.data[BLOCK_BYTES * (1 + blocks) :][: 24 * blocks].view(np.int64).reshape(-1, 3)
+    index_at = BLOCK_BYTES * (1 + blocks)
     for wrong in (0, 199):
-        index[6:8, 1], failures = wrong, 0
+        for row in (6, 7):
+            file.folder.overwrite(file.name, index_at + 24 * row + 8, np.int64(wrong).tobytes())
+        failures = 0
         for account in range(200):
             try:
                 assert period_stats(fold, account, 0, BASE)[0].count == 1
@@ -333,9 +334,9 @@ def test_an_event_for_a_damaged_cell_group_stops_the_fold() -> None:
     piece = SpillBatch(cold_groups.coldest_cells_cutoff(fold, 1.0, 0), fold.state.cell_rows)
     cold_groups.collect(fold, piece, 0, fold.state.cell_rows)
     data = pack_in_memory(0, piece.sorted_records(), piece.record_count, piece.group_count)
-    fold.state.add_file(SpilledFile("f", data, 0))
+    fold.state.add_file(opened_bytes(SpilledFile, "f", data, 0))
     assert cold_groups.evict(fold, piece, 0, piece.group_count) == 2
-    data[BLOCK_BYTES + 700] ^= 1
+    fold.state.spilled.files[0].folder.flip_bit("f", BLOCK_BYTES + 700)
     with pytest.raises(DamagedError):
         many_combinations(fold, 10, offset)
     with pytest.raises(DamagedError):

@@ -12,21 +12,24 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tallymark_runtime.disk import MemoryDisk
+from tallymark_store.checkpoints.checkpoint import Manifest
+from tallymark_store.checkpoints.listed_files import ListedFiles
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.dedup import (
     CONFLICT,
     DUPLICATE,
     LOOK_UP_ONLY,
     DedupIndex,
-    IdFileError,
+    IdFile,
     IdMerge,
     TableFullError,
     id_file,
-    open_id_file,
     write_id_file,
 )
 from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE, PAGE_BYTES
 from tallymark_store.partition.dedup.id_index import SHARD_COUNT
 
+from ..written_files import opened
 from .test_id_index import Model, judge, step
 
 BLOCK = id_file.BLOCK_ENTRIES
@@ -53,7 +56,7 @@ def filed(entries, start, end, disk=None, name="f"):
     """Write entries to a file, and open the file."""
     disk = disk or MemoryDisk()
     write_id_file(disk, name, entries, start, end)
-    return open_id_file(disk, name, start, end)
+    return opened(IdFile, disk, name)
 
 
 def merged(files, floor=0, disk=None):
@@ -62,7 +65,7 @@ def merged(files, floor=0, disk=None):
     while merge.step():
         pass
     merge.close()
-    return open_id_file(disk, "merged", files[0].start, files[-1].end) if merge.count else None
+    return opened(IdFile, disk, "merged") if merge.count else None
 
 
 def ask(index, entries, *, base, floor=0):
@@ -214,29 +217,29 @@ def test_damage_anywhere_is_found_and_makes_no_id_new():
         disk.flip_bit("f", position, rng.randrange(8))
         try:
             index = DedupIndex()
-            index.spill(n, [open_id_file(disk, "f", 0, n)])
-        except IdFileError:
+            index.spill(n, [opened(IdFile, disk, "f")])
+        except FileDamagedError:
             pass
         else:
             assert position >= PAGE_BYTES
-            with pytest.raises(IdFileError, match=r"f: block \d of its event ids is damaged"):
+            with pytest.raises(FileDamagedError, match="the file f, with event ids, is damaged"):
                 ask(index, entries, base=n)
-            with pytest.raises(IdFileError):
+            with pytest.raises(FileDamagedError):
                 index.digest(0, n)
-            with pytest.raises(IdFileError):
+            with pytest.raises(FileDamagedError):
                 merged(index.files)
         finally:
             whole = MemoryDisk()
             write_id_file(whole, "f", entries, 0, n)
             disk.overwrite("f", 0, whole.open("f").read(0, size).tobytes())
-    with pytest.raises(IdFileError, match=r"holds the ids of \[0, 131\)"):
-        open_id_file(disk, "f", 1, n)
-    with pytest.raises(IdFileError, match="missing"):
-        open_id_file(disk, "g", 0, n)
+    with pytest.raises(FileDamagedError, match=r"holds the ids of the offsets \[0, 131\)"):
+        ListedFiles(disk, Manifest(3, 0, n, 0)).ids(("f", 1, n))
+    with pytest.raises(FileDamagedError, match="missing"):
+        opened(IdFile, disk, "g")
     for length in (size - 1, PAGE_BYTES, PAGE_BYTES - 1, 7, 0):
         disk.cut("f", length)
-        with pytest.raises(IdFileError):
-            open_id_file(disk, "f", 0, n)
+        with pytest.raises(FileDamagedError):
+            opened(IdFile, disk, "f")
 
 
 def test_a_batch_that_meets_damage_remembers_nothing():
@@ -249,7 +252,7 @@ def test_a_batch_that_meets_damage_remembers_nothing():
     index = DedupIndex()
     index.spill(n, [file])
     rows = [(1, 2, 3), *((int(e["lo"]), int(e["hi"]), 0) for e in entries)]
-    with pytest.raises(IdFileError):
+    with pytest.raises(FileDamagedError):
         judge(index, rows, base=n)
     assert len(index) == 0
 
@@ -308,7 +311,7 @@ class Spilling:
         merge = IdMerge(self.disk, some, name := self.name(), floor)
         while merge.step():
             pass
-        made = [open_id_file(self.disk, name, some[0].start, some[1].end)] if merge.count else []
+        made = [opened(IdFile, self.disk, name)] if merge.count else []
         self.files[first : first + 2] = made
 
     def restart(self, floor, end, entries):

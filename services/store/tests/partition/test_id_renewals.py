@@ -15,12 +15,14 @@ from tallymark_store.partition.dedup import (
     CONFLICT,
     DUPLICATE,
     DedupIndex,
+    IdFile,
     IdMerge,
-    open_id_file,
     write_id_file,
 )
 from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE
 from tallymark_store.partition.dedup.id_index import SHARD_COUNT
+
+from ..written_files import opened
 
 Row = tuple[int, int, int]  # key lo, key hi, fingerprint
 
@@ -98,7 +100,7 @@ def test_an_id_that_is_sent_every_day_takes_no_more_space_every_day() -> None:
         assert append(index, rows, base) == expected
         assert append(twin, rows, base) == expected
         write_id_file(disk, f"f{day}", table(index, base, end), base, end)
-        files.append(open_id_file(disk, f"f{day}", base, end))
+        files.append(opened(IdFile, disk, f"f{day}"))
         index.sweep(0, SHARD_COUNT, end)
         assert len(index) <= 2 * n
         assert index.digest(0, end) == twin.digest(0, end)
@@ -107,7 +109,7 @@ def test_an_id_that_is_sent_every_day_takes_no_more_space_every_day() -> None:
         pass
     merge.close()
     assert merge.count == 2 * n
-    for spilled in ([open_id_file(disk, "merged", 0, end)], files):
+    for spilled in ([opened(IdFile, disk, "merged")], files):
         index = DedupIndex(salt=3)
         index.spill(end, spilled)
         assert index.digest(0, end) == twin.digest(0, end)
@@ -211,14 +213,14 @@ def test_any_history_with_repeats_agrees_with_the_model(seed: int) -> None:
             entries = table(index, written, committed)
             if len(entries):
                 write_id_file(disk, f"f{step}", entries, written, committed)
-                files.append(open_id_file(disk, f"f{step}", written, committed))
+                files.append(opened(IdFile, disk, f"f{step}"))
             written = committed
             files = [file for file in files if file.end > floor]
             if len(files) > 2:
                 merge = IdMerge(disk, files[:2], f"m{step}", floor)
                 while merge.step():
                     pass
-                made = [open_id_file(disk, f"m{step}", files[0].start, files[1].end)] if merge.count else []
+                made = [opened(IdFile, disk, f"m{step}")] if merge.count else []
                 files[:2] = made
             if (
                 rng.random() < 0.4
@@ -248,4 +250,4 @@ def test_entries_of_a_file_are_the_newest_of_their_keys() -> None:
         entries[row] = (1, row // 3, offset, offset)
     disk = MemoryDisk()
     write_id_file(disk, "f", entries, 0, 10)
-    assert open_id_file(disk, "f", 0, 10).entries().tolist() == [(1, 0, 5, 5), (1, 1, 9, 9)]
+    assert opened(IdFile, disk, "f").entries().tolist() == [(1, 0, 5, 5), (1, 1, 9, 9)]

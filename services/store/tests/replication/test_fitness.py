@@ -235,7 +235,9 @@ async def test_found_damage_is_not_forgotten(cluster: Cluster) -> None:
     node = cluster.nodes[name]
     copy_id = node.store.replicas[0].copy_id
     node.store.wal.write_marker = lambda: False  # type: ignore[method-assign]
-    node.store.replicating.call(0, node.store.replicas[0].damaged, "its log parts below the high watermark")
+    node.store.replicating.call(
+        0, node.store.replicas[0].declare_damaged, "its log parts below the high watermark"
+    )
     cluster.kill(name)
     await cluster.start(name)
     replica = cluster.nodes[name].store.replicas[0]

@@ -294,7 +294,7 @@ async def test_advice_fits_the_damage(recycled: bool) -> None:
         "REPLICAS": advice.REPLICAS,
         "CLUSTER": advice.for_damaged_cluster_file("CLUSTER", directory.cluster.cluster_id),
         "checkpoints/p-0001/state-": (
-            advice.for_refused_partition if recycled else advice.for_rebuildable_checkpoint
+            advice.for_lost_checkpoint_file if recycled else advice.for_rebuildable_checkpoint
         )(1),
         "archive/p-0001/events-": (
             advice.for_lost_archive_file if recycled else advice.for_rebuildable_archive

@@ -471,7 +471,7 @@ def test_quota_is_lack_of_room():
 
 
 def test_bit_rot_is_found_on_read():
-    """Every read verifies; the error names partition and place; the partition stays damaged."""
+    """Every read verifies; the error names partition and place; a start is told to verify it."""
     disk = MemoryDisk()
     wal, _ = reopen(disk)
     put(wal, 1, b"first")
@@ -495,13 +495,13 @@ def test_bit_rot_is_found_on_read():
     assert wal.write_marker()
     wal.sync_all()
     wal, recovery = reopen(disk)
-    assert set(recovery.damages) == {1}
+    assert (recovery.damages, recovery.suspected) == ({}, {1}), "its bytes are back"
     assert payloads(wal, 2) == [b"other", b"goes on"]
     wal.reset(1, 0, epoch=2, append_ns=0)
     put(wal, 1, b"healed")
     wal.sync_all()
     wal, recovery = reopen(disk)
-    assert recovery.damages == {}
+    assert (recovery.damages, recovery.suspected) == ({}, set())
     assert payloads(wal, 1) == [b"healed"]
 
 

@@ -90,6 +90,7 @@ typedef struct {
     tm_group_name last; /* the last group written; its kind is initially -1 */
     int64_t first_start[2];
     int64_t last_start[2];
+    int64_t salt; /* as in `tm_cell_file_view` */
 } tm_cell_file_stats;
 
 /* Copy the records of the groups `order[first:end]` to `out`, in that order, while they fit. Return the index
@@ -132,6 +133,11 @@ TM_QUICK int64_t tm_list_event_reads(const uint8_t *data, const tm_columns *colu
 TM_QUICK int64_t tm_list_run_reads(const uint8_t *data, const tm_batch *batches, int64_t count,
     const tm_columns *columns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
     const tm_billings *billings, tm_wanted_groups *wanted, int64_t capacity);
+/* Set `is_damaged` for each event whose cell groups can't be read from the files. Events whose slot is
+ * negative, or whose time the judge rejects, are skipped. Return whether any event was flagged. */
+TM_QUICK bool tm_find_unreadable_events(const uint8_t *data, const tm_columns *columns, int64_t append_ns,
+    const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold, const tm_billings *billings,
+    bool *is_damaged);
 /* For each entry of `wanted`, write the range of blocks that a lookup would read, using the file's index. */
 TM_LONG void tm_blocks_of_groups(
     const tm_cell_file_view *files, const tm_wanted_groups *wanted, int64_t count, tm_interval *blocks);

@@ -162,6 +162,8 @@ typedef struct {
     int64_t month_kind;  /* 1: days of one month; 2: periods of one month; 0: groups of any month */
     int64_t month_start; /* the month's groups start in [month_start, month_end) */
     int64_t month_end;
+    int64_t salt;      /* of the blocks' checksums, so that no block of another file passes for this file's */
+    int64_t *failures; /* if not NULL, it is set to 1 when damage is found in this file */
 } tm_cell_file_view;
 
 /* A metric's retention floors: cell groups that start earlier are deleted. 0 means that none are. */

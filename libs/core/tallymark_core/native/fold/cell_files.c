@@ -17,9 +17,9 @@ int64_t tm_gather_groups(const tm_cell_group *groups, const int64_t *order, int6
     return end;
 }
 
-static void finish_block(tm_cell_block *block, int64_t count, int64_t number) {
+static void finish_block(tm_cell_block *block, int64_t count, int64_t number, int64_t salt) {
     block->count = count;
-    block->checksum = block_checksum(block, number);
+    block->checksum = block_checksum(block, number ^ salt);
 }
 
 void tm_pack_groups(const tm_cell *records, int64_t count, tm_cell_block *blocks, int64_t first_block,
@@ -42,13 +42,13 @@ void tm_pack_groups(const tm_cell *records, int64_t count, tm_cell_block *blocks
             add_to_group_filter(filter, filter_lines, group_hash(group));
         }
         stats->records++;
-        if (position == CELL_BLOCK_RECORDS - 1) finish_block(block, CELL_BLOCK_RECORDS, number);
+        if (position == CELL_BLOCK_RECORDS - 1) finish_block(block, CELL_BLOCK_RECORDS, number, stats->salt);
     }
 }
 
 void tm_finish_last_block(tm_cell_block *blocks, int64_t first_block, const tm_cell_file_stats *stats) {
     int64_t number = stats->records / CELL_BLOCK_RECORDS;
-    finish_block(&blocks[number - first_block], stats->records % CELL_BLOCK_RECORDS, number);
+    finish_block(&blocks[number - first_block], stats->records % CELL_BLOCK_RECORDS, number, stats->salt);
 }
 
 /* Return the number of records of the cell group at `record`, or DAMAGED if one of its blocks is damaged. */

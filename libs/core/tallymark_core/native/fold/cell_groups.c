@@ -19,10 +19,17 @@ int64_t block_checksum(const tm_cell_block *block, int64_t number) {
     return (int64_t)mix64(mix64(mix64(mix64((uint64_t)block->count ^ a) ^ b) ^ c) ^ d);
 }
 
+static int64_t note_damage(const tm_cell_file_view *file) {
+    if (file->failures) *file->failures = 1;
+    return DAMAGED;
+}
+
 bool is_block_intact(const tm_cell_file_view *file, int64_t block) {
     const tm_cell_block *found = &file->blocks[block];
     int64_t expected = min_i64(file->records - block * CELL_BLOCK_RECORDS, CELL_BLOCK_RECORDS);
-    return found->count == expected && found->checksum == block_checksum(found, block);
+    if (found->count == expected && found->checksum == block_checksum(found, block ^ file->salt)) return true;
+    note_damage(file);
+    return false;
 }
 
 static bool passes_bloom_filter(const tm_cell_file_view *file, uint64_t hash) {
@@ -69,7 +76,7 @@ static int64_t first_record_from(const tm_cell_file_view *file, tm_group_name gr
         low = (block - 1) * CELL_BLOCK_RECORDS;
         if (!is_block_intact(file, block - 1) ||
             !is_group_before(cell_group_name(file_record(file, low)), group))
-            return DAMAGED;
+            return note_damage(file);
         int64_t end = min_i64(low + CELL_BLOCK_RECORDS, file->records), high = end;
         while (low < high) {
             int64_t middle = (low + high) >> 1;
@@ -82,7 +89,7 @@ static int64_t first_record_from(const tm_cell_file_view *file, tm_group_name gr
     }
     return is_block_intact(file, block) && !is_group_before(cell_group_name(file_record(file, low)), group)
                ? low
-               : DAMAGED;
+               : note_damage(file);
 }
 
 int64_t tm_first_record_of_kind(const tm_cell_file_view *file, int64_t kind) {

@@ -1,5 +1,5 @@
 /* Predicts which blocks of cell files a fold or a query will read, so that a thread can load them in advance.
- * The predictions affect only speed. */
+ * The leader uses the same predictions to find the events that need damaged blocks, before it logs them. */
 #include "chunks/columns.h"
 #include "fold/cell_groups.h"
 #include "metrics/billings.h"
@@ -14,6 +14,7 @@ typedef struct {
     tm_wanted_groups *entries;
     int64_t capacity;
     int64_t count;
+    bool *is_damaged; /* by event; if not NULL, the groups are read and verified instead of listed */
 } prefetch_list;
 
 static void list_reads_in_files(prefetch_list *list, tm_interval files, tm_group_name group) {
@@ -26,18 +27,30 @@ static void list_reads_in_files(prefetch_list *list, tm_interval files, tm_group
     }
 }
 
-static void list_group_reads(prefetch_list *list, tm_group_name group) {
+static bool is_group_readable(const prefetch_list *list, tm_group_name group) {
+    if (find_group_in_memory(list->fold, list->schemas, group) >= 0) return true;
+    int64_t record, file = find_group_in_files(list->fold, group, &record);
+    return file == -1 || (file != DAMAGED && group_length(&list->fold->files[file], record) != DAMAGED);
+}
+
+static void list_group_reads(prefetch_list *list, int64_t event, tm_group_name group) {
     const tm_fold *fold = list->fold;
     if (is_dropped_by_retention(fold, group)) return;
+    if (list->is_damaged) {
+        if (is_group_readable(list, group)) return;
+        list->is_damaged[event] = true;
+        list->count++;
+        return;
+    }
     list_reads_in_files(list, month_files_of_group(fold->files, fold->file_count, group), group);
     list_reads_in_files(list, mixed_month_files(fold->files, fold->file_count), group);
 }
 
 int64_t tm_list_period_reads(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
     int64_t time, tm_wanted_groups *wanted, int64_t capacity) {
-    prefetch_list list = {fold, schemas, wanted, capacity, 0};
+    prefetch_list list = {fold, schemas, wanted, capacity, 0, NULL};
     list_group_reads(
-        &list, (tm_group_name){metric << 1 | 1, account, metric_period_at(schemas, metric, time).start});
+        &list, 0, (tm_group_name){metric << 1 | 1, account, metric_period_at(schemas, metric, time).start});
     return list.count;
 }
 
@@ -70,6 +83,7 @@ static void list_groups_of_events(prefetch_list *list, latest_starts latest, con
         if (has_verdicts && verdicts[i] != ACCEPTED) continue;
         int64_t slot = slots[event_metric_index(data, columns, i)],
                 time = event_time(data, columns, i, append_ns);
+        if (slot < 0 || time < 0 || time > append_ns + TIME_FUTURE_NS_MAX) continue; /* not judged yet */
         if (slot != metric || time < max_i64(period.start, day.start) ||
             time >= min_i64(period.end, day.end)) {
             metric = slot;
@@ -79,20 +93,20 @@ static void list_groups_of_events(prefetch_list *list, latest_starts latest, con
         const tm_metric *schema = &list->schemas->metrics[metric];
         uint64_t account = event_account(data, columns, i);
         if (period.start <= latest.period)
-            list_group_reads(list, (tm_group_name){metric << 1 | 1, account, period.start});
+            list_group_reads(list, i, (tm_group_name){metric << 1 | 1, account, period.start});
         if (day.start <= latest.day && schema->aggregation != AGGREGATION_COUNT_UNIQUE)
-            list_group_reads(list, (tm_group_name){metric << 1, account, day.start});
+            list_group_reads(list, i, (tm_group_name){metric << 1, account, day.start});
         if (!billings || schema->months == MONTHS_IGNORED || time - MONTH_NS_MAX > latest.own_month) continue;
         own_month own = account_month_at(billings, account, time);
         if (month_has_cell(own))
-            list_group_reads(list, (tm_group_name){metric << 1 | 1, account, own.month.start | OWN_MONTH});
+            list_group_reads(list, i, (tm_group_name){metric << 1 | 1, account, own.month.start | OWN_MONTH});
     }
 }
 
 int64_t tm_list_event_reads(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
     int64_t append_ns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
     const tm_billings *billings, tm_wanted_groups *wanted, int64_t capacity) {
-    prefetch_list list = {fold, schemas, wanted, capacity, 0};
+    prefetch_list list = {fold, schemas, wanted, capacity, 0, NULL};
     list_groups_of_events(&list, latest_starts_in_files(fold), data, columns, verdicts != NULL, verdicts,
         append_ns, slots, billings);
     return list.count;
@@ -101,7 +115,7 @@ int64_t tm_list_event_reads(const uint8_t *data, const tm_columns *columns, cons
 int64_t tm_list_run_reads(const uint8_t *data, const tm_batch *batches, int64_t count,
     const tm_columns *columns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
     const tm_billings *billings, tm_wanted_groups *wanted, int64_t capacity) {
-    prefetch_list list = {fold, schemas, wanted, capacity, 0};
+    prefetch_list list = {fold, schemas, wanted, capacity, 0, NULL};
     latest_starts latest = latest_starts_in_files(fold);
     for (int64_t b = 0; b < count; b++) {
         const tm_batch *batch = &batches[b];
@@ -109,6 +123,16 @@ int64_t tm_list_run_reads(const uint8_t *data, const tm_batch *batches, int64_t 
             data + batch->verdicts, batch->append_ns, slots + batch->slots, billings);
     }
     return list.count;
+}
+
+bool tm_find_unreadable_events(const uint8_t *data, const tm_columns *columns, int64_t append_ns,
+    const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold, const tm_billings *billings,
+    bool *is_damaged) {
+    prefetch_list list = {fold, schemas, NULL, 0, 0, NULL};
+    list.is_damaged = is_damaged;
+    list_groups_of_events(
+        &list, latest_starts_in_files(fold), data, columns, false, NULL, append_ns, slots, billings);
+    return list.count > 0;
 }
 
 void tm_blocks_of_groups(

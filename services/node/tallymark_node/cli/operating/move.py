@@ -100,7 +100,6 @@ async def move(
     from tallymark_runtime.system.system_calls import allow_most_open_files
     from tallymark_store.archive.manifest import ArchiveError
     from tallymark_store.checkpoints.checkpoint import CheckpointError
-    from tallymark_store.partition.dedup import IdFileError
 
     if new_coordinator is None and new_coordinator_prefix is not None:
         raise click.UsageError("--new-coordinator-prefix requires --new-coordinator")
@@ -135,7 +134,7 @@ async def move(
                 outcome = await Mover(old, plan, RealClock(), new_random(), progress).move()
         except asyncio.CancelledError:
             raise Failure("stopped: run the same command again", STATUS_STOPPED) from None
-        except (DiskError, OSError, ArchiveError, CheckpointError, IdFileError) as error:
+        except (DiskError, OSError, ArchiveError, CheckpointError) as error:
             raise Failure(f"can't move: {error}", STATUS_REFUSED) from error
     if outcome.closed_s is not None and new is None:
         await _wait_for_the_port(options)

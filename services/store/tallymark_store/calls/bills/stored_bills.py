@@ -45,7 +45,7 @@ def last_closed_bill(fold: Fold, account: int, months: AccountMonths) -> BillPer
 class StoredBillReader:
     """Reads stored bills and adjustments for one call.
 
-    Call `load` for an account before the other methods, which raise MonthFileDamagedError.
+    Call `load` for an account before the other methods, which raise FileDamagedError.
 
     Args:
         partition: the partition to read.

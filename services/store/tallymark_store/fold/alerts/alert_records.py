@@ -22,12 +22,12 @@ from tallymark_protocol.model import AlertThreshold
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_store.fold.alerts.alert_positions import AlertPositions
 from tallymark_store.fold.files.alert_files import AlertFile, AlertFiles
-from tallymark_store.fold.files.cell_files import damage
 from tallymark_store.fold.files.cell_months import month_start
 from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.fold.state import HELD, FoldState
 from tallymark_store.fold.tables.cells import signed
 from tallymark_store.fold.tables.thresholds import ALERT_BYTES
+from tallymark_store.immutable_files import FileDamagedError
 
 Ints = npt.NDArray[np.int64]
 
@@ -140,12 +140,16 @@ class AlertRecords:
         """
         for number, rows in self.files.rows(start, end):
             if int((rows[:, Alert.METRIC] & 0xFFFFFFFF).max()) >= self._schemas.count:
-                raise damage(self.files.partition, "one of its files of alert records")
+                raise self._unknown_metric_error(number)
             yield number, rows
         base = self.files.end
         if end > base:
             first = max(start, base)
             yield first, self._memory_rows[first - base : end - base]
+
+    def _unknown_metric_error(self, number: int) -> FileDamagedError:
+        file = next(file for file in self.files.files if file.end > number)
+        return file.damage("a record names a metric that doesn't exist")
 
     def find(
         self,
@@ -213,7 +217,7 @@ class AlertRecords:
                 try:
                     found += self._decode_alerts(here, table[here - first])
                 except IndexError:
-                    raise damage(self.files.partition, "one of its files of alert records") from None
+                    raise self._unknown_metric_error(first) from None
             wanted = wanted[len(spilled) :]
         return found + self._decode_alerts(wanted, self._memory_rows[wanted - base])
 

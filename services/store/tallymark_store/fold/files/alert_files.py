@@ -1,8 +1,8 @@
 """The format of alert files, which hold the alert records spilled by age or for lack of memory.
 
-The module is pure: it reads a file from mapped bytes and returns the buffers of a new file, which
-`checkpoints.spilled_files` writes to disk. Records are immutable and in log order, so a file covers a range
-of record numbers, and consecutive files have no gap between them::
+Files are read with `pread`. `checkpoints.spilled_files` writes the buffers of a new file to disk. Records are
+immutable and in log order, so a file covers a range of record numbers, and consecutive files have no gap
+between them::
 
     0   8 bytes  magic "TMKALERT"         40  i64  append time of the last record
     8   u32      version                  48  u32  CRC-32C of the checksums
@@ -26,27 +26,26 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import Alert
-from tallymark_runtime.disk.mappings import is_loaded, load_pages
-from tallymark_store.fold.files.cell_files import damage
+from tallymark_protocol.errors import UnavailableError
 from tallymark_store.fold.files.cell_months import month_start
-from tallymark_store.fold.files.file_headers import Header, ReadBytes, SpilledFileError
+from tallymark_store.fold.files.file_headers import Header
 from tallymark_store.fold.tables.thresholds import ALERT_BYTES
-from tallymark_store.wal.errors import DamagedError
+from tallymark_store.immutable_files import ImmutableFile
 
 Ints = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]
 
 VERSION = 1
 BLOCK_RECORDS = 256
+_BLOCK_BYTES = BLOCK_RECORDS * ALERT_BYTES
 READ_RECORDS = 1 << 14  # records per batch of a read
 _HEADER = Header(b"TMKALERT", VERSION, "qqqqIII")
 
 
-class AlertFile:
-    """A file of alert records.
+class AlertFile(ImmutableFile):
+    """A file of alert records. Reads raise FileDamagedError.
 
     Attributes:
-        name: the file's name.
         start: the number of its first record.
         end: the number after its last record.
         memory_bytes: the memory used by its checksums.
@@ -55,72 +54,63 @@ class AlertFile:
         month: the start of the UTC month that contains `last_ns`.
     """
 
-    def __init__(self, name: str, data: Bytes, partition: int, read: ReadBytes | None = None) -> None:
-        """Open a file from its mapped bytes, which must stay mapped and unchanged.
+    HEAD_BYTES = _HEADER.size
 
-        `read`, if given, reads the header and the checksums without touching the mapping.
+    @property
+    def contents(self) -> str:
+        """What the file holds, for messages."""
+        return "old alerts"
 
-        Raises:
-            SpilledFileError: the file is damaged, or belongs to another version or partition.
-        """
-        head = data if read is None else read(0, _HEADER.size)
-        start, count, first_ns, last_ns, sums_crc, _, _ = _HEADER.unpack(name, head, partition)
-        sums_at = _HEADER.size + ALERT_BYTES * count
-        if start < 0 or count < 1 or len(data) != sums_at + 4 * _block_count(count):
-            raise SpilledFileError(f"file {name} has {len(data)} bytes, but its header gives another length")
-        sums = (data[sums_at:] if read is None else read(sums_at, len(data) - sums_at)).tobytes()
-        if google_crc32c.value(sums) != sums_crc:
-            raise SpilledFileError(f"file {name}: the sums are damaged")
-        self.name = name
+    def _parse_head(self, head: bytes) -> int:
+        start, count, first_ns, last_ns, sums_crc, _, _ = _HEADER.unpack(self, head)
+        if start < 0 or count < 1:
+            raise self.damage("its header has no range of records", 0)
         self.start: int = start
         self.end: int = start + count
         self.first_ns: int = first_ns
         self.last_ns: int = last_ns
         self.month = month_start(last_ns)
-        self.memory_bytes = len(sums)
-        self._partition = partition
-        self._checksums = np.frombuffer(sums, dtype="<u4")
-        self._records: Bytes = data[_HEADER.size : sums_at]
+        self.memory_bytes = 4 * _block_count(count)
+        self._sums_crc: int = sums_crc
+        self._sums: npt.NDArray[np.uint32] | None = None
+        return file_bytes(count)
+
+    def _read_sums(self) -> npt.NDArray[np.uint32]:
+        position = self.size - self.memory_bytes
+        raw = self.read(position, self.memory_bytes)
+        if google_crc32c.value(raw) != self._sums_crc:
+            raise self.damage(position=position)
+        return raw.view("<u4")
 
     def rows(self, start: int, end: int) -> Ints:
-        """Return the records with numbers in [start, end), which must all be in this file.
-
-        Raises:
-            DamagedError: a block of 256 records doesn't match its checksum.
-        """
-        first, stop = start - self.start, end - self.start
-        self.load(start, end)  # otherwise the copies below would wait for the disk while holding the GIL
-        for at in range(first // BLOCK_RECORDS, _block_count(stop)):
-            part = self._records[at * BLOCK_RECORDS * ALERT_BYTES : (at + 1) * BLOCK_RECORDS * ALERT_BYTES]
-            if google_crc32c.value(part.tobytes()) != int(self._checksums[at]):
-                raise damage(self._partition, self.name)
-        found = self._records[first * ALERT_BYTES : stop * ALERT_BYTES].tobytes()
-        return np.frombuffer(found, dtype="<i8").astype(np.int64, copy=False).reshape(-1, Alert.WORDS)
+        """Return the records with numbers in [start, end), which must all be in this file."""
+        if self._sums is None:
+            self._sums = self._read_sums()
+        first_block = (start - self.start) // BLOCK_RECORDS
+        first = first_block * BLOCK_RECORDS
+        stop = min(_block_count(end - self.start) * BLOCK_RECORDS, self.end - self.start)
+        position = _HEADER.size + first * ALERT_BYTES
+        raw = self.read(position, (stop - first) * ALERT_BYTES)
+        for block, at in enumerate(range(0, len(raw), _BLOCK_BYTES), first_block):
+            if google_crc32c.value(raw[at : at + _BLOCK_BYTES]) != self._sums[block]:
+                raise self.damage(position=position + at)
+        rows = raw.view("<i8").astype(np.int64, copy=False).reshape(-1, Alert.WORDS)
+        return rows[start - self.start - first : end - self.start - first]
 
     def load(self, start: int, end: int) -> None:
         """Load the blocks with this file's records in [start, end) into the page cache."""
-        first, stop = max(start - self.start, 0) // BLOCK_RECORDS, _block_count(max(end - self.start, 0))
-        blocks = self._records[first * BLOCK_RECORDS * ALERT_BYTES : stop * BLOCK_RECORDS * ALERT_BYTES]
-        if not is_loaded(blocks):
-            load_pages([blocks])
+        for _ in self.pieces(start, end):
+            pass
 
     def pieces(self, start: int, end: int) -> Iterator[tuple[int, Ints]]:
-        """Yield this file's records in [start, end) in batches, each with its first record's number.
-
-        Raises:
-            DamagedError: a block of 256 records doesn't match its checksum.
-        """
+        """Yield this file's records in [start, end) in batches, each with its first record's number."""
         stop = min(end, self.end)
         for at in range(max(start, self.start), stop, READ_RECORDS):
             yield at, self.rows(at, min(at + READ_RECORDS, stop))
 
-    def damage(self) -> Iterator[int]:
-        """Verify every block. Yield the file position of each damaged block, and -1 for each intact block."""
-        for at in range(_block_count(self.end - self.start)):
-            start = at * BLOCK_RECORDS * ALERT_BYTES
-            part = self._records[start : start + BLOCK_RECORDS * ALERT_BYTES]
-            is_sound = google_crc32c.value(part.tobytes()) == int(self._checksums[at])
-            yield -1 if is_sound else _HEADER.size + start
+    def _check_blocks(self) -> None:
+        self._sums = self._read_sums()
+        self.load(self.start, self.end)
 
 
 class AlertFiles:
@@ -134,14 +124,14 @@ class AlertFiles:
         """Use files that begin at record number `start`. Retention has deleted the earlier records.
 
         Raises:
-            SpilledFileError: the first file doesn't begin at `start`, or the files aren't contiguous.
+            ValueError: the first file doesn't begin at `start`, or the files aren't contiguous.
         """
         self.partition = partition
         self.files = list(files)
         self.end = start
         for file in self.files:
             if file.start != self.end:
-                raise SpilledFileError(f"file {file.name} begins at position {file.start}, not {self.end}")
+                raise ValueError(f"file {file.name} begins at position {file.start}, not {self.end}")
             self.end = file.end
 
     @property
@@ -199,7 +189,7 @@ class AlertFiles:
         files = AlertFiles(self.partition, self.files, self.files[0].start)
 
         def load() -> None:
-            with contextlib.suppress(DamagedError):  # the read itself will report the damage
+            with contextlib.suppress(UnavailableError):  # the read itself reports a damaged file
                 found = [files.at_time(time_ns) if time_ns > 0 else 0 for time_ns in times]
                 first = max([start, *found[:1]])
                 for file in files.files:

@@ -1,8 +1,7 @@
 """Cell files, which hold spilled cell groups: opening, listing, writing and merging them.
 
-The module is pure: it reads a file from mapped bytes, and returns the buffers of a new file with their
-positions. `checkpoints.spilled_files` writes the buffers to disk, and `checkpoints` keeps a file for as long
-as anything needs it.
+Files are read in place, from a mapping. `checkpoints.spilled_files` writes the buffers of a new file to disk,
+and `checkpoints` keeps a file for as long as anything needs it.
 
 A file's header::
 
@@ -11,15 +10,18 @@ A file's header::
     12  u32      partition               80  u32      CRC-32C of the index
     16  u64      records                 84  u32      CRC-32C of the filter
     24  u64      blocks                  88  u32      CRC-32C of the header so far
-    32  u64      cell groups
+    32  u64      cell groups              92  i64      the salt of the blocks' checksums
 
-The header is written last, so a file without a header is incomplete.
+Each file has its own salt, so a block of an earlier file of the month fails its checksum. The salt is 0
+before rules version 14. The header is written last, so a file without a header is incomplete.
 """
 
 from __future__ import annotations
 
 import copy
+import hashlib
 import itertools
+import struct
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -31,12 +33,12 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import Cell, CellFileStats, CellFileView, CellGroup, Cutoff
 from tallymark_core.library import core
-from tallymark_runtime.disk import mappings
+from tallymark_runtime.disk import File, mappings
 from tallymark_store.fold.files import cell_months
 from tallymark_store.fold.files.cell_groups import BLOCK_BYTES, BLOCK_RECORDS, BLOCK_WORDS
 from tallymark_store.fold.files.cell_months import UNSORTED
-from tallymark_store.fold.files.file_headers import Header, ReadBytes, SpilledFileError
-from tallymark_store.wal.errors import DamagedError
+from tallymark_store.fold.files.file_headers import Header
+from tallymark_store.immutable_files import Fault, FileDamagedError, ImmutableFile
 
 Ints = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]
@@ -50,56 +52,49 @@ _CHECKED_BLOCKS = 1 << 12  # blocks checked at a time
 _FILTER_BITS = 12  # bits of the file's filter for each cell group
 _HEADER = Header(b"TMKCELLS", VERSION, "QQQQqqqqII")
 _HIGHEST = 2**63 - 1
+_SALT = struct.Struct("<q")
+# The only block of a file that isn't mapped. It fails every check, so each lookup finds the file damaged.
+_NO_BLOCK: Bytes = np.zeros(BLOCK_BYTES, dtype=np.uint8)
 _TABLES = [CellFileView.INDEX, CellFileView.FILTER]
 
 
-class SpilledFile:
-    """An open cell file.
+class SpilledFile(ImmutableFile):
+    """A cell file. Until `open` has mapped it, every lookup in its range finds it damaged.
 
     A file starts **cold**: it uses no memory, and none of its pages has been touched. `warm_up` makes it
     **warm**.
 
     Attributes:
-        name: the file's name.
-        data: its bytes.
+        data: its mapped bytes.
         records: the number of its records.
         groups: the number of its cell groups.
-        file_bytes: the file's length.
         month: the month key of its cell groups (`cell_months`), or `UNSORTED` if they have several keys.
         memory_bytes: the memory that its index and filter take.
-        row: the file's row in the table for the core.
+        row: the file's row in the table for the core. After `open` or `close`, the table must be built again.
+        failures: one word, which the core sets when it finds damage in this file.
     """
 
-    def __init__(self, name: str, data: Bytes, partition: int, read: ReadBytes | None = None) -> None:
-        """Open a file from its mapped bytes, which must stay mapped and unchanged.
+    HEAD_BYTES = _HEADER.size + _SALT.size
 
-        `read`, if given, reads the header without touching the mapping.
+    @property
+    def contents(self) -> str:
+        """What the file holds, for messages."""
+        return "old totals"
 
-        Raises:
-            SpilledFileError: the header is damaged, or belongs to another version or partition.
-        """
-        head = data if read is None else read(0, _HEADER.size)
-        records, blocks, groups, filters, *starts, index_crc, filter_crc = _HEADER.unpack(
-            name, head, partition
-        )
+    def _parse_head(self, head: bytes) -> int:
+        records, blocks, groups, filters, *starts, index_crc, filter_crc = _HEADER.unpack(self, head)
+        if len(head) != self.HEAD_BYTES or blocks != -(-records // BLOCK_RECORDS) or not blocks * filters:
+            raise self.damage("its header's counts are impossible", 0)
         index_at = BLOCK_BYTES * (1 + blocks)
         filter_at = index_at + 24 * blocks
-        if (
-            len(data) != filter_at + 64 * filters
-            or blocks != -(-records // BLOCK_RECORDS)
-            or not blocks * filters
-        ):
-            raise SpilledFileError(f"file {name} has {len(data)} bytes, but its header gives another length")
-        self.name = name
-        self.data = data
+        size: int = filter_at + 64 * filters
         self.records: int = records
         self.groups: int = groups
-        self.file_bytes = len(data)
-        self.memory_bytes = 0
-        self._partition = partition
+        self.failures: Ints = np.zeros(1, dtype=np.int64)
         # The start, end and checksum of the index and of the filter.
-        self._tables = (index_at, filter_at, index_crc), (filter_at, len(data), filter_crc)
-        self._copies: list[list[Bytes]] = []  # in-memory copies of the index and filter of a warm file
+        self._tables = (index_at, filter_at, index_crc), (filter_at, size, filter_crc)
+        # The memory that the core may still read: mappings, and copies of the index and the filter.
+        self._copies: list[list[Bytes]] = []
         self._starts: list[tuple[int, int]] = [(starts[0], starts[2]), (starts[1], starts[3])]
         keys = {
             cell_months.key_of(is_period, start)
@@ -109,13 +104,12 @@ class SpilledFile:
         }
         self.month = keys.pop() if len(keys) == 1 else UNSORTED
         self.row: Ints = np.zeros(CellFileView.WORDS, dtype=np.int64)
-        self.row[CellFileView.BLOCKS] = data.ctypes.data + BLOCK_BYTES
         self.row[CellFileView.RECORDS] = records
-        self.row[CellFileView.BLOCK_COUNT] = blocks
-        self.row[CellFileView.INDEX] = data.ctypes.data + index_at
         self.row[CellFileView.FILTER_LINES] = filters
         self.row[CellFileView.FIRST_START : CellFileView.FIRST_START + 4] = starts
         assert CellFileView.LAST_START == CellFileView.FIRST_START + 2
+        (self.row[CellFileView.SALT],) = _SALT.unpack_from(head, _HEADER.size)
+        self.row[CellFileView.FAILURES] = self.failures.ctypes.data
         if self.month != UNSORTED:
             is_period, start, end = cell_months.decode_month_key(self.month)
             # MONTH_KIND is 1 for days and 2 for periods. It stays 0 in an unsorted file.
@@ -124,6 +118,39 @@ class SpilledFile:
                 start,
                 end,
             )
+        self.close()
+        return size
+
+    @property
+    def is_salted(self) -> bool:
+        """Whether a block of another file would fail its checksum in this file."""
+        return bool(self.row[CellFileView.SALT])
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the file is mapped."""
+        return self.data is not _NO_BLOCK
+
+    def _attach(self, file: File, *, has_head: bool) -> None:
+        if has_head or self.is_salted:
+            data = file.map()
+            self._copies.append([data])
+            self._use(data, BLOCK_BYTES, -(-self.records // BLOCK_RECORDS), self._tables[0][0])
+
+    def is_readable_despite(self, error: FileDamagedError) -> bool:
+        """Return whether lookups stay safe. Without a salt, another file's blocks pass their checks."""
+        return super().is_readable_despite(error) and (self.is_salted or error.fault is not Fault.FOREIGN)
+
+    def close(self) -> None:
+        """Stop reading the file."""
+        self._use(_NO_BLOCK, 0, 0, 0)
+
+    def _use(self, data: Bytes, blocks_at: int, block_count: int, index_at: int) -> None:
+        row = self.row.copy()  # a thread may be using the present row
+        row[CellFileView.BLOCKS] = data.ctypes.data + blocks_at
+        row[CellFileView.BLOCK_COUNT] = block_count
+        row[_TABLES] = data.ctypes.data + index_at, 0
+        self.data, self.row, self.memory_bytes = data, row, 0
 
     @property
     def is_warm(self) -> bool:
@@ -139,16 +166,16 @@ class SpilledFile:
     def warm_up(self) -> None:
         """Copy the index and the filter to memory. Any thread may call this.
 
-        Call `SpilledFiles.use_warm_index` next. Raises DamagedError.
+        Call `SpilledFiles.use_warm_index` next. Raises FileDamagedError.
         """
-        if self.is_warm:
+        if self.is_warm or not self.is_open:
             return
         tables = self.data[self._tables[0][0] :]
         mappings.load_pages([tables])
         copies = [self.data[start:end].copy() for start, end, _ in self._tables]
         mappings.release_pages(tables)
         if [google_crc32c.value(one.tobytes()) for one in copies] != [crc for _, _, crc in self._tables]:
-            raise damage(self._partition, self.name)
+            raise self.damage(position=self._tables[0][0])
         # Append, because two threads may race here and the core may use either thread's copies.
         self._copies.append(copies)
         self.row[[CellFileView.INDEX, CellFileView.FILTER]] = [one.ctypes.data for one in copies]
@@ -161,22 +188,24 @@ class SpilledFile:
         """
         mappings.release_pages(self.data)
         cold = copy.copy(self)
-        cold.memory_bytes, cold._copies, cold.row = 0, [], self.row.copy()
+        cold.memory_bytes, cold._copies, cold.row = 0, [[self.data]], self.row.copy()
         cold.row[[CellFileView.INDEX, CellFileView.FILTER]] = self.data.ctypes.data + self._tables[0][0], 0
         return cold
 
-    def damage(self) -> Iterator[int]:
-        """Check the bytes that opening the file didn't check.
-
-        Yield the file position of each damaged part, and -1 for each intact part.
-        """
-        yield _HEADER.size if self.data[_HEADER.size : BLOCK_BYTES].any() else -1
-        for first in range(0, int(self.row[CellFileView.BLOCK_COUNT]), _CHECKED_BLOCKS):
-            block = core.find_damaged_block(self.row, first, first + _CHECKED_BLOCKS)
-            yield -1 if block < 0 else BLOCK_BYTES * (1 + block)
+    def _check_blocks(self) -> None:
+        # The check has a mapping of its own, because this object's mapping may be of a replaced file.
+        own = copy.copy(self)
+        own._copies = []
+        own.open()
+        if own.data[self.HEAD_BYTES : BLOCK_BYTES].any():
+            raise self.damage(position=self.HEAD_BYTES)
+        for first in range(0, int(own.row[CellFileView.BLOCK_COUNT]), _CHECKED_BLOCKS):
+            block = core.find_damaged_block(own.row, first, first + _CHECKED_BLOCKS)
+            if block >= 0:
+                raise self.damage(position=BLOCK_BYTES * (1 + block))
         for start, end, crc in self._tables:
-            mappings.load_pages([self.data[start:end]])
-            yield -1 if google_crc32c.value(self.data[start:end].tobytes()) == crc else start
+            if google_crc32c.value(self.read(start, end - start)) != crc:
+                raise self.damage(position=start)
 
     def may_have(self, is_period: int, first: int, end: int) -> bool:
         """Return whether the file may have days (or periods, if `is_period`) that start in [first, end)."""
@@ -187,7 +216,7 @@ class SpilledFile:
         """Return the range of the records of a `day_kind` or `period_kind`. Raises DamagedError."""
         first, end = core.first_record_of_kind(self.row, kind), core.first_record_of_kind(self.row, kind + 1)
         if first < 0 or end < 0:
-            raise damage(self._partition, self.name)
+            raise self.damage()
         return first, end
 
 
@@ -246,6 +275,16 @@ class SpilledFiles:
         numbers = itertools.chain(range(low, high), range(len(self._keys), len(self.files)))
         return [number for number in numbers if self.files[number].may_have(is_period, first, end)]
 
+    def latest_starts(self) -> tuple[int, int, int]:
+        """Return bounds for the latest start of a day, a period and a billing month in any file."""
+        firsts, lasts = (
+            self.table[:, column : column + 2]
+            for column in (CellFileView.FIRST_START, CellFileView.LAST_START)
+        )
+        own = lasts[firsts[:, 1] < cell_months.OWN_MONTHS_END, 1]
+        own = np.where(own < cell_months.OWN_MONTHS_END, own & _HIGHEST, _HIGHEST)
+        return int(lasts[:, 0].max(initial=-1)), int(lasts[:, 1].max(initial=-1)), int(own.max(initial=-1))
+
     def may_have(self, is_period: int, first: int, end: int) -> bool:
         """Return whether any file may have days, or periods, that start in [first, end)."""
         return bool(self.overlapping(is_period, first, end))
@@ -273,19 +312,17 @@ class SpilledFiles:
             files.sort(key=lambda file: file.month)
         self._set_files(files)
 
-    def damaged(self, number: int = -1) -> DamagedError:
-        """Return the error for the damaged file with this index. Omit the index if it is unknown."""
-        name = self.files[number].name if 0 <= number < len(self.files) else "one of its files of cells"
-        return damage(self.partition, name)
+    def damaged(self, number: int = 0) -> FileDamagedError:
+        """Return the error for the file in which the core has just found damage; see `_found_damage`."""
+        return _found_damage(self.files, number)
 
 
-class TotalsDamagedError(DamagedError):
-    """A cell file or alert file is damaged. The log may still have the events to rebuild it."""
-
-
-def damage(partition: int, name: str) -> TotalsDamagedError:
-    """Return the error for a damaged file."""
-    return TotalsDamagedError(f"partition {partition}: {name} is damaged", partition=partition)
+def _found_damage(files: Sequence[SpilledFile], number: int = 0) -> FileDamagedError:
+    """Return the error for the file that the core has flagged, or else for the file with this index."""
+    found = next((file for file in files if file.failures[0]), files[max(number, 0)])
+    for file in files:
+        file.failures[0] = 0
+    return found.damage() if found.is_open else found.damage("it is missing, cut or another file")
 
 
 class SpillBatch:
@@ -343,7 +380,7 @@ class SpillBatch:
             yield out[: int(count[0])]
 
 
-def merged_records(partition: int, files: Sequence[SpilledFile]) -> Iterator[Ints]:
+def merged_records(files: Sequence[SpilledFile]) -> Iterator[Ints]:
     """Merge files, given newest first, and yield their records in batches.
 
     Raises:
@@ -357,16 +394,22 @@ def merged_records(partition: int, files: Sequence[SpilledFile]) -> Iterator[Int
     while True:
         count = core.merge_groups(table, len(table), cursors, lengths, checked, out, len(out))
         if count < 0:
-            raise damage(partition, "one of the files of cells that are merged")
+            raise _found_damage(files)
         if count == 0:
             if (cursors < table[:, CellFileView.RECORDS]).any():
-                raise damage(partition, "one of the files of cells that are merged")
+                raise _found_damage(files)
             return
         yield out[:count]
 
 
+def salt_of(partition: int, name: str) -> int:
+    """Return the salt for a new file. No two files of a cluster have the same partition and name."""
+    digest = hashlib.blake2b(f"{partition}/{name}".encode(), digest_size=_SALT.size).digest()
+    return int(_SALT.unpack(digest)[0]) | 1
+
+
 def encode(
-    partition: int, parts: Iterator[Ints], records_max: int, groups_max: int
+    partition: int, parts: Iterator[Ints], records_max: int, groups_max: int, salt: int = 0
 ) -> Iterator[tuple[int, Bytes]]:
     """Yield each buffer of a new file of sorted records, with the buffer's file position.
 
@@ -377,6 +420,7 @@ def encode(
     lines = np.zeros((max(1, -(-groups_max * _FILTER_BITS // 512)), 8), dtype=np.uint64)
     figures: Ints = np.zeros(CellFileStats.WORDS, dtype=np.int64)
     figures[CellFileStats.LAST_KIND] = -1
+    figures[CellFileStats.SALT] = salt
     figures[CellFileStats.FIRST_START : CellFileStats.FIRST_START + 2] = _HIGHEST
     figures[CellFileStats.LAST_START : CellFileStats.LAST_START + 2] = -_HIGHEST - 1
     last: Ints = np.zeros((1, BLOCK_WORDS), dtype=np.int64)  # the block that isn't full yet
@@ -403,7 +447,7 @@ def encode(
     header = _HEADER.pack(
         partition, count, block_count, int(figures[CellFileStats.GROUPS]), len(lines), *starts, *checksums
     )
-    yield 0, np.frombuffer(header.ljust(BLOCK_BYTES, b"\0"), dtype=np.uint8)
+    yield 0, np.frombuffer((header + _SALT.pack(salt)).ljust(BLOCK_BYTES, b"\0"), dtype=np.uint8)
 
 
 def _as_byte_array(words: npt.NDArray[Any]) -> Bytes:

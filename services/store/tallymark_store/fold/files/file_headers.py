@@ -6,22 +6,13 @@ It has a magic, a version, the partition, fields specific to the file type, and 
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
 from typing import Any
 
 import google_crc32c
-import numpy as np
-import numpy.typing as npt
 
-Bytes = npt.NDArray[np.uint8]
-
-ReadBytes = Callable[[int, int], Bytes]  # takes a position and a length
+from tallymark_store.immutable_files import ImmutableFile
 
 _CRC = struct.Struct("<I")
-
-
-class SpilledFileError(Exception):
-    """The bytes aren't a complete, valid file of the expected type. The message says what is wrong."""
 
 
 class Header:
@@ -38,18 +29,16 @@ class Header:
         head = self._layout.pack(self._magic, self._version, partition, *fields)
         return head + _CRC.pack(google_crc32c.value(head))
 
-    def unpack(self, name: str, data: Bytes, partition: int) -> list[Any]:
-        """Validate a file's header, and return its type-specific fields.
+    def unpack(self, file: ImmutableFile, head: bytes) -> list[Any]:
+        """Validate the first bytes of a file, and return its type-specific fields.
 
         Raises:
-            SpilledFileError: the header is damaged, or belongs to another version or partition.
+            FileDamagedError: the header is damaged, or belongs to another version or partition.
         """
-        head, checksum = data[: self._layout.size].tobytes(), data[self._layout.size : self.size].tobytes()
-        if checksum != _CRC.pack(google_crc32c.value(head)):
-            raise SpilledFileError(f"file {name}: the header is damaged")
-        magic, version, number, *fields = self._layout.unpack(head)
-        if (magic, version, number) != (self._magic, self._version, partition):
-            raise SpilledFileError(
-                f"file {name} doesn't belong to partition {partition} in version {self._version}"
-            )
+        packed, checksum = head[: self._layout.size], head[self._layout.size : self.size]
+        if checksum != _CRC.pack(google_crc32c.value(packed)):
+            raise file.damage("its header is corrupt", 0)
+        magic, version, number, *fields = self._layout.unpack(packed)
+        if (magic, version, number) != (self._magic, self._version, file.partition):
+            raise file.damage("it is of another partition, kind or version", 0)
         return fields

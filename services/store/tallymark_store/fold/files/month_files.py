@@ -12,7 +12,8 @@ The header::
     24  u64      blocks                  64  u32  CRC-32C of the header so far
     32  u64      position of the index
 
-Opening a file reads only its header, so a month that is never read uses no memory.
+Files are read with `pread`, and each block is verified at every read. The index is read when it is first
+needed, so a month that is never read uses no memory.
 """
 
 from __future__ import annotations
@@ -28,13 +29,11 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_protocol import limits
 from tallymark_protocol.periods.bill_periods import month_name
-from tallymark_runtime.disk.mappings import load_pages, release_pages
-from tallymark_store.fold.files.cell_files import TotalsDamagedError
-from tallymark_store.fold.files.file_headers import Header, SpilledFileError
+from tallymark_runtime.disk import Disk
+from tallymark_store.fold.files.file_headers import Header
+from tallymark_store.immutable_files import FileEntry, ImmutableFile
 
-Bytes = npt.NDArray[np.uint8]
 Block = dict[int, list[bytes]]  # records by account, in the order of the accounts
 
 BLOCK_BYTES: Final = 16 * 1024  # the size of a block's records, before compression
@@ -42,21 +41,10 @@ _HEADER: Final = Header(b"TMKMONTH", 1, "QQQQQII")
 # The index is stored column by column, so that a search touches few pages.
 _KIND, _LAST_ACCOUNT, _ACCOUNT_COUNT, _START, _END, _CRC = range(6)
 _COLUMNS: Final = 6
+_LOADED_BYTES: Final = 1024 * 1024  # the size of each read of `load`
 _KEY: Final = struct.Struct("<IIQ")
 _encode_block = msgspec.msgpack.Encoder().encode
 _decode_block = msgspec.msgpack.Decoder(Block).decode
-
-
-class MonthFileDamagedError(TotalsDamagedError):
-    """A month file is damaged."""
-
-    def __init__(self, partition: int, name: str, month: int) -> None:
-        super().__init__(
-            f"partition {partition}: the file {name}, with bills and balances of {month_name(month)}, is "
-            "damaged",
-            partition=partition,
-        )
-        self.file_name = name
 
 
 def digest_of_records(kind: int, month: int, account: int, records: Iterable[bytes]) -> int:
@@ -68,58 +56,58 @@ def digest_of_records(kind: int, month: int, account: int, records: Iterable[byt
     )
 
 
-class MonthFile:
-    """An open month file. Any thread may read it.
+class MonthFile(ImmutableFile):
+    """A month file. Reads raise FileDamagedError.
 
     Attributes:
-        name: the file's name.
-        month: the file's month, as numbered by `month_number`.
+        month: the file's month, as numbered by `month_number`; -1 until the header is read.
         kinds: the `RecordKind`s in the file, ascending.
         record_bytes: the uncompressed size of its records.
         digest: the sum of `digest_of_records`.
-        file_bytes: the file's length.
     """
 
-    def __init__(self, name: str, data: Bytes, partition: int) -> None:
-        """Open a file from its mapped bytes, which must stay mapped and unchanged.
+    HEAD_BYTES = _HEADER.size
 
-        Raises:
-            SpilledFileError: the file is damaged, or belongs to another version or partition.
-        """
-        kinds, blocks, index_at, record_bytes, digest, month, index_crc = _HEADER.unpack(
-            name, data, partition
-        )
-        if not blocks or len(data) != index_at + 8 * _COLUMNS * blocks:
-            raise SpilledFileError(f"file {name} has {len(data)} bytes, but its header gives another length")
-        self.name = name
-        self.month: int = month
+    def __init__(self, folder: Disk, partition: int, name: str, entry: FileEntry | None = None) -> None:
+        self.month = -1
+        self._index: npt.NDArray[np.uint64] | None = None
+        super().__init__(folder, partition, name, entry)
+
+    @property
+    def contents(self) -> str:
+        """What the file holds, for messages."""
+        return "bills and balances" + (f" of {month_name(self.month)}" if self.month >= 0 else "")
+
+    @property
+    def memory_bytes(self) -> int:
+        """The memory that the index takes."""
+        return 0 if self._index is None else self._index.nbytes
+
+    def _parse_head(self, head: bytes) -> int:
+        kinds, blocks, index_at, record_bytes, digest, month, index_crc = _HEADER.unpack(self, head)
+        if not blocks or not kinds or self.month not in (-1, month):
+            raise self.damage("it is of another month, or has no records", 0)
+        self.month = month
         self.kinds = tuple(kind for kind in range(kinds.bit_length()) if kinds >> kind & 1)
         self.record_bytes: int = record_bytes
         self.digest: int = digest
-        self.file_bytes = len(data)
-        self._partition = partition
-        self._data = data
         self._index_at: int = index_at
         self._index_crc: int = index_crc
-        self._is_index_checked = False
-        release_pages(data)
+        return int(index_at + 8 * _COLUMNS * blocks)
 
-    def _verified_index(self) -> npt.NDArray[np.uint64]:
-        raw = self._data[self._index_at :]
-        if not self._is_index_checked:
-            if google_crc32c.value(raw.tobytes()) != self._index_crc:
-                raise self._damage_error()
-            self._is_index_checked = True
+    def _read_index(self) -> npt.NDArray[np.uint64]:
+        raw = self.read(self._index_at, self.size - self._index_at)
+        if google_crc32c.value(raw) != self._index_crc:
+            raise self.damage(position=self._index_at)
         return raw.view("<u8").reshape(_COLUMNS, -1)
 
-    def _damage_error(self) -> MonthFileDamagedError:
-        return MonthFileDamagedError(self._partition, self.name, self.month)
+    def _verified_index(self) -> npt.NDArray[np.uint64]:
+        if self._index is None:
+            self._index = self._read_index()
+        return self._index
 
     def blocks(self, kind: int, first_account: int = 0, last_account: int | None = None) -> range:
-        """Return the blocks that may have records of the accounts in an inclusive range.
-
-        Raises MonthFileDamagedError.
-        """
+        """Return the blocks that may have records of the accounts in an inclusive range."""
         index = self._verified_index()
         start, end = index[_KIND].searchsorted(np.array([kind, kind + 1], np.uint64)).tolist()
         lasts = index[_LAST_ACCOUNT, start:end]
@@ -132,7 +120,6 @@ class MonthFile:
 
         With `count`, load only enough for that many accounts. Call it in a thread.
         """
-        load_pages([self._data[self._index_at :]])
         blocks = self.blocks(kind, first_account, last_account)
         rows = self._verified_index()[:, blocks.start : blocks.stop]
         if count is not None:
@@ -140,61 +127,72 @@ class MonthFile:
             # one account ahead.
             rows = rows[:, : 2 + int(rows[_ACCOUNT_COUNT, 1:].cumsum().searchsorted(np.uint64(count)))]
         if rows.size:
-            load_pages([self._data[int(rows[_START, 0]) : int(rows[_END, -1])]])
+            end = int(rows[_END, -1])
+            for start in range(int(rows[_START, 0]), end, _LOADED_BYTES):
+                self.read(start, min(_LOADED_BYTES, end - start))
 
-    def _read_compressed_block(self, block: int) -> bytes:
-        """Read and verify a block. Raises MonthFileDamagedError."""
-        start, end, checksum = self._verified_index()[_START:, block].tolist()
-        data = self._data[start:end].tobytes()
+    def _read_compressed(self, start: int, end: int, checksum: int) -> bytes:
+        data = self.read(start, end - start).tobytes()
         if google_crc32c.value(data) != checksum:
-            raise self._damage_error()
+            raise self.damage(position=start)
         return data
 
-    def read(self, block: int) -> Block:
-        """Return the records of a block. Raises MonthFileDamagedError."""
+    def records(self, block: int) -> Block:
+        """Return the records of a block."""
+        start, end, checksum = self._verified_index()[_START:, block].tolist()
         try:
-            found: Block = _decode_block(zlib.decompress(self._read_compressed_block(block)))
+            found: Block = _decode_block(zlib.decompress(self._read_compressed(start, end, checksum)))
         except (zlib.error, msgspec.DecodeError):
-            raise self._damage_error() from None
+            raise self.damage("a block can't be decoded", start) from None
         return found
 
     def entries(self) -> Iterator[tuple[int, int, list[bytes]]]:
-        """Yield every kind and account with its records, in the file's order.
-
-        Raises MonthFileDamagedError.
-        """
+        """Yield every kind and account with its records, in the file's order. Call it in a thread."""
         for kind in self.kinds:
             yield from ((kind, *entry) for entry in self.entries_of(kind))
 
     def entries_of(self, kind: int) -> Iterator[tuple[int, list[bytes]]]:
-        """Yield all accounts with their records of a kind.
-
-        Call it in a thread. Raises MonthFileDamagedError.
-        """
-        self.load(kind, 0, limits.ACCOUNT_ID_MAX)
+        """Yield all accounts with their records of a kind. Call it in a thread."""
         for block in self.blocks(kind):
-            yield from self.read(block).items()
-        release_pages(self._data)
+            yield from self.records(block).items()
 
-    def damage(self) -> Iterator[int]:
-        """Check the bytes that opening the file didn't check.
+    def _check_blocks(self) -> None:
+        end = 0
+        for start, end, checksum in self._read_index()[_START:].T.tolist():
+            self._read_compressed(start, end, checksum)
+        if self.read(end, self._index_at - end).any():
+            raise self.damage(position=end)
 
-        Yield the file position of each damaged part, and -1 for intact parts.
-        """
-        self._is_index_checked = False
-        load_pages([self._data])
-        try:
-            starts = self._verified_index()[_START].tolist()
-        except MonthFileDamagedError:
-            yield self._index_at
-            return
-        yield starts[0] if self._data[int(self._verified_index()[_END, -1]) : self._index_at].any() else -1
-        for block, start in enumerate(starts):
-            try:
-                self._read_compressed_block(block)
-            except MonthFileDamagedError:
-                yield start
-        release_pages(self._data)
+
+class UnidentifiedMonthFile(MonthFile):
+    """A month file without an entry whose header is damaged: it may have any kind of record that fits it.
+
+    `month` and `kinds` follow from the file's name. Once the header is back, it is an ordinary month file.
+    """
+
+    def __init__(self, folder: Disk, partition: int, name: str, month: int, kinds: Iterable[int]) -> None:
+        self.folder, self.partition, self.name, self.entry = folder, partition, name, None
+        self.staged_name = ""
+        self.month, self.kinds, self._index = month, tuple(sorted(kinds)), None
+        self.size, self.head, self.record_bytes, self.digest = 0, b"", 0, 0
+
+    def _identify_once(self) -> None:
+        if not self.head:
+            self._identify()
+
+    def _read_index(self) -> npt.NDArray[np.uint64]:
+        self._identify_once()
+        return super()._read_index()
+
+    def open(self) -> None:
+        """Read the header, and check the file's length. Raises as `ImmutableFile.open`."""
+        self._identify_once()
+        super().open()
+
+    def verify(self) -> FileEntry:
+        """Read the header, and verify the file. Raises as `ImmutableFile.verify`."""
+        self._identify_once()
+        return super().verify()
 
 
 class MonthFileEncoder:

@@ -123,7 +123,7 @@ def as_sealed(month: Month, notes: Iterable[object]) -> Month:
 
 
 class EndedMonths(NamedTuple):
-    """Reads a ledger together with its partition's month records. Reads may raise MonthFileDamagedError."""
+    """Reads a ledger together with its partition's month records. Reads may raise FileDamagedError."""
 
     ledger: LedgerState
     records: MonthRecords

@@ -5,7 +5,7 @@ append times.
 """
 
 from tallymark_store.partition.dedup.elapsed_time import ElapsedTime
-from tallymark_store.partition.dedup.id_file import IdFile, IdFileError, IdMerge, open_id_file, write_id_file
+from tallymark_store.partition.dedup.id_file import IdFile, IdMerge, write_id_file
 from tallymark_store.partition.dedup.id_index import (
     CONFLICT,
     DUPLICATE,
@@ -42,12 +42,10 @@ __all__ = [
     "DedupIndex",
     "ElapsedTime",
     "IdFile",
-    "IdFileError",
     "IdMerge",
     "ProducerWindows",
     "TableFullError",
     "WindowTimes",
     "chunk_entries",
-    "open_id_file",
     "write_id_file",
 ]

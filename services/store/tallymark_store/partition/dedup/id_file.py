@@ -16,29 +16,29 @@ Little-endian, in pages of 4 KiB::
                    u64 the filter's words
 
 The index stays in memory while a file is open. Blocks are read in place from the mapping, and each block is
-verified before its first use, so a damaged block raises `IdFileError` and never affects a verdict. A file
+verified at every lookup, so a damaged block raises `FileDamagedError` and never affects a verdict. A file
 holds only the newest entry for each key. An id in a file takes 34 bytes of disk and 2.1 bytes of memory.
 """
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import mmap
 import struct
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import google_crc32c
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.library import core
-from tallymark_runtime.disk import Disk, File, FileMissingError
+from tallymark_core.library import Structure, core
+from tallymark_runtime.disk import Disk, File
 from tallymark_runtime.disk.mappings import expect_random_reads
 from tallymark_runtime.disk.paced import PacedFile
 from tallymark_runtime.system import system_calls
 from tallymark_store.distinct_values import sorted_distinct
+from tallymark_store.immutable_files import FileDamagedError, ImmutableFile
 from tallymark_store.wal.pages import Pages
 
 ENTRY_DTYPE = np.dtype([("lo", "<u8"), ("hi", "<u8"), ("fingerprint", "<u8"), ("offset", "<i8")])
@@ -55,6 +55,7 @@ _MAGIC = b"TMKIDS01"
 _HEAD = struct.Struct("<8sqqQQI")
 _CRC = struct.Struct("<I")
 _COUNT_MAX = 1 << 40
+_CHECKED_BLOCKS = 256  # blocks that a verification reads at a time
 _DIGEST_BLOCKS = 512  # blocks of entries that a digest checks for renewals in one step
 
 U64 = npt.NDArray[np.uint64]
@@ -65,12 +66,19 @@ U8 = npt.NDArray[np.uint8]
 assert BLOCK_ENTRIES * _ENTRY_BYTES == PAGE_BYTES
 
 
-class IdFileError(Exception):
-    """A file of event ids is missing or damaged; the message says which and how."""
+class _Contents(NamedTuple):
+    """The mapped entries of an open file, and its index."""
+
+    entries: U64  # padded to whole blocks
+    fences: U64  # the low 64 bits of the first key of each block, for binary search
+    checksums: U32
+    bits: U64
+    verified: U8  # by block: whether the present lookup has verified it
+    native: Structure
 
 
-class IdFile:
-    """An open id file. `open_id_file` makes one.
+class IdFile(ImmutableFile):
+    """A file of event ids. Until `open` has read its index, every use raises FileDamagedError.
 
     Attributes:
         start: the first offset that the file covers.
@@ -78,62 +86,123 @@ class IdFile:
         count: the number of entries.
     """
 
-    def __init__(
-        self,
-        disk: Disk,
-        name: str,
-        *,
-        start: int,
-        end: int,
-        count: int,
-        entries: U64,
-        fences: U64,
-        checksums: U32,
-        bits: U64,
-    ) -> None:
-        self._disk = disk
-        self.name = name
-        self.start = start
-        self.end = end
-        self.count = count
-        self._entries = entries  # memory-mapped, and padded to whole blocks
-        self._fences = fences
-        self._checksums = checksums
-        self._bits = bits
-        self._verified: U8 = np.zeros(len(fences), dtype=np.uint8)
+    HEAD_BYTES = _HEAD.size
+
+    @property
+    def contents(self) -> str:
+        """What the file holds, for messages."""
+        return "event ids"
+
+    def _parse_head(self, head: bytes) -> int:
+        if len(head) != _HEAD.size or not head.startswith(_MAGIC):
+            raise self.damage("its header is corrupt", 0)
+        _, start, end, count, words, index_crc = _HEAD.unpack(head)
+        if not 0 < count <= _COUNT_MAX or not words or words % LINE_WORDS:
+            raise self.damage("its header is corrupt", 0)
+        self.start: int = start
+        self.end: int = end
+        self.count: int = count
+        self._blocks: int = -(-count // BLOCK_ENTRIES)
+        self._index_at = PAGE_BYTES * (1 + self._blocks)
+        self._index_crc: int = index_crc
+        self._open: _Contents | None = None
         self._has_renewals: bool | None = None  # None until `has_renewals` has scanned the file
-        self._native = core.structures["id_file"](
-            entries=self._entries,
-            count=self.count,
-            fences=self._fences,
-            blocks=len(self._fences),
-            verified=self._verified,
+        self.size = int(self._index_at + 12 * self._blocks + 8 * words)
+        if self.entry is None:
+            self._check_first_page()  # the header has no checksum of its own
+        return self.size
+
+    def _check_first_page(self) -> None:
+        page = self.read(0, PAGE_BYTES).tobytes()
+        if page[-_CRC.size :] != _CRC.pack(google_crc32c.value(page[: -_CRC.size])):
+            raise self.damage("its header is corrupt", 0)
+
+    def _read_index(self, file: File) -> U8:
+        raw = file.read(self._index_at, self.size - self._index_at)
+        if google_crc32c.value(raw) != self._index_crc:
+            raise self.damage(position=self._index_at)
+        return raw
+
+    def _attach(self, file: File, *, has_head: bool) -> None:  # noqa: ARG002
+        raw, mapped, blocks = self._read_index(file), file.map(), self._blocks
+        expect_random_reads(mapped)
+        entries = mapped[PAGE_BYTES : self._index_at].view(np.uint64)
+        fences = raw[: 8 * blocks].view(np.uint64).copy()
+        checksums = raw[8 * blocks : 12 * blocks].view(np.uint32).copy()
+        bits = _page_aligned_zeros((len(raw) - 12 * blocks) // 8)
+        bits.view(np.uint8)[:] = raw[12 * blocks :]
+        verified = np.zeros(blocks, dtype=np.uint8)
+        native = core.structures["id_file"](
+            entries=entries, count=self.count, fences=fences, blocks=blocks, verified=verified
         )
+        self._open = _Contents(entries, fences, checksums, bits, verified, native)
+
+    def _check_blocks(self) -> None:
+        self._check_first_page()
+        with self.reading() as file:
+            checksums = self._read_index(file)[8 * self._blocks : 12 * self._blocks].view(np.uint32)
+            for first in range(0, self._blocks, _CHECKED_BLOCKS):
+                count = min(_CHECKED_BLOCKS, self._blocks - first)
+                raw = file.read(PAGE_BYTES * (1 + first), PAGE_BYTES * count)
+                self._verify(raw, first, range(first, first + count), checksums)
+
+    def _verify(self, raw: U8, first: int, blocks: Iterable[int], checksums: U32) -> None:
+        """Verify blocks in `raw`, which begins with the block `first`."""
+        for block in blocks:
+            at = (block - first) * PAGE_BYTES
+            if google_crc32c.value(raw[at : at + PAGE_BYTES]) != checksums[block]:
+                raise self.damage(position=PAGE_BYTES * (1 + block))
+
+    def _verify_mapped(self, blocks: Iterable[int] | None = None) -> _Contents:
+        """Verify these blocks of the mapping, or all."""
+        own = self._contents
+        blocks = range(self._blocks) if blocks is None else blocks
+        self._verify(own.entries.view(np.uint8), 0, blocks, own.checksums)
+        return own
+
+    @property
+    def _contents(self) -> _Contents:
+        if self._open is None:
+            raise self.damage("it is missing, cut or another file")
+        return self._open
 
     @property
     def memory_bytes(self) -> int:
         """The memory that the open file uses, excluding its mapped blocks."""
-        return self._fences.nbytes + self._checksums.nbytes + self._bits.nbytes + self._verified.nbytes
+        own = self._open
+        return 0 if own is None else sum(part.nbytes for part in own[1:-1])
 
     @property
     def fences(self) -> U64:
         """The low 64 bits of the first key of each block, for binary search."""
-        return self._fences
+        return self._contents.fences
+
+    def close(self) -> None:
+        """Stop reading the file."""
+        self._open = None
 
     def list_pages(self, keys_lo: U64, keys_hi: U64, wants: U8, chosen: I64, pages: Pages) -> bool:
-        """Add to `pages` the blocks that `judge` would read. Return whether there are any."""
-        blocks = self._candidate_blocks(keys_lo, keys_hi, wants, chosen)
+        """Add to `pages` the blocks that `judge` would read. Return whether `judge` is needed."""
+        if self._open is None:
+            return True
+        blocks = _candidate_blocks(self._open, keys_lo, keys_hi, wants, chosen)
         if len(blocks):
-            pages.add(self._entries, blocks * PAGE_BYTES, (blocks + 1) * PAGE_BYTES)
+            pages.add(self._open.entries, blocks * PAGE_BYTES, (blocks + 1) * PAGE_BYTES)
         return len(blocks) > 0
 
-    def _candidate_blocks(self, keys_lo: U64, keys_hi: U64, wants: U8, chosen: I64) -> I64:
-        """Put the indexes of wanted keys that pass the Bloom filter in `chosen`. Return their blocks."""
-        many = core.pass_id_filter(self._bits, len(self._bits), keys_lo, keys_hi, wants, len(wants), chosen)
-        blocks = np.empty(many, dtype=np.int64)
-        if many:
-            core.locate_ids(self._fences, len(self._fences), keys_lo, chosen, many, blocks)
-        return blocks
+    def unreadable_keys(self, keys_lo: U64, keys_hi: U64, wants: U8) -> I64:
+        """Return the indexes of the wanted keys that can't be looked up, because they need damaged bytes."""
+        if self._open is None:
+            return np.flatnonzero(wants)
+        chosen = np.empty(len(wants), dtype=np.int64)
+        blocks = _candidate_blocks(self._open, keys_lo, keys_hi, wants, chosen)
+        damaged = []
+        for block in sorted_distinct(blocks).tolist():
+            try:
+                self._verify_mapped([block])
+            except FileDamagedError:
+                damaged.append(block)
+        return chosen[: len(blocks)][np.isin(blocks, damaged)]
 
     def judge(
         self,
@@ -152,100 +221,52 @@ class IdFile:
         element per event. The other arguments are those of `DedupIndex.judge`.
 
         Raises:
-            IdFileError: a block is damaged; some of the events may have been judged.
+            FileDamagedError: a block is damaged; some of the events may have been judged.
         """
-        blocks = self._candidate_blocks(keys_lo, keys_hi, wants, chosen)
-        many = len(blocks)
-        if not many:
+        if not wants.any():
             return
-        for block in blocks[self._verified[blocks] == 0].tolist():
-            self.verify(block, block + 1)
-        unverified = np.empty(1, dtype=np.int64)
-        done = 0
-        while done < many:
-            done = core.judge_ids_in_file(
-                self._native,
-                blocks,
-                keys_lo,
-                keys_hi,
-                fingerprints,
-                wants,
-                chosen,
-                done,
-                many,
-                floor_offset,
-                verdict,
-                original,
-                unverified,
-            )
-            if done < many:  # rare: keys with the same low half continue in the next block
-                block = int(unverified[0])
-                self.verify(block, block + 1)
-
-    def verify(self, first: int, end: int) -> None:
-        """Verify the checksums of the blocks [first, end).
-
-        Raises:
-            IdFileError: a block is damaged.
-        """
-        raw = self._entries.view(np.uint8)
-        for block in range(first, end):
-            if self._verified[block]:
-                continue
-            part = raw[block * PAGE_BYTES : (block + 1) * PAGE_BYTES]
-            if google_crc32c.value(part) != self._checksums[block]:
-                raise IdFileError(f"checkpoint file {self.name}: block {block} of its event ids is damaged")
-            self._verified[block] = 1
+        own = self._contents
+        blocks = _candidate_blocks(own, keys_lo, keys_hi, wants, chosen)
+        many, done = len(blocks), 0
+        needed = sorted_distinct(blocks).tolist() if many else []
+        verified, unverified = list[int](), np.empty(1, dtype=np.int64)
+        try:
+            while done < many:
+                self._verify_mapped(needed)
+                verified += needed
+                own.verified[needed] = 1
+                done = core.judge_ids_in_file(
+                    own.native, blocks, keys_lo, keys_hi, fingerprints, wants, chosen, done, many,
+                    floor_offset, verdict, original, unverified,
+                )  # fmt: skip
+                needed = unverified.tolist()  # rare: keys with the same low half continue in the next block
+        finally:
+            own.verified[verified] = 0  # the file may change under the mapping
 
     def entries(self) -> npt.NDArray[Any]:
-        """Return a copy of all entries, verified, as `ENTRY_DTYPE`.
-
-        Raises:
-            IdFileError: the file is damaged.
-        """
-        self.verify(0, len(self._fences))
+        """Return a copy of all entries, verified, as `ENTRY_DTYPE`."""
         out = np.empty(self.count, dtype=ENTRY_DTYPE)
-        out.view(np.uint64)[:] = self._entries[: self.count * ENTRY_WORDS]
+        out.view(np.uint64)[:] = self._verify_mapped().entries[: self.count * ENTRY_WORDS]
         return out
 
-    def reader(self) -> File:
-        """Open the file for ordinary reads, bypassing the mapping. The caller closes it.
-
-        Raises:
-            IdFileError: the file is gone.
-        """
-        try:
-            return self._disk.open(self.name)
-        except FileMissingError:
-            raise IdFileError(f"checkpoint file {self.name} is missing") from None
-
     def pieces(self) -> Iterator[U64]:
-        """Yield all entries, verified, as arrays of words. Keys with equal low halves stay together.
+        """Yield all entries, verified, as arrays of words. Keys with equal low halves stay together."""
+        lows = [0, *sorted_distinct(self.fences[MERGE_BLOCKS::MERGE_BLOCKS]).tolist(), 2**64]
+        for low, past in itertools.pairwise(lows):
+            yield self.read_key_range(low, past)
 
-        Raises IdFileError.
-        """
-        lows = [0, *sorted_distinct(self._fences[MERGE_BLOCKS::MERGE_BLOCKS]).tolist(), 2**64]
-        with contextlib.closing(self.reader()) as reader:
-            for low, past in itertools.pairwise(lows):
-                yield self.read_key_range(reader, low, past)
-
-    def read_key_range(self, reader: File, low: int, past: int) -> U64:
-        """Read and verify the entries whose key's low half is in [low, past). Return them as words.
-
-        Raises:
-            IdFileError: a block of these entries is damaged.
-        """
+    def read_key_range(self, low: int, past: int) -> U64:
+        """Read and verify the entries whose key's low half is in [low, past). Return them as words."""
         # The mapping isn't used, because it would take a page fault for every page, and hold the GIL while
         # waiting for the disk.
-        first = max(int(self._fences.searchsorted(np.uint64(low), side="left")) - 1, 0)
-        end = len(self._fences)
+        own = self._contents
+        first = max(int(own.fences.searchsorted(np.uint64(low), side="left")) - 1, 0)
+        end = self._blocks
         if past <= 2**64 - 1:
-            end = max(int(self._fences.searchsorted(np.uint64(past), side="left")), first)
-        raw = reader.read(PAGE_BYTES * (1 + first), PAGE_BYTES * (end - first))
-        for block in range(first, end):
-            part = raw[(block - first) * PAGE_BYTES : (block - first + 1) * PAGE_BYTES]
-            if google_crc32c.value(part) != self._checksums[block]:
-                raise IdFileError(f"checkpoint file {self.name}: block {block} of its event ids is damaged")
+            end = max(int(own.fences.searchsorted(np.uint64(past), side="left")), first)
+        with self.reading() as file:
+            raw = file.read(PAGE_BYTES * (1 + first), PAGE_BYTES * (end - first))
+        self._verify(raw, first, range(first, end), own.checksums)
         words = raw.view(np.uint64)
         keys = words[::ENTRY_WORDS][: self.count - first * BLOCK_ENTRIES]
         at = int(keys.searchsorted(np.uint64(low), side="left"))
@@ -256,14 +277,9 @@ class IdFile:
 
     @property
     def has_renewals(self) -> bool:
-        """Whether some entries may be renewals: entries for repeats of an id (see `id_index`).
-
-        Raises:
-            IdFileError: the file is damaged.
-        """
+        """Whether some entries may be renewals: entries for repeats of an id (see `id_index`)."""
         if self._has_renewals is None:
-            self.verify(0, len(self._fences))
-            self._has_renewals = core.has_renewed_ids(self._entries, self.count)
+            self._has_renewals = core.has_renewed_ids(self._verify_mapped().entries, self.count)
         return self._has_renewals
 
     def digest(
@@ -272,17 +288,14 @@ class IdFile:
         """Return this file's part of a digest: two sums over the entries with `low <= offset < past`.
 
         `skip_entries(words, wants)` sets `wants` to 0 for the entries in `words` that don't count.
-
-        Raises:
-            IdFileError: the file is damaged.
         """
-        self.verify(0, len(self._fences))
+        entries = self._verify_mapped().entries
         end = self.count * ENTRY_WORDS
         step = end if skip_entries is None else _DIGEST_BLOCKS * BLOCK_ENTRIES * ENTRY_WORDS
         wants: U8 | None = None
         sums: U64 = np.zeros(2, dtype=np.uint64)
         for at in range(0, end, step):
-            words = self._entries[at : min(at + step, end)]
+            words = entries[at : min(at + step, end)]
             if skip_entries is not None:
                 wants = np.ones(len(words) // ENTRY_WORDS, dtype=np.uint8)
                 skip_entries(words.copy(), wants)
@@ -290,53 +303,13 @@ class IdFile:
         return int(sums[0]), int(sums[1])
 
 
-def open_id_file(disk: Disk, name: str, start: int, end: int) -> IdFile:
-    """Open the file that covers [start, end).
-
-    Raises:
-        IdFileError: it is missing, covers other offsets, or its header or index is damaged.
-    """
-    try:
-        file = disk.open(name)
-    except FileMissingError:
-        raise IdFileError(f"checkpoint file {name} is missing") from None
-    try:
-        size = file.size()
-        mapped = file.map() if size >= PAGE_BYTES else np.zeros(0, dtype=np.uint8)
-        head = mapped[:PAGE_BYTES].tobytes()
-        if head[: len(_MAGIC)] != _MAGIC:
-            raise IdFileError(f"checkpoint file {name} holds no event ids")
-        if _CRC.unpack(head[-_CRC.size :])[0] != google_crc32c.value(head[: -_CRC.size]):
-            raise IdFileError(f"checkpoint file {name}: its header is damaged")
-        _, found_start, found_end, count, words, index_crc = _HEAD.unpack(head[: _HEAD.size])
-        if (found_start, found_end) != (start, end):
-            raise IdFileError(f"checkpoint file {name} holds the ids of [{found_start}, {found_end})")
-        blocks = -(-count // BLOCK_ENTRIES)
-        index_at = PAGE_BYTES + blocks * PAGE_BYTES
-        index_bytes = 12 * blocks + 8 * words
-        if not 0 < count <= _COUNT_MAX or not words or words % LINE_WORDS or size != index_at + index_bytes:
-            raise IdFileError(f"checkpoint file {name} has {size} bytes, which is not the expected length")
-        raw = file.read(index_at, index_bytes)
-        if len(raw) != index_bytes or google_crc32c.value(raw) != index_crc:
-            raise IdFileError(f"checkpoint file {name}: its index is damaged")
-    finally:
-        file.close()
-    expect_random_reads(mapped)
-    fences = raw[: 8 * blocks].view(np.uint64).copy()
-    checksums = raw[8 * blocks : 12 * blocks].view(np.uint32).copy()
-    bits = _page_aligned_zeros(words)
-    bits.view(np.uint8)[:] = raw[12 * blocks :]
-    return IdFile(
-        disk,
-        name,
-        start=start,
-        end=end,
-        count=count,
-        entries=mapped[PAGE_BYTES:index_at].view(np.uint64),
-        fences=fences,
-        checksums=checksums,
-        bits=bits,
-    )
+def _candidate_blocks(own: _Contents, keys_lo: U64, keys_hi: U64, wants: U8, chosen: I64) -> I64:
+    """Put the indexes of wanted keys that pass the Bloom filter in `chosen`. Return their blocks."""
+    many = core.pass_id_filter(own.bits, len(own.bits), keys_lo, keys_hi, wants, len(wants), chosen)
+    blocks = np.empty(many, dtype=np.int64)
+    if many:
+        core.locate_ids(own.fences, len(own.fences), keys_lo, chosen, many, blocks)
+    return blocks
 
 
 class IdWriter:
@@ -444,7 +417,7 @@ class IdMerge:
 
     Raises (also of `step`):
         DiskError: a disk operation has failed.
-        IdFileError: one of the files is damaged.
+        FileDamagedError: one of the files is damaged.
     """
 
     def __init__(self, disk: Disk, files: Sequence[IdFile], name: str, floor_offset: int) -> None:
@@ -457,7 +430,6 @@ class IdMerge:
         self._lows[0] = 0
         self._next = 0
         self._out: U64 = np.zeros(0, dtype=np.uint64)  # reused, as page faults cost more than the merge
-        self._readers = [file.reader() for file in files]
         self._writer = IdWriter(
             disk,
             name,
@@ -480,10 +452,7 @@ class IdMerge:
         low = int(self._lows[self._next])
         self._next += 1
         past = 2**64 if self._next == len(self._lows) else int(self._lows[self._next])
-        parts = [
-            file.read_key_range(reader, low, past)
-            for file, reader in zip(self._files, self._readers, strict=True)
-        ]
+        parts = [file.read_key_range(low, past) for file in self._files]
         ends = np.cumsum([len(part) for part in parts]) // ENTRY_WORDS
         heads = np.concatenate([[0], ends[:-1]]).astype(np.int64)
         source = np.concatenate(parts)
@@ -494,10 +463,8 @@ class IdMerge:
         return True
 
     def close(self) -> None:
-        """Close the files. No other thread may be in `step`."""
+        """Close the output. No other thread may be in `step`."""
         self._writer.close()
-        for reader in self._readers:
-            reader.close()
 
 
 def _page_aligned_zeros(words: int) -> U64:

@@ -178,7 +178,7 @@ class DedupIndex:
         Raises:
             TableFullError: the reserved range is exhausted; nothing of the batch is remembered, but
                 `verdict` and `original` may have been written.
-            IdFileError: a file is damaged; the same holds for the batch.
+            FileDamagedError: a file is damaged; the same holds for the batch.
             WouldWaitError: raised by `check`, which is called with the file blocks before they are read.
                 Nothing has changed.
         """
@@ -363,7 +363,7 @@ class DedupIndex:
         given.
 
         Raises:
-            IdFileError: a file is damaged.
+            FileDamagedError: a file is damaged.
         """
         arena = self._arena
         low = _biased_offset(max(floor_offset, self.table_low))

@@ -1,0 +1,93 @@
+"""Finds the events that need damaged cells or event ids, before the leader logs them.
+
+A replica never skips a committed record, so a logged event whose cells can't be read would stop the
+partition. An id that can't be looked up may be a duplicate. The leader therefore refuses the chunk of such an
+event with a retriable error, and stores the payload's other chunks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+
+from tallymark_core.library import core
+from tallymark_protocol.chunks.layout import PLAIN
+from tallymark_protocol.chunks.payload import C_EVENTS, C_ID_ENCODING
+from tallymark_store.partition.event_ids import hash_event_ids
+from tallymark_store.partition.judge import sealed_or_memory_full
+from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.prepared import Bytes, Ints, Unreadable
+from tallymark_store.wal.pages import Loadable, PageCheck
+
+
+def find_unreadable(
+    partition: Partition,
+    payload: tuple[Bytes, Ints],
+    slots: Ints,
+    derived: Sequence[tuple[int, str]],
+    append_ns: int,
+    check: PageCheck | None,
+) -> Unreadable | None:
+    """Return the events of a validated payload that need damaged bytes; None if there are none.
+
+    The blocks of cells are always verified. Event ids are checked here only while an id file is known to be
+    damaged: the judge verifies the blocks that it reads.
+
+    Args:
+        partition: a partition that this store leads.
+        payload: the payload's bytes and columns.
+        slots: the slots of its metrics.
+        derived: pairs of an index in its metric table and the code of a derived metric.
+        append_ns: the record's append time.
+        check: is called with the blocks of cells before they are read, and may raise WouldWaitError.
+    """
+    judged = partition.judged
+    found = [_with_unreadable_cells(partition, payload, slots, append_ns, check)]
+    for metric_index, code in derived:
+        own = np.where(np.arange(len(slots)) == metric_index, judged.schemas.slot_of(code), -1)
+        found.append(_with_unreadable_cells(partition, payload, own, append_ns, check))
+    data, columns = payload
+    has_ids = bool(partition.damaged_files) and columns[C_ID_ENCODING] == PLAIN
+    if not has_ids and not any(found):
+        return None
+    verdicts = np.zeros(int(columns[C_EVENTS]), dtype=np.uint8)
+    core.judge_events(data, columns, slots, judged.schemas.arrays.native, append_ns, verdicts)
+    # An event that is rejected anyway needs no cells.
+    is_counted = verdicts == 0
+    sealed = sealed_or_memory_full(partition, data, columns, slots, append_ns, verdicts, None)
+    if sealed is not None:
+        is_counted &= sealed == 0
+    parts = [Unreadable(one.events & is_counted, one.error) for one in found if one is not None]
+    if has_ids:
+        ids = hash_event_ids(data, columns, slots, judged.schemas.arrays, verdicts)
+        floor = judged.times.floor(partition.index, append_ns)
+        for file in judged.dedup.files:
+            if file.name in partition.damaged_files and min(file.end, judged.dedup.spilled_end) > floor:
+                events = np.zeros(len(verdicts), dtype=np.bool_)
+                events[file.unreadable_keys(ids.keys_lo, ids.keys_hi, ids.wants)] = True
+                parts.append(Unreadable(events, file.damage("an event's id can't be checked")))
+    parts = [one for one in parts if one.events.any()]
+    return Unreadable(np.any([one.events for one in parts], axis=0), parts[0].error) if parts else None
+
+
+def _with_unreadable_cells(
+    partition: Partition, payload: tuple[Bytes, Ints], slots: Ints, append_ns: int, check: PageCheck | None
+) -> Unreadable | None:
+    state, judged = partition.fold.state, partition.judged
+    if not state.spilled.files:
+        return None
+    natives = judged.schemas.arrays.native, state.arrays.native, judged.ledger.billings.native
+    wanted: list[Loadable] = []
+    want: Callable[..., int] = core.list_event_reads
+    partition.fold.group_lister.check(
+        wanted.append, state.spilled, want, *payload, None, append_ns, slots, *natives
+    )
+    if not wanted:
+        return None
+    if check is not None:
+        check(wanted[0])
+    events = np.zeros(int(payload[1][C_EVENTS]), dtype=np.bool_)
+    if not core.find_unreadable_events(*payload, append_ns, slots, *natives, events):
+        return None
+    return Unreadable(events, state.spilled.damaged())
