@@ -78,7 +78,7 @@ def test_an_object_is_there_whole_or_not_at_all(target: Target) -> None:
     large = os.urandom(READ_BYTES + 5)
     assert target.size("a/one") is None
     assert target.names("a") == []
-    with pytest.raises(OSError):
+    with pytest.raises(FileNotFoundError):
         list(target.read("a/one"))
     put(target, "a/one", large[:7], large[7:])
     put(target, "a/two", b"2")
@@ -95,6 +95,15 @@ def test_an_object_is_there_whole_or_not_at_all(target: Target) -> None:
     target.delete("a/one")
     target.delete("a/one")
     assert target.names("a") == ["two"]
+
+
+@pytest.mark.ci
+def test_an_object_in_parts_replaces_one_of_the_same_size(target: Target) -> None:
+    """A backup stores a damaged object again under its name."""
+    for byte in (b"a", b"b"):
+        put(target, "a/one", byte * READ_BYTES, byte * (READ_BYTES // 2))
+    assert b"".join(target.read("a/one")) == b"b" * (READ_BYTES * 3 // 2)
+    assert target.names("a") == ["one"]
 
 
 def test_an_object_can_be_added_once_under_a_name(target: Target) -> None:

@@ -53,7 +53,7 @@ class Target(Protocol):
         ...
 
     def create(self, name: str) -> Writer:
-        """Begin an object."""
+        """Begin an object, which replaces any object of this name once it is committed."""
         ...
 
     def add(self, name: str, data: bytes) -> bool:
@@ -64,7 +64,7 @@ class Target(Protocol):
         ...
 
     def read(self, name: str) -> Iterator[bytes]:
-        """Return an object's bytes, piece by piece. Raises OSError."""
+        """Return an object's bytes, piece by piece. Raises FileNotFoundError, or another OSError."""
         ...
 
     def names(self, folder: str) -> list[str]:
