@@ -31,7 +31,7 @@ from tallymark import (
     last_month,
 )
 from tallymark_node import dev
-from tallymark_node.backup import cuts, layout
+from tallymark_node.backup import cuts, history, layout
 from tallymark_node.backup import writer as taking
 from tallymark_node.backup.restore import Restorer
 from tallymark_node.backup.writer import BackupWriter
@@ -405,7 +405,8 @@ def command(*arguments: str):
 
 
 async def test_a_backup_without_an_archive_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The backup lacks an archive that is refused, or has a damaged, unreadable or missing file.
+    """The backup lacks an archive that is refused, but only the one file that is damaged, unreadable or
+    missing.
 
     `restore` and `verify` say so, too.
     """
@@ -438,20 +439,24 @@ async def test_a_backup_without_an_archive_says_so(tmp_path: Path, monkeypatch: 
         node._store.archiver.archives.refuse(1, "as it is of no use")
         refused = await command(*arguments, "--json")
         assert not list(folder.glob("LACKS*"))
-    assert rotten.exit_code == 4, rotten.output
-    told = f"its totals are complete, and its raw events start at offset {start}\n"
-    assert rotten.stderr.startswith(f"incomplete: partition 1 without its archive: its file {file.name} is")
-    assert told in rotten.stderr
+    assert rotten.exit_code == 5, rotten.output
+    assert rotten.stderr.startswith(f"lacking: the archive file {file.name} of partition 1: ")
     assert "backup 1 is in" in rotten.stdout
-    for result, reason in ((unreadable, "can't be read"), (gone, "missing"), (refused, "as it is of no use")):
-        assert result.exit_code == 4
-        (lacking,) = json.loads(result.stdout)["incomplete"]
-        assert (lacking["partition"], lacking["raw_events_from"]) == (1, start)
+    for result, reason in ((unreadable, "can't be read"), (gone, "missing")):
+        assert (result.exit_code, json.loads(result.stdout)["incomplete"]) == (5, [])
+        (lacking,) = json.loads(result.stdout)["lacking"]
+        assert (lacking["partition"], lacking["name"]) == (1, file.name)
         assert reason in lacking["reason"]
+    assert refused.exit_code == 4
+    told = f"its totals are complete, and its raw events start at offset {start}\n"
+    assert told in refused.stderr
+    (lacking,) = json.loads(refused.stdout)["incomplete"]
+    assert (lacking["partition"], lacking["raw_events_from"]) == (1, start)
+    assert "as it is of no use" in lacking["reason"]
     listed = await command("restore", target, "--list")
-    assert listed.output.count("incomplete: partition 1") == 4
+    assert (listed.output.count("lacking: "), listed.output.count("incomplete: partition 1")) == (3, 1)
     backups = json.loads((await command("restore", target, "--list", "--json")).output)["backups"]
-    assert [len(backup["incomplete"]) for backup in backups] == [1, 1, 1, 0, 1]
+    assert [len(backup["incomplete"]) for backup in backups] == [0, 0, 0, 0, 1]
     assert [backup["number"] for backup in backups] == [1, 2, 3, 4, 5]
 
     whole = await command("restore", target, "--data-dir", str(tmp_path / "whole"), "--backup", "4")
@@ -688,10 +693,7 @@ async def test_a_killed_backup_hides_no_other(is_torn: bool) -> None:
     assert known == [1, 2]
     with pytest.raises(RemoteProtocolError, match=r"backup 2: .* select it with --backup 1"):
         layout.load_newest(target, known)
-    backup_writer = BackupWriter(target, MemoryCoordinator(RealClock()), random.Random(1))
-    newest = await backup_writer._newest(known, "a")
-    assert newest is not None
-    assert newest.number == 1
+    assert [backup.number for backup in history.cluster_backups(target, "a")] == [1]
     assert layout.write_manifest(target, manifest_of("a"))[0] == 3
     assert layout.load_newest(target, layout.numbers(target)).number == 3
 
@@ -755,8 +757,7 @@ def test_an_object_of_a_backup_appears_once_it_is_committed(tmp_path: Path) -> N
 
 async def test_keys_with_the_same_size_and_checksum_are_two_objects(monkeypatch):
     monkeypatch.setattr(taking, "google_crc32c", SimpleNamespace(value=lambda _: 7))
-    backup_writer = BackupWriter.__new__(BackupWriter)
-    backup_writer._target, backup_writer._written = MemoryTarget(), set()
+    backup_writer = BackupWriter(MemoryTarget(), MemoryCoordinator(RealClock()), random.Random(1))
     for value in (b"a", b"b", b"a"):
         await backup_writer._keys([KeyValue(b"plans/pro", value, 1, 1, 1)])
     assert len(backup_writer._written) == 2

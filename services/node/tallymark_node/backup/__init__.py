@@ -2,6 +2,10 @@
 
     cuts          a consistent point in time across the coordinator and all partitions
     writer        writes a backup of one cut
+    reuse         reads back the objects that a backup reuses
+    pruning       deletes old backups, and the objects that no backup lists
+    deletions     protects a running backup's objects from pruning
+    history       finds a cluster's backups
     layout        the objects of a backup, and their names in the target
     restore       creates a data directory from a backup
     new_cluster   the new cluster that a restore or a move creates

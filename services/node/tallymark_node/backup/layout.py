@@ -4,6 +4,8 @@
 
     objects/<kind>/<CRC-32C>-<bytes>-<name>    files: named by their content, shared between backups
     backups/<number>.json                      a backup's manifest: lists its objects with their checksums
+    unlisted.json                              the objects that no manifest lists, and since when (`pruning`)
+    deletions/<time>-<token>.json              the objects that a command is deleting (`deletions`)
 
 The manifest is written last, and a backup exists once its manifest does. The manifest is one line of JSON
 that ends with the CRC-32C of the preceding text. The newest backup has the highest number, and the numbers
@@ -14,8 +16,10 @@ unique backup numbers.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
-from typing import Final
+import errno
+import re
+from collections.abc import Iterable, Iterator
+from typing import Final, TypeVar
 
 import google_crc32c
 import msgspec
@@ -26,6 +30,9 @@ from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.coordinator import KeyValue
 from tallymark_runtime.data_format import LaterFormatError, check_format
 from tallymark_runtime.object_stores.targets import Target
+from tallymark_store.checkpoints.checkpoint import STATE
+
+T = TypeVar("T", bound=msgspec.Struct)
 
 FORMAT_VERSION: Final = 1
 # The format version of a backup with encrypted secrets. Earlier releases must refuse such a backup, because
@@ -37,6 +44,12 @@ BACKUPS: Final = "backups"
 _CHECK: Final = ',"crc32c":"%08x"}\n'
 _CHECK_BYTES: Final = len(_CHECK % 0)
 _NUMBERS_TRIED: Final = 100
+# An object's name within its folder. Some targets give unfinished objects the suffix `.new`.
+_OBJECT: Final = re.compile(r"[0-9a-f]{8}-[0-9]+-.+(?<!\.new)")
+
+
+class DamagedObjectError(RemoteProtocolError):
+    """An object is missing, has a bad sector, or differs from what was written."""
 
 
 class BackupObject(msgspec.Struct, frozen=True):
@@ -46,6 +59,14 @@ class BackupObject(msgspec.Struct, frozen=True):
     name: str  # the name of the file to restore
     bytes: int
     crc32c: int
+
+
+class LackingFile(msgspec.Struct, frozen=True):
+    """A file that the checkpoint's or the archive's manifest lists, and of which there is no intact copy."""
+
+    name: str
+    kind: str  # "checkpoint" or "archive"
+    reason: str
 
 
 class LogPart(msgspec.Struct, frozen=True):
@@ -74,11 +95,21 @@ class PartitionBackup(msgspec.Struct, frozen=True):
     log: tuple[LogPart, ...]  # contiguous; empty if the log has no record after the checkpoint
     digest: str = ""  # the digest of the state at `end`; "" if none was requested
     archive_problem: str = ""  # why the backup lacks the partition's archive, if it does
+    lacking: tuple[LackingFile, ...] = ()  # not in `checkpoint_files` or `archive_files`
 
     @property
     def raw_start(self) -> int:
         """The offset of the backup's first raw event, if the backup lacks the archive."""
         return self.log[0].start if self.log else self.end
+
+
+class DamagedFile(msgspec.Struct, frozen=True):
+    """A damaged file of any partition, for the commands' output."""
+
+    partition: int
+    name: str
+    kind: str  # "checkpoint" or "archive"
+    reason: str
 
 
 class _Versioned(msgspec.Struct, frozen=True):
@@ -97,6 +128,7 @@ class Backup(msgspec.Struct, frozen=True):
     revision: int  # the coordinator's revision
     items: BackupObject  # the coordinator's keys, MessagePack
     partitions: tuple[PartitionBackup, ...]
+    turn: int = 0  # says which of the reused objects this backup has read (`reuse`)
 
     @property
     def objects(self) -> dict[str, int]:
@@ -119,6 +151,20 @@ class Backup(msgspec.Struct, frozen=True):
         """The partitions whose archives the backup lacks."""
         return [partition for partition in self.partitions if partition.archive_problem]
 
+    @property
+    def lacking(self) -> list[DamagedFile]:
+        """The single files that the backup lacks."""
+        return [
+            DamagedFile(partition.partition, file.name, file.kind, file.reason)
+            for partition in self.partitions
+            for file in partition.lacking
+        ]
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the backup lacks neither a file nor an archive."""
+        return not self.incomplete and not self.lacking
+
 
 def format_version(data_format: int, *, is_sealed: bool) -> int:
     """Return the format version of a backup, which releases that can't read its data refuse."""
@@ -132,11 +178,64 @@ def object_name(kind: str, name: str, crc32c: int, size: int) -> str:
     return f"objects/{kind}/{crc32c:08x}-{size}-{name}"
 
 
-def encode_manifest(backup: Backup) -> bytes:
-    """Return a manifest's bytes."""
-    body: bytes = msgspec.json.encode(backup)[:-1]
+def folder_of(name: str) -> str:
+    """Return the folder of an object."""
+    return name.rpartition("/")[0]
+
+
+def size_of(name: str) -> int:
+    """Return the length that an object's name states."""
+    return int(name.rpartition("/")[2].split("-")[1])
+
+
+def object_folders(partition_count: int) -> set[str]:
+    """Return the folders in which a cluster's backups may have objects."""
+    kinds = ("checkpoint", "archive", "log")
+    return {"objects/coordinator"} | {
+        f"objects/{kind}-{number:04d}" for kind in kinds for number in range(partition_count)
+    }
+
+
+def list_objects(target: Target, folders: Iterable[str]) -> set[str]:
+    """Return the names of the objects in these folders, without foreign files. Raises OSError."""
+    return {
+        f"{folder}/{name}"
+        for folder in sorted(folders)
+        for name in target.names(folder)
+        if _OBJECT.fullmatch(name)
+    }
+
+
+def is_dispensable(name: str) -> bool:
+    """Return whether a partition can start without the checkpoint's or archive's file of this name."""
+    return not name.startswith(STATE)
+
+
+def encode_checked(record: msgspec.Struct) -> bytes:
+    """Return a record as one line of JSON that ends with its checksum."""
+    body: bytes = msgspec.json.encode(record)[:-1]
     check: str = _CHECK % google_crc32c.value(body)
     return body + check.encode()
+
+
+def _checked_json(data: bytes) -> bytes | None:
+    """Return the JSON of `encode_checked` without its checksum, or None if the checksum doesn't match."""
+    body = data[:-_CHECK_BYTES]
+    return body + b"}" if data[-_CHECK_BYTES:] == (_CHECK % google_crc32c.value(body)).encode() else None
+
+
+def load_checked(target: Target, name: str, kind: type[T]) -> T | None:
+    """Return a record of `encode_checked`, or None if it is missing or damaged. Raises OSError."""
+    try:
+        text = _checked_json(b"".join(_read(target, name)))
+        return None if text is None else msgspec.json.decode(text, type=kind)
+    except (DamagedObjectError, msgspec.DecodeError):
+        return None
+
+
+def encode_manifest(backup: Backup) -> bytes:
+    """Return a manifest's bytes."""
+    return encode_checked(backup)
 
 
 def decode_manifest(data: bytes) -> Backup:
@@ -148,12 +247,12 @@ def decode_manifest(data: bytes) -> Backup:
     """
     if not data:
         raise RemoteProtocolError("the backup's manifest is empty: the backup was never completed")
-    body = data[:-_CHECK_BYTES]
-    if data[-_CHECK_BYTES:] != (_CHECK % google_crc32c.value(body)).encode():
+    text = _checked_json(data)
+    if text is None:
         raise RemoteProtocolError("the backup's manifest is damaged: its checksum doesn't match")
     try:
-        check_format(msgspec.json.decode(body + b"}", type=_Versioned).format_version, "the backup")
-        backup = msgspec.json.decode(body + b"}", type=Backup)
+        check_format(msgspec.json.decode(text, type=_Versioned).format_version, "the backup")
+        backup = msgspec.json.decode(text, type=Backup)
     except msgspec.DecodeError as error:
         raise RemoteProtocolError(f"the backup's manifest can't be read: {error}") from None
     if backup.format_version not in _VERSIONS:
@@ -239,18 +338,29 @@ def read_object(target: Target, name: str, size: int, crc32c: int) -> Iterator[b
     """Yield an object's bytes in pieces. The checksum is verified only after the last piece.
 
     Raises:
-        RemoteProtocolError: the object is damaged.
-        OSError: the object can't be read.
+        DamagedObjectError: the object is damaged or missing.
+        OSError: the target can't be read.
     """
     found = crc = 0
-    for data in target.read(name):
+    for data in _read(target, name):
         found += len(data)
         crc = google_crc32c.extend(crc, data)
         yield data
     if (found, crc) != (size, crc32c):
-        raise RemoteProtocolError(
+        raise DamagedObjectError(
             f"the backup's object {name} is damaged: its length or its checksum is wrong"
         )
+
+
+def _read(target: Target, name: str) -> Iterator[bytes]:
+    try:
+        yield from target.read(name)
+    except FileNotFoundError:
+        raise DamagedObjectError(f"the backup's object {name} is missing") from None
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        raise DamagedObjectError(f"the backup's object {name} can't be read: {error.strerror}") from error
 
 
 def decode_items(data: bytes) -> list[KeyValue]:

@@ -7,6 +7,9 @@ tells the server to begin a new history for each partition.
 All files are written to a folder next to the data directory, and that folder is renamed last. A data
 directory is therefore complete if it exists. The coordinator's keys go into a file in the directory, or to a
 running coordinator (`keys`).
+
+A file that the backup lacks stays listed in its checkpoint's or archive's manifest. The restored server finds
+it missing, refuses what needs it, and can be repaired.
 """
 
 from __future__ import annotations
@@ -22,7 +25,13 @@ import numpy as np
 
 from tallymark_node.backup import layout, new_cluster
 from tallymark_node.backup.keys import check_free, write_keys
-from tallymark_node.backup.layout import Backup, BackupObject, PartitionBackup
+from tallymark_node.backup.layout import (
+    Backup,
+    BackupObject,
+    DamagedFile,
+    DamagedObjectError,
+    PartitionBackup,
+)
 from tallymark_node.backup.new_cluster import NewCluster
 from tallymark_protocol.chunks.payload import COLUMNS
 from tallymark_protocol.errors import RemoteProtocolError
@@ -48,6 +57,10 @@ from tallymark_store.wal import Wal
 _SYNC_BYTES: Final = 8 * 1024 * 1024  # of the log between two syncs
 
 
+class DamagedFileObjectError(DamagedObjectError):
+    """The object of a file is damaged or missing, and a restore could go on without that file."""
+
+
 class Restorer:
     """Restores one backup.
 
@@ -62,11 +75,14 @@ class Restorer:
             encrypted.
         drops_secrets: whether to leave out webhooks, senders and the secrets of customer tokens.
         is_separate: as in `NewCluster`.
+        skips_damaged: whether to go on without a dispensable file whose object is damaged or missing.
         erased: accounts to erase at the first start, in addition to those that the backup has as erased.
         progress: called with a description of the current step.
 
     Attributes:
         digests: the digest of each restored partition for which the backup has a digest.
+        lacking: the files that the data directory lacks. A partition that lacks a file of its checkpoint
+            has no entry in `digests`.
         key_names: the names of the access keys that are valid again after the restore.
         erased: all accounts that the restored cluster erases.
     """
@@ -83,6 +99,7 @@ class Restorer:
         secrets: Sequence[str] = (),
         drops_secrets: bool = False,
         is_separate: bool = False,
+        skips_damaged: bool = False,
         erased: Collection[int] = (),
         progress: Callable[[str], None] = lambda _: None,
     ) -> None:
@@ -93,9 +110,11 @@ class Restorer:
         self._segment_bytes = segment_bytes
         self._secrets = secrets
         self._drops_secrets = drops_secrets
+        self._skips_damaged = skips_damaged
         self._progress = progress
         self._new = NewCluster(backup.cluster, node_id, rng, is_separate=is_separate)
         self.digests: dict[int, str] = {}
+        self.lacking = backup.lacking
         self.key_names: list[str] = []
         self.erased = set(erased)
 
@@ -160,7 +179,7 @@ class Restorer:
 
             lacks = manifests.Lacks(part.raw_start, part.archive_problem)
             manifests.write_lacks_file(disk.at("archive").at(folder(number)), lacks)
-        if part.digest:
+        if part.digest and not self._lacking_names(part, "checkpoint"):
             self._check_digest(disk, wal, part)
         wal.sync_all()
 
@@ -195,6 +214,23 @@ class Restorer:
             wal.sync_all()
         return end
 
+    def _lacking_names(self, part: PartitionBackup, kind: str) -> set[str]:
+        """Return the names of a partition's lacking files of one kind."""
+        return {file.name for file in self.lacking if file.partition == part.partition and file.kind == kind}
+
+    def _copy_files(self, disk: Disk, number: int, kind: str, items: Sequence[BackupObject]) -> None:
+        for item in items:
+            self._progress(f"partition {number}: {item.name}")
+            try:
+                self._copy(disk, item)
+            except DamagedObjectError as error:
+                if not layout.is_dispensable(item.name):
+                    raise
+                if not self._skips_damaged:
+                    raise DamagedFileObjectError(error.message) from error
+                disk.remove(item.name)
+                self.lacking.append(DamagedFile(number, item.name, kind, error.message))
+
     def _copy(self, disk: Disk, item: BackupObject) -> None:
         file = disk.create(item.name)
         try:
@@ -214,17 +250,15 @@ class Restorer:
 
     def _restore_checkpoint(self, disk: Disk, part: PartitionBackup) -> None:
         manifest = self._manifest(part)
-        wanted = set(checkpoint.files_of(manifest))
+        wanted = set(checkpoint.files_of(manifest)) - self._lacking_names(part, "checkpoint")
         if wanted != {item.name for item in part.checkpoint_files} or manifest.offset > part.end:
             raise RemoteProtocolError(
                 f"the backup of partition {part.partition} lacks files of its checkpoint"
             )
-        for item in part.checkpoint_files:
-            self._progress(f"partition {part.partition}: {item.name}")
-            self._copy(disk, item)
+        self._copy_files(disk, part.partition, "checkpoint", part.checkpoint_files)
         disk.sync_dir()
         try:
-            manifest = verified(disk, manifest)
+            manifest = verified(disk, manifest, skipped=self._lacking_names(part, "checkpoint"))
         except FileDamagedError as error:
             raise RemoteProtocolError(
                 f"the backup of partition {part.partition} has a damaged checkpoint: {error}"
@@ -243,11 +277,10 @@ class Restorer:
                 f"the backup's archive has format version {manifest.format_version}, which this software "
                 "can't read"
             )
-        if {file.name for file in manifest.files} != {item.name for item in part.archive_files}:
+        wanted = {file.name for file in manifest.files} - self._lacking_names(part, "archive")
+        if wanted != {item.name for item in part.archive_files}:
             raise RemoteProtocolError(f"the backup of partition {part.partition} lacks files of its archive")
-        for item in part.archive_files:
-            self._progress(f"partition {part.partition}: {item.name}")
-            self._copy(disk, item)
+        self._copy_files(disk, part.partition, "archive", part.archive_files)
         # The restored log reuses the offsets after its end, possibly for other erasures. A file must not
         # claim to have applied those.
         files = tuple(

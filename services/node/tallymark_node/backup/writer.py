@@ -4,13 +4,18 @@ A backup contains the keys and partitions of one cut (`cuts`). The partitions ar
 are read first, because a store can't drop any part of its log until then. If a store fails during the backup,
 the writer takes a new cut.
 
-Objects that already exist in the target aren't read again. A file's name identifies its content. The log is
-read from where the newest backup's log ends, provided that the leader's log matches at that offset.
+Objects that already exist in the target aren't copied again, unless `reuse` finds them damaged. A file's name
+identifies its content. The log is read from where the log of the cluster's newest backup ends, provided that
+the leader's log matches at that offset.
+
+A file that is damaged at the store costs only that file: the backup lists the target's intact copy, or else
+records the file as lacking. Only a partition's state file is indispensable.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import random
 from collections.abc import Awaitable, Callable, Sequence
@@ -20,9 +25,17 @@ from typing import Any, Final, TypeVar
 import google_crc32c
 import msgspec
 
-from tallymark_node.backup import layout
+from tallymark_node.backup import deletions, history, layout
 from tallymark_node.backup.cuts import Cut, Cutter, PinSet, UnstableClusterError
-from tallymark_node.backup.layout import Backup, BackupObject, LogPart, PartitionBackup
+from tallymark_node.backup.layout import (
+    Backup,
+    BackupObject,
+    DamagedFile,
+    LackingFile,
+    LogPart,
+    PartitionBackup,
+)
+from tallymark_node.backup.reuse import ReuseCheck
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -31,9 +44,8 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.messages import BackupFile, BackupPiece
-from tallymark_runtime.cluster.records import read_cluster
+from tallymark_runtime.cluster.records import Cluster, read_cluster
 from tallymark_runtime.coordinator import Coordinator, KeyValue
-from tallymark_runtime.data_format import LaterFormatError
 from tallymark_runtime.object_stores.targets import Target, write_object
 from tallymark_runtime.recovery import encryption
 from tallymark_store.checkpoints.checkpoint import Manifest, files_of
@@ -45,6 +57,7 @@ PART_BYTES: Final = 8 * 1024 * 1024  # log bytes per object; later backups merge
 SMALL_PART_BYTES: Final = 64 * 1024  # the next backup always rewrites a last object this small
 CUTS_MAX: Final = 8  # attempts at a cut, with growing pauses
 ATTEMPTS: Final = 5  # at reading one partition's log or files within a cut
+MANIFESTS_MAX: Final = 3  # attempts at a manifest whose objects no other command deletes
 RETRY_S: Final = 0.5  # the first pause
 
 
@@ -56,8 +69,8 @@ class Incomplete(msgspec.Struct, frozen=True):
     raw_events_from: int  # a log offset
 
 
-class _ArchiveDamagedError(RemoteProtocolError):
-    """A file of an archive is damaged, missing or unreadable."""
+class _FileDamagedError(RemoteProtocolError):
+    """A file of a checkpoint or an archive is damaged, missing or unreadable at the store."""
 
 
 class Summary(msgspec.Struct):
@@ -68,8 +81,14 @@ class Summary(msgspec.Struct):
     written_bytes: int = 0  # the size of the objects that the target didn't have yet
     objects: int = 0
     written_objects: int = 0
+    reused_bytes: int = 0  # the size of the objects that the target had already
+    verified_bytes: int = 0  # the size of the reused objects that were read and found intact
+    verified_objects: int = 0
+    stored_again: list[str] = []  # damaged or missing objects whose contents were copied from a store again
     ends: list[int] = []  # by partition: the offset at which it was backed up
     incomplete: list[Incomplete] = []
+    lacking: list[DamagedFile] = []  # damaged at the store, and not in the backup
+    damaged_at_store: list[DamagedFile] = []  # damaged at the store, but the backup has an intact copy
     plain_secrets: int = 0  # how many records, such as webhooks, have unencrypted secrets
 
 
@@ -81,6 +100,7 @@ class BackupWriter:
         coordinator: the cluster's coordinator.
         rng: generates the tokens of pin sets, and the jitter for reconnecting.
         digests: whether to record a digest of each partition's state.
+        verifies_all: whether to read every reused object.
         secret: the cluster secret, which encrypts the other secrets; "" leaves them unencrypted.
         timeout_s: the timeout of each call.
         progress: called with a description of the current step.
@@ -93,6 +113,7 @@ class BackupWriter:
         rng: random.Random,
         *,
         digests: bool = False,
+        verifies_all: bool = False,
         secret: str = "",
         timeout_s: float = 30.0,
         progress: Callable[[str], None] = lambda _: None,
@@ -102,9 +123,13 @@ class BackupWriter:
         self._cutter = Cutter(coordinator, rng, digests=digests, timeout_s=timeout_s)
         self._secret = secret
         self._progress = progress
+        self._verifies_all = verifies_all
         self._summary = Summary()
+        self._reuse = ReuseCheck(target, None, reads_all=verifies_all)  # until the previous backup is known
+        self._announced: set[str] = set()  # the objects that another command is deleting
         self._logs: dict[int, tuple[LogPart, ...]] = {}  # by partition: the log objects in the target
         self._written: set[str] = set()  # names of objects
+        self._damaged_parts: set[str] = set()  # log objects whose records were read from the store again
 
     async def run(self, now_ns: int) -> Summary:
         """Write the backup. After an error, no new backup exists.
@@ -120,17 +145,30 @@ class BackupWriter:
 
     async def _run(self, now_ns: int) -> Summary:
         cluster = await read_cluster(self._coordinator)
-        known = await asyncio.to_thread(layout.numbers, self._target)
-        newest = await self._newest(known, cluster.cluster_id)
-        if newest is not None:
-            self._logs = {part.partition: part.log for part in newest.partitions}
+        previous = await asyncio.to_thread(
+            next, history.cluster_backups(self._target, cluster.cluster_id), None
+        )
+        if previous is not None:
+            self._logs = {part.partition: part.log for part in previous.partitions}
+            self._reuse = ReuseCheck(self._target, previous, reads_all=self._verifies_all)
+        for _ in range(MANIFESTS_MAX):
+            self._announced = await asyncio.to_thread(deletions.announced, self._target)
+            backup = await self._copy_cluster(cluster, now_ns)
+            published = await asyncio.to_thread(self._publish, backup)
+            if published is not None:
+                return self._summarize(backup, *published)
+            self._progress("starting over: objects of this backup were deleted")
+        raise ServerError("no backup was made: its objects were deleted from the target during every attempt")
+
+    async def _copy_cluster(self, cluster: Cluster, now_ns: int) -> Backup:
+        """Store the objects of one cut, and return the manifest that lists them."""
         cut, partitions = await self._read(cluster.partition_count)
         items = cut.items
         if self._secret:
             items = await asyncio.to_thread(encryption.seal, items, self._secret, cluster.cluster_id)
         else:
             self._summary.plain_secrets = encryption.count(items)
-        backup = Backup(
+        return Backup(
             format_version=layout.format_version(cut.data_format, is_sealed=encryption.is_sealed(items)),
             number=0,  # assigned when the manifest is written
             taken_ns=now_ns,
@@ -138,28 +176,45 @@ class BackupWriter:
             revision=cut.revision,
             items=await self._keys(items),
             partitions=tuple(partitions),
+            turn=self._reuse.turn,
         )
-        number, manifest_bytes = await asyncio.to_thread(layout.write_manifest, self._target, backup)
+
+    def _publish(self, backup: Backup) -> tuple[int, int] | None:
+        """Write the manifest, as `layout.write_manifest` does. Return None if objects are being deleted."""
+        # Only the second check is conclusive. The first one avoids a manifest that a kill would leave behind.
+        if deletions.endangered(self._target, backup.objects):
+            return None
+        number, manifest_bytes = layout.write_manifest(self._target, backup)
+        try:
+            if not deletions.endangered(self._target, backup.objects):
+                return number, manifest_bytes
+        except OSError:
+            with contextlib.suppress(OSError):
+                self._target.delete(layout.manifest_name(number))
+            raise
+        self._target.delete(layout.manifest_name(number))
+        return None
+
+    def _summarize(self, backup: Backup, number: int, manifest_bytes: int) -> Summary:
         summary, objects = self._summary, backup.objects
         written = self._written & objects.keys()  # without objects of failed attempts
         summary.number, summary.bytes = number, backup.bytes + manifest_bytes
         summary.objects, summary.written_objects = len(objects) + 1, len(written) + 1
         summary.written_bytes = sum(objects[name] for name in written) + manifest_bytes
+        summary.reused_bytes = summary.bytes - summary.written_bytes
+        verified = (self._reuse.read & objects.keys()) - written
+        summary.verified_bytes = sum(objects[name] for name in verified)
+        summary.verified_objects = len(verified)
+        # A log is cut into parts anew, so the records of a damaged part may be in an object of another name.
+        summary.stored_again = sorted(
+            name for name in self._reuse.damaged if name in written or name in self._damaged_parts
+        )
+        summary.lacking = backup.lacking
         summary.incomplete = [
             Incomplete(part.partition, part.archive_problem, part.raw_start) for part in backup.incomplete
         ]
         summary.ends = [partition.end for partition in backup.partitions]
         return summary
-
-    async def _newest(self, known: list[int], cluster_id: str) -> Backup | None:
-        """Return the newest readable backup if it is of this cluster. Its log objects can be reused."""
-        for number in reversed(known):
-            try:
-                backup = await asyncio.to_thread(layout.load_manifest, self._target, number)
-            except (RemoteProtocolError, LaterFormatError, OSError):
-                continue
-            return backup if backup.cluster.cluster_id == cluster_id else None
-        return None
 
     async def _keys(self, items: list[KeyValue]) -> BackupObject:
         data = msgspec.msgpack.encode(items)
@@ -167,9 +222,7 @@ class BackupWriter:
         # The name needs a strong hash: no offset identifies this content, and callers could craft a CRC
         # collision.
         digest = hashlib.blake2b(data, digest_size=16).hexdigest()
-        name = layout.object_name("coordinator", f"{digest}-keys", crc, len(data))
-        if not await self._exists(name, len(data)):
-            await self._write(name, data)
+        name = await self._store("coordinator", f"{digest}-keys", data, crc)
         return BackupObject(name, "keys", len(data), crc)
 
     # ------------------------------------------------------------ one cut
@@ -190,6 +243,7 @@ class BackupWriter:
         raise AssertionError("the last attempt returns or raises")
 
     async def _read_partitions(self, cut: Cut) -> list[PartitionBackup]:
+        self._summary.damaged_at_store = []
         for pin_set in cut.pin_sets:
             log = await self._with_retries(
                 cut, pin_set, partial(self._log, pin_set, self._logs.get(pin_set.number, ()))
@@ -224,46 +278,63 @@ class BackupWriter:
         """Back up a partition's checkpoint and archive. Its log must have been read already."""
         number, plan = pin_set.number, pin_set.plan
         self._progress(f"partition {number}")
-        archive, problem, archive_files = plan.archive, plan.archive_problem, []
-        checkpoint_files = []
-        for file in await pin_set.list_checkpoint():
-            checkpoint_files.append(await self._file(pin_set, file))
-            cut.check()
+        files = await pin_set.list_checkpoint()
         wanted = files_of(msgspec.msgpack.decode(plan.checkpoint, type=Manifest)) if plan.checkpoint else []
-        if {file.name for file in checkpoint_files} != set(wanted):
+        if {file.name for file in files} != set(wanted):
             raise RemoteProtocolError(
                 f"partition {number}: the store's file list doesn't match its checkpoint"
             )
         for file in plan.files:
             if file.kind not in ("checkpoint", "archive"):
                 raise RemoteProtocolError(f"the store backs up a file of an unknown kind: {file.kind!r:.40}")
-            if file.kind == "checkpoint" or problem:
-                continue
+            if file.kind == "archive" and not plan.archive_problem:
+                files.append(file)
+        stored: dict[str, list[BackupObject]] = {"checkpoint": [], "archive": []}
+        lacking, damaged = [], []
+        for file in files:
             try:
-                archive_files.append(await self._file(pin_set, file))
-            except _ArchiveDamagedError as error:
-                # An archive with a missing file would look complete, so omit the whole archive. The
-                # checkpoint and the log are still worth backing up.
-                archive, problem, archive_files = b"", error.message, []
+                stored[file.kind].append(await self._file(pin_set, file))
+            except _FileDamagedError as error:
+                if not layout.is_dispensable(file.name):
+                    # The store replaces the file with a new checkpoint, which only a new cut pins.
+                    raise UnstableClusterError(
+                        f"no backup was made: partition {number} can't be restored without its damaged file "
+                        f"{file.name}: {error.message}",
+                        code=ErrorCode.PARTITION_DAMAGED,
+                        retriable=False,
+                    ) from error
+                lacking.append(LackingFile(file.name, file.kind, error.message))
+            else:
+                if file.damage:
+                    damaged.append(DamagedFile(number, file.name, file.kind, file.damage))
             cut.check()
+        self._summary.damaged_at_store += damaged
         return PartitionBackup(
             partition=number,
             end=plan.log_end,
             checkpoint=plan.checkpoint,
-            archive=archive,
-            checkpoint_files=tuple(checkpoint_files),
-            archive_files=tuple(archive_files),
+            archive=plan.archive,
+            checkpoint_files=tuple(stored["checkpoint"]),
+            archive_files=tuple(stored["archive"]),
             log=self._logs[number],
             digest=plan.digest,
-            archive_problem=problem,
+            archive_problem=plan.archive_problem,
+            lacking=tuple(lacking),
         )
 
     async def _file(self, pin_set: PinSet, file: BackupFile) -> BackupObject:
-        number = pin_set.number
-        name = layout.object_name(f"{file.kind}-{number:04d}", file.name, file.crc32c, file.bytes)
-        found = BackupObject(name, file.name, file.bytes, file.crc32c)
-        if await self._exists(name, file.bytes):
-            return found
+        """Reuse or store a file's object. Raises _FileDamagedError if neither side has an intact copy."""
+        if file.damage and (file.bytes, file.crc32c) == (0, 0):
+            raise _FileDamagedError(file.damage)  # without its checksum, no object is known to be this file
+        name = self._object_name(f"{file.kind}-{pin_set.number:04d}", file.name, file.crc32c, file.bytes)
+        self._progress(f"partition {pin_set.number}: {file.name}")
+        if not await self._reuse.check(name, file.bytes, file.crc32c, must_read=bool(file.damage)):
+            if file.damage:
+                raise _FileDamagedError(file.damage)
+            await self._copy_file(pin_set, file, name)
+        return BackupObject(name, file.name, file.bytes, file.crc32c)
+
+    async def _copy_file(self, pin_set: PinSet, file: BackupFile, name: str) -> None:
         writer = await asyncio.to_thread(self._target.create, name)
         try:
             position = crc = 0
@@ -271,36 +342,43 @@ class BackupWriter:
                 try:
                     data = (await pin_set.read(file.name, position)).data
                 except UnavailableError as error:
-                    if file.kind == "archive" and error.code == ErrorCode.PARTITION_DAMAGED:
-                        raise _ArchiveDamagedError(error.message) from error
+                    if error.code == ErrorCode.PARTITION_DAMAGED:
+                        raise _FileDamagedError(error.message) from error
                     raise
                 if not data:
-                    if file.kind == "archive":
-                        raise _ArchiveDamagedError(f"its file {file.name} ends at byte {position}")
-                    raise UnavailableError(f"{file.name} ends at {position} bytes", retriable=False)
+                    raise _FileDamagedError(f"it ends at byte {position} of {file.bytes}")
                 crc = google_crc32c.extend(crc, data)
                 await asyncio.to_thread(writer.write, data)
                 position += len(data)
-                self._progress(f"partition {number}: {file.name}, {position} of {file.bytes} bytes")
+                self._progress(f"partition {pin_set.number}: {file.name}, {position} of {file.bytes} bytes")
             if (position, crc) != (file.bytes, file.crc32c):
-                if file.kind == "archive":
-                    raise _ArchiveDamagedError(f"its file {file.name} is damaged: its checksum is wrong")
-                raise RemoteProtocolError(
-                    f"partition {number}: the store's file {file.name} is damaged: its checksum has changed"
-                )
+                raise _FileDamagedError("its length or its checksum is wrong")
         except BaseException:
             await asyncio.to_thread(writer.abort)
             raise
         await asyncio.to_thread(writer.commit)  # some targets upload only on commit
-        self._written.add(name)
+        self._note_written(name)
+
+    # ------------------------------------------------------------ objects
+
+    def _object_name(self, kind: str, name: str, crc32c: int, size: int) -> str:
+        """Return a name for an object that no other command is deleting."""
+        found = layout.object_name(kind, name, crc32c, size)
+        while found in self._announced:
+            found += ".again"
         return found
 
-    async def _exists(self, name: str, size: int) -> bool:
-        return await asyncio.to_thread(self._target.size, name) == size
+    async def _store(self, kind: str, name: str, data: bytes, crc32c: int) -> str:
+        """Reuse or write an object with these bytes, and return the object's name."""
+        found = self._object_name(kind, name, crc32c, len(data))
+        if not await self._reuse.check(found, len(data), crc32c):
+            await asyncio.to_thread(write_object, self._target, found, data)
+            self._note_written(found)
+        return found
 
-    async def _write(self, name: str, data: bytes) -> None:
-        await asyncio.to_thread(write_object, self._target, name, data)
+    def _note_written(self, name: str) -> None:
         self._written.add(name)
+        self._reuse.note_written(name)
 
     # ------------------------------------------------------------ the log
 
@@ -341,9 +419,15 @@ class BackupWriter:
         needed = [part for part in parts if part.end > plan.log_start]
         if not needed or needed[0].start > plan.log_start:
             return []
-        for part in needed:
-            if await asyncio.to_thread(self._target.size, part.object) != part.bytes:
-                return []
+        for index, part in enumerate(needed):
+            if part.object in self._announced or not await self._reuse.check(
+                part.object, part.bytes, part.crc32c
+            ):
+                self._damaged_parts.add(part.object)
+                del needed[index:]
+                break
+        if not needed:
+            return []
         # Two logs that have a record of the same epoch ending at the same offset are identical below it.
         last = needed[-1]
         try:
@@ -366,9 +450,7 @@ class BackupWriter:
         if offset != end:
             raise RemoteProtocolError(f"partition {number}: the log's records end at {offset}, not {end}")
         crc = int(google_crc32c.value(data))
-        name = layout.object_name(f"log-{number:04d}", f"{start:020d}-{end:020d}", crc, len(data))
-        if not await self._exists(name, len(data)):
-            await self._write(name, data)
+        name = await self._store(f"log-{number:04d}", f"{start:020d}-{end:020d}", data, crc)
         return LogPart(name, start, end, len(data), crc, first.epoch, first.append_ns, epoch, append_ns)
 
 

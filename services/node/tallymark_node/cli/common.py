@@ -3,7 +3,7 @@
 A client command is an async function decorated with `client_command`. It receives the invocation's `Options`
 and returns its exit status (None for 0). A `TallymarkError` ends the command and is printed as one line on
 standard error. Exit statuses: 0 success, 1 partial success or refused by the server, 2 invalid command line,
-3 no server responded, 4 a backup was made but is incomplete.
+3 no server responded, 4 a backup was made but is incomplete, 5 a backup or a restored folder lacks files.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ STATUS_REFUSED = 1
 STATUS_USAGE = 2
 STATUS_UNAVAILABLE = 3
 STATUS_INCOMPLETE = 4
+STATUS_LACKS_FILES = 5
 STATUS_STOPPED = 130
 
 T = TypeVar("T")

@@ -134,7 +134,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "cluster drain": ["store-3"],
     "cluster undrain": ["store-3"],
     "cluster replace": ["store-3 --with store-4"],
-    "cluster backup": ["/backups/tallymark", "s3://bucket/tallymark"],
+    "cluster backup": ["/backups/tallymark", "s3://bucket/tallymark --keep 30d"],
     "cluster restore": ["/backups/tallymark --data-dir restored"],
     "cluster end-restore": [""],
     "cluster operations": ["--running", "--account acme"],

@@ -35,12 +35,13 @@ from tallymark_node.cli.customers.entitlements import entitlement
 from tallymark_node.cli.customers.subscriptions import subscribe, subscriptions
 from tallymark_node.cli.definitions.commands import apply, definitions, init, pull, rates
 from tallymark_node.cli.examples import EXAMPLES
-from tallymark_node.cli.operating.backup import backup, restore
+from tallymark_node.cli.operating.backup import backup
 from tallymark_node.cli.operating.cluster import cluster
 from tallymark_node.cli.operating.keys import keys
 from tallymark_node.cli.operating.move import move
 from tallymark_node.cli.operating.operations import operations
 from tallymark_node.cli.operating.recover import recover
+from tallymark_node.cli.operating.restore import restore
 from tallymark_node.cli.operating.status import status
 from tallymark_node.cli.operating.tls import tls
 from tallymark_node.cli.operating.webhooks import webhooks

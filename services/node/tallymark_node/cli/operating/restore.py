@@ -1,0 +1,313 @@
+"""`tallymark cluster restore`: create a data directory from a backup, or list the backups."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+import msgspec
+
+from tallymark_node import output
+from tallymark_node.cli.common import (
+    STATUS_LACKS_FILES,
+    STATUS_REFUSED,
+    Failure,
+    Options,
+    failure,
+    tell,
+    with_options,
+)
+from tallymark_node.cli.operating.backup import incomplete_line, lacking_line
+from tallymark_node.cli.progress import ProgressLine
+from tallymark_node.output import iso
+from tallymark_protocol.errors import (
+    InvalidRequestError,
+    NotFoundError,
+    RemoteProtocolError,
+    TallymarkError,
+)
+
+if TYPE_CHECKING:
+    from tallymark_node.backup.layout import Backup
+    from tallymark_node.backup.restore import Restorer
+    from tallymark_runtime.object_stores.targets import Target
+
+
+@click.command()
+@click.argument("target")
+@click.option(
+    "--data-dir",
+    metavar="DIR",
+    type=click.Path(path_type=Path),
+    help="Data directory to create; it must be new or empty.",
+)
+@click.option(
+    "--backup",
+    "number",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Number of the backup to restore. [default: the newest]",
+)
+@click.option("--node-id", help="Id of the node that receives the data. [default: the setting `node_id`]")
+@click.option(
+    "--coordinator",
+    metavar="URL",
+    help="The etcd://… URL of a new cluster, whose first store receives the data.",
+)
+@click.option(
+    "--coordinator-prefix",
+    metavar="TEXT",
+    help="Prefix of the new cluster's keys in etcd. [default: the setting `coordinator_prefix`]",
+)
+@click.option(
+    "--without-secrets",
+    "drops_secrets",
+    is_flag=True,
+    help="Skip webhooks, senders and customer token secrets, for example if the old cluster's secret is "
+    "lost.",
+)
+@click.option(
+    "--separate",
+    "is_separate",
+    is_flag=True,
+    help="Make a separate cluster, such as a copy for staging: outboxes don't send it the original's events.",
+)
+@click.option(
+    "--erasure-list",
+    metavar="LOCATION",
+    help="Folder or URL of the list of erased accounts, which are erased again. [default: the setting "
+    "`erasure_list`]",
+)
+@click.option(
+    "--skip-damaged",
+    "skips_damaged",
+    is_flag=True,
+    help="Go on without a file whose object is damaged or missing, if the server can start without it.",
+)
+@click.option("--list", "only_list", is_flag=True, help="List the backups instead of restoring.")
+@with_options
+def restore(
+    options: Options,
+    target: str,
+    data_dir: Path | None,
+    number: int | None,
+    node_id: str | None,
+    coordinator: str | None,
+    coordinator_prefix: str | None,
+    drops_secrets: bool,
+    is_separate: bool,
+    erasure_list: str | None,
+    skips_damaged: bool,
+    only_list: bool,
+) -> int | None:
+    """Restore a backup into a new data directory.
+
+    TARGET is the folder or URL that holds the backups. Whatever the old cluster's shape, the directory
+    contains a new cluster with one replica of each partition. Start `tallymark dev`, or a single store with
+    an embedded coordinator, on the directory afterwards.
+
+    With --coordinator, the directory is for the first store of a new cluster on etcd. No key in etcd may
+    start with the setting `coordinator_prefix` yet. Start that store, then start the other stores with empty
+    data directories, and then run `tallymark cluster rebalance --copies 3`.
+
+    Secrets in a backup are encrypted with the old cluster's secret: set TALLYMARK_CLUSTER_SECRET_FILE to that
+    secret's file.
+
+    If TARGET holds backups of several clusters, --list shows the cluster of each backup. Without --backup,
+    the command restores the newest backup of any cluster.
+
+    Stop all roles before you replace the old directory with the new one, because running roles keep the newer
+    state in memory.
+
+    If a restore into etcd fails partway, retry it with the same backup and node id. If the command then
+    reports that a cluster already exists, choose another --coordinator-prefix.
+
+    Exit status 5 means that the directory was created without some files, which standard error lists. The
+    server starts on it, and refuses only what needs those files.
+    """
+    from tallymark_node.backup import layout
+    from tallymark_node.backup.restore import DamagedFileObjectError, Restorer
+    from tallymark_node.config import load
+    from tallymark_node.protection import cluster_secrets
+    from tallymark_runtime.coordinator.factory import is_etcd
+    from tallymark_runtime.disk import DiskError
+    from tallymark_runtime.object_stores.targets import without_secrets
+    from tallymark_runtime.object_stores.urls import open_target
+    from tallymark_runtime.system.randomness import new_random
+    from tallymark_store.checkpoints.checkpoint import CheckpointError
+
+    if data_dir is None and not only_list:
+        raise click.UsageError("give --data-dir DIR for the new data directory, or --list to see the backups")
+    progress = ProgressLine()
+    try:
+        storage = open_target(target)
+        known = layout.numbers(storage)
+        if only_list:
+            _list(target, storage, known, as_json=options.as_json)
+            return None
+        assert data_dir is not None, "the options were checked"
+        if not known or (number is not None and number not in known):
+            raise NotFoundError(f"there is no {'such ' if known else ''}backup in {without_secrets(target)}")
+        backup = (
+            layout.load_newest(storage, known) if number is None else layout.load_manifest(storage, number)
+        )
+        given = {"node_id": node_id, "coordinator": coordinator, "coordinator_prefix": coordinator_prefix}
+        settings = load(None, os.environ, given | {"erasure_list": erasure_list})
+        if coordinator is not None and not is_etcd(coordinator):
+            raise InvalidRequestError(f"--coordinator must be etcd://…, not {coordinator!r}")
+        restorer = Restorer(
+            storage,
+            backup,
+            data_dir,
+            node_id=settings.node_id,
+            rng=new_random(),
+            segment_bytes=settings.wal_segment_bytes,
+            secrets=cluster_secrets(settings),
+            drops_secrets=drops_secrets,
+            is_separate=is_separate,
+            skips_damaged=skips_damaged,
+            erased=_erased_accounts(settings.erasure_list),
+            progress=progress,
+        )
+        if coordinator is None:
+            restorer.restore()
+        else:
+            asyncio.run(_restore_into(restorer, coordinator, settings.coordinator_prefix))
+    except layout.DamagedObjectError as error:
+        advice = "select another backup with --backup N (--list shows them)"
+        if isinstance(error, DamagedFileObjectError):
+            advice = f"restore without this file with --skip-damaged, or {advice}"
+        more = f"{advice}; if the cluster still runs, back it up with --verify first"
+        raise failure(error, more=more) from error
+    except TallymarkError as error:
+        raise failure(error) from error
+    except (DiskError, OSError, CheckpointError) as error:
+        raise Failure(f"can't restore: {error}", STATUS_REFUSED) from error
+    finally:
+        progress.end()
+    if options.as_json:
+        found = {"backup": backup.number, "data_dir": str(data_dir), "keys": restorer.key_names}
+        counts = {"erased_accounts": len(restorer.erased), "lacking": msgspec.to_builtins(restorer.lacking)}
+        output.document({**_document(backup), **found, **counts})
+    else:
+        if restorer.erased:
+            output.line(f"erased accounts: {len(restorer.erased):,}; the first start erases them again")
+        if restorer.key_names:
+            # Somebody may have revoked them after the backup.
+            output.line(f"these keys work again: {', '.join(map(output.printable, restorer.key_names))}")
+        start = f"`tallymark dev --data-dir {data_dir}`"
+        if coordinator is not None:
+            start = f"the store {settings.node_id} on it first"
+        output.line(f"{_told(backup)} is in {data_dir}: start {start}")
+        output.line(
+            "once applications have resent the events that came after the backup, run `tallymark cluster "
+            "end-restore`"
+        )
+    _warn_of_restore(backup, restorer, f"{without_secrets(target)} --data-dir {data_dir}")
+    return STATUS_LACKS_FILES if restorer.lacking else None
+
+
+def _warn_of_restore(backup: Backup, restorer: Restorer, repair_arguments: str) -> None:
+    for part in backup.incomplete:
+        click.echo(incomplete_line(part.partition, part.archive_problem, part.raw_start), err=True)
+    for file in restorer.lacking:
+        tell(lacking_line(file))
+    for part in backup.partitions:
+        if part.digest and part.partition not in restorer.digests:
+            tell(f"note: the digest of partition {part.partition} wasn't compared, because files are lacking")
+    if restorer.lacking:
+        tell(
+            "the server refuses what needs these files: before you start it, run `tallymark check data "
+            f"--repair {repair_arguments}`"
+        )
+
+
+def _erased_accounts(location: str) -> list[int]:
+    """Return the accounts of a list of erasures.
+
+    An empty list is refused: a mistyped location would bring customers back.
+    """
+    from tallymark_runtime.catalogs.erasures import read_list
+    from tallymark_runtime.object_stores.targets import without_secrets
+    from tallymark_runtime.object_stores.urls import open_target
+
+    found = read_list(open_target(location)) if location else []
+    if location and not found:
+        raise NotFoundError(
+            f"{without_secrets(location)} lists no erased account: give the correct location, or "
+            "--erasure-list '' if no account was erased"
+        )
+    return found
+
+
+async def _restore_into(restorer: Restorer, url: str, prefix: str) -> None:
+    from tallymark_runtime.coordinator.factory import open_remote
+    from tallymark_runtime.system.clock import RealClock
+    from tallymark_runtime.system.randomness import new_random
+
+    coordinator = open_remote(url, new_random(), prefix=prefix)
+    try:
+        await restorer.restore_into(coordinator, RealClock().now_ns())
+    finally:
+        await coordinator.close()
+
+
+def _list(target: str, storage: Target, known: list[int], *, as_json: bool) -> None:
+    """List the backups. A damaged backup hides no others, but makes the status 1."""
+    from tallymark_node.backup import layout
+    from tallymark_runtime.data_format import LaterFormatError
+
+    if not known and "://" not in target and not Path(target).is_dir():
+        raise NotFoundError(f"there is no folder {target}")
+    backups: list[Backup] = []
+    damaged: list[str] = []
+    for number in known:
+        try:
+            backups.append(layout.load_manifest(storage, number))
+        except RemoteProtocolError as error:
+            damaged.append(error.message)
+        except LaterFormatError as error:
+            click.echo(f"warning: backup {number} isn't listed: {error.message}", err=True)
+    if as_json:
+        output.document({"backups": [_document(backup) for backup in backups], "damaged": damaged})
+    else:
+        has_several = len({backup.cluster.cluster_id for backup in backups}) > 1
+        for backup in backups:
+            output.line(_told(backup) + f", of cluster {backup.cluster.cluster_id}" * has_several)
+            for part in backup.incomplete:
+                output.line(f"    {incomplete_line(part.partition, part.archive_problem, part.raw_start)}")
+            for file in backup.lacking:
+                output.line(f"    {lacking_line(file)}")
+        for sentence in damaged:
+            output.line(sentence)
+    if damaged:
+        click.get_current_context().exit(STATUS_REFUSED)
+
+
+def _document(backup: Backup) -> dict[str, object]:
+
+    return {
+        "number": backup.number,
+        "taken": iso(backup.taken_ns),
+        "taken_ns": backup.taken_ns,
+        "bytes": backup.bytes,
+        "cluster": backup.cluster.cluster_id,
+        "ends": [part.end for part in backup.partitions],
+        "incomplete": [
+            {
+                "partition": part.partition,
+                "reason": part.archive_problem,
+                "raw_events_from": part.raw_start,
+            }
+            for part in backup.incomplete
+        ],
+        "lacking": msgspec.to_builtins(backup.lacking),
+    }
+
+
+def _told(backup: Backup) -> str:
+
+    return f"backup {backup.number} of {iso(backup.taken_ns)}, {backup.bytes:,} bytes"
