@@ -39,11 +39,30 @@ async def test_a_released_command_is_told_to_upgrade(tmp_path: Path, commit: str
         assert (await client.ingest(Event("acme", "calls"))).ok  # the cluster isn't left closed for a move
 
 
-async def test_this_command_backs_up_the_last_release(tmp_path: Path) -> None:
-    async def tallymark(*arguments: object) -> None:
-        result = await asyncio.to_thread(CliRunner().invoke, cli, [str(one) for one in arguments])
-        assert result.exit_code == 0, result.output
+async def tallymark(*arguments: object) -> None:
+    result = await asyncio.to_thread(CliRunner().invoke, cli, [str(one) for one in arguments])
+    assert result.exit_code == 0, result.output
 
+
+async def test_the_last_release_shares_a_target_that_this_command_prunes(tmp_path: Path) -> None:
+    async def released(*arguments: object) -> None:
+        process = await start("d807c8b", *arguments)
+        said = (await process.communicate())[0].decode()
+        assert process.returncode == 0, said
+
+    target = tmp_path / "backup"
+    async with serving("d807c8b", tmp_path / "data") as address:
+        async with AsyncClient(address) as client:
+            await send_usage(client)
+        await released("--server", address, "backup", target)
+        await tallymark("--server", address, "cluster", "backup", target, "--keep", "0s")
+        await released("--server", address, "backup", target)
+    assert sorted(path.name for path in target.glob("backups/*")) == ["00000002.json", "00000003.json"]
+    await released("restore", target, "--backup", 2, "--data-dir", tmp_path / "by-the-release")
+    await tallymark("cluster", "restore", target, "--backup", 3, "--data-dir", tmp_path / "by-this-command")
+
+
+async def test_this_command_backs_up_the_last_release(tmp_path: Path) -> None:
     async with serving("d807c8b", tmp_path / "data") as address:
         async with AsyncClient(address) as client:
             await send_usage(client)
