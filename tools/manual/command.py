@@ -21,8 +21,7 @@ certificate authority from `TALLYMARK_CA`.
 | 1 | done in part, or refused by the server |
 | 2 | the command line is wrong, or asks for something that is invalid or that the key doesn't allow |
 | 3 | no server answers |
-| 4 | a backup or an erasure is incomplete |
-| 5 | a backup, or a folder that was restored from one, lacks damaged files |
+| 4 | a backup, a restore or an erasure is incomplete |
 
 With `--json`, a command prints JSON documents with all rows. If `--limit` leaves rows out, standard error \
 gets `{"more": true, …}`. Numbers that can

@@ -439,7 +439,7 @@ async def test_a_backup_without_an_archive_says_so(tmp_path: Path, monkeypatch: 
         node._store.archiver.archives.refuse(1, "as it is of no use")
         refused = await command(*arguments, "--json")
         assert not list(folder.glob("LACKS*"))
-    assert rotten.exit_code == 5, rotten.output
+    assert rotten.exit_code == 4, rotten.output
     assert rotten.stderr.startswith(f"lacking: the archive file {file.name} of partition 1: ")
     assert "backup 1 is in" in rotten.stdout
     for result, reason in ((unreadable, "can't be read"), (gone, "missing")):

@@ -265,7 +265,7 @@ async def test_the_commands_name_the_files_that_they_lack(
     assert cells.object in refused.stderr
     assert "--skip-damaged" in refused.stderr
     skipped = await restore("skipped", "--skip-damaged", "--json")
-    assert skipped.exit_code == 5, skipped.output
+    assert skipped.exit_code == 4, skipped.output
     assert [file["name"] for file in json.loads(skipped.stdout)["lacking"]] == [cells.name, events.name]
     present = {path.name for path in (tmp_path / "skipped").glob("store/*/p-0000/*")}
     names = {item.name for item in (*part.checkpoint_files, *part.archive_files)}

@@ -357,6 +357,7 @@ def _make_purger(
 
     return Purger(
         base.files,
+        base.opened.disk,
         base.erasures.requested,
         checkpointer,
         make_archiver=make_archiver,

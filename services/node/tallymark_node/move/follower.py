@@ -174,6 +174,8 @@ class Follower:
         with contextlib.ExitStack() as on_failure:
             on_failure.callback(split.close)
             for file in await pin_set.list_checkpoint():
+                if file.damage:  # a successor couldn't tell which of its accounts the file would have
+                    raise RemoteProtocolError(f"{file.damage}; repair it before the move")
                 await self._fetch(pin_set, file, split.checkpoint_folder)
             first = await pin_set.read("", plan.log_start)
             await _in_thread(

@@ -19,8 +19,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallymark_protocol.errors import TallymarkError, UnavailableError
-from tallymark_runtime.disk import DiskError
-from tallymark_store.checkpoints import checkpoint
+from tallymark_runtime.disk import Disk, DiskError
+from tallymark_store.checkpoints import checkpoint, replaced_files
 from tallymark_store.checkpoints.checkpointer import Checkpointer
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.wal import Position
@@ -33,6 +33,7 @@ _log = logging.getLogger(__name__)
 POLL_S: Final = 0.5  # the pause between checks for remaining data
 REST_FIRST_S: Final = 2.0  # the first pause between purges, which checkpoint all partitions
 REST_MAX_S: Final = 8.0  # the pause doubles up to this while data remains, such as during a backup
+_REPLACED: Final = "files that a repair has replaced"
 _ROLL_WAIT_S: Final = 2.0  # how long to wait for the log to roll over to its next segment
 
 
@@ -48,6 +49,7 @@ class Purger:
 
     Args:
         files: the running store and its files.
+        disk: the store's folder.
         requested: by partition, the accounts whose erasure is registered at the coordinator, in order of
             arrival.
         checkpointer: takes checkpoints, and drops the log.
@@ -59,6 +61,7 @@ class Purger:
     def __init__(
         self,
         files: StoreFiles,
+        disk: Disk,
         requested: Mapping[int, Sequence[int]],
         checkpointer: Checkpointer,
         *,
@@ -67,6 +70,7 @@ class Purger:
         is_receiving: Callable[[], bool],
     ) -> None:
         self._store = files.store
+        self._disk = disk
         self._requested = requested
         self._archiving = files.archiving
         self._checkpointer = checkpointer
@@ -124,6 +128,8 @@ class Purger:
             damaged = [name for name in partition.damaged_files if name.startswith(checkpoint.TEXTS)]
             partition.needs_log |= not damaged  # the files are back, and a checkpoint rewrites them
             locations.append(f"damaged file {damaged[0]}" if damaged else "checkpoints")
+        if await self._offload(replaced_files.with_erased_data, self._disk, number, offset):
+            locations.append(_REPLACED)
         archiver = self._archiving.archiver
         return locations + (
             ["archive"] if archiver is None else await archiver.locations_awaiting_erasure(number, offset)
@@ -193,9 +199,10 @@ class Purger:
         for number in sorted(self._requested):
             self._record_boundaries(number)
         left: dict[int, list[str]] = {}
+        offsets: dict[int, int] = {}  # by partition: of its last erasure
         for number, segment in sorted(self._due.items()):
             has_replica = bool(self._replica_id(number))
-            offset = store.partitions[number].fold.erased.end - 1 if has_replica else -1
+            offset = offsets[number] = store.partitions[number].fold.erased.end - 1 if has_replica else -1
             left[number] = await self._files_with_erased_data(number, offset, segment)
             if not left[number] and self._due.get(number) == segment:
                 del self._due[number]
@@ -208,7 +215,13 @@ class Purger:
         for number, found in left.items():
             if "archive" in found:
                 await archiver.remove_unlisted(number)
+            if _REPLACED in found:
+                await self._offload(self._remove_replaced_files, number, offsets[number])
         return bool(locations)
+
+    def _remove_replaced_files(self, number: int, offset: int) -> None:
+        names = replaced_files.with_erased_data(self._disk, number, offset)
+        checkpoint.remove(self._disk.at(replaced_files.FOLDER), names)
 
     async def _roll_log_past(self, segment: int) -> None:
         """Roll the log over to a segment after `segment`, and wait until that is durable.

@@ -13,7 +13,6 @@ from tallymark_node import output
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import (
     STATUS_INCOMPLETE,
-    STATUS_LACKS_FILES,
     STATUS_REFUSED,
     STATUS_STOPPED,
     Failure,
@@ -108,10 +107,10 @@ async def backup(
     or another cluster's backup. An object is deleted once two runs with --keep, at least a day apart, have
     found no backup that lists it.
 
-    Exit status: 0 if the backup is whole. 5 if the backup can be restored but lacks files that are damaged on
-    the server. Otherwise 4 if it lacks a partition's whole archive of raw events. Standard error has the
-    details. 1 if no backup was made, because a server refused, a log or a state file is damaged, a partition
-    has no leader, or metrics kept changing. 3 if no server responds. 130 if the command was interrupted.
+    Exit status: 0 if the backup is whole. 4 if the backup can be restored but lacks files that are damaged on
+    the server, or a partition's whole archive of raw events. Standard error has the details. 1 if no backup
+    was made, because a server refused, a log or a state file is damaged, a partition has no leader, or
+    metrics kept changing. 3 if no server responds. 130 if the command was interrupted.
     """
     from tallymark_node.backup.pruning import prune
     from tallymark_node.backup.writer import BackupWriter, document
@@ -164,9 +163,7 @@ async def backup(
         _report_pruned(pruned, as_json=options.as_json)
     if options.as_json:
         output.document(document(summary) | {"pruned": msgspec.to_builtins(pruned)})
-    if summary.lacking:
-        return STATUS_LACKS_FILES
-    return STATUS_INCOMPLETE if summary.incomplete else None
+    return STATUS_INCOMPLETE if summary.lacking or summary.incomplete else None
 
 
 def _print_summary(summary: Summary, shown: str) -> None:

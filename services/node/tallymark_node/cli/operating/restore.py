@@ -12,7 +12,7 @@ import msgspec
 
 from tallymark_node import output
 from tallymark_node.cli.common import (
-    STATUS_LACKS_FILES,
+    STATUS_INCOMPLETE,
     STATUS_REFUSED,
     Failure,
     Options,
@@ -125,7 +125,7 @@ def restore(
     If a restore into etcd fails partway, retry it with the same backup and node id. If the command then
     reports that a cluster already exists, choose another --coordinator-prefix.
 
-    Exit status 5 means that the directory was created without some files, which standard error lists. The
+    Exit status 4 means that the directory was created without some files, which standard error lists. The
     server starts on it, and refuses only what needs those files.
     """
     from tallymark_node.backup import layout
@@ -207,7 +207,7 @@ def restore(
             "end-restore`"
         )
     _warn_of_restore(backup, restorer, f"{without_secrets(target)} --data-dir {data_dir}")
-    return STATUS_LACKS_FILES if restorer.lacking else None
+    return STATUS_INCOMPLETE if restorer.lacking else None
 
 
 def _warn_of_restore(backup: Backup, restorer: Restorer, repair_arguments: str) -> None:

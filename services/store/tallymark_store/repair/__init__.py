@@ -1,0 +1,1 @@
+"""Repairs the damaged files of a stopped store, for `tallymark check data --repair`."""
