@@ -28,7 +28,7 @@ from tallymark_store.fold.state import FoldState
 
 Ints = npt.NDArray[np.int64]
 
-_OWN_MONTH_NS_MAX: Final = 35 * DAY_NS
+OWN_MONTH_NS_MAX: Final = 35 * DAY_NS
 _HIGHEST: Final = 2**63 - 1
 
 
@@ -50,7 +50,7 @@ def drop_cells(state: FoldState, schemas: SchemaTable, cutoffs: Mapping[int, tup
     for slot, (days_ns, periods_ns) in cutoffs.items():
         floors[slot, Floors.DAYS] = schemas.day_of(slot, days_ns)[0]
         floors[slot, Floors.PERIODS] = schemas.period_of(slot, periods_ns)[0]
-        floors[slot, Floors.OWN_MONTHS] = periods_ns - _OWN_MONTH_NS_MAX
+        floors[slot, Floors.OWN_MONTHS] = periods_ns - OWN_MONTH_NS_MAX
     before = np.zeros_like(floors)
     before[: len(state.floors)] = state.floors
     if (floors > before).any():
@@ -84,7 +84,7 @@ def count_dropped(files: Sequence[SpilledFile], floors: Ints) -> Dropped:
     """Count the cells and set entries that the floors drop from one month's files. Raises DamagedError."""
     cells = members = kept = 0
     for records in merged_records(files):
-        dropped = records[_are_below_floors(records, floors)]
+        dropped = records[are_below_floors(records, floors)]
         more_cells, more_members = cell_groups.count_cells_and_set_entries(dropped)
         cells, members, kept = cells + more_cells, members + more_members, kept + len(records) - len(dropped)
     return Dropped(cells, members, kept)
@@ -93,11 +93,11 @@ def count_dropped(files: Sequence[SpilledFile], floors: Ints) -> Dropped:
 def kept_records(files: Sequence[SpilledFile], floors: Ints) -> Iterator[Ints]:
     """Yield the files' merged cell records, except those older than their floor. Raises DamagedError."""
     for records in merged_records(files):
-        if len(kept := records[~_are_below_floors(records, floors)]):
+        if len(kept := records[~are_below_floors(records, floors)]):
             yield kept
 
 
-def _are_below_floors(records: Ints, floors: Ints) -> npt.NDArray[np.bool_]:
+def are_below_floors(records: Ints, floors: Ints) -> npt.NDArray[np.bool_]:
     """Return which cell records are older than their floor, as the core's `is_below_floors` does."""
     slots, starts = records[:, Cell.KEY] & 0xFFFFFFFF, records[:, Cell.START]
     is_own = starts < OWN_MONTHS_END

@@ -90,6 +90,15 @@ class FoldContent(NamedTuple):
     bills: Bills | None = None
 
 
+class RunSizes(NamedTuple):
+    """Upper bounds for what the events of a run can add; see `Fold._reserve_capacity`."""
+
+    per_event: int
+    widest: int
+    sets: int
+    property_bytes: int
+
+
 class Fold:
     """The totals of one partition, and how records of its log change them.
 
@@ -439,25 +448,9 @@ class Fold:
             self._check_needed_groups(
                 check, core.list_run_reads, data, batches, len(batches), columns, metric_slots
             )
-        self._reserve_capacity(int(columns[:, C_EVENTS].sum()), per_event, widest, sets, property_bytes)
-        count = len(batches)
-        position = np.zeros(2, dtype=np.int64)  # the indexes of the next batch and of its next event
-        while True:
-            core.fold_run(
-                data, batches, count, columns, position, metric_slots, widest > 0, known.arrays.native,
-                self.dimensions.arrays.native, self.state.arrays.native, self.billings.native,
-                self._memo, len(self._memo),
-            )  # fmt: skip
-            self.state.enlarge_indexes()
-            if widest:
-                self.dimensions.make_room()
-            if position[0] == count:
-                break
-            if self.state.counters[Counters.NEED]:
-                self.state.reload_group(self.dimensions.combo_count)
-                self._reserve_capacity(
-                    int(columns[:, C_EVENTS].sum()), per_event, widest, sets, property_bytes
-                )
+        self.fold_batches(
+            data, columns, batches, metric_slots, RunSizes(per_event, widest, sets, property_bytes)
+        )
         if self._may_affect_bills(metric_slots):
             for batch_row, own in zip(batches.tolist(), columns, strict=True):
                 verdicts = data[batch_row[Batch.VERDICTS] : batch_row[Batch.VERDICTS_END]]
@@ -473,6 +466,30 @@ class Fold:
                     batch_row[Batch.APPEND_NS],
                 )
         self.applied = int(batches[-1, Batch.BASE_OFFSET] + columns[-1, C_EVENTS])
+
+    def fold_batches(self, data: Bytes, columns: Ints, batches: Ints, slots: Ints, sizes: RunSizes) -> None:
+        """Add a run's events to the cells, sets and thresholds, and change nothing else.
+
+        The arguments are those of `apply_run`, with each batch's range in `slots` filled in. A recount may
+        leave out offsets between two batches.
+        """
+        events, count = int(columns[:, C_EVENTS].sum()), len(batches)
+        self._reserve_capacity(events, *sizes)
+        position = np.zeros(2, dtype=np.int64)  # the indexes of the next batch and of its next event
+        while True:
+            core.fold_run(
+                data, batches, count, columns, position, slots, sizes.widest > 0, self.schemas.arrays.native,
+                self.dimensions.arrays.native, self.state.arrays.native, self.billings.native,
+                self._memo, len(self._memo),
+            )  # fmt: skip
+            self.state.enlarge_indexes()
+            if sizes.widest:
+                self.dimensions.make_room()
+            if position[0] == count:
+                break
+            if self.state.counters[Counters.NEED]:
+                self.state.reload_group(self.dimensions.combo_count)
+                self._reserve_capacity(events, *sizes)
 
     def _reserve_capacity(self, n: int, per_event: int, widest: int, sets: int, property_bytes: int) -> None:
         """Reserve capacity for everything that `n` events can add, because the core can't grow arrays.

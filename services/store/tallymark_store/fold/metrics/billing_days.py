@@ -8,6 +8,7 @@ with a billing day, the fold keeps a cell per billing month in addition to the c
 from __future__ import annotations
 
 import functools
+from bisect import bisect_left
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -202,10 +203,7 @@ class BillingDays:
 
     def _count_rows_below(self, offset: int) -> int:
         """Return the number of rows whose records are below `offset`."""
-        count = self.count
-        while count and self._rows.array[count - 1]["offset"] >= offset:
-            count -= 1
-        return count
+        return bisect_left(self.rows["offset"], offset)
 
     def roll_back(self, applied: int) -> None:
         """Roll back the records at or after offset `applied`."""
