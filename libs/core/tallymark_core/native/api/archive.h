@@ -117,6 +117,16 @@ TM_LONG void tm_property_sets_to_json(const uint8_t *data, const tm_set_entry *e
     const tm_declared_keys *declared, uint8_t *declared_pool, int64_t *declared_ends, uint8_t *other_pool,
     int64_t *other_ends);
 
+/* Convert event ids from the archive's text to the log's tagged form. `kinds` has each id's type tag, or 0
+ * for no id. `out` must hold the strings, plus one byte for each; `ends` gets the end of each id in it.
+ * Return the bytes written, or -1 if an id is malformed. */
+TM_LONG int64_t tm_parse_ids(const int8_t *kinds, const uint8_t *data, const tm_interval *bounds,
+    int64_t count, uint8_t *out, uint32_t *ends);
+/* Merge each pair of property sets in `data`, which have no key in common, into one property set. `out` must
+ * hold all of them; `ends` gets the end of each result in it. */
+TM_LONG void tm_merge_property_sets(const uint8_t *data, const tm_interval *declared,
+    const tm_interval *other, int64_t count, uint8_t *out, uint32_t *ends);
+
 TM_LONG bool tm_are_keys_sorted(const uint64_t *key, int64_t count);
 /* Stably sort the row numbers in `order` by a key of `bits` bits. Return true if the result is in `spare`,
  * and false if it is in `order`. */

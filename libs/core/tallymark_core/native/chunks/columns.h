@@ -123,4 +123,11 @@ static inline property property_at(const uint8_t *data, int64_t position) {
     return (property){{key, key_end}, {value, value + get_u16(data + key_end)}};
 }
 
+/* Whether one property's key sorts before another's, as in a property set. */
+static inline bool is_key_before(const uint8_t *data, span a, span b) {
+    int64_t a_length = a.end - a.start, b_length = b.end - b.start;
+    int order = memcmp(data + a.start, data + b.start, (size_t)min_i64(a_length, b_length));
+    return order < 0 || (order == 0 && a_length < b_length);
+}
+
 #endif

@@ -60,12 +60,6 @@ static bool is_utf8(const uint8_t *text, int64_t length) {
     return true;
 }
 
-static bool is_key_before(const uint8_t *data, span a, span b) {
-    int64_t a_length = a.end - a.start, b_length = b.end - b.start;
-    int order = memcmp(data + a.start, data + b.start, (size_t)min_i64(a_length, b_length));
-    return order < 0 || (order == 0 && a_length < b_length);
-}
-
 static bool is_valid_property_set(const uint8_t *data, span set) {
     span previous = {0, 0};
     for (int64_t position = set.start; position < set.end;) {
