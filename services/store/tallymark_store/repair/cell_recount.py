@@ -8,6 +8,7 @@ exact state can't be had, the recount is refused.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -68,8 +69,7 @@ def recount_cells(
         partition: the replica, restored from its checkpoint. It stays unchanged.
         events: the replica's raw events.
         month_key: the month key of the damaged file.
-        damaged: the names of all damaged cell files of the partition. They must be among the fold's files,
-            and are never read.
+        damaged: the names of all damaged files of the checkpoint. They are never read.
 
     Raises:
         RecountImpossibleError: the exact cells can't be had.
@@ -82,7 +82,7 @@ def recount_cells(
     is_period = bool(cell_months.decode_month_key(month_key)[0])
     has_same_digest = True
     if is_period:
-        has_same_digest = _fold_periods(source, events, replay, month_key)
+        has_same_digest = _fold_periods(source, events, replay, month_key, damaged)
     else:
         replay.run([])
     in_memory = _cells_of_month(source, source, month_key)
@@ -100,15 +100,17 @@ def recount_cells(
 # ---------------------------------------------------------------- thresholds
 
 
-def _fold_periods(source: Fold, events: RawEvents, replay: CellReplay, month_key: int) -> bool:
+def _fold_periods(
+    source: Fold, events: RawEvents, replay: CellReplay, month_key: int, damaged: Collection[str]
+) -> bool:
     """Fold a month's periods, and give their thresholds the right state. Return `has_same_digest`."""
     schemas = {slot: source.schemas.record(slot).schema for slot in replay.ranges}
     watched = {slot: times for slot, times in replay.ranges.items() if schemas[slot].thresholds}
-    try:
-        alerts = fired_thresholds.alert_rows(source, watched)
-        known_ns = fired_thresholds.alerts_known_from(source, events) if watched else 0
-    except (DamagedError, RecountImpossibleError):
-        alerts, known_ns = fired_thresholds.alert_rows(source, {}), TIME_END_NS
+    alerts, known_ns = fired_thresholds.alert_rows(source, {}), TIME_END_NS
+    if watched and not any(name in damaged for name in source.alerts.files.names):
+        with contextlib.suppress(DamagedError, RecountImpossibleError):  # most metrics can do without alerts
+            alerts = fired_thresholds.alert_rows(source, watched)
+            known_ns = fired_thresholds.alerts_known_from(source, events)
     replay.run(fired_thresholds.reached_records(source, alerts))
     cells = replay.fold.state.cells.array[: replay.fold.state.cell_rows]
     rows = np.flatnonzero(_are_of_month(source, cells, month_key))
@@ -236,7 +238,7 @@ def _check_known_cells(
             break
         newer.append(file)
     parts = [in_memory]
-    for records in _merged(source, newer):
+    for records in _merged(newer):
         combos = cell_groups.combos_of(records)
         cells = records[(combos == PERIOD) | (combos < cell_groups.MEMBERS)]
         parts.append(cells[_are_of_month(source, cells, month_key) & ~_are_in_groups(cells, in_memory)])
@@ -272,7 +274,7 @@ def _check_counts(source: Fold, records: Ints, month_key: int, damaged: Collecti
             continue
         shadowing = cells[keys == key]
         shadowing = shadowing[_are_of_month(source, shadowing, key)]
-        for other in _merged(source, files):
+        for other in _merged(files):
             missing -= cell_groups.count_cells_and_set_entries(other[~_are_in_groups(other, shadowing)])
     may_have_expired = state.has_dropped and may_have_expired_groups(month_key, state.floors)
     if (missing < 0).any() or (is_complete and not may_have_expired and missing.any()):
@@ -282,9 +284,9 @@ def _check_counts(source: Fold, records: Ints, month_key: int, damaged: Collecti
     return (int(missing[0]), int(missing[1])) if is_complete else (0, 0)
 
 
-def _merged(source: Fold, files: Sequence[SpilledFile]) -> Iterator[Ints]:
+def _merged(files: Sequence[SpilledFile]) -> Iterator[Ints]:
     """Yield the merged records of files that the caller takes for intact."""
     try:
-        yield from merged_records(source.partition, files) if files else ()
+        yield from merged_records(files) if files else ()
     except DamagedError as error:
         raise RecountImpossibleError(f"a further cell file is damaged: {error}") from error

@@ -74,14 +74,18 @@ class StoppedPartition:
         newest = self.partition.fold.state.spilled.by_month()[key][0]
         return recount_cells(self.partition, self.events, key, {newest.name})
 
-    def replace(self, key: int) -> CellRecount:
-        """Replace a month key's files with a recount, and check that the state is the same."""
+    def install(self, key: int, found: CellRecount) -> None:
+        """Put a recount in the place of a month key's files."""
         state = self.partition.fold.state
-        digest, cells = self.partition.digest(), self._cells_and_sets(key)
-        found = self.recount(key)
         new = [self._write(*found[:3])] if found.record_count else []
         state.replace_files(state.spilled.by_month()[key], *new)
         state.reduce_spilled_counts(*found.expired)
+
+    def replace(self, key: int) -> CellRecount:
+        """Replace a month key's files with a recount, and check that the state is the same."""
+        digest, cells = self.partition.digest(), self._cells_and_sets(key)
+        found = self.recount(key)
+        self.install(key, found)
         differences = self._cells_and_sets(key) ^ cells
         assert not differences, sorted(differences)
         assert self.partition.digest() == digest or not found.has_same_digest

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 
 import msgspec
 import numpy as np
@@ -62,6 +63,21 @@ def test_recounted_months_have_the_digest_of_the_undamaged_files(history):
     assert {"sum", "stored"} <= {fold.schemas.record(slot).schema.code for slot in slots}
     assert all(one.has_same_digest for one in replace_all(store))
     assert any(cell_months.decode_month_key(key)[1] < cell_months.OWN_MONTHS_END for key in store.month_keys)
+
+
+def test_a_missing_file_is_recounted_without_reading_it(history, tmp_path):
+    twin, folder = (
+        stopped(history),
+        shutil.copytree(history, tmp_path / "data", ignore=shutil.ignore_patterns("wal")),
+    )
+    (folder / "store" / "wal").symlink_to(history / "store" / "wal")
+    key = twin.month_keys[0]
+    (path,) = folder.rglob(twin.partition.fold.state.spilled.by_month()[key][-1].name)
+    path.unlink()
+    store = stopped(folder)
+    assert list(store.partition.damaged_files) == [path.name]
+    store.install(key, recount_cells(store.partition, store.events, key, store.partition.damaged_files))
+    assert store.partition.digest() == twin.partition.digest()
 
 
 def test_events_are_ordered_by_the_rules_of_their_offsets():

@@ -11,7 +11,9 @@ import pytest
 
 from tallymark import Allowance, Draw, Event, Feature
 from tallymark_protocol import limits
+from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.id_files import open_ids
+from tallymark_store.checkpoints.listed_files import verified
 from tallymark_store.partition.dedup import write_id_file
 from tallymark_store.repair import id_recount
 from tallymark_store.repair.errors import RecountImpossibleError
@@ -26,7 +28,7 @@ EDGES = [
 
 
 def files_of(store):
-    return open_ids(store.folder, store.manifest.id_files)
+    return open_ids(store.folder, store.manifest, store.manifest.id_files)
 
 
 def recount(store, file, **changes):
@@ -106,6 +108,9 @@ async def test_a_server_with_recounted_ids_knows_renewed_and_reused_ones(tmp_pat
         assert "remembered as if" in found.note
         store.folder.remove(file.name)
         write_id_file(store.folder, file.name, found.entries, file.start, file.end)
+    checkpoint.publish(
+        store.folder, verified(store.folder, msgspec.structs.replace(store.manifest, entries={}))
+    )
 
     async with serving(tmp_path, clock=START + 3 * step) as server:
         changed = msgspec.structs.replace(kept, value=16)
