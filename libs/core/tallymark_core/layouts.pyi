@@ -411,6 +411,12 @@ class WantedGroups:
     LAST_START: int
     WORDS: int
 
+class CellChange:
+    METRIC: int
+    ACCOUNT: int
+    TIME: int
+    WORDS: int
+
 class WindowUsage:
     USED: int
     USED_LO: int

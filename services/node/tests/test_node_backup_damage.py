@@ -12,7 +12,8 @@ import pytest
 
 from tallymark import AsyncClient
 from tallymark_node import dev
-from tallymark_node.backup import history, layout, reuse, writer
+from tallymark_node.backup import layout, reuse, writer
+from tallymark_node.backup.repair_source import RepairSource
 from tallymark_node.cli.common import failure
 from tallymark_protocol.errors import ErrorCode, ServerError, UnavailableError
 from tallymark_protocol.messages import BackupPlan, StoreBackup
@@ -163,7 +164,7 @@ async def test_a_change_of_leaders_is_no_damage(monkeypatch: pytest.MonkeyPatch)
     assert layout.numbers(store.target) == []
 
 
-async def test_a_repair_gets_the_readable_backups_of_its_cluster_newest_first() -> None:
+async def test_a_repair_gets_the_readable_backups_newest_first() -> None:
     target = MemoryTarget()
     store = StandIn(target)
     for name in ("month-a", "month-b", "month-c"):
@@ -171,9 +172,14 @@ async def test_a_repair_gets_the_readable_backups_of_its_cluster_newest_first() 
         await store.back_up()
     await StandIn(target, "month-d", cluster_id="theirs").back_up()
     flip(target, layout.manifest_name(2))
-    found = history.partition_backups(target, "ours", 0)
-    assert [part.checkpoint_files[-1].name for part in found] == ["month-c", "month-a"]
-    assert list(history.partition_backups(target, "ours", 1)) == []
+    source = RepairSource(target, "ours")
+    found = [(part.label, part.is_of_this_cluster, list(part.files)[-1]) for part in source.partition(0)]
+    assert found == [
+        ("backup 4", False, "month-d"),
+        ("backup 3", True, "month-c"),
+        ("backup 1", True, "month-a"),
+    ]
+    assert source.partition(1) == []
 
 
 async def fill(node: dev.Node, client: AsyncClient) -> None:
@@ -244,13 +250,13 @@ async def test_the_commands_name_the_files_that_they_lack(
         assert (await command(*arguments)).exit_code == 0
     file = layout.load_manifest(FolderTarget(target), 1).lacking[0]
     told = f"lacking: the checkpoint file {file.name} of partition {file.partition}: a bad block"
-    assert (lacking.exit_code, told in lacking.stderr) == (5, True), lacking.output
+    assert (lacking.exit_code, told in lacking.stderr) == (4, True), lacking.output
     assert told in (await command("cluster", "restore", str(target), "--list")).stdout
     listed = json.loads((await command("cluster", "restore", str(target), "--list", "--json")).stdout)
     assert [bool(backup["lacking"]) for backup in listed["backups"]] == [True, False]
 
     made = await restore("made", "--backup", "1")
-    assert (made.exit_code, told in made.stderr) == (5, True), made.output
+    assert (made.exit_code, told in made.stderr) == (4, True), made.output
     assert f"tallymark check data --repair {target} --data-dir {tmp_path / 'made'}" in made.stderr
     assert f"the digest of partition {file.partition} wasn't compared" in made.stderr
     assert not list((tmp_path / "made").rglob("cells-*"))

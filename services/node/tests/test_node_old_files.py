@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import random
-import shutil
 
 import pytest
 
@@ -85,18 +84,17 @@ async def test_a_damaged_old_file_is_reported_and_replaced_from_a_backup(tmp_pat
     async with running(data) as (node, client):
         (warning,) = await warnings_of(node)
         assert file.name in warning
-        assert "backup" in warning
         if file.name.startswith("month"):
             with pytest.raises(TallymarkError, match="2027-01, is damaged"):
                 await total_of(client, "2027-01")
         assert await total_of(client, "2027-02") == 2
         assert (await client.ingest(Event("acme", "calls", 10))).ok
 
-    (copy,) = backups.rglob(f"*{file.name}")
     output = await command("check", "data", "--data-dir", data, status=1)
-    assert f"objects/{copy.parent.name}/<checksum>-<length>-<name>" in output
+    assert "--repair" in output
     assert "is refused" not in output
-    shutil.copyfile(copy, file)
+    output = await command("check", "data", "--data-dir", data, "--repair", backups)
+    assert f"{file.name}: copied from backup 1" in output
     async with running(data) as (node, client):
         assert await warnings_of(node) == []
         assert await total_of(client, "2027-01") == 1

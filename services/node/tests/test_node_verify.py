@@ -114,24 +114,28 @@ async def test_the_advice_of_verify_mends_a_directory(tmp_path: Path) -> None:
             await keep(node, client)
     checkpoints, archive = "store/checkpoints/p-0000", "store/archive/p-0000"
     cases = [
-        (whole, "store/REPLICAS", advice.REPLICAS, ""),
-        (whole, "store/checkpoints/wal-start", advice.WAL_START, ""),
-        (whole, f"{checkpoints}/state-*", advice.for_rebuildable_checkpoint(0), checkpoints),
-        (whole, f"{checkpoints}/ids-*", advice.for_rebuildable_checkpoint(0), checkpoints),
-        (whole, f"{archive}/events-*", advice.for_rebuildable_archive(0), archive),
-        (short, "store/checkpoints/wal-start", advice.WAL_START, ""),
-        (short, f"{archive}/events-*", advice.for_lost_archive_file(0), archive),
-        (short, f"{archive}/MANIFEST.json", advice.for_lost_archive(0), archive),
+        (whole, "store/REPLICAS", advice.REPLICAS, False),
+        (whole, "store/checkpoints/wal-start", advice.WAL_START, False),
+        (whole, f"{checkpoints}/state-*", advice.REPAIR, False),
+        (whole, f"{checkpoints}/ids-*", advice.REPAIR, False),
+        (whole, f"{archive}/events-*", advice.REPAIR, False),
+        (short, "store/checkpoints/wal-start", advice.WAL_START, False),
+        (short, f"{checkpoints}/ids-*", advice.REPAIR, False),
+        (short, f"{archive}/events-*", advice.REPAIR, True),
+        (short, f"{archive}/MANIFEST.json", advice.REPAIR, False),
     ]
-    for number, (source, pattern, sentence, moved) in enumerate(cases):
+    for number, (source, pattern, sentence, is_lost) in enumerate(cases):
         folder = tmp_path / f"case-{number}"
         shutil.copytree(source, folder)
         flip(min(folder.glob(pattern)))
         found = json.loads(run(folder, "--json").output)
         assert found["advice"] == [sentence], (pattern, found)
-        if moved:
-            assert moved.removeprefix("store/") in sentence
-            (folder / moved).rename(tmp_path / f"moved-{number}")
+        if sentence == advice.REPAIR:
+            repaired = run(folder, "--repair")
+            assert repaired.exit_code == is_lost, (pattern, repaired.output)
+        if is_lost:
+            assert "--accept-loss" in repaired.output
+            assert run(folder, "--repair", "--accept-loss").exit_code == 0
         events = 1_000 if source is whole else sent
         async with dev.running(settings_of(folder)) as node, AsyncClient([node.address]) as client:
             assert await counts(client) == [events // ACCOUNTS] * ACCOUNTS, pattern

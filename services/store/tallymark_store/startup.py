@@ -39,7 +39,7 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.hosted import checkpointed_memberships
 from tallymark_store.replication.coordination import founding_of
 from tallymark_store.replication.driver import Identity
-from tallymark_store.replication.ports import DurableState, Member, Membership, Verdict
+from tallymark_store.replication.ports import Member, Membership, Verdict
 from tallymark_store.replication.promises import NAME as REPLICAS
 from tallymark_store.replication.promises import ReplicasFile, ReplicasFileError
 from tallymark_store.replication.wal_log import WalLog
@@ -291,17 +291,8 @@ def _recover_partitions(
         committed_end=committed_end,
         id_bytes=memory_budget.event_id_budget(config.memory_bytes),
         threads=ports.recovery_threads,
-        suspected=[number for number, state in file.states.items() if _is_provisional(state)],
+        suspected=[number for number, state in file.states.items() if state.is_provisional],
     )
-
-
-def _is_provisional(state: DurableState) -> bool:
-    """Return whether a replica's recorded damage is of a kind that a whole, intact log disproves.
-
-    An only member was never removed, replaced or outvoted, so only a read can have found its damage.
-    """
-    is_of_only_member = state.verdict is Verdict.UNKNOWN and state.is_only
-    return state.is_damaged and (state.verdict is Verdict.PROVISIONAL or is_of_only_member)
 
 
 def _revise_verdicts(

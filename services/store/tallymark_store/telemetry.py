@@ -128,9 +128,7 @@ IDS_ON_DISK = gauge(
 ID_BYTES = gauge("tallymark_partition_remembered_bytes", "Memory of event ids and producers.", "partition")
 CELLS = gauge("tallymark_partition_cells", "Period and day cells.", "partition")
 CELLS_ON_DISK = gauge("tallymark_partition_cells_on_disk", "Cells only in files.", "partition")
-DAMAGED_FILES = gauge(
-    "tallymark_partition_damaged_files", "Damaged files that only a backup can replace.", "partition"
-)
+DAMAGED_FILES = gauge("tallymark_partition_damaged_files", "Files that are known to be damaged.", "partition")
 CELL_FILES = gauge("tallymark_partition_cell_files", "Files of cells.", "partition")
 ALERTS = gauge("tallymark_partition_alerts", "Alert records ever made.", "partition")
 ALERTS_ON_DISK = gauge("tallymark_partition_alerts_on_disk", "Alert records only in files.", "partition")

@@ -19,7 +19,12 @@ from tallymark_protocol.definitions.metrics import MetricRecord, encode_record, 
 from tallymark_protocol.model import MetricSchema
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.checkpoints import checkpoint, writer
-from tallymark_store.checkpoints.checkpoint_contents import judge_parts, totals_parts, without_resident_ids
+from tallymark_store.checkpoints.checkpoint_contents import (
+    judge_parts,
+    totals_parts,
+    with_flushed_months,
+    without_resident_ids,
+)
 from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.id_files import id_counts, merge_id_files, open_ids, range_of
 from tallymark_store.checkpoints.id_merger import plan_merge
@@ -231,9 +236,9 @@ class Driver:
         state |= totals_parts(snapshot_of(partition.fold))
         records = partition.fold.month_records
         flush = records.begin_flush()
-        records.end_flush(flush, write_months(self.checkpoints(number), number, manifest.offset, flush))
-        manifest = checkpoint.with_month_files(manifest, records.names)
-        manifest = checkpoint.with_entries(manifest, {file.name: file.entry for file in records.files})
+        flushed = write_months(self.checkpoints(number), number, manifest.offset, flush)
+        records.end_flush(flush, flushed)
+        manifest = with_flushed_months(manifest, flush, flushed)
         floor = partition.dedup_floor(manifest.last_append_ns)
         ids = np.concatenate(
             [partition.judged.dedup.entries(shard, since, manifest.offset) for shard in range(SHARD_COUNT)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tallymark_node.backup import layout
-from tallymark_node.backup.layout import Backup, PartitionBackup
+from tallymark_node.backup.layout import Backup
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_runtime.data_format import LaterFormatError
 from tallymark_runtime.object_stores.targets import Target
@@ -27,9 +27,3 @@ def readable_backups(target: Target) -> Iterator[Backup]:
 def cluster_backups(target: Target, cluster_id: str) -> Iterator[Backup]:
     """Yield one cluster's `readable_backups`. A restored or moved cluster has an id of its own."""
     return (backup for backup in readable_backups(target) if backup.cluster.cluster_id == cluster_id)
-
-
-def partition_backups(target: Target, cluster_id: str, partition: int) -> Iterator[PartitionBackup]:
-    """Yield one partition of each of `cluster_backups`."""
-    for backup in cluster_backups(target, cluster_id):
-        yield from (part for part in backup.partitions if part.partition == partition)

@@ -141,7 +141,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "cluster recover": ["--coordinator etcd://10.0.0.1:2379"],
     "cluster move": ["--partitions 16 --data-dir tallymark-16"],
     "cluster certificates": ["certificates --node store-a=10.0.0.1"],
-    "check data": ["--data-dir tallymark-data"],
+    "check data": ["--data-dir tallymark-data", "--repair s3://my-bucket/backups"],
     "check total": ["acme api_calls --period 2026-11"],
     "check file": ["openmeter.csv --metric tokens"],
     "check statement": ["acme.json"],

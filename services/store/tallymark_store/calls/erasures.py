@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from functools import partial
 from itertools import product
 from typing import Final
 
+from tallymark_framing.shields import shield
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_protocol.messages import (
     AccountInfo,
@@ -26,11 +28,14 @@ from tallymark_protocol.values.account_names import encode_name, plain_number
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_runtime.catalogs.erasures import ErasureCatalog, advance
 from tallymark_runtime.server.handlers import handles
+from tallymark_runtime.system.loops import shared_task
 from tallymark_store.calls.checks import require_rules
 from tallymark_store.checkpoints.erasure_purge import Purger
 from tallymark_store.corrections.leadership import check_generation
 from tallymark_store.engine.store import Store
+from tallymark_store.fold.erased_values import check_files_for_erasure
 from tallymark_store.fold.rules import V10_ERASURES
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.account_names import NamesChange
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
@@ -69,6 +74,8 @@ class ErasureCalls:
         # By partition: the epoch in which this store leads it, and how many of the requested erasures are
         # known to be committed in that epoch.
         self._logged: dict[int, tuple[int, int]] = {}
+        self._scans: dict[int, asyncio.Task[None]] = {}  # by partition: the check of its cell files
+        self._damage: dict[int, FileDamagedError] = {}  # what its last check has found
 
     @handles
     async def answer(self, call: StoreErasureCall) -> AccountsResult | LeftResult:
@@ -115,6 +122,8 @@ class ErasureCalls:
         store = self._store
         partition = self._partition_for_erasure(number)
         generation = store.generation(number)
+        if _not_erased(partition, accounts):
+            await self._check_cell_files(partition)
         await self._wait_recounted(partition, _not_erased(partition, accounts))
         check_generation(store, partition, generation)
         new = _not_erased(partition, accounts)
@@ -135,6 +144,33 @@ class ErasureCalls:
             for account in accounts:
                 with suppress(DamagedError):
                     await self._erase_accounts(number, [account])
+            raise
+
+    async def _check_cell_files(self, partition: Partition) -> None:
+        """Raise FileDamagedError if applying an erasure would need a damaged file."""
+        if not partition.fold.state.spilled.files:
+            return
+        number = partition.partition
+        # The scan may outlast a call, whose retry then waits for the same scan.
+        if number not in self._scans:
+            self._scans[number] = shared_task(self._scan_cell_files(partition))
+        scan = self._scans[number]
+        try:
+            await shield(scan)
+        finally:
+            if scan.done() and self._scans.get(number) is scan:
+                del self._scans[number]
+
+    async def _scan_cell_files(self, partition: Partition) -> None:
+        error = self._damage.get(partition.partition)
+        if error is not None and error.file_name in partition.damaged_files:
+            raise error.with_traceback(None)
+        try:
+            async with self._store.folding.lock_totals(partition) as run:
+                await run(partial(check_files_for_erasure, partition.fold))
+        except FileDamagedError as found:
+            self._damage[partition.partition] = found
+            self._store.report_damage(partition, found)
             raise
 
     async def _wait_recounted(self, partition: Partition, accounts: list[int]) -> None:

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 
 from tallymark_protocol.messages import Capacity, ResourceUse
 from tallymark_store.capacity.memory_use import MemoryUse
+from tallymark_store.immutable_files import REPAIR_ADVICE
 from tallymark_store.partition.restrictions import NOTHING, Refused
 
 WARNING_FRACTION: Final = 0.8
@@ -123,7 +124,7 @@ def capacity_warnings(
         warnings["disk_growth"] = f"the disk {_forecast_text(disk)}; {_DISK_ADVICE}"
     if damage:
         more = f" (and {len(damage) - 1:,} more)" if len(damage) > 1 else ""
-        warnings["damaged_files"] = damage[0] + more
+        warnings["damaged_files"] = f"{damage[0]}{more}; {REPAIR_ADVICE}"
     return warnings
 
 

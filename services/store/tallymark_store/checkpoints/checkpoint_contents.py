@@ -12,6 +12,7 @@ import msgspec
 
 from tallymark_store.checkpoints import checkpoint, container
 from tallymark_store.checkpoints.checkpoint import Manifest
+from tallymark_store.fold.month_records import Flush, Flushed, files_in_manifest_order
 from tallymark_store.ledger import ledger_parts
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replication.ports import Membership
@@ -58,6 +59,16 @@ def judge_parts(
 def totals_parts(snapshot: Mapping[str, container.Section]) -> dict[str, container.Section]:
     """Return the parts of a state file that hold the fold's snapshot."""
     return {f"fold.{name}": part for name, part in snapshot.items()}
+
+
+def with_flushed_months(manifest: Manifest, flush: Flush, flushed: Flushed) -> Manifest:
+    """Return a copy of the manifest that lists the month files after a flush."""
+    files = files_in_manifest_order(flushed.files)
+    return msgspec.structs.replace(
+        checkpoint.with_month_files(manifest, [file.name for file in files]),
+        entries=manifest.entries | {file.name: file.entry for file in files if file.entry},
+        purged_end=flushed.purged_end if flushed.purged_end < flush.erased.end else -1,
+    )
 
 
 def without_resident_ids(manifest: Manifest, spilled_end: int) -> Manifest | None:

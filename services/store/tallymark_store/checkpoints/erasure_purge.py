@@ -116,6 +116,7 @@ class Purger:
         locations = ["log"] if self._has_segment_up_to(segment) else []
         manifest = self._manifests.get(number) if offset >= 0 else None
         names: list[str] = await self._offload(self._manifests.folder(number).list)
+        present_names = frozenset(names)
         if offset >= 0:
             # Cell files and alert files contain only numbers, so they need no purge.
             incoming = [name for name in names if name.startswith(checkpoint.INCOMING)]
@@ -127,7 +128,9 @@ class Purger:
             partition = self._store.partitions[number]
             damaged = [name for name in partition.damaged_files if name.startswith(checkpoint.TEXTS)]
             partition.needs_log |= not damaged  # the files are back, and a checkpoint rewrites them
-            locations.append(f"damaged file {damaged[0]}" if damaged else "checkpoints")
+            # A missing file has no data here. If it comes back, `purged_end` has it rewritten.
+            present = [f"damaged file {name}" for name in damaged if name in present_names]
+            locations += present[:1] if damaged else ["checkpoints"]
         if await self._offload(replaced_files.with_erased_data, self._disk, number, offset):
             locations.append(_REPLACED)
         archiver = self._archiving.archiver

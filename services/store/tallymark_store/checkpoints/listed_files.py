@@ -83,7 +83,11 @@ class ListedFiles:
                 return file
         except FileDamagedError:
             pass
-        kinds = [kind for kind in RecordKind if (kind in TEXT_KINDS) == has_texts]
+        kinds = [
+            kind
+            for kind in RecordKind
+            if kind < RecordKind.EARLIER_BILL and (kind in TEXT_KINDS) == has_texts
+        ]
         return UnidentifiedMonthFile(self._folder, self._manifest.partition, name, month, kinds)
 
     def named(self, name: str) -> ImmutableFile:

@@ -9,8 +9,9 @@ an ended month once and retention deletes whole files.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Final
 
 from tallymark_runtime.disk import Disk, DiskError
@@ -62,55 +63,95 @@ def write_months(disk: Disk, partition: int, offset: int, flush: Flush) -> Flush
         DiskError: a disk operation failed. The files written so far are removed.
         FileDamagedError: a file that was just written is damaged.
     """
-    found = {group: list(files) for group, files in flush.files.items()}
     changed = flush.changed_groups()
-    kept_counts = {
-        group: _count_unmerged_files(found.get(group, ()), size) for group, size in changed.items()
-    }
-    damage: list[FileDamagedError] = []
-    purged, purged_end = set[FileGroup](), flush.erased.end
-    for group, files in found.items():
-        try:
-            if any(map(flush.has_erased_texts, files)):
-                purged.add(group)
-        except FileDamagedError as error:
-            damage.append(error)
-            purged_end = flush.purged_end
-    kept_counts |= dict.fromkeys(purged, 0)
-    if not kept_counts:
-        return Flushed(found, purged_end, damage)
-    taken, written = {*disk.list(), *(file.name for files in found.values() for file in files)}, list[str]()
-
-    def rewrite(group: FileGroup, kept_count: int) -> list[MonthFile]:
-        # Never reuse the name of an existing file, which a manifest or a reader may still need.
-        names = (
-            checkpoint.month_file_name(group.month, offset, number, has_texts=group.has_texts)
-            for number in itertools.count()
-        )
-        name, files = next(one for one in names if one not in taken), found.get(group, [])
-        written.append(name)
-        with contextlib.closing(MonthFileWriter(disk, name, partition, group.month)) as writer:
-            for entry in flush.entries(group, files[kept_count:]):
-                writer.add(*entry)
-            has_records = writer.finish()
-        return [*files[:kept_count], *([MonthFile.written(disk, partition, name)] if has_records else [])]
-
+    writer = _GroupWriter(disk, partition, offset, flush)
     try:
-        for group, kept_count in sorted(kept_counts.items()):
-            try:
-                found[group] = rewrite(group, kept_count)
-            except FileDamagedError as error:
-                if error.file_name in written:
-                    raise
-                damage.append(error)
-                purged_end = flush.purged_end if group in purged else purged_end
-                found[group] = rewrite(group, len(found[group]))
-        disk.sync_dir()
+        found = {group: writer.flush(group, changed.get(group)) for group in sorted({*flush.files, *changed})}
+        if writer.written:
+            disk.sync_dir()
     except BaseException:
         with contextlib.suppress(DiskError):
-            checkpoint.remove(disk, written)
+            checkpoint.remove(disk, writer.written)
         raise
-    return Flushed({group: files for group, files in found.items() if files}, purged_end, damage)
+    is_purged = not any(name.startswith(checkpoint.TEXTS) for name in writer.damage)
+    return Flushed(
+        {group: files for group, files in found.items() if files},
+        flush.erased.end if is_purged else flush.purged_end,
+        list(writer.damage.values()),
+    )
+
+
+class _GroupWriter:
+    """Writes the files of one flush, group by group.
+
+    Attributes:
+        written: the names of the files that were begun.
+        damage: the error of each damaged file that was met, by its name.
+    """
+
+    def __init__(self, disk: Disk, partition: int, offset: int, flush: Flush) -> None:
+        self.written: list[str] = []
+        self.damage: dict[str, FileDamagedError] = {}
+        self._disk, self._partition, self._offset, self._flush = disk, partition, offset, flush
+
+    def flush(self, group: FileGroup, new_bytes: int | None) -> list[MonthFile]:
+        """Return a group's files after the flush. `new_bytes` is None if the group has no new records."""
+        files = list(self._flush.files.get(group, ()))
+        while True:
+            first = max((at + 1 for at, file in enumerate(files) if file.name in self.damage), default=0)
+            try:
+                # The records keep their order, so no merge reaches across a damaged file.
+                earlier = [new for file in files[:first] for new in self._without_erased_texts(group, file)]
+                return [*earlier, *self._merge_newest(group, files[first:], new_bytes)]
+            except FileDamagedError as error:
+                if error.file_name in self.written:
+                    raise
+                self.damage[error.file_name] = error
+
+    def _without_erased_texts(self, group: FileGroup, file: MonthFile) -> list[MonthFile]:
+        if file.name in self.damage or not self._flush.has_erased_texts(file):
+            return [file]
+        return self._write(group, self._flush._replace(generations=()).entries(group, [file]))
+
+    def _merge_newest(
+        self, group: FileGroup, files: list[MonthFile], new_bytes: int | None
+    ) -> list[MonthFile]:
+        if any(map(self._flush.has_erased_texts, files)):
+            return self._write(group, self._flush.entries(group, files))
+        if new_bytes is None:
+            return files
+        kept_count = _count_unmerged_files(files, new_bytes)
+        return [*files[:kept_count], *self._write(group, self._flush.entries(group, files[kept_count:]))]
+
+    @functools.cached_property
+    def _taken(self) -> set[str]:
+        """The names that a manifest or a reader may still need."""
+        return {*self._disk.list(), *(file.name for files in self._flush.files.values() for file in files)}
+
+    def _write(self, group: FileGroup, entries: Iterable[tuple[int, int, list[bytes]]]) -> list[MonthFile]:
+        name = free_name(group, self._offset, {*self._taken, *self.written})
+        self.written.append(name)
+        return write_month_file(self._disk, self._partition, name, group.month, entries)
+
+
+def free_name(group: FileGroup, offset: int, taken: Container[str]) -> str:
+    """Return a name for a new file of the checkpoint at `offset`."""
+    names = (
+        checkpoint.month_file_name(group.month, offset, number, has_texts=group.has_texts)
+        for number in itertools.count()
+    )
+    return next(name for name in names if name not in taken)
+
+
+def write_month_file(
+    disk: Disk, partition: int, name: str, month: int, entries: Iterable[tuple[int, int, list[bytes]]]
+) -> list[MonthFile]:
+    """Write and sync a file of kinds, accounts and their records. Return it, or no file if there are none."""
+    with contextlib.closing(MonthFileWriter(disk, name, partition, month)) as writer:
+        for entry in entries:
+            writer.add(*entry)
+        has_records = writer.finish()
+    return [MonthFile.written(disk, partition, name)] if has_records else []
 
 
 def _count_unmerged_files(files: Sequence[MonthFile], new_bytes: int) -> int:

@@ -17,20 +17,24 @@ import logging
 from functools import partial
 from typing import Any, NamedTuple
 
-import msgspec
 import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.system.system_calls import release_memory
 from tallymark_store.checkpoints import checkpoint, container, writer
-from tallymark_store.checkpoints.checkpoint_contents import judge_parts, totals_parts, without_resident_ids
+from tallymark_store.checkpoints.checkpoint_contents import (
+    judge_parts,
+    totals_parts,
+    with_flushed_months,
+    without_resident_ids,
+)
 from tallymark_store.checkpoints.id_spiller import IdSpilling
 from tallymark_store.checkpoints.month_writer import write_months
 from tallymark_store.checkpoints.snapshot_publisher import retry_snapshot_publish
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.fold import Fold
-from tallymark_store.fold.month_records import Flush, Flushed, files_in_manifest_order
+from tallymark_store.fold.month_records import Flush, Flushed
 from tallymark_store.fold.snapshots import snapshot_of
 from tallymark_store.fold.tables.growing_arrays import transient_rows
 from tallymark_store.immutable_files import FileDamagedError
@@ -148,13 +152,7 @@ class PartitionCheckpoints:
             state.fold.month_records.end_flush(flush, flushed)
             for error in flushed.damage:
                 self._store.report_damage(partition, error)
-        files = files_in_manifest_order(flushed.files)
-        manifest = msgspec.structs.replace(
-            checkpoint.with_month_files(state.manifest, [file.name for file in files]),
-            entries=state.manifest.entries | {file.name: file.entry for file in files if file.entry},
-            purged_end=flushed.purged_end if flushed.purged_end < flush.erased.end else -1,
-        )
-        return state._replace(manifest=manifest)
+        return state._replace(manifest=with_flushed_months(state.manifest, flush, flushed))
 
     async def _copy_event_ids(self, partition: Partition, since: int, offset: int) -> npt.NDArray[Any]:
         """Return the remembered ids of events in [since, offset)."""

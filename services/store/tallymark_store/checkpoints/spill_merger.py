@@ -174,7 +174,8 @@ class SpillMerger:
         self._writer.check(partition)
         fold = partition.fold
         if cell_floors.has_only_expired_groups(key, fold.state.floors, fold.schemas.count):
-            fold.state.remove_uncounted_files(files)
+            fold.state.replace_files(files)
+            fold.state.reduce_spilled_counts(0, 0)
 
     # ------------------------------------------------------------ failures
 

@@ -28,7 +28,7 @@ from tallymark_store.engine.store_counters import StoreCounters
 from tallymark_store.fold.metrics.schemas import PayloadMetrics
 from tallymark_store.partition.chunk_table import PRODUCER_WORD, chunk_words
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition.prepared import Bytes, Ints, Prepared, as_array
+from tallymark_store.partition.prepared import Bytes, Ints, Prepared, Unreadable, as_array
 from tallymark_store.partition.restrictions import Mask
 
 _EVENTS = int(FrameType.APPEND)
@@ -96,6 +96,7 @@ class CheckedPayload(NamedTuple):
     columns: Ints
     metrics: PayloadMetrics
     derived: list[tuple[int, str]]  # the result of `DerivedMetrics.find_in_payload` for this payload
+    refused: Unreadable | None = None  # the takes whose balances need a damaged file
 
 
 def may_be_fresh(request: AppendRequest, checked: CheckedPayload) -> bool:

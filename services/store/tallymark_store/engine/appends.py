@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 
 import google_crc32c
 import msgspec
@@ -52,7 +52,7 @@ from tallymark_store.engine.definitions import Definitions
 from tallymark_store.engine.fold_scheduler import Folding
 from tallymark_store.engine.leader_clock import LeaderClock
 from tallymark_store.engine.led_partitions import LedPartitions
-from tallymark_store.engine.ledger_keeper import LedgerKeeper
+from tallymark_store.engine.ledger_keeper import Chain, LedgerKeeper
 from tallymark_store.engine.parked_appends import ParkedAppends
 from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.progress import Progress
@@ -72,7 +72,7 @@ from tallymark_store.partition.prepared import (
 )
 from tallymark_store.partition.reused_ids import NewUsage, find_new_usage, merge_verdicts
 from tallymark_store.partition.takes import chains_of, stale_chains
-from tallymark_store.partition.unreadable_events import find_unreadable
+from tallymark_store.partition.unreadable_events import combined, find_unreadable, of_accounts
 from tallymark_store.wal import DamagedError, PartitionIndex, RecordKind, RecordMeta, Wal
 from tallymark_store.wal.errors import WouldWaitError
 from tallymark_store.wal.format import batch_bytes_max, parse_batch
@@ -179,8 +179,14 @@ class Appends:
             )
 
     def _check_and_append(
-        self, request: AppendRequest, check: PageCheck | None = None, *, is_resolved: bool = False
+        self,
+        request: AppendRequest,
+        check: PageCheck | None = None,
+        *,
+        is_resolved: bool = False,
+        damaged: Mapping[int, FileDamagedError] = {},
     ) -> None:
+        """Judge a payload, or start what it waits for. Takes of the `damaged` accounts are refused."""
         header, payload = request.header, request.payload
         partition = self._led.leading(header.partition)
         if partition.schemas_stale:  # first, so that a deleted metric accepts no more events
@@ -207,11 +213,20 @@ class Appends:
         elif (
             request.kind == _TAKES
             and (stale := stale_chains(ledger, schemas, *checked[:2], checked.metrics.slots))
-            and not self._ledger_keeper.recount_briefly(partition, stale)
+            and not self._recount_briefly(partition, [chain for chain in stale if chain[0] not in damaged])
         ):
             self.run(self._append_after_recounts(request, partition, checked))
         else:
-            self._judge_and_log(request, partition, checked._replace(derived=known), check=check)
+            refused = of_accounts(checked[:2], damaged) if damaged else None
+            self._judge_and_log(
+                request, partition, checked._replace(derived=known, refused=refused), check=check
+            )
+
+    def _recount_briefly(self, partition: Partition, chains: Sequence[Chain]) -> bool:
+        try:
+            return self._ledger_keeper.recount_briefly(partition, chains)
+        except FileDamagedError:
+            return False  # `_append_after_recounts` finds out whose recount needs the file
 
     def _validate_payload(self, partition: Partition, data: Bytes) -> CheckedPayload:
         columns = np.zeros(COLUMNS, dtype=np.int64)
@@ -369,12 +384,13 @@ class Appends:
         check: PageCheck | None,
     ) -> Unreadable | None:
         """Return the events that need damaged files. A payload of the leader's own is refused as a whole."""
-        if not partition.fold.state.spilled.files and not partition.damaged_files:
+        if not partition.fold.state.spilled.files and not partition.damaged_files and checked.refused is None:
             return None
         append_ns = partition.judged.stamp(now_ns)
         found = find_unreadable(
             partition, checked[:2], checked.metrics.slots, checked.derived, append_ns, check
         )
+        found = combined([found, checked.refused])
         if found is not None:
             self._on_damage(partition, found.error)
             self._led.serving(partition.partition)  # raises if the totals are now being recounted
@@ -427,7 +443,7 @@ class Appends:
     ) -> Appended:
         number = partition.partition
         index = self._wal.partitions[number]
-        data, columns, metrics, _ = checked
+        data, columns, metrics = checked[:3]
         read = functools.partial(self._read_verdicts, number)
         now_ns = self._clock.wall_ns(number)
         answer = judge.prepare(
@@ -530,8 +546,16 @@ class Appends:
         try:
             ledger, schemas = partition.judged.ledger, partition.judged.schemas
             chains = chains_of(ledger, schemas, *checked[:2], checked.metrics.slots)
-            await self._ledger_keeper.wait_recounted(partition, chains, waits_for_cooldown=False)
-            self._check_and_append(request, is_resolved=True)
+            damaged: dict[int, FileDamagedError] = {}
+            try:
+                await self._ledger_keeper.wait_recounted(partition, chains, waits_for_cooldown=False)
+            except FileDamagedError:
+                for chain in chains:  # the payload may have other callers' takes, which need no such file
+                    try:
+                        await self._ledger_keeper.wait_recounted(partition, [chain], waits_for_cooldown=False)
+                    except FileDamagedError as error:
+                        damaged[chain[0]] = error
+            self._check_and_append(request, is_resolved=True, damaged=damaged)
         except Exception as error:
             self._respond_with_error(request, error)
 

@@ -13,6 +13,7 @@ from collections.abc import Callable
 import msgspec
 import numpy as np
 
+from tallymark_core.layouts import Cell, Reached
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import FeatureRecord, encode_feature
 from tallymark_protocol.definitions.loads import part_prefix
@@ -33,13 +34,15 @@ from tallymark_store.engine.leader_clock import LeaderClock
 from tallymark_store.engine.legacy_versions import accepts_zone_updates, require_support_for, require_version
 from tallymark_store.fold import rules
 from tallymark_store.fold.alerts.reached_totals import ReachedTotals, encode_reached
-from tallymark_store.fold.billing.correction_steps import CorrectionChange, encode_correction
+from tallymark_store.fold.billing.correction_steps import CorrectionChange, Step, encode_correction, unpacked
+from tallymark_store.fold.files.cell_months import OWN_MONTHS_END
 from tallymark_store.fold.metrics.parts import next_version_parts
 from tallymark_store.ledger.records import LedgerChange, encode_ledger_change
 from tallymark_store.partition import judge
 from tallymark_store.partition.account_names import NamesChange, encode_names
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Control, FoldItem, Ints, Prepared
+from tallymark_store.partition.unreadable_events import check_changes_readable
 from tallymark_store.replication.driver import Replicating
 from tallymark_store.replication.membership import encode_members
 from tallymark_store.replication.ports import Membership
@@ -214,8 +217,15 @@ class ControlRecords:
         Raises:
             UnavailableError: another replica's store runs a release without corrections.
             InvalidRequestError: the record would be too large.
+            FileDamagedError: the step changes cells that are in a damaged file.
         """
         require_version(partition, rules.V10_CORRECTIONS)
+        if isinstance(change, Step) and change.cells:
+            cells = unpacked(change.cells, Cell.WORDS)
+            starts = cells[:, Cell.START]
+            times = np.where(starts < OWN_MONTHS_END, starts & (2**63 - 1), starts)
+            slots = cells[:, Cell.KEY] & 0xFFFFFFFF
+            check_changes_readable(partition, np.stack([slots, cells[:, Cell.ACCOUNT], times], axis=1))
         payload = encode_correction(change)
         if len(payload) > limits.REQUEST_BYTES_MAX:
             raise InvalidRequestError(
@@ -227,6 +237,9 @@ class ControlRecords:
 
     def append_reached(self, partition: Partition, reached: ReachedTotals) -> None:
         """Write the totals that have reached thresholds. Folding the record raises their alerts."""
+        slot = partition.judged.schemas.slot_of_uid(reached.uid)
+        accounts = unpacked(reached.totals, Reached.WORDS)[:, Reached.ACCOUNT].tolist()
+        check_changes_readable(partition, [(slot, account, reached.time_ns) for account in accounts])
         payload = encode_reached(reached)
         self._wal.check_room(len(payload))
         self._append_record(partition, RecordKind.THRESHOLDS, partition.epoch, payload, reached)

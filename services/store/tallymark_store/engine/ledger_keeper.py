@@ -34,8 +34,10 @@ from tallymark_store.engine.estimates import Estimates
 from tallymark_store.engine.leader_clock import LeaderClock
 from tallymark_store.engine.led_partitions import LedPartitions
 from tallymark_store.engine.pace_watch import PaceWatch
+from tallymark_store.fold.tables.cells import signed
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.ledger.decisions.alert_checks import due_alert_check
-from tallymark_store.ledger.records import DropPendingEvents, PaceAlerts, Recount
+from tallymark_store.ledger.records import AccountRecount, DropPendingEvents, PaceAlerts, Recount
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.recount.recounter import UnreadMonthsError, expected_work, recount_account
 from tallymark_store.ledger.recount.shedding import NO_MONTH
@@ -43,6 +45,7 @@ from tallymark_store.ledger.storage.pending_events import metric_keys, rows_to_w
 from tallymark_store.ledger.storage.usage_rows import UsageRow
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.pending_event_records import pending_event_record
+from tallymark_store.partition.unreadable_events import check_changes_readable
 
 _log = logging.getLogger(__name__)
 
@@ -278,6 +281,7 @@ class LedgerKeeper:
         ended, unread = EndedMonths(ledger, partition.fold.month_records), dict[Chain, range]()
         rest: list[Chain] = []
         done = 0
+        damage: FileDamagedError | None = None
         for feature_index in sorted({feature_index for _, feature_index in due}):
             now_ns = partition.judged.stamp(self._leader_clock.wall_ns(partition.partition))
             sealed_ns = self.sealed_ns(partition, ledger.features[feature_index])
@@ -299,8 +303,12 @@ class LedgerKeeper:
                         ended=ended if (account, feature_index) in loaded else None,
                         last_month=last_month,
                     )
+                    _check_overage_readable(partition, feature_index, one.recount)
                 except UnreadMonthsError as error:
                     unread[account, feature_index] = error.months
+                    continue
+                except FileDamagedError as error:
+                    damage = error  # the chain stays stale, and the other chains are recounted first
                     continue
                 done += one.work
                 if one.recount.shedding is not None or ledger.is_stale(account, feature_index):
@@ -314,6 +322,8 @@ class LedgerKeeper:
             }
         while ledger.features and ledger.pending_events and self._write_pending_events(partition):
             pass
+        if damage is not None:
+            raise damage
         return RecountProgress(unmeasured, rest, done, unread)
 
     def sealed_ns(self, partition: Partition, feature: FeatureRecord) -> int:
@@ -419,3 +429,14 @@ class LedgerKeeper:
         self.pace_watch.close()
         if self._timer is not None:
             self._timer.cancel()
+
+
+def _check_overage_readable(partition: Partition, feature_index: int, recount: AccountRecount) -> None:
+    """Raise FileDamagedError if the overage that a recount changes belongs to cells in a damaged file."""
+    uids = partition.judged.ledger.features[feature_index].tracking_uids
+    if uids is not None and (recount.overage or recount.withheld):
+        slots, account = map(partition.judged.schemas.slot_of_uid, uids), signed(recount.account)
+        changes = zip(slots, (recount.overage, recount.withheld), strict=True)
+        check_changes_readable(
+            partition, [(slot, account, time_ns) for slot, own in changes for time_ns, _ in own]
+        )

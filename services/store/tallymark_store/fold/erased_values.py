@@ -86,6 +86,12 @@ def erase(
     fold.bills.erase(set(accounts))
 
 
+def check_files_for_erasure(fold: Fold) -> None:
+    """Read the cell files that the next erasure will scan, in a thread. Raises FileDamagedError."""
+    if _unerased_free_value_mask(fold.dimensions).any():
+        _combos_still_in_use(fold, fold.erased)
+
+
 def without_erased_values(
     dimensions: Dimensions, partition: int, kept_combos: Callable[[], Ints]
 ) -> Dimensions:

@@ -44,11 +44,31 @@ class RecordKind(enum.IntEnum):
     ADJUSTMENT_TEXTS = 3
     FROZEN_PLANS = 4
     LEDGER_MONTH = 8
+    # Copies of the first four kinds from an earlier file of the month, which stand in for a lost file.
+    EARLIER_BILL = 32
+    EARLIER_BILL_TEXTS = 33
+    EARLIER_ADJUSTMENT = 34
+    EARLIER_ADJUSTMENT_TEXTS = 35
+
+
+EARLIER_KINDS: Final = {
+    RecordKind.BILL: RecordKind.EARLIER_BILL,
+    RecordKind.BILL_TEXTS: RecordKind.EARLIER_BILL_TEXTS,
+    RecordKind.ADJUSTMENT: RecordKind.EARLIER_ADJUSTMENT,
+    RecordKind.ADJUSTMENT_TEXTS: RecordKind.EARLIER_ADJUSTMENT_TEXTS,
+}
 
 
 # These records hold texts that could identify an account. They go to separate files, so that an erasure never
 # rewrites a file with quantities.
-TEXT_KINDS: Final = frozenset({RecordKind.BILL_TEXTS, RecordKind.ADJUSTMENT_TEXTS})
+TEXT_KINDS: Final = frozenset(
+    {
+        RecordKind.BILL_TEXTS,
+        RecordKind.ADJUSTMENT_TEXTS,
+        RecordKind.EARLIER_BILL_TEXTS,
+        RecordKind.EARLIER_ADJUSTMENT_TEXTS,
+    }
+)
 
 
 class FileGroup(NamedTuple):

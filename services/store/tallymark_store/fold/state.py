@@ -214,30 +214,23 @@ class FoldState:
         self.arrays = self._build_arrays()
 
     def raise_floors(self, floors: Ints) -> None:
-        """Raise the floors: delete the groups below them in memory, and hide those in files.
-
-        Raises DamagedError.
-        """
+        """Raise the floors: delete the groups below them in memory, and hide those in files."""
         assert not self.held, HELD
-        if not core.drop_groups(self.arrays.native, floors, len(floors)):
-            raise self.spilled.damaged()
+        core.drop_groups(self.arrays.native, floors, len(floors))
         self.cell_index.check()
         self.member_index.check()
         self.floors, self.has_dropped = floors, True
         self.arrays = self._build_arrays()
 
-    def remove_uncounted_files(self, files: Sequence[SpilledFile]) -> None:
-        """Remove expired cell files whose cells can't be counted, because a file is damaged.
-
-        The counts of spilled cells and set entries are statistics, and stay too high while any file is left.
-        """
-        self.replace_files(files)
-        if not self.spilled.files:
-            self.counters[[Counters.SPILLED, Counters.SPILLED_MEMBERS]] = 0
-
     def reduce_spilled_counts(self, cells: int, members: int) -> None:
-        """Reduce the counts of spilled cells and set entries, after retention removed these from files."""
-        self.counters[[Counters.SPILLED, Counters.SPILLED_MEMBERS]] -= cells, members
+        """Reduce the counts of spilled cells and set entries, after retention removed these from files.
+
+        The counts are statistics. Damaged files can't be counted, which makes them inexact until no file is
+        left.
+        """
+        counts = [Counters.SPILLED, Counters.SPILLED_MEMBERS]
+        left = np.maximum(self.counters[counts] - (cells, members), 0)
+        self.counters[counts] = left if self.spilled.files else 0
 
     # ------------------------------------------------------------ snapshots
 

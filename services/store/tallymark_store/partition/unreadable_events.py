@@ -1,4 +1,4 @@
-"""Finds the events that need damaged cells or event ids, before the leader logs them.
+"""Finds the events and changes that need damaged cells or event ids, before the leader logs them.
 
 A replica never skips a committed record, so a logged event whose cells can't be read would stop the
 partition. An id that can't be looked up may be a duplicate. The leader therefore refuses the chunk of such an
@@ -7,13 +7,16 @@ event with a retriable error, and stores the payload's other chunks.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import numpy as np
 
 from tallymark_core.library import core
 from tallymark_protocol.chunks.layout import PLAIN
 from tallymark_protocol.chunks.payload import C_EVENTS, C_ID_ENCODING
+from tallymark_protocol.chunks.single_events import account_numbers
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.event_ids import hash_event_ids
 from tallymark_store.partition.judge import sealed_or_memory_full
 from tallymark_store.partition.partition import Partition
@@ -67,8 +70,35 @@ def find_unreadable(
                 events = np.zeros(len(verdicts), dtype=np.bool_)
                 events[file.unreadable_keys(ids.keys_lo, ids.keys_hi, ids.wants)] = True
                 parts.append(Unreadable(events, file.damage("an event's id can't be checked")))
-    parts = [one for one in parts if one.events.any()]
-    return Unreadable(np.any([one.events for one in parts], axis=0), parts[0].error) if parts else None
+    return combined(parts)
+
+
+def of_accounts(payload: tuple[Bytes, Ints], damaged: Mapping[int, FileDamagedError]) -> Unreadable:
+    """Return all events of the accounts whose balances need a damaged file."""
+    events = np.isin(account_numbers(*payload), np.array(list(damaged), dtype=np.uint64))
+    return Unreadable(events, next(iter(damaged.values())))
+
+
+def combined(parts: Iterable[Unreadable | None]) -> Unreadable | None:
+    """Return the events of all parts, with the first part's error; None if there are no events."""
+    found = [one for one in parts if one is not None and one.events.any()]
+    return Unreadable(np.any([one.events for one in found], axis=0), found[0].error) if found else None
+
+
+def check_changes_readable(partition: Partition, changes: Sequence[tuple[int, int, int]] | Ints) -> None:
+    """Check that a control record's changes to cells can be applied, before the leader logs it.
+
+    Each change is a metric's slot, an account as a signed word, and a time. Raises FileDamagedError.
+    """
+    state, judged = partition.fold.state, partition.judged
+    if not state.spilled.files or not len(changes):
+        return
+    rows = np.array(changes, dtype=np.int64).reshape(-1, 3)
+    rows = rows[(rows[:, 0] >= 0) & (rows[:, 0] < judged.schemas.count)]
+    rows[:, 2] = rows[:, 2].clip(0, TIME_END_NS - 1)
+    natives = judged.schemas.arrays.native, state.arrays.native, judged.ledger.billings.native
+    if not core.are_changes_readable(rows, len(rows), *natives):
+        raise state.spilled.damaged()
 
 
 def _with_unreadable_cells(

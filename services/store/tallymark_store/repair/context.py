@@ -12,6 +12,7 @@ import msgspec
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_runtime.disk import Disk
 from tallymark_runtime.disk.paced import PacedFile
+from tallymark_store.checkpoints.checkpoint import Manifest
 from tallymark_store.checkpoints.replaced_files import keep_copy
 from tallymark_store.partition.folder import folder
 from tallymark_store.wal import RecordMeta, Wal
@@ -36,7 +37,7 @@ class BackedUpLog(NamedTuple):
     start_epoch: int  # of the record that ends at `start`
     start_append_ns: int
     end: int
-    records: Callable[[], Iterator[tuple[RecordMeta, memoryview]]]  # raises as `BackedUpFile.read`
+    records: Callable[[], Iterator[tuple[RecordMeta, bytes]]]  # raises as `BackedUpFile.read`
 
 
 class BackedUpPartition(NamedTuple):
@@ -48,6 +49,13 @@ class BackedUpPartition(NamedTuple):
     archive: bytes  # the archive's manifest, in JSON; empty if there is none
     files: Mapping[str, BackedUpFile]  # of the checkpoint and the archive, by name
     log: BackedUpLog | None
+
+    def checkpoint_manifest(self) -> Manifest | None:
+        """Return the checkpoint's manifest; None if there is none, or it can't be decoded."""
+        try:
+            return msgspec.msgpack.decode(self.checkpoint, type=Manifest)
+        except msgspec.DecodeError:
+            return None
 
 
 class Result(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -108,6 +108,15 @@ class DurableState(msgspec.Struct, frozen=True):
     is_only: bool = False  # the damage was found while this replica was the only member
     verdict: Verdict = Verdict.UNKNOWN  # meaningful while `is_damaged`
 
+    @property
+    def is_provisional(self) -> bool:
+        """Whether the replica's recorded damage is of a kind that a whole, intact log disproves.
+
+        An only member was never removed, replaced or outvoted, so only a read can have found its damage.
+        """
+        is_of_only_member = self.verdict is Verdict.UNKNOWN and self.is_only
+        return self.is_damaged and (self.verdict is Verdict.PROVISIONAL or is_of_only_member)
+
     def as_damaged(self, verdict: Verdict = Verdict.FINAL) -> DurableState:
         """Return a copy that records damage."""
         return msgspec.structs.replace(self, is_damaged=True, verdict=max(self.verdict, verdict))

@@ -26,6 +26,7 @@ from tallymark_store.checkpoints import checkpoint, wal_start
 from tallymark_store.cluster_id_file import NAME as _CLUSTER_FILE
 from tallymark_store.cluster_id_file import decode_cluster_file
 from tallymark_store.engine.histories import NAME as RESTORED
+from tallymark_store.replication.ports import DurableState, Verdict
 from tallymark_store.replication.promises import NAME as REPLICAS
 from tallymark_store.replication.promises import SLOT_BYTES, _Body, _parse
 from tallymark_store.verify import advice
@@ -76,6 +77,7 @@ class StoreDirectory:
         self.prefix = prefix
         self.window_ns = dedup_window_ns if cluster is None else cluster.dedup_window_ns
         self._replica_ids: dict[int, str] = {}  # replica ids by partition, from the file REPLICAS
+        self._verdicts: dict[int, DurableState] = {}  # by partition: the replicas recorded as damaged
         self._has_refused = False  # whether startup would refuse to serve any replica
 
     def verify(self) -> None:
@@ -108,6 +110,7 @@ class StoreDirectory:
         try:
             self._report_recovery_damage(found)
             is_log_sound = report.count == count
+            self._report_verdicts(found)
             numbers = self._partition_numbers(wal)
             store = CheckedStore(
                 self.disk, report, self.prefix, self.window_ns, self.scratch, self._replica_ids, numbers
@@ -145,7 +148,7 @@ class StoreDirectory:
         if self._cluster is None or _CLUSTER_ID.fullmatch(found or b""):
             self.report.advise(advice.DIRECTORY)
         else:
-            self.report.advise(advice.for_damaged_cluster_file(path, self._cluster.cluster_id))
+            self.report.advise(advice.REPAIR)
 
     def _compare_cluster_file(self, found: bytes | None, path: str) -> None:
         if found is None:
@@ -195,12 +198,19 @@ class StoreDirectory:
             )
         body: _Body = max(whole, key=lambda item: item[0])[1]
         self._replica_ids = {entry.partition: entry.state.copy_id for entry in body.entries}
-        for entry in body.entries:
-            if entry.state.is_damaged:
-                self.report.add_finding(
-                    "this replica is recorded as damaged", file=path, partition=entry.partition
+        self._verdicts = {entry.partition: entry.state for entry in body.entries if entry.state.is_damaged}
+
+    def _report_verdicts(self, found: Recovery) -> None:
+        path = f"{self.prefix}{REPLICAS}"
+        for number, state in sorted(self._verdicts.items()):
+            is_suspected = number in found.suspected and state.verdict is not Verdict.FINAL
+            if (state.is_provisional or is_suspected) and not found.is_damaged(number):
+                self.report.note(
+                    f"partition {number} is recorded as damaged; a start lifts that if its log is intact"
                 )
-                self.report.advise(advice.for_refused_partition(entry.partition))
+            else:
+                self.report.add_finding("this replica is recorded as damaged", file=path, partition=number)
+                self.report.advise(advice.for_refused_partition(number))
                 self._has_refused = True
 
     def _read_wal_start(self) -> WalStart | None:

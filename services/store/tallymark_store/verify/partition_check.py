@@ -54,6 +54,7 @@ class PartitionCheck:
         self._number = number
         self._scratch = store.scratch
         self._is_damaged = found.is_damaged(number)
+        self._has_lost_records = False  # whether the log ends below the checkpoint
         self._damaged_files = 0  # of those that the checkpoint lists
         self._disk = store.disk
         self._checkpoints = f"{store.prefix}checkpoints/{folder(number)}"
@@ -77,35 +78,32 @@ class PartitionCheck:
         running = self._load_checkpoint()
         index = self._wal.partitions.get(self._number)
         is_sound = self._report.count == count
-        is_repairable = not self._is_damaged and 0 < self._damaged_files == self._report.count - count
         recounted: Partition | None = None
         if self._is_damaged or index is None:
             if index is not None:
                 self._report.note(f"partition {self._number} was not recounted: its log is damaged")
         elif index.log_start == 0:
             recounted = self._recount_whole_log(running)
-        elif running is None and not is_repairable:
+        elif running is None and not self._damaged_files:
             self._report.add_finding(
                 f"the log begins at offset {index.log_start}, and no usable checkpoint holds the earlier "
                 "state",
-                file=self._checkpoints,
+                file=f"{self._checkpoints}/MANIFEST",
                 partition=self._number,
             )
-        if running is None and recounted is not None:
-            if not is_sound:
-                self._report.advise(advice.for_rebuildable_checkpoint(self._number))
-        elif is_repairable and index is not None and index.log_start > 0:
-            self._report.advise(advice.for_lost_checkpoint_file(self._number))
-        elif self._is_damaged or not is_sound or (running is None and index is not None):
-            # The checkpoint and the log don't give a complete state, so startup would refuse the replica.
+        if self._is_damaged or self._has_lost_records:
             self._report_replica_refused()
+        elif not self.is_refused and (
+            not is_sound or (running is None and index is not None and index.log_start)
+        ):
+            self._report.advise(advice.REPAIR)
         newest = recounted
         if newest is None and running is not None and not self._is_damaged and index is not None:
             newest = self._replay_after_checkpoint(running)
         names = set(self._disk.at("archive").at(folder(self._number)).list())
         if names:
             has_log = not self._is_damaged and index is not None
-            self._check_archive(newest, running, has_log=has_log, is_log_whole=recounted is not None)
+            self._check_archive(newest, running, has_log=has_log)
         if index is None or index.log_start == 0 or manifests.NAME in names:
             return
         lost = self._lost_archive_evidence(names)
@@ -116,7 +114,7 @@ class PartitionCheck:
                 file=self._archive,
                 partition=self._number,
             )
-            self._report.advise(advice.for_lost_archive(self._number))
+            self._report.advise(advice.REPAIR)
         else:
             self._report.note(
                 f"partition {self._number} was not recounted: its log begins at offset {index.log_start}, "
@@ -169,6 +167,7 @@ class PartitionCheck:
                 raise checkpoint.CheckpointError(f"the manifest belongs to partition {manifest.partition}")
             log_end = 0 if index is None else index.log_end
             if manifest.offset > log_end and not self._is_damaged:
+                self._has_lost_records = True
                 report.add_finding(
                     "the log ends below the checkpoint: acknowledged records are missing",
                     file=self._log,
@@ -307,9 +306,7 @@ class PartitionCheck:
 
     # ------------------------------------------------------------ the archive
 
-    def _check_archive(
-        self, newest: Partition | None, running: Partition | None, *, has_log: bool, is_log_whole: bool
-    ) -> None:
+    def _check_archive(self, newest: Partition | None, running: Partition | None, *, has_log: bool) -> None:
         # This imports pyarrow, which a store without an archive needn't have.
         from tallymark_store.verify.archived_files import ArchiveCheck
 
@@ -318,16 +315,9 @@ class PartitionCheck:
         count, state = report.count, newest or running
         files = ArchiveCheck(disk, self._archive, number, report, None if state is None else state.fold.rules)
         files.check_files()
-        if files.is_damaged:
-            if is_log_whole:
-                report.advise(advice.for_rebuildable_archive(number))
-            else:
-                report.advise(
-                    (advice.for_lost_archive if files.manifest is None else advice.for_lost_archive_file)(
-                        number
-                    )
-                )
-        elif report.count > count:
+        if files.is_damaged and not self.is_refused:
+            report.advise(advice.REPAIR)
+        elif not files.is_damaged and report.count > count:
             report.advise(advice.DEFECT)
         manifest = files.manifest
         if manifest is None:
@@ -383,7 +373,7 @@ class PartitionCheck:
                     expected=f"at least {index.log_start}",
                     found=manifest.end_offset,
                 )
-                report.advise(advice.for_lost_archive(number))
+                report.advise(advice.REPAIR)
                 return
             if manifest.covered_ranges(index.log_start) != [(0, index.log_start)]:
                 report.note(

@@ -288,20 +288,14 @@ async def test_a_wrong_total_is_found(recycled: bool, metric: int, spilled: bool
 
 @pytest.mark.parametrize("recycled", [False, True])
 async def test_advice_fits_the_damage(recycled: bool) -> None:
-    """A start mends damage by a whole log; otherwise a backup or other copies have to."""
+    """A repair mends damaged files; a damaged log needs a restore or other replicas."""
     directory = await small(recycled=recycled)
     expected = {
         "REPLICAS": advice.REPLICAS,
-        "CLUSTER": advice.for_damaged_cluster_file("CLUSTER", directory.cluster.cluster_id),
-        "checkpoints/p-0001/state-": (
-            advice.for_lost_checkpoint_file if recycled else advice.for_rebuildable_checkpoint
-        )(1),
-        "archive/p-0001/events-": (
-            advice.for_lost_archive_file if recycled else advice.for_rebuildable_archive
-        )(1),
-        "archive/p-0001/MANIFEST.json": (
-            advice.for_lost_archive if recycled else advice.for_rebuildable_archive
-        )(1),
+        "CLUSTER": advice.REPAIR,
+        "checkpoints/p-0001/state-": advice.REPAIR,
+        "archive/p-0001/events-": advice.REPAIR,
+        "archive/p-0001/MANIFEST.json": advice.REPAIR,
     }
     for beginning, sentence in expected.items():
         path = next(path for path in files_of(directory) if path.startswith(beginning))
@@ -329,7 +323,7 @@ async def test_advice_fits_the_damage(recycled: bool) -> None:
 
 
 @pytest.mark.parametrize("beginning", ["checkpoints/p-0000/state-", "archive/p-0000/events-"])
-async def test_advice_to_count_again_needs_a_whole_log(beginning: str) -> None:
+async def test_advice_to_repair_needs_an_intact_log(beginning: str) -> None:
     """A start doesn't read the log below `wal-start`, so verifying has to."""
     directory = await small()
     row = directory.driver.wal.partitions[0].row(7)
@@ -340,7 +334,7 @@ async def test_advice_to_count_again_needs_a_whole_log(beginning: str) -> None:
     directory.disk.flip_bit(path, 20, 1)
     found = directory.verify().advice
     assert advice.for_refused_partition(0) in found
-    assert not {advice.for_rebuildable_checkpoint(0), advice.for_rebuildable_archive(0)} & set(found)
+    assert advice.REPAIR not in found
 
 
 async def test_small_files_have_advice_of_their_own() -> None:
@@ -348,7 +342,7 @@ async def test_small_files_have_advice_of_their_own() -> None:
     directory = await small()
     cluster_id = directory.cluster.cluster_id.encode()
     directory.disk.remove("CLUSTER")
-    assert directory.verify().advice == [advice.for_damaged_cluster_file("CLUSTER", cluster_id.decode())]
+    assert directory.verify().advice == [advice.REPAIR]
     directory.disk.create("CLUSTER").write(0, [encode_cluster_file("cd" * 16, DATA_FORMAT)])
     assert directory.verify().advice == [advice.DIRECTORY]  # it is intact, and another cluster's
     directory.disk.create("CLUSTER").write(0, [cluster_id])
@@ -494,7 +488,7 @@ async def test_an_archive_that_is_gone_is_found(shown_by: str) -> None:
         manifests.write_lacks_file(disk, manifests.Lacks(7, "it was refused"))
     report = directory.verify()
     sentences = [found.sentence for found in report.findings if found.file == "archive/p-0000"]
-    assert advice.for_lost_archive(0) in report.advice
+    assert advice.REPAIR in report.advice
     expected = {
         "another archive": "archive of partition 1 shows",
         "files": "no manifest",

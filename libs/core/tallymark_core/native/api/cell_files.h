@@ -75,9 +75,9 @@ TM_LONG int64_t tm_evict_groups(const tm_fold *fold, const tm_schemas *schemas, 
     int64_t first, int64_t end, const tm_cell *records, const int64_t *entry_rows);
 
 /* Delete the cell groups below new retention floors from memory. The caller then installs these floors in the
- * fold. Copies of such groups in files count as spilled until the files are deleted. If a file is damaged,
- * change nothing and return false. */
-TM_LONG bool tm_drop_groups(const tm_fold *fold, const tm_floors *floors, int64_t floor_count);
+ * fold. Copies of such groups in files count as spilled until the files are deleted, unless they are
+ * damaged. */
+TM_LONG void tm_drop_groups(const tm_fold *fold, const tm_floors *floors, int64_t floor_count);
 /* Copy the cells, set entries and threshold rows that are in use to compact arrays. `new_rows` is scratch,
  * with an entry for each cell row. Return the number of threshold rows. */
 TM_LONG int64_t tm_copy_used_rows(
@@ -138,6 +138,16 @@ TM_QUICK int64_t tm_list_run_reads(const uint8_t *data, const tm_batch *batches,
 TM_QUICK bool tm_find_unreadable_events(const uint8_t *data, const tm_columns *columns, int64_t append_ns,
     const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold, const tm_billings *billings,
     bool *is_damaged);
+/* A time for which the leader is about to change an account's cells of one metric. */
+typedef struct {
+    int64_t metric;
+    uint64_t account;
+    int64_t time;
+} tm_cell_change;
+
+/* Return whether the cell groups of the day, the period and the billing month of each change can be read. */
+TM_LONG bool tm_are_changes_readable(const tm_cell_change *changes, int64_t count, const tm_schemas *schemas,
+    const tm_fold *fold, const tm_billings *billings);
 /* For each entry of `wanted`, write the range of blocks that a lookup would read, using the file's index. */
 TM_LONG void tm_blocks_of_groups(
     const tm_cell_file_view *files, const tm_wanted_groups *wanted, int64_t count, tm_interval *blocks);

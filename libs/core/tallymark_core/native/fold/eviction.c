@@ -265,13 +265,11 @@ static void drop_cell(const tm_fold *fold, int64_t row) {
     free_cell_row(fold, row);
 }
 
-bool tm_drop_groups(const tm_fold *fold, const tm_floors *floors, int64_t floor_count) {
+void tm_drop_groups(const tm_fold *fold, const tm_floors *floors, int64_t floor_count) {
     tm_counters *counters = fold->counters;
     int64_t shadowed[2] = {0, 0};
     for (int64_t row = 0; fold->file_count > 0 && row < counters->cells; row++)
-        if (is_cell_below_floors(fold, row, floors, floor_count) &&
-            !count_shadowed_group(fold, row, shadowed))
-            return false;
+        if (is_cell_below_floors(fold, row, floors, floor_count)) count_shadowed_group(fold, row, shadowed);
     counters->spilled += shadowed[0];
     counters->spilled_members += shadowed[1];
     for (int64_t row = 0; row < counters->members; row++) {
@@ -284,7 +282,6 @@ bool tm_drop_groups(const tm_fold *fold, const tm_floors *floors, int64_t floor_
     }
     for (int64_t row = 0; row < counters->cells; row++)
         if (is_cell_below_floors(fold, row, floors, floor_count)) drop_cell(fold, row);
-    return true;
 }
 
 /* ---------------------------------------------------------------- snapshots */

@@ -74,6 +74,21 @@ static latest_starts latest_starts_in_files(const tm_fold *fold) {
     return latest;
 }
 
+static inline void list_groups_of_change(prefetch_list *list, latest_starts latest, int64_t event,
+    tm_cell_change change, int64_t period_start, int64_t day_start, const tm_billings *billings) {
+    const tm_metric *schema = &list->schemas->metrics[change.metric];
+    int64_t days = change.metric << 1, periods = days | 1;
+    if (period_start <= latest.period)
+        list_group_reads(list, event, (tm_group_name){periods, change.account, period_start});
+    if (day_start <= latest.day && schema->aggregation != AGGREGATION_COUNT_UNIQUE)
+        list_group_reads(list, event, (tm_group_name){days, change.account, day_start});
+    if (!billings || schema->months == MONTHS_IGNORED || change.time - MONTH_NS_MAX > latest.own_month)
+        return;
+    own_month own = account_month_at(billings, change.account, change.time);
+    if (month_has_cell(own))
+        list_group_reads(list, event, (tm_group_name){periods, change.account, own.month.start | OWN_MONTH});
+}
+
 static void list_groups_of_events(prefetch_list *list, latest_starts latest, const uint8_t *data,
     const tm_columns *columns, bool has_verdicts, const uint8_t *verdicts, int64_t append_ns,
     const int64_t *slots, const tm_billings *billings) {
@@ -90,16 +105,8 @@ static void list_groups_of_events(prefetch_list *list, latest_starts latest, con
             period = metric_period_at(list->schemas, metric, time);
             day = metric_day_at(list->schemas, metric, time);
         }
-        const tm_metric *schema = &list->schemas->metrics[metric];
-        uint64_t account = event_account(data, columns, i);
-        if (period.start <= latest.period)
-            list_group_reads(list, i, (tm_group_name){metric << 1 | 1, account, period.start});
-        if (day.start <= latest.day && schema->aggregation != AGGREGATION_COUNT_UNIQUE)
-            list_group_reads(list, i, (tm_group_name){metric << 1, account, day.start});
-        if (!billings || schema->months == MONTHS_IGNORED || time - MONTH_NS_MAX > latest.own_month) continue;
-        own_month own = account_month_at(billings, account, time);
-        if (month_has_cell(own))
-            list_group_reads(list, i, (tm_group_name){metric << 1 | 1, account, own.month.start | OWN_MONTH});
+        tm_cell_change change = {metric, event_account(data, columns, i), time};
+        list_groups_of_change(list, latest, i, change, period.start, day.start, billings);
     }
 }
 
@@ -133,6 +140,18 @@ bool tm_find_unreadable_events(const uint8_t *data, const tm_columns *columns, i
     list_groups_of_events(
         &list, latest_starts_in_files(fold), data, columns, false, NULL, append_ns, slots, billings);
     return list.count > 0;
+}
+
+bool tm_are_changes_readable(const tm_cell_change *changes, int64_t count, const tm_schemas *schemas,
+    const tm_fold *fold, const tm_billings *billings) {
+    bool is_damaged = false;
+    prefetch_list list = {fold, schemas, NULL, 0, 0, &is_damaged};
+    latest_starts latest = latest_starts_in_files(fold);
+    for (const tm_cell_change *change = changes; change < changes + count && !is_damaged; change++)
+        list_groups_of_change(&list, latest, 0, *change,
+            metric_period_at(schemas, change->metric, change->time).start,
+            metric_day_at(schemas, change->metric, change->time).start, billings);
+    return !is_damaged;
 }
 
 void tm_blocks_of_groups(

@@ -1,9 +1,10 @@
-"""`tallymark check data`: verifies a stopped server's files and recounts its totals."""
+"""`tallymark check data`: verifies a stopped server's files, recounts its totals, and repairs damage."""
 
 from __future__ import annotations
 
 import contextlib
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,6 +12,7 @@ import click
 import msgspec
 
 from tallymark_node import output
+from tallymark_node.cli.checking.repair import repair_folder, show_results
 from tallymark_node.cli.common import STATUS_REFUSED, STATUS_USAGE, Failure, Options, with_options
 from tallymark_node.cli.progress import ProgressLine
 from tallymark_node.data_folder import check_formats, holds_store, store_folders
@@ -19,13 +21,18 @@ from tallymark_protocol.limits import DEDUP_WINDOW_NS
 
 if TYPE_CHECKING:
     from tallymark_runtime.cluster.records import Cluster
+    from tallymark_store.repair.context import Result
     from tallymark_store.verify import Report
 
 _HALF = 0  # of the machine's memory may go to a recount
+_AFTER_REPAIR = (
+    "you can start the server: it refuses only what is listed as lost, and serves that again if you find the "
+    "files later"
+)
 _SHOWN_MAX = 100  # findings; all are in the JSON document
 
 
-@click.command(short_help="Verify a stopped server's files and recount its totals.")
+@click.command(short_help="Verify a stopped server's files and totals, or repair them.")
 @click.option(
     "--data-dir",
     default="tallymark-data",
@@ -42,13 +49,37 @@ _SHOWN_MAX = 100  # findings; all are in the JSON document
     help="How long the cluster remembers event ids; needed only if the coordinator isn't in this directory. "
     "[default: 35 days]",
 )
+@click.option(
+    "--repair",
+    is_flag=True,
+    help="Repair damaged files first: from the log and the archive, and from the backups in TARGET.",
+)
+@click.option(
+    "--accept-loss",
+    "accepts_loss",
+    is_flag=True,
+    help="With --repair: go on without what can't be repaired, for example with a backup's earlier bills.",
+)
+@click.argument("target", required=False)
 @with_options
-def verify(options: Options, data_dir: Path, dedup_window_seconds: int | None) -> int | None:
+def verify(
+    options: Options,
+    target: str | None,
+    data_dir: Path,
+    dedup_window_seconds: int | None,
+    repair: bool,
+    accepts_loss: bool,
+) -> int | None:
     """Verify all data in a stopped server's directory, and recount its totals.
 
     The command verifies the checksums of the log, the checkpoints and the archive, compares the archive with
-    the log, and compares all totals with a recount from raw events. It changes nothing. Each finding names
-    the file, position and partition, and advice follows the findings.
+    the log, and compares all totals with a recount from raw events. Each finding names the file, position and
+    partition, and advice follows the findings. Without --repair, the command changes nothing.
+
+    With --repair, the command lists each damaged file as repaired or as lost, and then verifies the result.
+    TARGET is the folder or URL of the server's backups. The replaced files are kept in store/replaced, until
+    you delete them or an account is erased. The repair may need space for one partition's checkpoint in
+    TMPDIR.
 
     After a power failure, the command may report the end of the log. Those bytes are an unfinished write,
     which the next start removes.
@@ -56,23 +87,55 @@ def verify(options: Options, data_dir: Path, dedup_window_seconds: int | None) -
     The command needs enough memory for two copies of one partition's state. If the recount doesn't fit in
     memory, it spills to TMPDIR.
 
-    Exit status: 0 if there are no findings; 1 if there are findings; 2 if a store's folder is missing.
+    Exit status: 0 if there are no findings, or all are repaired; 1 if findings remain; 2 if a store's folder
+    is missing.
     """
     from tallymark_runtime.data_format import LaterFormatError
     from tallymark_runtime.disk import DiskError
     from tallymark_runtime.system.system_calls import allow_most_open_files
+    from tallymark_store.verify import advice
 
+    if not repair and (target is not None or accepts_loss):
+        raise click.UsageError("a backup's folder or URL, and --accept-loss, go with --repair")
     allow_most_open_files()  # a partition may map hundreds
+    results: list[Result] = []
+
+    def repair_first(store: Path, prefix: str, cluster_id: str, window_ns: int) -> None:
+        results.extend(
+            repair_folder(
+                store,
+                prefix,
+                url=target or "",
+                cluster_id=cluster_id,
+                dedup_window_ns=window_ns,
+                accepts_loss=accepts_loss,
+                progress=progress,
+            )
+        )
+
+    progress = ProgressLine()
     try:
-        report = verify_directory(data_dir, dedup_window_seconds, ProgressLine())
+        report = verify_directory(data_dir, dedup_window_seconds, progress, repair_first if repair else None)
     except (UnavailableError, LaterFormatError, DiskError, OSError) as error:
-        raise Failure(f"can't verify {data_dir}: {error}", STATUS_REFUSED) from error
-    _show(report, as_json=options.as_json)
+        raise Failure(
+            f"can't {'repair' if repair else 'verify'} {data_dir}: {error}", STATUS_REFUSED
+        ) from error
+    if repair:
+        report.advice = [_AFTER_REPAIR if one == advice.REPAIR else one for one in report.advice]
+    _show(report, results if repair else None, as_json=options.as_json)
     return STATUS_REFUSED if report.count else None
 
 
-def verify_directory(data_dir: Path, dedup_window_seconds: int | None, progress: ProgressLine) -> Report:
+def verify_directory(
+    data_dir: Path,
+    dedup_window_seconds: int | None,
+    progress: ProgressLine,
+    repair: Callable[[Path, str, str, int], None] | None = None,
+) -> Report:
     """Verify the coordinator's state, if it is embedded, and the stores' folders.
+
+    `repair` is called first for each store, with its folder, that folder's path in the data directory, the
+    cluster's id or "", and the dedup window.
 
     Raises:
         Failure: the folder is not a store's data directory.
@@ -112,12 +175,15 @@ def verify_directory(data_dir: Path, dedup_window_seconds: int | None, progress:
         else:
             window_ns = cluster.dedup_window_ns
         for store, disk in zip(stores, disks, strict=True):
+            prefix = "" if store == data_dir else f"{store.name}/"
+            if repair is not None:
+                repair(store, prefix, "" if cluster is None else cluster.cluster_id, window_ns)
             with tempfile.TemporaryDirectory(prefix="tallymark-verify-") as folder:
                 directory = StoreDirectory(
                     disk,
                     report,
                     cluster=cluster,
-                    prefix="" if store == data_dir else f"{store.name}/",
+                    prefix=prefix,
                     dedup_window_ns=window_ns,
                     scratch=Scratch(
                         RealDisk(Path(folder)),
@@ -154,8 +220,7 @@ def _coordinator(folder: Path, report: Report) -> Cluster | None:
     return None
 
 
-def _show(report: Report, *, as_json: bool) -> None:
-
+def _show(report: Report, results: list[Result] | None, *, as_json: bool) -> None:
     if as_json:
         output.document(
             {
@@ -166,6 +231,7 @@ def _show(report: Report, *, as_json: bool) -> None:
                 "notes": report.notes,
                 "looked_at": report.counted,
             }
+            | ({} if results is None else {"repairs": msgspec.to_builtins(results)})
         )
         return
     for note in report.notes:
@@ -179,6 +245,7 @@ def _show(report: Report, *, as_json: bool) -> None:
             output.line(f"    found    {finding.found or 'nothing'}")
     looked = ", ".join(f"{count:,} {what}" for what, count in report.counted.items())
     output.line(f"checked: {looked}")
+    show_results(results or [])
     if report.count:
         more = f" (the first {_SHOWN_MAX} are shown)" if report.count > _SHOWN_MAX else ""
         output.line(f"{report.count} finding{'s' if report.count != 1 else ''}{more}; what to do:")

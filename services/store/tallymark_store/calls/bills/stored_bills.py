@@ -16,7 +16,8 @@ from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import Fold
 from tallymark_store.fold.billing.adjustments import ADJUSTMENT_KINDS
 from tallymark_store.fold.billing.bill_pages import BillDecoder, encoded_bills
-from tallymark_store.fold.month_records import RecordKind
+from tallymark_store.fold.month_records import EARLIER_KINDS, RecordKind
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.partition import Partition
 
 _LONGEST_NS: Final = 35 * DAY_NS  # the longest possible bill or line
@@ -82,6 +83,8 @@ class StoredBillReader:
         for bill in closed:
             wanted |= {(RecordKind.BILL, bill.month), (RecordKind.BILL_TEXTS, bill.month)}
             wanted.add((RecordKind.FROZEN_PLANS, month_number(bill.end_ns - 1)))
+        if self._partition.damaged_files:
+            wanted |= {(EARLIER_KINDS[kind], month) for kind, month in wanted if kind in EARLIER_KINDS}
         if missing := sorted(wanted if is_alone else wanted - self._loaded):
             self._loaded |= wanted
             kinds, months = (sorted(set(column)) for column in zip(*missing, strict=True))
@@ -105,13 +108,35 @@ class StoredBillReader:
         closed = self._fold.bills.closed
         if not self._closed_periods(account, [period]):
             return None
-        records = self._records.of(RecordKind.BILL, period.month, account)
-        texts = self._records.of(RecordKind.BILL_TEXTS, period.month, account)
+        try:
+            records = self._records.of(RecordKind.BILL, period.month, account)
+            texts = self._records.of(RecordKind.BILL_TEXTS, period.month, account)
+        except FileDamagedError:
+            if (earlier := self._earlier_bill(account, period)) is None:
+                raise
+            return earlier
         if period.month in closed.entries:
             for *_, page, position in closed.between(period.month, account, account).tolist():
                 one = self._encoded_bills(closed.pages[page])[position]
                 records, texts = [*records, one.record], [*texts, one.texts] if one.texts else texts
         return self._decoder.bill(records, texts, period.end_ns)
+
+    def _earlier_bill(self, account: int, period: BillPeriod) -> BillInfo | None:
+        """Return a closed bill from the records that stand in for a lost file."""
+        records = self._records.of(RecordKind.EARLIER_BILL, period.month, account)
+        texts = self._records.of(RecordKind.EARLIER_BILL_TEXTS, period.month, account)
+        return self._decoder.bill(records, texts, period.end_ns)
+
+    def _stored_adjustments(self, account: int, closed: Sequence[BillPeriod]) -> list[AdjustmentLine]:
+        months = self._adjustment_months(closed)
+        try:
+            return self._adjustments.of(account, months)
+        except FileDamagedError:
+            # A bill and the adjustments that it settles are written together, so an earlier file has both.
+            lacking = {bill.month for bill in closed if self._earlier_bill(account, bill) is None}
+            if self._view >= View.REVIEW or lacking.issuperset(months):
+                raise
+            return self._adjustments.of(account, months, earlier=set(months) - lacking)
 
     def adjustments(
         self, account: int, months: AccountMonths, bills: Iterable[BillPeriod]
@@ -124,7 +149,7 @@ class StoredBillReader:
         closed = self._closed_periods(account, bills)
         if not closed and self._view < View.REVIEW and account not in self._adjustments.by_account:
             return found
-        for line in self._adjustments.of(account, self._adjustment_months(closed)):
+        for line in self._stored_adjustments(account, closed):
             start_ns, end_ns = line.change.start_ns, line.change.end_ns
             # In a time zone that is ahead of UTC, a month ends before its bill's calendar month does.
             is_month = end_ns - start_ns > 2 * DAY_NS and months.billing_at(end_ns) is None

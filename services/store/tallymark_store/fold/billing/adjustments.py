@@ -9,7 +9,7 @@ writes a `ShedBills` record.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Final, Protocol
 
@@ -29,7 +29,7 @@ from tallymark_store.fold.billing.bill_pages import replace_free_values
 from tallymark_store.fold.billing.closed_bills import ClosedBills
 from tallymark_store.fold.billing.corrections import Corrections
 from tallymark_store.fold.erased_accounts import ERASED_TEXT
-from tallymark_store.fold.month_records import MonthRecords, RecordKind
+from tallymark_store.fold.month_records import EARLIER_KINDS, MonthRecords, RecordKind
 
 ADJUSTMENT_KINDS: Final = (RecordKind.ADJUSTMENT, RecordKind.ADJUSTMENT_TEXTS)
 
@@ -198,22 +198,28 @@ class Adjustments:
             bills.details.get(name), bill=bills.settled.get(name), plans=bills.differences.get(name, []),
         )  # fmt: skip
 
-    def of(self, account: int, months: Iterable[int] = ()) -> list[AdjustmentLine]:
+    def of(
+        self, account: int, months: Iterable[int] = (), earlier: Container[int] = ()
+    ) -> list[AdjustmentLine]:
         """Return an account's adjustments from memory and from the records of `months`, oldest first.
 
-        Call `MonthRecords.load` for these months first.
+        For the months in `earlier`, read the records that stand in for a lost file. Call `MonthRecords.load`
+        for these months first.
         """
         found = {name: self.in_memory(name) for name in self.by_account.get(account, ())}
         for month in months:
-            found |= {line.id: line for line in self.settled_in_month(month, account)}
+            found |= {
+                line.id: line for line in self.settled_in_month(month, account, is_earlier=month in earlier)
+            }
         return sorted(filter(None, found.values()), key=lambda line: id_order(line.id))
 
-    def settled_in_month(self, month: int, account: int) -> list[AdjustmentLine]:
+    def settled_in_month(self, month: int, account: int, *, is_earlier: bool = False) -> list[AdjustmentLine]:
         """Return an account's settled adjustments of one month. Call `MonthRecords.load` first."""
-        records = [*map(_decode_record, self._records.of(RecordKind.ADJUSTMENT, month, account))]
+        kind, texts_kind = (EARLIER_KINDS[one] if is_earlier else one for one in ADJUSTMENT_KINDS)
+        records = [*map(_decode_record, self._records.of(kind, month, account))]
         if not records:
             return []
-        texts = map(_decode_texts, self._records.of(RecordKind.ADJUSTMENT_TEXTS, month, account))
+        texts = map(_decode_texts, self._records.of(texts_kind, month, account))
         by_id = {one.id: one for one in texts}
         return [self._restore_texts(record, by_id.get(record.line.id)) for record in records]
 

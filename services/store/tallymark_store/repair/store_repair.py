@@ -1,0 +1,164 @@
+"""Repairs a stopped store's folder: its small files, and each partition whose log is intact.
+
+The log is never changed. A partition with a damaged log may have lost records, which only its other replicas
+or a restore can bring back.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.release import DATA_FORMAT
+from tallymark_runtime.disk import Disk, DiskError
+from tallymark_store import cluster_id_file
+from tallymark_store.archive import manifest as archives
+from tallymark_store.checkpoints import checkpoint, incoming_checkpoint, wal_start
+from tallymark_store.partition.partition import Partition
+from tallymark_store.repair.checkpoint_repair import CheckpointRepair
+from tallymark_store.repair.context import BackedUpPartition, RepairContext, Result
+from tallymark_store.repair.raw_events import RawEvents
+from tallymark_store.replicas.hosted import checkpointed_memberships
+from tallymark_store.replication.ports import DurableState, Verdict
+from tallymark_store.replication.promises import ReplicasFile, ReplicasFileError
+from tallymark_store.replication.wal_log import WalLog
+from tallymark_store.verify.overlay_disk import OverlayDisk
+from tallymark_store.wal import DamagedError, Wal, WalConfig, WalStart, open_wal
+from tallymark_store.wal.errors import LogVersionError
+from tallymark_store.wal.recovery import MixedLogError
+from tallymark_store.whole_files import read_file, replace_file
+
+_OTHER_REPLICAS: Final = (
+    ". Other stores have replicas of this partition: start this store, and they rebuild it if they are a "
+    "majority"
+)
+
+
+class RepairInputs(NamedTuple):
+    """What the repair of a store needs besides its folder."""
+
+    backups_of: Callable[[int], Sequence[BackedUpPartition]]  # by partition; the newest backup first
+    scratch: Disk  # an empty folder, on which one partition's checkpoint fits
+    cluster_id: str  # "" if it isn't known
+    dedup_window_ns: int
+    accepts_loss: bool = False
+    progress: Callable[[str], None] = lambda _: None
+
+
+def repair_store(disk: Disk, inputs: RepairInputs, prefix: str = "") -> list[Result]:
+    """Repair the folder of a stopped store, which the caller has locked. Return what became of each file.
+
+    `prefix` is the folder's path in the data directory. Raises DiskError; the repair can then be repeated.
+    """
+    results = [
+        Result(f"{prefix}{name}", -1, is_lost=False, sentence=sentence)
+        for name, sentence in _repair_cluster_file(disk, inputs.cluster_id)
+    ]
+    start, repaired = _repair_wal_start(disk.at("checkpoints"))
+    results += [
+        Result(f"{prefix}checkpoints/{name}", -1, is_lost=False, sentence="written again from its other copy")
+        for name in repaired
+    ]
+    try:
+        replicas = ReplicasFile(disk)  # which repairs a damaged slot from the other slot
+        replicas.close()
+        config = WalConfig(segment_bytes=1 << 20)
+        wal, found = open_wal(OverlayDisk(disk.at("wal")), new_log_id=bytes(16), config=config, start=start)
+    except (ReplicasFileError, LogVersionError, MixedLogError):
+        return results  # no server starts on this folder, as the verification says
+    with contextlib.closing(wal):
+        for number, state in sorted(replicas.states.items()):
+            if (
+                number in wal.partitions
+                and not found.is_damaged(number)
+                and _has_whole_log(disk, wal, number, state)
+            ):
+                inputs.progress(f"partition {number}: repairing")
+                backups = inputs.backups_of(number)
+                context = RepairContext(disk, prefix, wal, number, backups, accepts_loss=inputs.accepts_loss)
+                results += _repair_partition(context, inputs, state.copy_id)
+    return results
+
+
+def _repair_partition(context: RepairContext, inputs: RepairInputs, copy_id: str) -> list[Result]:
+    def events_of(state: Partition) -> RawEvents:
+        folder, manifest = context.folder("archive"), None
+        with contextlib.suppress(DiskError, archives.ArchiveError):
+            manifest = archives.decode(read_file(folder, archives.NAME))
+        is_own = manifest is not None and (manifest.partition, manifest.copy_id) == (context.number, copy_id)
+        return RawEvents(state, context.wal, folder, manifest if is_own else None)
+
+    repair = CheckpointRepair(context, inputs.scratch.at(str(context.number)), inputs.dedup_window_ns)
+    repair.copy()
+    repair.recount(events_of)
+    repair.list_losses()
+    if not _has_other_members(context):
+        return context.results
+    return [
+        msgspec.structs.replace(one, sentence=one.sentence + _OTHER_REPLICAS) if one.is_lost else one
+        for one in context.results
+    ]
+
+
+def _manifest_or_none(folder: Disk, number: int) -> checkpoint.Manifest | None:
+    with contextlib.suppress(checkpoint.CheckpointError):
+        manifest = checkpoint.load_manifest(folder)
+        return manifest if manifest is not None and manifest.partition == number else None
+    return None
+
+
+def _has_whole_log(disk: Disk, wal: Wal, number: int, state: DurableState) -> bool:
+    """Return whether a partition's log is intact, and no snapshot waits for the next start."""
+    folder = RepairContext(disk, "", wal, number, (), accepts_loss=False).folder("checkpoints")
+    manifest = _manifest_or_none(folder, number)
+    if state.verdict is Verdict.FINAL or (manifest is not None and manifest.offset > wal.log_end(number)):
+        return False
+    is_behind = manifest is None or manifest.offset < wal.partitions[number].log_start
+    if is_behind and incoming_checkpoint.has_complete_marker(folder):
+        return False
+    try:
+        wal.verify_records(number)
+    except DamagedError:
+        return False
+    return True
+
+
+def _has_other_members(context: RepairContext) -> bool:
+    memberships = checkpointed_memberships(_manifest_or_none(context.folder("checkpoints"), context.number))
+    with contextlib.suppress(RemoteProtocolError):
+        memberships += WalLog(context.wal, context.number).memberships()
+    return bool(memberships) and len(memberships[-1].members) > 1
+
+
+def _repair_cluster_file(disk: Disk, cluster_id: str) -> list[tuple[str, str]]:
+    """Write CLUSTER again, unless it is intact: it may then be another cluster's, like the whole folder."""
+    name = cluster_id_file.NAME
+    content = read_file(disk, name) if name in disk.list() else b""
+    if not cluster_id or re.fullmatch(
+        rb"[0-9a-f]{32}", cluster_id_file.decode_cluster_file(content).cluster_id
+    ):
+        return []
+    replace_file(disk, name, cluster_id_file.encode_cluster_file(cluster_id, DATA_FORMAT))
+    return [(name, "written again from the coordinator's state")]
+
+
+def _repair_wal_start(disk: Disk) -> tuple[WalStart | None, list[str]]:
+    """Return the log's saved state, and the names of its copies that were damaged and are written again."""
+    damaged = []
+    for name in wal_start.WAL_STARTS:
+        try:
+            wal_start.read_wal_start(disk, name)
+        except checkpoint.CheckpointError:
+            damaged.append(name)
+    try:
+        start = wal_start.load_wal_start(disk)
+    except checkpoint.CheckpointError:
+        return None, []
+    if start is not None and damaged:
+        wal_start.write_wal_start(disk, start)
+    return start, damaged
