@@ -200,6 +200,7 @@ class Fitness:
         return any(
             is_alive(replica, one, now_ns) and not one.is_damaged and one.node_id not in damaged
             for one in member_followers(replica)
+            if one.next_offset >= replica.log.log_start  # otherwise it waits for this replica's snapshot
         )
 
     def _check_space(self, now_ns: int) -> None:
