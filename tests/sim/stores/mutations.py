@@ -522,7 +522,7 @@ def drop_without_writing_down() -> list[Patch]:
     "a file is said to be in remote storage that never got there", "kill", "power", recycle=True, remote=True
 )
 def list_what_was_not_copied() -> list[Patch]:
-    return [(remote_storage.RemoteStorage, "send", lambda self, disk, folder, file, check: None)]
+    return [(remote_storage.RemoteStorage, "send", lambda self, source, folder, check: None)]
 
 
 @_mutation("copies have one place in remote storage in common", "kill", "power", recycle=True, remote=True)

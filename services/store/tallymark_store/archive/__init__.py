@@ -15,7 +15,6 @@ Policies and caches:
 
     merge_policy       which files to merge, and when archiving yields to ingestion
     retention_plan     which file to scan next for expired events
-    pinned_files       which files must stay because they are being read
     remote_cache       which remote files are also cached locally
     shared_cache       in-memory caches of file contents, with a shared limit
 
@@ -27,9 +26,11 @@ Files, written and read in threads:
     redaction          rewrites a file without the content of erased events
     cut                writes an offset range of a file to a new file
     manifest           the list of files; replaced atomically
+    manifest_check     whether the manifest on disk is the right one
+    stored_file        a listed file, with reads that the manifest vouches for
     incoming_archive   an archive that arrives with a snapshot
     remote_storage     remote storage for final files
-    reader             memory-maps files, and decodes their row groups
+    reader             opens files, and decodes their row groups
     view               a query's view of one manifest
     archived_events    lists archived events for queries
 

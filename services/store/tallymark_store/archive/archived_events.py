@@ -139,7 +139,7 @@ def _decode_events(file: RowGroups, group: int, rows: IntArray) -> list[tuple[in
             try:
                 event_id = _ID_ENCODERS[id_kind - 1](texts["id"].at(row))
             except (ValueError, IndexError) as error:
-                raise file.damage_error(f"an id is malformed: {error}") from error
+                raise file.file.damage(f"an id is malformed: {error}") from error
             size += len(event_id)
         if value_kind:
             text = texts["value_text"].at(row)

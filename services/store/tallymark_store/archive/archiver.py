@@ -23,18 +23,18 @@ from tallymark_store.archive import merge_policy
 from tallymark_store.archive.archives import Archives
 from tallymark_store.archive.lazy_arrow import pa
 from tallymark_store.archive.local_files import LocalFiles
-from tallymark_store.archive.manifest import ArchiveError
-from tallymark_store.archive.partition_archive import Counters, PartitionArchive, Shared
-from tallymark_store.archive.pinned_files import PinnedFiles
+from tallymark_store.archive.partition_archive import MANIFEST_CHECK_NS, Counters, PartitionArchive, Shared
 from tallymark_store.archive.reader import ReaderMemory
 from tallymark_store.archive.remote_storage import RemoteStorage
 from tallymark_store.archive.snapshot_archives import SnapshotArchives
 from tallymark_store.archive.threads import StoreClosingError, Threads
 from tallymark_store.archive.uploader import Uploader, has_uploaded_files
+from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.engine.disk_reserve import DiskReserve
 from tallymark_store.engine.poll_interval import PollInterval
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
+from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 
 _log = logging.getLogger(__name__)
 
@@ -103,7 +103,7 @@ class Archiver:
             clock,
             self._threads,
             DiskReserve(store.wal.segment_bytes),
-            PinnedFiles(),
+            Pins(),
             self.reader_memory,
             self.counters,
             report,
@@ -169,12 +169,13 @@ class Archiver:
             locations += ["archive"] if names else []
         elif archives.problem(number):
             locations.append(f"archive, which can't be used: {archives.problem(number)}")
-        elif before is None or archive is not archives.stable_archive(number):
+        elif archive is None or before is None or archive is not archives.stable_archive(number):
             locations.append("archive")
         else:
             listed = {manifests.NAME, manifests.LACKS, *(file.local_name for file in before.files)}
-            if names - listed or any(not file.is_remote for file in due):
+            if names - listed or any(not file.is_remote for file in archive.undamaged(due)):
                 locations.append("archive")
+            locations += [f"damaged file {file.name}" for file in due if file.name in archive.damaged]
         if self.uploader is None:
             if any(file.is_remote for file in due) or await self._offload(
                 has_uploaded_files, self._disk, number
@@ -235,10 +236,11 @@ class Archiver:
                     if not is_forced and self._should_postpone(archive):
                         break
             await self._rewrite_next_file(archive, is_forced=is_forced)
-        except ArchiveError as error:
-            await self.archives.handle_damage(number, error)
-        else:
-            self.archives.record_read_success(number)
+        except ArchiveDamagedError as error:
+            archive.report_damage(error)
+        is_check_due = self._clock.monotonic_ns() - archive.verified_ns >= MANIFEST_CHECK_NS
+        if is_check_due and self.archives.stable_archive(number) is archive:
+            await archive.verify_manifest()
 
     def _is_due(self, archive: PartitionArchive, target: int) -> bool:
         waiting = target - archive.manifest.end_offset
@@ -255,8 +257,12 @@ class Archiver:
         Doing more would hold up the other partitions.
         """
         archive.update_retention_rules(at_once=is_forced)
-        unredacted = next((file for file in archive.unredacted_files() if not file.is_remote), None)
-        file = unredacted or archive.retention.next_file_to_scan(archive.manifest.files, is_remote=False)
+        unredacted = next(
+            (file for file in archive.undamaged(archive.unredacted_files()) if not file.is_remote), None
+        )
+        file = unredacted or archive.retention.next_file_to_scan(
+            archive.undamaged(archive.manifest.files), is_remote=False
+        )
         if file is None or not archive.is_current:
             await self._merge_next(archive)
             return

@@ -3,31 +3,46 @@
 An archive belongs to one replica, and carries that replica's id. When a replica is reset, its archive is
 discarded, even if the reset is only detected after a restart.
 
-A damaged archive is rebuilt from the log if the log is complete. If the log begins later, the archive may
-hold the only copy of its events, so it is **refused** instead: its files stay untouched, nothing is added,
-and no more of the log is dropped. An archive that ends before the log begins is also refused, because new
-files would hide the gap.
+A damaged archive is rebuilt from the log if the log is complete. Otherwise a damaged file stays listed, and
+costs only the queries that need it (`engine.damage`). Without the right manifest an archive is **refused**:
+its files may be the only copy of their events and stay untouched, nothing is added, and no more of the log is
+dropped. An archive that ends before the log begins is also refused, because new files would hide the gap.
 """
 
 from __future__ import annotations
 
 import asyncio
+import enum
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import NamedTuple
 
+from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError
-from tallymark_store.archive import incoming_archive
+from tallymark_store.archive import incoming_archive, manifest_check
 from tallymark_store.archive import manifest as manifests
-from tallymark_store.archive.manifest import ArchiveError, Manifest, UnreadableError
+from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.partition_archive import PartitionArchive, Shared
-from tallymark_store.archive.view import ArchiveView
+from tallymark_store.archive.stored_file import StoredFile
+from tallymark_store.archive.view import ArchiveView, UnreadableView
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.folder import folder
+from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.replication.effects import Role
+
+
+class Refusal(enum.Enum):
+    """Why an archive is refused."""
+
+    MISFIT = enum.auto()  # it doesn't fit the log, so its events count as lost
+    MANIFEST = enum.auto()  # its manifest is damaged
+    NO_URL = enum.auto()  # it has remote files, but the store has no remote storage
 
 
 class _RefusedArchive(NamedTuple):
     copy_id: str
     why: str
+    kind: Refusal
 
 
 class Archives(Mapping[int, PartitionArchive]):
@@ -57,8 +72,7 @@ class Archives(Mapping[int, PartitionArchive]):
         self._report = shared.report
         self._open: dict[int, PartitionArchive] = {}
         self._refused: dict[int, _RefusedArchive] = {}
-        self._damaged: dict[int, str] = {}  # by partition: the damage that a query found
-        self._unreadable: dict[int, str] = {}  # by partition: the file whose last read failed
+        self._damaged: dict[int, str] = {}  # by partition: why the archive is to be rebuilt
 
     def __getitem__(self, number: int) -> PartitionArchive:
         return self._open[number]
@@ -72,6 +86,10 @@ class Archives(Mapping[int, PartitionArchive]):
     def folder(self, number: int) -> Disk:
         """Return the folder of a partition's archive."""
         return self._disk.at(folder(number))
+
+    def stored(self, number: int, file: ArchiveFile) -> StoredFile:
+        """Return a file of a partition's archive as an immutable file."""
+        return StoredFile(self.folder(number), number, file)
 
     def copy_id(self, number: int) -> str:
         """Return the id of this store's replica of a partition, or "" if it has none."""
@@ -103,10 +121,21 @@ class Archives(Mapping[int, PartitionArchive]):
             return None
         return None if number in self.receiving or number in self.awaited else archive
 
-    def view(self, number: int) -> ArchiveView | None:
+    def view(self, number: int) -> ArchiveView | UnreadableView | None:
         """Return a fixed view of a partition's archive for a query, or None if there is no archive."""
-        archive = self.current_archive(number)
-        return None if archive is None else ArchiveView(archive.reader, archive.manifest)
+        archive, partition = self.current_archive(number), self._store.partitions.get(number)
+        if archive is not None:
+            return ArchiveView(archive.reader, archive.manifest)
+        kind = self._refused[number].kind if self.is_refused(number) else None
+        if partition is None or partition.index.log_start == 0 or kind is Refusal.MISFIT:
+            return None
+        if kind is Refusal.MANIFEST:
+            return UnreadableView(partition.index.log_start, partial(self._manifest_damage, number))
+        message = f"partition {number}: {self.problem(number) or 'its archive is not open yet'}"
+        return UnreadableView(partition.index.log_start, partial(UnavailableError, message))
+
+    def _manifest_damage(self, number: int) -> FileDamagedError:
+        return manifest_check.manifest_damage(self.folder(number), number, self.problem(number))
 
     def end_offset(self, number: int) -> int:
         """Return the offset below which the archive durably has all raw events, so the log may be dropped."""
@@ -122,13 +151,9 @@ class Archives(Mapping[int, PartitionArchive]):
         refusal = self._refused.get(number)
         return refusal is not None and refusal.copy_id == self.copy_id(number)
 
-    def mark_damaged(self, number: int, why: str, reader: object = None) -> bool:
-        """Stop using an archive in which damage was found. The next `open` rebuilds or refuses it.
-
-        Return False, and do nothing, if `reader` belongs to an archive that is no longer open.
-        """
-        archive = self._open.get(number)
-        if archive is not None and reader is not None and archive.reader is not reader:
+    def rebuild_if_in_log(self, number: int, why: str) -> bool:
+        """If the log has all events, stop using a damaged archive, and have the next `open` rebuild it."""
+        if self._store.partitions[number].index.log_start > 0:
             return False
         if self._open.pop(number, None) is not None:
             self._damaged[number] = why
@@ -164,8 +189,7 @@ class Archives(Mapping[int, PartitionArchive]):
         if self.archivable_end(number) is None or number in self.awaited:
             return None
         damage = self._damaged.pop(number, None)
-        if damage is not None:
-            await self.rebuild_or_refuse(number, damage)
+        if damage is not None and await self._rebuild(number, damage):
             return None
         archive = self.current_archive(number)
         if archive is None:
@@ -180,31 +204,49 @@ class Archives(Mapping[int, PartitionArchive]):
                 return archive
         if self.is_refused(number):
             return None
-        manifest = await self._load_manifest(number, self.copy_id(number))
+        return await self._open_from_disk(number)
+
+    async def _open_from_disk(self, number: int) -> PartitionArchive | None:
+        shared, disk, copy_id = self._shared, self.folder(number), self.copy_id(number)
+        partition = self._store.partitions[number]
+        found: manifest_check.Found = await shared.threads.run(
+            manifest_check.examine,
+            self._disk,
+            number,
+            copy_id,
+            partition.index.log_start,
+            shared.pins.files(number),
+        )
+        if self._store.partitions.get(number) is not partition or self.copy_id(number) != copy_id:
+            return None  # the replica was reset or replaced during the await
+        lacks_url = ""
+        if found.not_local and not self._has_remote:
+            lacks_url = (
+                f"the archive's file {found.not_local[0]} is in remote storage, but archive_url is not set"
+            )
+        why = found.problem or lacks_url or next((error.message for error in found.damaged), "")
+        if why and await self._rebuild(number, why):
+            return None
+        if found.problem or lacks_url:
+            self.refuse(number, why, Refusal.MANIFEST if found.problem else Refusal.NO_URL)
+            return None
+        manifest = await self._adopt(number, copy_id, found.manifest)
         if manifest is None:
             return None
-        disk = self.folder(number)
-        fresh = PartitionArchive(manifest, disk, self._shared)
+        fresh = PartitionArchive(manifest, disk, shared)
         # Leftovers of an abandoned snapshot.
-        await self._shared.threads.run(incoming_archive.remove_incoming, disk)
+        await shared.threads.run(incoming_archive.remove_incoming, disk)
         if not fresh.is_current:
             return None  # the replica was reset during the await
         self._open[number] = fresh
+        self._refused.pop(number, None)
+        for error in found.damaged:
+            self._store.report_damage(partition, error)
         return fresh
 
-    async def _load_manifest(self, number: int, copy_id: str) -> Manifest | None:
-        """Read or create the manifest of a replica's archive. Return None if the archive is unusable."""
+    async def _adopt(self, number: int, copy_id: str, found: Manifest | None) -> Manifest | None:
+        """Fit a manifest to the log, or create one, and remove the unlisted files. None: it is refused."""
         shared, disk = self._shared, self.folder(number)
-        try:
-            found: Manifest | None = await shared.threads.run(
-                manifests.load, disk, shared.pinned.names(number), self._has_remote
-            )
-        except ArchiveError as error:
-            await self.rebuild_or_refuse(number, str(error))
-            return None
-        if found is not None and (found.copy_id, found.partition) != (copy_id, number):
-            await shared.threads.run(manifests.discard, disk)
-            found = None
         partition = self._store.partitions.get(number)
         if partition is None:
             return None  # the replica was removed during the await
@@ -224,7 +266,11 @@ class Archives(Mapping[int, PartitionArchive]):
             # manifest at once, so that this case can be distinguished from a lost archive.
             found = Manifest(number, copy_id, end_offset=log_start, start_offset=log_start)
             if log_start > 0:
-                await shared.threads.run(manifests.publish, disk, found, shared.pinned.names(number))
+                await shared.threads.run(manifests.publish, disk, found, shared.pins.files(number))
+            else:
+                await shared.threads.run(manifests.discard, disk)
+        else:
+            await shared.threads.run(manifests.remove_unlisted, disk, found, shared.pins.files(number))
         return found
 
     async def discard(self, number: int) -> None:
@@ -235,42 +281,49 @@ class Archives(Mapping[int, PartitionArchive]):
 
     # ------------------------------------------------------------ damage; with `lock` held
 
-    async def handle_damage(self, number: int, error: ArchiveError) -> None:
-        """Rebuild or refuse an archive that has a damaged file.
+    async def verify_manifest(self, number: int) -> None:
+        """Write an open archive's manifest anew if it is damaged, or try again to open a refused archive.
+
+        This method takes `lock` itself.
 
         Raises:
-            DiskError: the file is unreadable for the first time in a row, which may be transient. Nothing has
-                changed.
+            FileDamagedError: the manifest is still damaged.
+            DiskError: a disk operation failed.
         """
-        if isinstance(error, UnreadableError) and self._unreadable.get(number) != error.name:
-            self._unreadable[number] = error.name
-            raise error.refusal from error
-        await self.rebuild_or_refuse(number, str(error))
+        async with self.lock:
+            if (archive := self.stable_archive(number)) is not None:
+                await archive.verify_manifest()
+            elif self.is_refused(number):
+                if number not in self.receiving and self.archivable_end(number) is not None:
+                    await self._open_from_disk(number)
+                if self.is_refused(number) and self._refused[number].kind is Refusal.MANIFEST:
+                    raise self._manifest_damage(number)
 
-    def record_read_success(self, number: int) -> None:
-        """Record a successful read, which resets the count of consecutive read failures."""
-        self._unreadable.pop(number, None)
-
-    async def rebuild_or_refuse(self, number: int, why: str) -> None:
-        """Discard a damaged archive if the log has all of its events; else refuse it. Raises DiskError."""
-        self._open.pop(number, None)
+    async def _rebuild(self, number: int, why: str) -> bool:
+        """Discard a damaged archive if the log has all of its events, and return whether it has."""
         if self._store.partitions[number].index.log_start > 0:
-            self.refuse(number, why)
-            return
+            return False
+        self._open.pop(number, None)
         self._report(f"partition {number}: archiving from the beginning: {why}")
         await self._shared.threads.run(manifests.discard, self.folder(number))
+        return True
 
     def _refuse_gap(self, number: int, manifest: Manifest, log_start: int) -> None:
         self.refuse(
             number, f"it ends at offset {manifest.end_offset}, and the log begins at offset {log_start}"
         )
 
-    def refuse(self, number: int, why: str) -> None:
+    def refuse(self, number: int, why: str, kind: Refusal = Refusal.MISFIT) -> None:
         """Stop using an archive but leave its files, which may be the only copy of their events."""
-        self._shared.counters.failures += 1
         self._open.pop(number, None)
-        self._refused[number] = _RefusedArchive(self.copy_id(number), why)
+        refusal = _RefusedArchive(self.copy_id(number), why, kind)
+        if self._refused.get(number) == refusal:
+            return
+        self._refused[number] = refusal
+        self._shared.counters.failures += 1
         self._report(f"partition {number}: its archive is left untouched, and nothing is added to it: {why}")
+        if kind is Refusal.MANIFEST:
+            self._store.report_damage(self._store.partitions[number], self._manifest_damage(number))
 
 
 def _delete_archive(disk: Disk) -> None:

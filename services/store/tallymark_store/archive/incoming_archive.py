@@ -5,7 +5,10 @@ those that it already has. Stores archive independently, so the sender's archive
 that contains X is then cut, so that the archive ends where the log begins. The sender's archive may also
 begin later than this replica's, or have gaps; the replica keeps its own files for those ranges
 (`local_ranges_to_keep`). The manifest lists offsets that are in neither archive as gaps. The result carries
-this replica's id::
+this replica's id.
+
+A file that is damaged at the sender isn't sent. It stays listed, so it is damaged here too, and can be put
+back (`_with_gaps_for_damage`)::
 
     in-events-<from>-<to>.parquet ...              incomplete: kept for a retry, removed at startup
     in-events-... in-MANIFEST.json                 complete: activated once the log from X on is on disk
@@ -24,13 +27,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from tallymark_runtime.disk import Disk, FileMissingError
+from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.cut import write_offset_range
-from tallymark_store.archive.manifest import INCOMING, ArchiveError, Manifest, unreadable_is_damaged
+from tallymark_store.archive.manifest import INCOMING, ArchiveError, Manifest
 from tallymark_store.archive.parquet_files import offsets_metadata
+from tallymark_store.archive.stored_file import StoredFile
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.queries.scan.archived_files import ArchiveFile
-from tallymark_store.whole_files import checksum, read_file, replace_file
+from tallymark_store.whole_files import read_file, replace_file
 
 MANIFEST_BYTES_MAX = 64 * 1024 * 1024  # limits a received manifest to a few hundred thousand files
 _FILE_BYTES_MAX = 1 << 44
@@ -68,7 +73,11 @@ def plan_downloads(disk: Disk, manifest: Manifest, offset: int) -> list[int]:
     Raises:
         DiskError: the disk can't be read.
     """
-    wanted = {file.name: index for index, file in enumerate(manifest.files) if file.start_offset < offset}
+    wanted = {
+        file.name: index
+        for index, file in enumerate(manifest.files)
+        if file.start_offset < offset and not file.is_damaged
+    }
     names = set(disk.list())
     if _STAGED in names:
         disk.remove(_STAGED)
@@ -91,10 +100,10 @@ def plan_downloads(disk: Disk, manifest: Manifest, offset: int) -> list[int]:
 def matches_checksum(disk: Disk, name: str, file: ArchiveFile) -> bool:
     """Return whether the file `name` has the size and checksum of a manifest entry. Raises DiskError."""
     try:
-        with unreadable_is_damaged(file):
-            return checksum(disk, name) == (file.bytes, file.crc32c)
-    except ArchiveError:
+        StoredFile(disk, -1, file, name).verify()
+    except FileDamagedError:
         return False
+    return True
 
 
 # ---------------------------------------------------------------- combining two archives
@@ -118,6 +127,13 @@ def missing_offsets(manifest: Manifest, offset: int) -> list[tuple[int, int]]:
     return manifests.subtract_ranges([(0, offset)], manifest.covered_ranges(offset))
 
 
+def without_damaged_files(manifest: Manifest) -> Manifest:
+    """Return an offered manifest with a gap in place of each damaged file."""
+    for file in (file for file in manifest.files if file.is_damaged):
+        manifest = manifests.with_gap(manifest, file.start_offset, file.end_offset)
+    return manifest
+
+
 def local_ranges_to_keep(own: Manifest, offered: Manifest, offset: int) -> list[FileRange]:
     """Return the ranges of this replica's files that have offsets which the sender's archive lacks."""
     parts = []
@@ -128,6 +144,23 @@ def local_ranges_to_keep(own: Manifest, offered: Manifest, offset: int) -> list[
             if file.start_offset < high and file.end_offset > low
         ]
     return parts
+
+
+def _with_gaps_for_damage(offered: Manifest, own: Manifest | None, offset: int) -> Manifest:
+    """Turn the sender's damaged files into gaps where they can't stay listed.
+
+    That is the case if a file would have to be cut, or if this replica has other files with its offsets.
+    """
+    for file in (file for file in offered.files if file.is_damaged):
+        start, end = file.start_offset, file.end_offset
+        if end > offset or any(
+            one.start_offset < end
+            and one.end_offset > start
+            and (one.is_remote or not one.has_bytes_of(file))
+            for one in (() if own is None else own.files)
+        ):
+            offered = manifests.with_gap(offered, start, end)
+    return offered
 
 
 def read_local_manifest(disk: Disk, partition: int, copy_id: str) -> Manifest | None:
@@ -187,12 +220,15 @@ def assemble(
         DiskError: a disk operation failed.
     """
     own = read_local_manifest(disk, offered.partition, copy_id)
+    offered = _with_gaps_for_damage(offered, own, offset)
     files = []
     for file in offered.files:
         if file.start_offset >= offset:
             break
         file = msgspec.structs.replace(file, is_remote=False)  # the sender's remote copy isn't this replica's
-        files += _trim_received_file(disk, offered.partition, file, offset, check)
+        files += (
+            [file] if file.is_damaged else _trim_received_file(disk, offered.partition, file, offset, check)
+        )
     lost: list[FileRange] = []
     for part in () if own is None else local_ranges_to_keep(own, offered, offset):
         check()
@@ -283,12 +319,18 @@ def activate(disk: Disk, partition: int, offset: int, pinned: frozenset[str] = f
         raise ArchiveError(f"the received archive ends at offset {manifest.end_offset}")
     for listed in manifest.files:
         staged = staged_name(listed.name)
-        if not listed.is_remote or staged in names:
-            manifests.check_size(disk, staged if staged in names else listed.name, listed)
+        try:
+            if not listed.is_damaged and (not listed.is_remote or staged in names):
+                StoredFile(disk, partition, listed, staged if staged in names else listed.name).open()
+        except FileDamagedError as error:
+            if isinstance(error.__cause__, DiskError):
+                raise error.__cause__ from None  # the failure may be transient
+            raise ArchiveError(error.message) from error
     for listed in manifest.files:
         if staged_name(listed.name) in names:
             disk.rename(staged_name(listed.name), listed.name)
-    manifests.publish(disk, manifest, pinned)
+    files = tuple(msgspec.structs.replace(file, is_damaged=msgspec.UNSET) for file in manifest.files)
+    manifests.publish(disk, msgspec.structs.replace(manifest, files=files), pinned)
     remove_incoming(disk)
 
 

@@ -19,6 +19,7 @@ from tallymark_store.archive.remote_cache import Cached, Key, RemoteCache
 from tallymark_store.archive.remote_storage import RemoteStorage, RemoteStorageError, remote_folder
 from tallymark_store.archive.threads import Threads
 from tallymark_store.queries.scan.archived_files import ArchiveFile
+from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 
 FETCHES_MAX: Final = 64  # the most concurrent fetches
 _REMOVED: Final = ".old"  # the suffix of a file that is about to be removed
@@ -75,22 +76,21 @@ class LocalFiles:
         finally:
             self.cache.unpin(key)
 
-    def handle_damage(
-        self, number: int, why: str, reader: object = None, file: ArchiveFile | None = None
-    ) -> bool:
-        """Handle damage that a query found: refetch a remote file, or else stop using the archive.
+    def work_around(self, error: ArchiveDamagedError) -> bool:
+        """Return whether a query that found damage can begin again, and read the events from elsewhere.
 
-        Return False if the query can be retried, because the file will be fetched again or `reader` belongs
-        to an earlier archive.
+        They may be in newer files, in remote storage, or in a complete log.
         """
-        archive = self._archives.get(number)
-        is_present = archive is not None and (reader is None or archive.reader is reader)
-        if archive is not None and is_present and file is not None and self._remote is not None:
-            listed = archive.current_entry(file)
-            if listed is not None and listed.is_remote:
-                self.discard_damaged_copy(number, listed)
-                return False
-        return self._archives.mark_damaged(number, why, reader)
+        number, archive = error.partition, self._archives.get(error.partition)
+        if error.listed is None:
+            return False
+        listed = None if archive is None else archive.current_entry(error.listed)
+        if archive is None or listed is None or archive.reader is not error.reader:
+            return True
+        if listed.is_remote and self._remote is not None:
+            self.discard_damaged_copy(number, listed)
+            return True
+        return self._archives.rebuild_if_in_log(number, error.message)
 
     async def close(self) -> None:
         """Cancel all fetches, and wait for their end."""

@@ -11,22 +11,21 @@ A partition's archive folder holds::
 First the files are written and synced, and the folder is synced. Then the manifest is written under a
 temporary name, synced and renamed, and the folder is synced again. Only then are files removed that the new
 manifest doesn't list. A crash at any step therefore leaves either the old archive or the new archive intact.
-Unlisted files are garbage: `load` removes them.
+Unlisted files are garbage, unless they show that the manifest is damaged (`manifest_check`).
 
 Other tools can read the manifest: it is one line of JSON that ends with the CRC-32C of the preceding bytes.
 """
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import itertools
-from collections.abc import Collection, Iterable, Iterator
+import re
+from collections.abc import Collection, Iterable
 
 import google_crc32c
 import msgspec
 
-from tallymark_runtime.disk import Disk, DiskError, FileMissingError
+from tallymark_runtime.disk import Disk
 from tallymark_store.queries.scan.archived_files import CACHED, SUFFIX, ArchiveFile, Dropped
 from tallymark_store.whole_files import read_file, replace_file, write_synced
 
@@ -37,6 +36,7 @@ LACKS = "LACKS.json"  # says that a partition was restored without its archive
 INCOMING = "in-"  # the prefix of incoming files, which this module never removes
 _CHECK = ',"crc32c":"%08x"}\n'  # replaces the JSON object's closing brace
 _CHECK_BYTES = len(_CHECK % 0)
+_FILE_NAME = re.compile(rf"(?:{CACHED})?events-(\d{{20}})-(\d{{20}})(?:-r(\d+))?(?:-[0-9a-f]{{8}})?\{SUFFIX}")
 
 
 def merge_dropped(before: Iterable[Dropped], more: Iterable[Dropped]) -> tuple[Dropped, ...]:
@@ -85,8 +85,8 @@ class Manifest(msgspec.Struct, frozen=True):
     files: tuple[ArchiveFile, ...] = ()
     format_version: int = FORMAT_VERSION
     start_offset: int = 0  # inclusive; this replica's log and archive never had the earlier offsets
-    # Ranges of offsets [from, to) that the archive lacks, because the sender of a snapshot lacked them. They
-    # are sorted and disjoint, and no file spans a gap.
+    # Ranges of offsets [from, to) that the archive lacks, because the sender of a snapshot lacked them or a
+    # repair gave them up. They are sorted and disjoint, and no file spans a gap.
     gaps: tuple[tuple[int, int], ...] = ()
     dropped: tuple[Dropped, ...] = ()  # one entry per metric, sorted by uid
 
@@ -114,38 +114,6 @@ class Lacks(msgspec.Struct, frozen=True):
 
 class ArchiveError(Exception):
     """An archive is damaged, or belongs to another replica; the message says how."""
-
-
-class UnreadableError(ArchiveError):
-    """An archive file can't be read, because of a bad sector or a transient disk failure.
-
-    Attributes:
-        name: the file's name.
-        refusal: the disk's error.
-    """
-
-    def __init__(self, name: str, refusal: DiskError) -> None:
-        super().__init__(f"the archive's file {name} can't be read: {refusal}")
-        self.name = name
-        self.refusal = refusal
-
-
-@contextlib.contextmanager
-def unreadable_is_damaged(file: ArchiveFile) -> Iterator[None]:
-    """Turn a missing file or a bad sector into `ArchiveError`, in a block that only reads `file`.
-
-    Raises:
-        ArchiveError: the file is gone; `UnreadableError`: it has a bad sector.
-        DiskError: another disk failure. The operation may be retried.
-    """
-    try:
-        yield
-    except FileMissingError:
-        raise ArchiveError(f"the archive's file {file.name} is missing") from None
-    except DiskError as error:
-        if error.errno != errno.EIO:
-            raise
-        raise UnreadableError(file.name, error) from error
 
 
 def subtract_ranges(
@@ -176,6 +144,12 @@ def file_name(start_offset: int, end_offset: int, rewritten: int = 0) -> str:
     return f"events-{start_offset:020d}-{end_offset:020d}{again}{SUFFIX}"
 
 
+def parse_file_name(local_name: str) -> tuple[int, int, int] | None:
+    """Return the arguments of `file_name` for a file or its cached copy; None for any other name."""
+    found = _FILE_NAME.fullmatch(local_name)
+    return None if found is None else (int(found[1]), int(found[2]), int(found[3] or 0))
+
+
 def as_all_local(manifest: Manifest) -> Manifest:
     """Return the manifest with every file marked local, for a receiver that gets all files."""
     return msgspec.structs.replace(
@@ -190,6 +164,14 @@ def extend_with_gap(manifest: Manifest, log_start: int) -> Manifest:
     if before and before[-1][1] == gap[0]:
         gap, before = (before[-1][0], log_start), before[:-1]
     return msgspec.structs.replace(manifest, end_offset=log_start, gaps=(*before, gap))
+
+
+def with_gap(manifest: Manifest, start: int, end: int) -> Manifest:
+    """Return the manifest with a gap at the offsets [start, end), and without the files there."""
+    whole = [(manifest.start_offset, manifest.end_offset)]
+    covered = subtract_ranges(manifest.covered_ranges(manifest.end_offset), [(start, end)])
+    files = tuple(file for file in manifest.files if not start <= file.start_offset < end)
+    return msgspec.structs.replace(manifest, files=files, gaps=tuple(subtract_ranges(whole, covered)))
 
 
 def with_lowest_version(manifest: Manifest) -> Manifest:
@@ -221,8 +203,13 @@ def decode(data: bytes) -> Manifest:
     body = data[:-_CHECK_BYTES]
     if data[-_CHECK_BYTES:] != _checksum_suffix(body):
         raise ArchiveError("the archive's manifest is damaged: its checksum doesn't match")
+    return decode_json(body + b"}")
+
+
+def decode_json(data: bytes) -> Manifest:
+    """Decode and validate a manifest without a checksum, as a backup has it. Raises as `decode`."""
     try:
-        manifest = msgspec.json.decode(body + b"}", type=Manifest)
+        manifest = msgspec.json.decode(data, type=Manifest)
     except msgspec.DecodeError as error:
         raise ArchiveError(f"the archive's manifest can't be read: {error}") from None
     if not FORMAT_VERSION <= manifest.format_version <= LACKS_VERSION:
@@ -269,50 +256,21 @@ def _find_inconsistency(manifest: Manifest) -> str:
     return ""
 
 
-def load(disk: Disk, pinned: frozenset[str] = frozenset(), has_remote: bool = False) -> Manifest | None:
-    """Return a folder's manifest, or None if there is none, and remove the unlisted files.
-
-    Files with `pinned` names aren't removed, because they are being read.
+def load(disk: Disk) -> Manifest | None:
+    """Return a folder's manifest, or None if there is none. Nothing is changed.
 
     Raises:
-        ArchiveError: the manifest is damaged, or a file is missing or truncated.
+        ArchiveError: the manifest is damaged.
         DiskError: the disk can't be read.
     """
-    if NAME not in disk.list():
-        _remove_files_except(disk, pinned)
-        return None
-    manifest = decode(read_file(disk, NAME))
+    return decode(read_file(disk, NAME)) if NAME in disk.list() else None
+
+
+def remove_unlisted(disk: Disk, manifest: Manifest, pinned: frozenset[str] = frozenset()) -> None:
+    """Remove the files that the manifest doesn't list, unless they are `pinned`. Raises DiskError."""
     # A crash may have followed the manifest's rename. Make the rename durable before relying on it.
     disk.sync_dir()
     _remove_files_except(disk, {NAME, *(listed.local_name for listed in manifest.files), *pinned})
-    names = set(disk.list())
-    for listed in manifest.files:
-        if not listed.is_remote:
-            check_size(disk, listed.name, listed)
-        elif not has_remote and listed.local_name not in names:
-            raise ArchiveError(
-                f"the archive's file {listed.name} is in remote storage, but archive_url is not set"
-            )
-    return manifest
-
-
-def check_size(disk: Disk, name: str, listed: ArchiveFile) -> None:
-    """Check that the file `name` exists and has the size in its manifest entry.
-
-    Raises:
-        ArchiveError: it is missing, or has another size.
-        DiskError: the disk can't be read.
-    """
-    try:
-        file = disk.open(name)
-    except FileMissingError:
-        raise ArchiveError(f"the archive's file {listed.name} is missing") from None
-    try:
-        size = file.size()
-    finally:
-        file.close()
-    if size != listed.bytes:
-        raise ArchiveError(f"the archive's file {listed.name} has {size} bytes instead of {listed.bytes}")
 
 
 def publish(disk: Disk, manifest: Manifest, pinned: frozenset[str] = frozenset()) -> None:

@@ -21,7 +21,7 @@ from tallymark_core.library import NO_MEMORY, core
 from tallymark_runtime.disk import Disk
 from tallymark_store.archive.event_columns import SORT_KEY, file_schema
 from tallymark_store.archive.lazy_arrow import pa, pq
-from tallymark_store.archive.manifest import ArchiveError, file_name, unreadable_is_damaged
+from tallymark_store.archive.manifest import ArchiveError, file_name
 from tallymark_store.archive.name_column import AccountNameLookup
 from tallymark_store.archive.parquet_files import (
     ROW_GROUP_BYTES,
@@ -32,9 +32,9 @@ from tallymark_store.archive.parquet_files import (
     offsets_metadata,
     open_file,
 )
+from tallymark_store.archive.stored_file import StoredFile
 from tallymark_store.engine.disk_reserve import NO_RESERVE, DiskReserve
 from tallymark_store.queries.scan.archived_files import ArchiveFile
-from tallymark_store.whole_files import checksum
 
 _WAITING_MAX: Final = 64  # when this many pieces are buffered, they are concatenated
 
@@ -209,20 +209,17 @@ def merge(
 
     Args:
         disk: the folder.
-        files: in offset order, which is kept among equal keys.
+        files: verified, and in offset order, which is kept among equal keys.
         name: the new file's name.
         metadata: the new file's key-value metadata.
         check: called between steps. It can abort the merge by raising.
         accounts: the names of accounts; None: no account has one.
 
     Raises:
-        ArchiveError: a file is damaged.
+        ArchiveError: the files don't have the rows that their entries give.
         DiskError: a disk operation failed.
     """
     assert len(files) >= 2, "there is something to merge"
-    for file in files:
-        verify_checksum(disk, file)
-        check()
     repeated = _ConstantArrays()
     inputs = [_MergeInput(disk, file.name, repeated) for file in files]
     output = _MergeOutput(disk, name, metadata, repeated, accounts)
@@ -264,27 +261,18 @@ def merge_files(
 
     Raises:
         DiskFullError: there is no space; nothing was written.
+        ArchiveDamagedError: a file is damaged.
         ArchiveError, DiskError: as `merge`.
     """
     start, end = files[0].start_offset, files[-1].end_offset
     name = file_name(start, end)
     reserve.check(disk, name, sum(file.bytes for file in files))
+    for file in files:
+        StoredFile(disk, partition, file).verify()
+        check()
     written = merge(disk, files, name, offsets_metadata(partition, start, end), check, accounts)
     low, high = min(file.min_time_ns for file in files), max(file.max_time_ns for file in files)
     return written.manifest_entry(name, start, end, (low, high))
-
-
-def verify_checksum(disk: Disk, file: ArchiveFile) -> None:
-    """Verify all bytes of a file.
-
-    Raises:
-        ArchiveError: the file is damaged, or can't be read.
-        DiskError: a disk operation failed.
-    """
-    with unreadable_is_damaged(file):
-        found = checksum(disk, file.local_name)
-    if found != (file.bytes, file.crc32c):
-        raise ArchiveError(f"the archive's file {file.name} is damaged: its checksum doesn't match")
 
 
 def concat_tables(tables: list[pa.Table]) -> pa.Table:

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import bisect
 import itertools
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -73,7 +73,9 @@ def tier_of(file: ArchiveFile) -> int:
     return tier
 
 
-def next_merge(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = ()) -> tuple[int, int] | None:
+def next_merge(
+    files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = (), damaged: Container[str] = ()
+) -> tuple[int, int] | None:
     """Return the index range [first, last) of the files to merge next, or None.
 
     The files of an ended month come first, then the lowest tier that has enough adjacent files.
@@ -81,8 +83,9 @@ def next_merge(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = (
     Args:
         files: an archive's files, in offset order.
         gaps: ranges of offsets that no merged file may span.
+        damaged: the names of the damaged files, which are left alone.
     """
-    runs = _mergeable_ranges(files, gaps)
+    runs = _mergeable_ranges(files, gaps, damaged)
     for run in runs:
         if run.has_ended and run.end - run.first > 1:
             return run.first, _end_within_size_limit(files, run.first, min(run.end, run.first + FAN_IN))
@@ -98,18 +101,22 @@ def next_merge(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = (
     return None
 
 
-def final_files(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = ()) -> list[ArchiveFile]:
+def final_files(
+    files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = (), damaged: Container[str] = ()
+) -> list[ArchiveFile]:
     """Return the files that will never be merged again and aren't in remote storage yet.
 
     The arguments are those of `next_merge`.
     """
     alone = {
-        run.first for run in _mergeable_ranges(files, gaps) if run.has_ended and run.end - run.first == 1
+        run.first
+        for run in _mergeable_ranges(files, gaps, damaged)
+        if run.has_ended and run.end - run.first == 1
     }
     return [
         file
         for index, file in enumerate(files)
-        if index in alone or (is_full_size(file) and not file.is_remote)
+        if index in alone or (is_full_size(file) and not file.is_remote and file.name not in damaged)
     ]
 
 
@@ -121,13 +128,15 @@ class _MergeableRange(NamedTuple):
     has_ended: bool
 
 
-def _mergeable_ranges(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]]) -> list[_MergeableRange]:
+def _mergeable_ranges(
+    files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]], damaged: Container[str]
+) -> list[_MergeableRange]:
     times = np.array([file.max_time_ns for file in files], dtype="datetime64[ns]")
     months = np.maximum.accumulate(times.astype("datetime64[M]").astype(np.int64)).tolist()
     # Two files have no gap between them if the same gap is the next one after both.
     keys = [
         None
-        if file.is_remote or is_full_size(file)
+        if file.is_remote or is_full_size(file) or file.name in damaged
         else (month, bisect.bisect_right(gaps, (file.start_offset,)))
         for file, month in zip(files, months, strict=True)
     ]

@@ -27,7 +27,7 @@ import google_crc32c
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_runtime.disk import Disk, DiskError, File
+from tallymark_runtime.disk import ByteArray, Disk, DiskError, File
 from tallymark_runtime.disk.paced import SYNC_BYTES
 from tallymark_store.archive.event_columns import SORT_KEY, file_schema
 from tallymark_store.archive.lazy_arrow import pa, pc, pq
@@ -37,6 +37,8 @@ from tallymark_store.queries.scan.archived_files import ArchiveFile
 ROW_GROUP_ROWS: Final = 65_536
 ROW_GROUP_BYTES: Final = 32 * 1024 * 1024  # a repeated string counts once; a single row may exceed the limit
 FORMAT_VERSION: Final = 1
+BLOCK_BYTES: Final = 64 * 1024  # the bytes before a file's tail have a checksum for each block of this size
+BLOCKS_KEY: Final = "tallymark.block_crc32c"  # the footer's key for these checksums: 8 hex digits each
 
 
 _DELTA_COLUMNS: Final = ("account", "value", "offset")
@@ -97,6 +99,24 @@ def offsets_metadata(partition: int, start_offset: int, end_offset: int) -> dict
     }
 
 
+class BlockChecksums:
+    """Computes the checksum of each block of the bytes that are added."""
+
+    def __init__(self) -> None:
+        self.checksums: list[int] = []
+        self._free_bytes = 0  # in the last block
+
+    def add(self, data: ByteArray) -> None:
+        """Add the next bytes."""
+        while len(data):
+            if not self._free_bytes:
+                self.checksums.append(0)
+                self._free_bytes = BLOCK_BYTES
+            part, data = data[: self._free_bytes], data[self._free_bytes :]
+            self.checksums[-1] = google_crc32c.extend(self.checksums[-1], part)
+            self._free_bytes -= len(part)
+
+
 class _ArrowFileSink(io.RawIOBase):
     """Adapts a `File` of the disk port for pyarrow to write to, and computes checksums."""
 
@@ -108,12 +128,15 @@ class _ArrowFileSink(io.RawIOBase):
         self.crc32c = 0
         self.tail_start = 0
         self.tail_crc32c = 0  # checksum of the bytes written since `begin_tail`
+        self.blocks = BlockChecksums()  # of the bytes before the tail
 
     def writable(self) -> bool:
         return True
 
     def write(self, data: Any) -> int:
         self._waiting += data
+        if not self.tail_start:
+            self.blocks.add(np.frombuffer(data, np.uint8))
         if len(self._waiting) >= SYNC_BYTES:
             self.flush_buffer()
         return len(data)
@@ -138,19 +161,14 @@ class _ArrowFileSink(io.RawIOBase):
         self._file.sync()
 
 
-class _ArrowFileSource(io.RawIOBase):
-    """Adapts a file of the disk port for pyarrow to read from.
+class _ArrowSource(io.RawIOBase):
+    """Lets pyarrow read a file of `size` bytes through a function that takes a position and a length."""
 
-    The file is open only during each read, because a merge reads many files at once.
-    """
-
-    def __init__(self, disk: Disk, name: str) -> None:
+    def __init__(self, size: int, read: Callable[[int, int], ByteArray]) -> None:
         super().__init__()
-        self._disk = disk
-        self._name = name
+        self._size = size
+        self._read = read
         self._position = 0
-        with contextlib.closing(disk.open(name)) as file:
-            self._size = file.size()
 
     def readable(self) -> bool:
         return True
@@ -167,8 +185,7 @@ class _ArrowFileSource(io.RawIOBase):
         return self._position
 
     def read(self, size: int = -1) -> Any:
-        with contextlib.closing(self._disk.open(self._name)) as file:
-            data = file.read(self._position, self._size if size < 0 else size)
+        data = self._read(self._position, self._size - self._position if size < 0 else size)
         self._position += len(data)
         return data.data
 
@@ -241,6 +258,8 @@ class FileWriter:
         """Finish the file and make its content durable. If this fails, call `abandon`."""
         try:
             self._sink.begin_tail()
+            checksums = "".join(f"{crc:08x}" for crc in self._sink.blocks.checksums)
+            self._writer.add_key_value_metadata({BLOCKS_KEY: checksums})
             self._writer.close()
             self._sink.flush_buffer()
         finally:
@@ -288,7 +307,19 @@ def open_file(disk: Disk, name: str) -> pq.ParquetFile:
 
     The file must not be renamed while it is in use. This function and later reads raise DiskError.
     """
-    return pq.ParquetFile(pa.PythonFile(_ArrowFileSource(disk, name), mode="r"), pre_buffer=False)
+
+    def read(position: int, length: int) -> ByteArray:
+        with contextlib.closing(disk.open(name)) as file:  # only briefly: a merge reads many files at once
+            return file.read(position, length)
+
+    with contextlib.closing(disk.open(name)) as file:
+        source = arrow_source(file.size(), read)
+    return pq.ParquetFile(source, pre_buffer=False, page_checksum_verification=True)
+
+
+def arrow_source(size: int, read: Callable[[int, int], ByteArray]) -> pa.PythonFile:
+    """Return a file of `size` bytes for pyarrow. `read` takes a position and a length."""
+    return pa.PythonFile(_ArrowSource(size, read), mode="r")
 
 
 def _has_many_repeats(column: pa.ChunkedArray) -> bool:

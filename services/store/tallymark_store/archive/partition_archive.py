@@ -7,12 +7,12 @@ manifest once the file is durable. If the replica is discarded meanwhile, the ne
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 import msgspec
 
-from tallymark_runtime.disk import Disk, DiskFullError
+from tallymark_runtime.disk import Disk, DiskError, DiskFullError
 from tallymark_runtime.monitoring.instruments import Histogram
 from tallymark_runtime.system.clock import Clock
 from tallymark_store.archive import manifest as manifests
@@ -22,11 +22,12 @@ from tallymark_store.archive.merge import merge_files
 from tallymark_store.archive.metric_names import MetricNames
 from tallymark_store.archive.name_column import AccountNameLookup
 from tallymark_store.archive.parquet_files import offsets_metadata
-from tallymark_store.archive.pinned_files import PinnedFiles
 from tallymark_store.archive.reader import ArchiveReader, ReaderMemory
 from tallymark_store.archive.retention_plan import RetentionPlan
 from tallymark_store.archive.slices import plan_slice, write_slice
+from tallymark_store.archive.stored_file import StoredFile
 from tallymark_store.archive.threads import Threads
+from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.engine.disk_reserve import DiskReserve
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
@@ -36,6 +37,7 @@ from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.wal import DamagedError
 
 RULES_NS: Final = 10_000_000_000  # the time between updates of the retention cutoffs
+MANIFEST_CHECK_NS: Final = 60_000_000_000  # the time between two verifications of the manifest on disk
 TOOK_BOUNDS_NS: Final = tuple(int(seconds * 1e9) for seconds in (0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100))
 
 
@@ -65,7 +67,7 @@ class Shared(NamedTuple):
     clock: Clock
     threads: Threads
     reserve: DiskReserve  # disk space that merges and rewrites must leave free
-    pinned: PinnedFiles
+    pins: Pins  # by local name, the files that stay on disk even if no manifest lists them
     reader_memory: ReaderMemory
     counters: Counters
     report: Callable[[str], None]  # shows the operator a message
@@ -86,6 +88,7 @@ class PartitionArchive:
         is_switched: cleared while the manifest is being replaced. A pin taken during that time may not
             protect its file.
         updated_ns: when the archive last caught up with the log, or was opened.
+        verified_ns: when the manifest on disk was last read.
     """
 
     def __init__(self, manifest: Manifest, disk: Disk, shared: Shared) -> None:
@@ -97,7 +100,7 @@ class PartitionArchive:
         self.is_certain = True
         self.is_switched = asyncio.Event()
         self.is_switched.set()
-        self.updated_ns = now_ns
+        self.updated_ns = self.verified_ns = now_ns
         self._shared = shared
         self._names: MetricNames | None = None  # cached from the last slice
         self._next_rules_ns = now_ns
@@ -113,9 +116,26 @@ class PartitionArchive:
         """Return the manifest's current entry for a file, or None if the archive no longer has the file."""
         return next((other for other in self.manifest.files if other.has_bytes_of(file)), None)
 
-    def is_in_log(self, file: ArchiveFile) -> bool:
-        """Whether the partition's log still has all events of a file."""
-        return self._shared.store.partitions[self.manifest.partition].index.log_start <= file.start_offset
+    def stored(self, file: ArchiveFile) -> StoredFile:
+        """Return a listed file as an immutable file."""
+        return StoredFile(self.disk, self.manifest.partition, file)
+
+    @property
+    def damaged(self) -> Collection[str]:
+        """The names of the partition's damaged files, which background work skips."""
+        partition = self._shared.store.partitions.get(self.manifest.partition)
+        return () if partition is None else partition.damaged_files
+
+    def undamaged(self, files: Collection[ArchiveFile]) -> list[ArchiveFile]:
+        """Return the files that aren't known to be damaged."""
+        damaged = self.damaged
+        return [file for file in files if file.name not in damaged]
+
+    def report_damage(self, error: ArchiveDamagedError) -> None:
+        """Report a damaged file to the store, unless the archive no longer has the file."""
+        if self.is_current and error.listed is not None and self.current_entry(error.listed) is not None:
+            store = self._shared.store
+            store.report_damage(store.partitions[self.manifest.partition], error)
 
     # ------------------------------------------------------------ slices and merges
 
@@ -171,9 +191,9 @@ class PartitionArchive:
         """Merge some files into one, if the merge policy finds any."""
         if self._merged is self.manifest:
             return
-        chosen = merge_policy.next_merge(self.manifest.files, self.manifest.gaps)
+        chosen = merge_policy.next_merge(self.manifest.files, self.manifest.gaps, self.damaged)
         if chosen is None:
-            self._merged = self.manifest
+            self._merged = None if self.damaged else self.manifest
             return
         shared, (first, last) = self._shared, chosen
         began_ns = shared.clock.monotonic_ns()
@@ -242,8 +262,7 @@ class PartitionArchive:
         try:
             swept: retention.ExpiryResult = await shared.threads.run(
                 retention.drop_expired_events,
-                self.disk,
-                file,
+                self.stored(file),
                 rules,
                 metadata,
                 shared.threads.check,
@@ -292,8 +311,7 @@ class PartitionArchive:
         fold = shared.store.partitions[number].fold
         clean: ArchiveFile = await shared.threads.run(
             redaction.redact,
-            self.disk,
-            file,
+            self.stored(file),
             redaction.Redactor.of(fold.erased, fold.schemas),
             offsets_metadata(number, file.start_offset, file.end_offset),
             shared.threads.check,
@@ -312,38 +330,45 @@ class PartitionArchive:
         Return the new manifest entry, or None if the archive no longer has the file or the file is pinned.
         """
         shared, listed = self._shared, self.current_entry(file)
-        if listed is None or file.name in shared.pinned.names(self.manifest.partition):
+        if listed is None or file.name in shared.pins.files(self.manifest.partition):
             return None
         uploaded = msgspec.structs.replace(listed, is_remote=True)
         files = tuple(uploaded if other is listed else other for other in self.manifest.files)
-        reader = object()
-        shared.pinned.pin(reader, self.manifest.partition, [listed])  # until the file has its new name
-        try:
+        with shared.pins.pinned(self.manifest.partition, [listed.name]):  # until the file has its new name
             await self.publish(msgspec.structs.replace(self.manifest, files=files))
             await shared.threads.run(self.disk.rename, listed.name, uploaded.local_name)
-        finally:
-            shared.pinned.unpin(reader)
         return self.current_entry(file)
+
+    async def verify_manifest(self) -> None:
+        """Write the manifest anew if the disk doesn't have it. Raises as `publish`."""
+        self.verified_ns = self._shared.clock.monotonic_ns()
+        if not self.manifest.files or await self._shared.threads.run(self._is_on_disk) or not self.is_current:
+            return
+        number = self.manifest.partition
+        self._shared.report(f"partition {number}: its file {manifests.NAME} is damaged, and is written anew")
+        await self.publish(self.manifest)
+
+    def _is_on_disk(self) -> bool:
+        try:
+            return manifests.load(self.disk) == self.manifest
+        except (ArchiveError, DiskError):
+            return False
 
     async def publish(self, manifest: Manifest) -> None:
         """Replace the manifest. The content of its files must already be durable.
 
         Raises:
-            ArchiveError: a file that is to be removed is damaged, and running queries may still need it.
             DiskError: the disk refused; `is_certain` is False then.
         """
         manifest = msgspec.structs.replace(manifest, files=self.retention.with_scan_times(manifest.files))
         names = {file.name for file in manifest.files}
         removed = [file for file in self.manifest.files if file.name not in names]
-        was_certain, self.is_certain = self.is_certain, False
+        self.is_certain = False
         self.is_switched.clear()
-        pinned = self._shared.pinned.names(manifest.partition)
+        pinned = self._shared.pins.files(manifest.partition)
         try:
             await self._shared.threads.run(self._write_manifest, manifest, removed, pinned)
             self.manifest = manifest
-        except ArchiveDamagedError as error:
-            self.is_certain = was_certain
-            raise ArchiveError(error.message) from error
         finally:
             self.is_switched.set()
         self.retention.clear_scan_times()

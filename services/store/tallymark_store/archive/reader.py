@@ -1,4 +1,4 @@
-"""Reads an archive: memory-maps its files, and finds and decodes the row groups that a query needs.
+"""Reads an archive: opens its files, and finds and decodes the row groups that a query needs.
 
 An `ArchiveReader` belongs to one replica's archive. A query takes a `view` of one manifest on the event loop;
 any thread may then read the view, one row group or footer at a time. Files that a merge removes are mapped
@@ -9,27 +9,30 @@ groups, and only the needed columns are decoded. The reader parses each footer o
 as small arrays (`FileIndex`), and caches the most recently used footers and small decoded row groups. All
 readers of a store share one memory budget (`ReaderMemory`).
 
-Every byte is verified when it is read: a footer against its checksum in the manifest, and each column page
-against its own checksum. Corruption therefore raises `ArchiveDamagedError`, and never changes a result.
+Every byte is verified when it is read (`stored_file`), so damage raises `ArchiveDamagedError`, and never
+changes a result. Files are read with `pread`, because reading a mapping of a cut file ends the process. A
+mapping is read only once its file has lost its name.
 """
 
 from __future__ import annotations
 
 import collections
 import contextlib
-from collections.abc import Sequence
+import weakref
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-import google_crc32c
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_protocol.errors import TallymarkError, UnavailableError
-from tallymark_runtime.disk import Disk, DiskError, File, FileMissingError
+from tallymark_protocol.errors import UnavailableError
+from tallymark_runtime.disk import ByteArray, Disk, DiskError, FileMissingError
 from tallymark_store.archive.decoded_columns import DecodedGroup, read_only
 from tallymark_store.archive.lazy_arrow import pa, pq
 from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.shared_cache import CacheBudget, SharedCache, file_part_key
+from tallymark_store.archive.stored_file import StoredFile
+from tallymark_store.immutable_files import Fault, FileDamagedError
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.archived_rows import (
     ArchiveDamagedError,
@@ -41,7 +44,7 @@ from tallymark_store.queries.scan.bucket_plan import overlap_intervals
 
 # The limits for all readers of a store together:
 FILES_MAX: Final = 32  # memory-mapped files; mapping a file again takes 0.1 ms
-INDEXES_MAX_BYTES: Final = 32 * 1024 * 1024  # row group statistics: at most about 10 KB per file
+INDEXES_MAX_BYTES: Final = 32 * 1024 * 1024  # row group statistics and block checksums: about 20 KB per file
 # Parsed footers: 1.7 MB for 8 million events. Parsing a footer again takes 1 to 3 ms.
 FOOTERS_MAX_BYTES: Final = 256 * 1024 * 1024
 # Decoded row groups up to this size are cached, because most of their cost is Parquet's setup for each
@@ -66,6 +69,7 @@ class FileIndex(NamedTuple):
     time_high: IntArray
     offset_low: IntArray
     offset_high: IntArray
+    block_checksums: npt.NDArray[np.uint32]  # for each block of the file, not for each row group
 
     @property
     def bytes(self) -> int:
@@ -104,12 +108,45 @@ class FileIndex(NamedTuple):
         return groups
 
 
-class MappedFile:
-    """A memory-mapped archive file."""
+class MappedFile(StoredFile):
+    """An archive file that stays readable after it is removed or renamed."""
 
-    def __init__(self, listed: ArchiveFile, data: pa.Buffer) -> None:
-        self.listed = listed
-        self.data = data
+    def __init__(self, reader: ArchiveReader, listed: ArchiveFile, local_name: str) -> None:
+        """Map the file. Raises DiskError."""
+        super().__init__(reader.disk, reader.partition, listed, local_name)
+        self._reader = weakref.ref(reader)
+        with contextlib.closing(self._open_by_name()) as file:
+            self._mapping = file.map()
+        if len(self._mapping) != self.size:
+            raise self._wrong_size(len(self._mapping))
+
+    def damage(
+        self, reason: str = "a checksum doesn't match", position: int = -1, fault: Fault = Fault.CORRUPT
+    ) -> ArchiveDamagedError:
+        """Return the error for damage in this file."""
+        error = super().damage(reason, position, fault)
+        error.reader = self._reader()
+        return error
+
+    @contextlib.contextmanager
+    def decoding(self) -> Iterator[None]:
+        """As `StoredFile.decoding`, but a lack of memory is an UnavailableError."""
+        try:
+            with super().decoding():
+                yield
+        except (MemoryError, pa.ArrowCapacityError) as error:
+            raise UnavailableError(
+                f"not enough memory to read the archive's file {self.name}: {error}"
+            ) from error
+
+    def read(self, position: int, length: int) -> ByteArray:
+        """See `ImmutableFile.read`."""
+        try:
+            return super().read(position, length)
+        except FileDamagedError as error:
+            if error.fault is not Fault.MISSING:
+                raise
+        return self._mapping[position : position + length].copy()
 
 
 class ReaderMemory:
@@ -162,7 +199,7 @@ class ArchiveReader:
 
     def __init__(self, disk: Disk, partition: int, memory: ReaderMemory | None = None) -> None:
         self.partition = partition
-        self._disk = disk
+        self.disk = disk
         self.generation = Generation()
         self._time_bounds: tuple[Manifest | None, _TimeBounds] = None, {}
         # The current manifest's remote files, by name. An older view may still list such a file as local.
@@ -186,9 +223,7 @@ class ArchiveReader:
     def map_before_removal(self, files: Sequence[ArchiveFile]) -> None:
         """Memory-map files before their removal, for all views made before the next `switch_manifest`.
 
-        Raises:
-            ArchiveDamagedError: a file is already missing, or truncated.
-            UnavailableError: a file can't be opened.
+        A damaged file is skipped. Raises UnavailableError if a file can't be opened.
         """
         for listed in files:
             found = self._mapped.get(listed.name)
@@ -196,7 +231,10 @@ class ArchiveReader:
                 if listed.is_remote:
                     continue  # a query that needs the file will fetch it
                 # Bypass the cache, so that a file about to be removed doesn't evict files in use.
-                found = self._map_uncached(listed, self.generation)
+                try:
+                    found = self._map_uncached(listed, self.generation)
+                except ArchiveDamagedError:
+                    continue  # a query that needs the file begins again with the new manifest
             self.generation.kept[listed.name] = found
 
     def switch_manifest(self, manifest: Manifest) -> None:
@@ -223,7 +261,8 @@ class ArchiveReader:
 
         Raises:
             FileNotLocalError: the file is in remote storage only.
-            ArchiveDamagedError, UnavailableError: as `map_before_removal`.
+            ArchiveDamagedError: the file is missing, or has another length.
+            UnavailableError: the file can't be opened.
         """
         now = self._remote_files.get(listed.name, listed)
         if now.is_remote:
@@ -238,8 +277,7 @@ class ArchiveReader:
     def _map_uncached(self, listed: ArchiveFile, generation: Generation) -> MappedFile:
         """Map a file without using the cache."""
         try:
-            with contextlib.closing(self._open_by_current_name(listed)) as file:
-                data = file.map()
+            return self._map_by_current_name(listed)
         except FileMissingError as error:
             found = generation.find(listed.name)
             if found is not None:
@@ -251,88 +289,46 @@ class ArchiveReader:
                     "try again",
                     now,
                 ) from error
-            raise self.damage_error(listed, "it is missing") from error
+            missing = StoredFile(self.disk, self.partition, listed).damage(
+                "it is missing", fault=Fault.MISSING
+            )
+            missing.reader = self
+            raise missing from error
         except DiskError as error:
             raise UnavailableError(
                 f"partition {self.partition}: its archive can't be read: {error}"
             ) from error
-        if len(data) != listed.bytes:
-            raise self.damage_error(listed, f"it has {len(data)} bytes instead of {listed.bytes}")
-        return MappedFile(listed, pa.py_buffer(data))
 
-    def _open_by_current_name(self, listed: ArchiveFile) -> File:
-        """Open a file by its current name, which changes when the file is uploaded."""
+    def _map_by_current_name(self, listed: ArchiveFile) -> MappedFile:
+        """Map a file by its current name, which changes when the file is uploaded."""
         try:
-            return self._disk.open(listed.local_name)
+            return MappedFile(self, listed, listed.local_name)
         except FileMissingError:
             remote = self._remote_files.get(listed.name)
             if remote is None or listed.is_remote:
                 raise
-            return self._disk.open(remote.local_name)
-
-    def damage_error(self, listed: ArchiveFile, why: str) -> ArchiveDamagedError:
-        """Return the error for a damaged file."""
-        return ArchiveDamagedError(
-            f"partition {self.partition}: the archive's file {listed.name} is damaged: {why}",
-            partition=self.partition,
-            reader=self,
-            file=listed,
-        )
-
-    def _read_error(self, listed: ArchiveFile, error: Exception, why: str) -> TallymarkError:
-        """Return the error for a file that Arrow can't read. Running out of memory isn't damage."""
-        if isinstance(error, (MemoryError, pa.ArrowCapacityError)):
-            return UnavailableError(f"not enough memory to read the archive's file {listed.name}: {error}")
-        return self.damage_error(listed, why)
+            return MappedFile(self, listed, remote.local_name)
 
     def index(self, file: MappedFile) -> FileIndex:
         """Return the index of a file's row groups. Raises ArchiveDamagedError."""
-        name = file.listed.name
-        found = self._indexes.get(name)
+        found = self._indexes.get(file.name)
         if found is not None:
             return found
-        try:
-            found = _build_file_index(self.footer(file))
-        except (pa.ArrowException, OSError, ValueError) as error:
-            raise self._read_error(file.listed, error, str(error)) from error
+        footer = self.footer(file)
+        with file.decoding():
+            found = _build_file_index(footer, file.block_checksums(footer))
         if int(found.rows.sum()) != file.listed.rows:
-            raise self.damage_error(file.listed, "its footer's row count doesn't match the manifest")
-        self._indexes.put(name, found, found.bytes)
+            raise file.damage("its footer's row count doesn't match the manifest")
+        self._indexes.put(file.name, found, found.bytes)
         return found
 
     def footer(self, file: MappedFile) -> pq.FileMetaData:
         """Return a file's footer, verified and parsed. Raises ArchiveDamagedError."""
-        name = file.listed.name
-        found = self._footers.get(name)
-        if found is not None:
-            return found
-        self._verify_checksum(file)
-        try:
-            found = pq.read_metadata(pa.BufferReader(file.data))
-        except (pa.ArrowException, OSError, ValueError) as error:
-            raise self._read_error(file.listed, error, str(error)) from error
-        self._footers.put(name, found, found.num_row_groups * found.num_columns * _CHUNK_BYTES)
+        found = self._footers.get(file.name)
+        if found is None:
+            found = file.footer()
+            self._footers.put(file.name, found, found.num_row_groups * found.num_columns * _CHUNK_BYTES)
         return found
-
-    def _verify_checksum(self, file: MappedFile) -> None:
-        """Verify the checksum of a file's tail, or of the whole file if the tail has no checksum."""
-        listed, data = file.listed, np.frombuffer(file.data, np.uint8)
-        if listed.tail_bytes:
-            is_right = google_crc32c.value(data[-listed.tail_bytes :]) == listed.tail_crc32c
-        else:
-            is_right = google_crc32c.value(data) == listed.crc32c
-        if not is_right:
-            raise self.damage_error(listed, "its checksum doesn't match")
-
-    def open(self, file: MappedFile) -> pq.ParquetFile:
-        """Open a file for reading row groups, in one thread at a time. Raises ArchiveDamagedError."""
-        footer = self.footer(file)
-        try:
-            return pq.ParquetFile(
-                pa.BufferReader(file.data), metadata=footer, page_checksum_verification=True
-            )
-        except (pa.ArrowException, OSError, ValueError) as error:
-            raise self._read_error(file.listed, error, str(error)) from error
 
     def read_row_group(
         self, groups: RowGroups, group: int, names: Sequence[str], *, keeps: bool
@@ -347,15 +343,13 @@ class ArchiveReader:
         lacking = [name for name in names if name not in decoded.numbers]
         if not lacking:
             return decoded
-        try:
+        with groups.file.decoding():
             table = groups.parquet_file().read_row_group(group, columns=lacking, use_threads=False)
             if table.num_rows != decoded.rows or table.num_columns != len(lacking):
                 raise ValueError(
                     f"it has {table.num_rows} rows in {table.num_columns} of {len(lacking)} columns"
                 )
             decoded.add(table)
-        except (pa.ArrowException, OSError, ValueError, KeyError) as error:
-            raise self._read_error(listed, error, f"row group {group}: {error}") from error
         size = decoded.bytes
         if keeps or size <= _DECODED_GROUP_BYTES_MAX or key in self._decoded:
             self._decoded.put(key, decoded, size)
@@ -375,7 +369,9 @@ class RowGroups:
     def parquet_file(self) -> pq.ParquetFile:
         """Return the Parquet file, opening it on first use."""
         if self._parquet_file is None:
-            self._parquet_file = self._reader.open(self.file)
+            self._parquet_file = self.file.parquet_file(
+                self._reader.footer(self.file), self.index.block_checksums.data
+            )
         return self._parquet_file
 
     def decoded(self, group: int, names: Sequence[str], *, keeps: bool = False) -> DecodedGroup:
@@ -396,12 +392,8 @@ class RowGroups:
             wanted.append("account")
         return self.decoded(group, wanted).columns(wanted, uid, account)
 
-    def damage_error(self, why: str) -> ArchiveDamagedError:
-        """Return the error for damage of the file."""
-        return self._reader.damage_error(self.file.listed, why)
 
-
-def _build_file_index(footer: pq.FileMetaData) -> FileIndex:
+def _build_file_index(footer: pq.FileMetaData, block_checksums: list[int]) -> FileIndex:
     column_indexes = {footer.schema.column(at).path: at for at in range(footer.num_columns)}
     rows, bounds = [], []
     for number in range(footer.num_row_groups):
@@ -416,8 +408,19 @@ def _build_file_index(footer: pq.FileMetaData) -> FileIndex:
         bounds.append(found)
     columns = [[row[at] for row in bounds] for at in range(2 * len(_KEYS))]
     ids = [read_only(np.array(values, np.uint64)) for values in columns[:4]]
-    numbers = [np.array(values, np.int64) for values in columns[4:]]
-    return FileIndex(np.array(rows, np.int64), ids[0], ids[1], ids[2], ids[3], *numbers)
+    time_low, time_high, offset_low, offset_high = (np.array(values, np.int64) for values in columns[4:])
+    return FileIndex(
+        np.array(rows, np.int64),
+        ids[0],
+        ids[1],
+        ids[2],
+        ids[3],
+        time_low,
+        time_high,
+        offset_low,
+        offset_high,
+        np.array(block_checksums, np.uint32),
+    )
 
 
 class OpenedFiles:

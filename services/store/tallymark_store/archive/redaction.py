@@ -19,13 +19,11 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_runtime.disk import Disk
 from tallymark_store.archive.cut import write_selected_rows
 from tallymark_store.archive.lazy_arrow import pa, pc, pq
-from tallymark_store.archive.manifest import ArchiveError, file_name, unreadable_is_damaged
-from tallymark_store.archive.merge import verify_checksum
+from tallymark_store.archive.manifest import ArchiveError, file_name
 from tallymark_store.archive.name_column import NAME_COLUMN, AccountNameLookup
-from tallymark_store.archive.parquet_files import open_file
+from tallymark_store.archive.stored_file import StoredFile
 from tallymark_store.engine.disk_reserve import DiskReserve
 from tallymark_store.fold.erased_accounts import ERASED_TEXT, Erased, erased_string
 from tallymark_store.fold.metrics.schemas import SchemaTable
@@ -122,8 +120,7 @@ def needs_redaction(file: ArchiveFile, erased: Erased) -> bool:
 
 
 def redact(
-    disk: Disk,
-    file: ArchiveFile,
+    source: StoredFile,
     redactor: Redactor,
     metadata: Mapping[str, str],
     check: Callable[[], None],
@@ -136,15 +133,14 @@ def redact(
     durable.
 
     Raises:
-        ArchiveError: the file is damaged.
+        ArchiveDamagedError: the file is damaged.
         DiskFullError: the disk has no space for a second file of this size.
         DiskError: a disk operation failed.
     """
+    disk, file = source.folder, source.listed
     clean = msgspec.structs.replace(file, erased_below=redactor.erased.end)
-    with unreadable_is_damaged(file):
-        opened = open_file(disk, file.local_name)
     # Verify first: a new checksum must not cover damaged bytes, and a damaged file must not pass as clean.
-    verify_checksum(disk, file)
+    opened = source.verified()
     if not _needs_rewrite(opened, redactor.erased, file.clean_below, check):
         return clean
     name = file_name(file.start_offset, file.end_offset, file.rewritten + 1)

@@ -20,7 +20,7 @@ import google_crc32c
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_runtime.object_stores.targets import READ_BYTES, Target
-from tallymark_store.archive.merge import verify_checksum
+from tallymark_store.archive.stored_file import StoredFile
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 PART: Final = ".part"  # the suffix of a file that is being fetched
@@ -77,26 +77,27 @@ class RemoteStorage:
         with _translating_errors(f"can't remove {name}"):
             self._open_target_once().delete(f"{folder}/{name}")
 
-    def send(self, disk: Disk, folder: str, file: ArchiveFile, check: Callable[[], None]) -> None:
+    def send(self, source: StoredFile, folder: str, check: Callable[[], None]) -> None:
         """Upload a local file, and read it back to verify every byte.
 
         Raises:
-            ArchiveError: the local file is damaged.
+            ArchiveDamagedError: the local file is damaged.
             DiskError: the local file can't be read.
         """
+        file = source.listed
         path = f"{folder}/{file.object_name}"
         if self.has(folder, file) and self._object_matches_file(path, file, check):
             return  # uploaded before a crash
-        verify_checksum(disk, file)
+        source.verify()
         with (
-            contextlib.closing(disk.open(file.name)) as source,
+            source.reading() as opened,
             _translating_errors(f"can't copy {file.name}"),
         ):
             writer = self._open_target_once().create(path)
             try:
                 for position in range(0, file.bytes, READ_BYTES):
                     check()
-                    writer.write(source.read(position, READ_BYTES).tobytes())
+                    writer.write(opened.read(position, READ_BYTES).tobytes())
                 writer.commit()
             except BaseException:
                 # A partial object is overwritten or removed later.

@@ -27,13 +27,11 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol.periods.horizons import NO_HORIZONS, Horizons
-from tallymark_runtime.disk import Disk
 from tallymark_store.archive.cut import write_selected_rows
 from tallymark_store.archive.lazy_arrow import pa, pq
-from tallymark_store.archive.manifest import ArchiveError, file_name, unreadable_is_damaged
-from tallymark_store.archive.merge import verify_checksum
+from tallymark_store.archive.manifest import ArchiveError, file_name
 from tallymark_store.archive.name_column import AccountNameLookup
-from tallymark_store.archive.parquet_files import open_file
+from tallymark_store.archive.stored_file import StoredFile
 from tallymark_store.engine.disk_reserve import NO_RESERVE, DiskReserve
 from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.queries.scan.archived_files import ArchiveFile, Dropped
@@ -122,8 +120,7 @@ def expired_row_mask(table: pa.Table, cutoffs: Mapping[int, int]) -> Mask:
 
 
 def drop_expired_events(
-    disk: Disk,
-    file: ArchiveFile,
+    source: StoredFile,
     ruled: Mapping[int, Rule],
     metadata: Mapping[str, str],
     check: Callable[[], None] = lambda: None,
@@ -135,18 +132,17 @@ def drop_expired_events(
     The new file's content is durable.
 
     Raises:
-        ArchiveError: the file is damaged.
+        ArchiveDamagedError: the file is damaged.
         DiskFullError: the disk has no space for a second file of this size.
         DiskError: a disk operation failed.
     """
     cutoffs = {uid: rule.cutoff_ns for uid, rule in ruled.items()}
-    try:
-        with unreadable_is_damaged(file):
-            opened = open_file(disk, file.local_name)
-        estimate = _due_by_statistics(opened.metadata)
+    disk, file = source.folder, source.listed
+    with source.decoding():
+        estimate = _due_by_statistics(source.footer())
         if not may_have_expired_events(msgspec.structs.replace(file, due=estimate), ruled):
             return ExpiryResult(file, (), estimate)
-        verify_checksum(disk, file)  # verify first, because dropped events can't be restored
+        opened = source.verified()  # verify first, because dropped events can't be restored
         check()
         masks: list[Mask] = []
         found: dict[int, Dropped] = {}
@@ -160,10 +156,6 @@ def drop_expired_events(
             masks.append(old)
             _count_dropped_events(found, keys.filter(pa.array(old)), ruled)
             _update_earliest_expiry(earliest, keys.filter(pa.array(~old)))
-    except (MemoryError, pa.ArrowCapacityError):  # running out of memory isn't damage
-        raise
-    except (pa.ArrowException, OSError) as error:
-        raise ArchiveError(f"an archive file cannot be read: {error}") from error
     dropped = tuple(found[uid] for uid in sorted(found))
     due = coarsen_due_ranges((uid, uid, due_ns) for uid, due_ns in earliest.items())
     gone = sum(item.events for item in dropped)

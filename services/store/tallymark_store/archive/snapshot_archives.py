@@ -11,14 +11,11 @@ import contextlib
 from collections.abc import AsyncIterator
 
 from tallymark_protocol.errors import UnavailableError
-from tallymark_runtime.disk import DiskError
 from tallymark_store.archive import incoming_archive
 from tallymark_store.archive.archives import Archives
 from tallymark_store.archive.local_files import LocalFiles
 from tallymark_store.archive.manifest import ArchiveError, Manifest
-from tallymark_store.archive.merge import verify_checksum
 from tallymark_store.archive.partition_archive import Shared
-from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 
 
 class SnapshotArchives:
@@ -29,14 +26,14 @@ class SnapshotArchives:
         self._files = files
         self._store = shared.store
         self._threads = shared.threads
-        self._pinned = shared.pinned
+        self._pins = shared.pins
         self._counters = shared.counters
         self._report = shared.report
 
     # ------------------------------------------------------------ sending
 
     async def pin_up_to(self, reader: object, number: int, offset: int) -> Manifest | None:
-        """Archive a partition up to a committed offset, then pin and verify the files below that offset.
+        """Archive a partition up to a committed offset, then pin the files below that offset.
 
         The files stay pinned until `unpin`. Return None if the replica's archive is refused.
 
@@ -56,37 +53,23 @@ class SnapshotArchives:
                 if target < offset or not await archive.add_slice(target):
                     raise UnavailableError(f"partition {number} can't be archived up to offset {offset}")
             manifest = archive.manifest
-            files = [file for file in manifest.files if file.start_offset < offset]
-            self._pinned.pin(reader, number, files)
-        try:
-            for file in files:
-                if not file.is_remote:  # a remote file is verified when it is fetched
-                    await self._threads.run(verify_checksum, archive.disk, file)
-        except ArchiveError as error:
-            self.unpin(reader)
-            async with archives.lock:
-                if archives.get(number) is archive:
-                    with contextlib.suppress(DiskError):  # the damage will be found again
-                        await archives.handle_damage(number, error)
-            raise UnavailableError(f"partition {number}: {error}") from error
-        except BaseException:
-            self.unpin(reader)
-            raise
-        archives.record_read_success(number)
+            self._pins.pin(
+                reader, number, (file.local_name for file in manifest.files if file.start_offset < offset)
+            )
         return manifest
 
     async def pin_current(self, reader: object, number: int) -> Manifest | None:
         """Pin the archive's current files until `unpin`. Return its manifest, or None if it isn't open."""
         while (archive := self._archives.current_archive(number)) is not None:
             if archive.is_switched.is_set():
-                self._pinned.pin(reader, number, archive.manifest.files)
+                self._pins.pin(reader, number, (file.local_name for file in archive.manifest.files))
                 return archive.manifest
             await archive.is_switched.wait()
         return None
 
     def unpin(self, reader: object) -> None:
         """Release a reader's pinned files, if it has any."""
-        self._pinned.unpin(reader)
+        self._pins.unpin(reader)
 
     # ------------------------------------------------------------ receiving
 
@@ -109,7 +92,7 @@ class SnapshotArchives:
         Raises:
             DiskError: a disk operation failed.
         """
-        holes = incoming_archive.missing_offsets(manifest, offset)
+        holes = incoming_archive.missing_offsets(incoming_archive.without_damaged_files(manifest), offset)
         await self._archive_log(number, max([high for _, high in holes], default=0))
         return list(
             await self._threads.run(
@@ -127,7 +110,8 @@ class SnapshotArchives:
         copy_id, disk = self._archives.copy_id(number), self._archives.folder(number)
         own = await self._threads.run(incoming_archive.read_local_manifest, disk, number, copy_id)
         async with contextlib.AsyncExitStack() as stack:
-            for part in () if own is None else incoming_archive.local_ranges_to_keep(own, manifest, offset):
+            intact = incoming_archive.without_damaged_files(manifest)
+            for part in () if own is None else incoming_archive.local_ranges_to_keep(own, intact, offset):
                 if part.file.is_remote and not part.is_whole:
                     await stack.enter_async_context(self._files.local_copy(number, part.file))
             made = await self._threads.run(
@@ -166,8 +150,7 @@ class SnapshotArchives:
         archive = self._archives.get(number)
         if archive is not None:
             # Map the old archive's files, so that running queries can finish after the files are removed.
-            with contextlib.suppress(ArchiveDamagedError):
-                archive.reader.map_before_removal(archive.manifest.files)
+            archive.reader.map_before_removal(archive.manifest.files)
         self._archives.close(number)
         self._archives.awaited.add(number)
 
@@ -188,7 +171,7 @@ class SnapshotArchives:
                 return
             try:
                 await self._threads.run(
-                    incoming_archive.activate, disk, number, offset, self._pinned.names(number)
+                    incoming_archive.activate, disk, number, offset, self._pins.files(number)
                 )
             except ArchiveError as error:
                 await self._threads.run(incoming_archive.remove_incoming, disk)

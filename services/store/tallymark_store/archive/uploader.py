@@ -21,19 +21,20 @@ from tallymark_store.archive import merge_policy
 from tallymark_store.archive.archives import Archives
 from tallymark_store.archive.local_files import LocalFiles, remove_if_there
 from tallymark_store.archive.manifest import NAME as MANIFEST
-from tallymark_store.archive.manifest import ArchiveError, Manifest, UnreadableError
+from tallymark_store.archive.manifest import ArchiveError, Manifest, parse_file_name
+from tallymark_store.archive.manifest_check import REPLICAS_FILE, replicas_with_uploads
 from tallymark_store.archive.partition_archive import PartitionArchive, Shared
 from tallymark_store.archive.remote_cache import Cached, Key
 from tallymark_store.archive.remote_storage import PART, RemoteStorage, RemoteStorageError, remote_folder
 from tallymark_store.archive.threads import Threads
 from tallymark_store.queries.scan.archived_files import CACHED, ArchiveFile
+from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 from tallymark_store.whole_files import read_file, replace_file
 
 _log = logging.getLogger(__name__)
 
 POLL_S: Final = 5.0  # the pause after a round that had nothing to do
 PROBED_FILES: Final = 3  # the recent uploads to look for before a new upload; one must still exist
-REPLICAS_FILE: Final = "HOMES.json"  # lists this store's replicas that may have remote objects
 
 
 class Uploader:
@@ -60,16 +61,13 @@ class Uploader:
         self.problem = ""
         self._archives = archives
         self._files = files
-        self._pinned = shared.pinned
+        self._pins = shared.pins
         self._remote = remote
         self._disk = disk
         self._threads = threads
         self._report = shared.report
         # The content of `REPLICAS_FILE`; None: not read yet.
         self._replicas: set[tuple[int, str]] | None = None
-        # The remote object names of local files that couldn't be read:
-        self._unreadable: set[str] = set()  # failed once, and will be retried
-        self._damaged: set[str] = set()  # skipped, while other files are uploaded
         # By partition: the replica id and the remote files as of the last complete cleanup, after which
         # neither the cache nor remote storage had any other file.
         self._tidied: dict[int, tuple[str, frozenset[str]]] = {}
@@ -77,9 +75,7 @@ class Uploader:
     @property
     def waiting_bytes(self) -> int:
         """The bytes of final files that are waiting to be uploaded."""
-        return sum(
-            file.bytes for archive in self._archives.values() for file in _files_to_upload(archive.manifest)
-        )
+        return sum(file.bytes for archive in self._archives.values() for file in _files_to_upload(archive))
 
     def has_no_stray_objects(self, number: int, manifest: Manifest | None) -> bool:
         """Return whether a partition is known to have no remote objects here but those in `manifest`."""
@@ -147,9 +143,8 @@ class Uploader:
         if archive is None:
             return 0
         objects = remote_folder(number, archive.manifest.copy_id)
-        waiting = self._pinned.names(number) | {file.name for file in archive.unredacted_files()}
-        to_send = (file for file in _files_to_upload(archive.manifest) if file.name not in waiting)
-        file = next((f for f in to_send if f"{objects}/{f.object_name}" not in self._damaged), None)
+        waiting = self._pins.files(number) | {file.name for file in archive.unredacted_files()}
+        file = next((file for file in _files_to_upload(archive) if file.name not in waiting), None)
         if file is not None:
             return await self._upload_file(archive, file, objects)
         await self._remove_unlisted(archive, objects)
@@ -162,9 +157,9 @@ class Uploader:
         await self._record_replica(number, archive.manifest.copy_id)
         await self._check_earlier_uploads(number)
         try:
-            await self._threads.run(self._remote.send, archive.disk, objects, file, self._threads.check)
-        except ArchiveError as error:
-            self._handle_damaged_file(archive, file, error)
+            await self._threads.run(self._remote.send, archive.stored(file), objects, self._threads.check)
+        except ArchiveDamagedError as error:
+            archive.report_damage(error)
             return 1  # other files may be waiting
         self.sent_bytes += file.bytes
         async with self._archives.lock:
@@ -175,24 +170,6 @@ class Uploader:
         self._files.cache.add(Key(number, listed.local_name), Cached(objects, listed))
         await self._files.evict_over_limit()
         return 1
-
-    def _handle_damaged_file(self, archive: PartitionArchive, file: ArchiveFile, error: ArchiveError) -> None:
-        """Have the archive rebuilt if the log has the damaged file's events. Otherwise skip the file."""
-        number = archive.manifest.partition
-        if self._archives.stable_archive(number) is not archive or archive.current_entry(file) is None:
-            return  # the file was about to be removed
-        name = f"{remote_folder(number, archive.manifest.copy_id)}/{file.object_name}"
-        if isinstance(error, UnreadableError) and name not in self._unreadable:
-            self._unreadable.add(name)
-            raise error  # the failure may be transient, so retry once
-        if archive.is_in_log(file):
-            self._archives.mark_damaged(number, str(error), archive.reader)
-            return
-        self._damaged.add(name)
-        self.failures += 1
-        self._report(
-            f"partition {number}: {error}; it stays here, and others go to the archive's remote storage"
-        )
 
     def _latest_uploads(self, number: int) -> list[Cached]:
         """Return the latest uploaded files of a partition's replica."""
@@ -227,8 +204,8 @@ class Uploader:
         names = frozenset(file.object_name for file in files)
         if self._tidied.get(number) == (copy_id, names):
             return
-        pinned = [file for file in self._pinned.files_of(number) if file.is_remote]
-        local = {file.local_name: file for file in (*files, *pinned)}
+        pinned = {name for name in self._pins.files(number) if name.startswith(CACHED)}
+        local = {file.local_name: file for file in files}
         is_done = not pinned
         for name in await self._threads.run(archive.disk.list):
             key = Key(number, name)
@@ -236,17 +213,26 @@ class Uploader:
                 continue
             if name in local:
                 self._files.cache.add(key, Cached(objects, local[name]))
-            elif self._files.cache.is_pinned(Key(number, name.removesuffix(PART))):
+            elif name in pinned or self._files.cache.is_pinned(Key(number, name.removesuffix(PART))):
                 is_done = False  # still being read through an earlier manifest
             else:
                 self._files.cache.forget(key)
                 await self._threads.run(remove_if_there, archive.disk, name)
         if (number, copy_id) in await self._known_replicas():
-            kept = names | {file.object_name for file in pinned}
+            kept = names | {name.removeprefix(CACHED) for name in pinned}
             there = await self._threads.run(self._remote.names, objects)
             is_done = is_done and names.issubset(there)  # otherwise the folder may be an empty mount point
+            unavailable = [
+                file
+                for file in archive.manifest.files
+                if file.name in archive.damaged or (file.is_remote and file.object_name not in there)
+            ]
             for name in there:
-                if name not in kept:
+                if name in kept:
+                    continue
+                if _overlaps(name, unavailable):
+                    is_done = False  # the manifest may be stale, and this object the only copy of its events
+                else:
                     await self._threads.run(self._remote.delete, objects, name)
         if is_done:
             self._tidied[number] = copy_id, names
@@ -267,7 +253,7 @@ class Uploader:
                 return 0
             try:
                 await (archive.drop_expired_events(file) if unredacted is None else archive.redact(file))
-            except ArchiveError:
+            except ArchiveDamagedError:
                 self._files.discard_damaged_copy(number, file)  # the cached copy is damaged
                 raise
             return 1
@@ -277,7 +263,7 @@ class Uploader:
     async def _known_replicas(self) -> set[tuple[int, str]]:
         """Return the partition and id of each replica that may have remote objects."""
         if self._replicas is None:
-            self._replicas = await self._threads.run(_read_replicas, self._disk)
+            self._replicas = await self._threads.run(replicas_with_uploads, self._disk)
         return self._replicas
 
     async def _record_replica(self, number: int, copy_id: str) -> None:
@@ -312,11 +298,16 @@ class Uploader:
 
 def has_uploaded_files(disk: Disk, number: int) -> bool:
     """Return whether any replica of a partition has uploaded files. `disk` is the folder of all archives."""
-    return any(partition == number for partition, _ in _read_replicas(disk))
+    return any(partition == number for partition, _ in replicas_with_uploads(disk))
 
 
-def _files_to_upload(manifest: Manifest) -> list[ArchiveFile]:
-    return merge_policy.final_files(manifest.files, manifest.gaps)
+def _files_to_upload(archive: PartitionArchive) -> list[ArchiveFile]:
+    return merge_policy.final_files(archive.manifest.files, archive.manifest.gaps, archive.damaged)
+
+
+def _overlaps(object_name: str, files: list[ArchiveFile]) -> bool:
+    start, end, _ = parse_file_name(object_name) or (0, 0, 0)
+    return any(file.start_offset < end and file.end_offset > start for file in files)
 
 
 def _remove_cached_files(disk: Disk) -> None:
@@ -337,15 +328,6 @@ def _is_discarded(disk: Disk, copy_id: str) -> bool:
     except msgspec.DecodeError:
         return False
     return isinstance(found, dict) and found.get("copy_id", copy_id) != copy_id
-
-
-def _read_replicas(disk: Disk) -> set[tuple[int, str]]:
-    try:
-        return set(msgspec.json.decode(read_file(disk, REPLICAS_FILE), type=list[tuple[int, str]]))
-    except FileMissingError:
-        return set()
-    except msgspec.DecodeError as error:
-        raise ArchiveError(f"{REPLICAS_FILE} in the archive's folder can't be read: {error}") from None
 
 
 def _write_replicas(disk: Disk, replicas: set[tuple[int, str]]) -> None:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Final, NoReturn
 
 import numpy as np
 
+from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.archive.archived_events import EventsCursor
 from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.reader import ArchiveReader, OpenedFiles, RowGroups
-from tallymark_store.queries.scan.archived_files import ArchiveFile
+from tallymark_store.queries.scan.archived_files import ArchiveFile, Dropped
 from tallymark_store.queries.scan.archived_rows import Columns, Wanted
 from tallymark_store.queries.scan.bucket_plan import overlap_intervals
 
@@ -69,6 +71,29 @@ class ArchiveView:
     def events(self, wanted: Wanted, count: int, event_ids: Sequence[bytes] = ()) -> EventsCursor:
         """See `Archived.events`."""
         return EventsCursor(self._matching_files(wanted), wanted, count, event_ids)
+
+
+class UnreadableView:
+    """An archive that has the events below `end_offset`, but can't be read at present.
+
+    A query that needs these events fails with `error()`, and so doesn't take them for lost.
+    """
+
+    def __init__(self, end_offset: int, error: Callable[[], UnavailableError]) -> None:
+        self.start_offset, self.end_offset = 0, end_offset
+        self.gaps: tuple[tuple[int, int], ...] = ()
+        self.dropped: tuple[Dropped, ...] = ()
+        self._error = error
+
+    def time_bounds(self, first: int, last: int) -> tuple[int, int] | None:
+        """See `Archived.time_bounds`. The events may have any time."""
+        return (0, TIME_END_NS) if first < min(last, self.end_offset) else None
+
+    def rows(self, *_: object, **__: object) -> NoReturn:
+        """Fail."""
+        raise self._error()
+
+    events = rows
 
 
 class RowsCursor:

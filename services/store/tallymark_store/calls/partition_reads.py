@@ -310,10 +310,7 @@ class PartitionReads:
             except ArchiveDamagedError as error:
                 self._store.folding.check_not_discarded(partition)
                 assert self._archiving.archiver is not None, "the archive is the archiver's"
-                is_present = self._archiving.archiver.files.handle_damage(
-                    partition.partition, error.message, error.reader, error.file
-                )
-                if is_present and partition.index.log_start > 0:
+                if not self._archiving.archiver.files.work_around(error):
                     raise
             read = plan()  # reads from the log, a newer archive or remote storage
         return await self._run_in_steps(partition, read)

@@ -21,6 +21,7 @@ from typing import Final
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import DiskError
 from tallymark_runtime.system.tasks import wait_event
+from tallymark_store.archive.manifest import NAME as ARCHIVE_MANIFEST
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.listed_files import ListedFiles
 from tallymark_store.checkpoints.store_files import StoreFiles
@@ -71,6 +72,7 @@ class FileVerifier:
             await self._verify_in_background(partition, name, BYTES_PER_SECOND)
         for partition in partitions:
             await self._verify_manifest(partition)
+            await self._verify_archive_manifest(partition)
 
     async def add_entries(self) -> None:
         """Verify the listed files that have no entry, and publish the entries of those that pass."""
@@ -107,6 +109,19 @@ class FileVerifier:
             _log.error("partition %d: its file MANIFEST is damaged, and is written anew", partition.partition)
             partition.needs_log = True
 
+    async def _verify_archive_manifest(self, partition: Partition) -> None:
+        if self._archiving.archiver is None or not self._is_served(partition):
+            return
+        try:
+            await self._archiving.archiver.archives.verify_manifest(partition.partition)
+        except FileDamagedError as error:
+            self._store.damage.confirm(partition)
+            self._store.report_damage(partition, error)
+        except (DiskError, UnavailableError) as error:
+            _log.warning("a manifest could not be verified: %r", error)
+        else:
+            self._note_intact(partition, ARCHIVE_MANIFEST)
+
     def _served_partitions(self) -> list[Partition]:
         return [partition for partition in self._store.partitions.values() if partition.error is None]
 
@@ -120,11 +135,7 @@ class FileVerifier:
         archive = None if archiver is None else archiver.archives.current_archive(number)
         if archive is None:
             return []
-        return [
-            ImmutableFile(archive.disk, number, file.name, FileEntry(file.bytes, file.crc32c))
-            for file in archive.manifest.files
-            if not file.is_remote
-        ]
+        return [archive.stored(file) for file in archive.manifest.files if not file.is_remote]
 
     def _names(self, partition: Partition) -> list[str]:
         """Return the files that the replica reads, and the other files of its newest checkpoint."""
@@ -132,7 +143,7 @@ class FileVerifier:
         names = [file.name for file in (*partition.files(), *self._archive_files(partition))]
         return list(dict.fromkeys([*names, *([] if manifest is None else checkpoint.files_of(manifest))]))
 
-    def _needed_file(self, partition: Partition, name: str) -> ImmutableFile | None:
+    def needed_file(self, partition: Partition, name: str) -> ImmutableFile | None:
         """Return the file with this name, if the replica reads it. Memory has the contents of the others."""
         return _named(partition.files(), name) or _named(self._archive_files(partition), name)
 
@@ -145,7 +156,7 @@ class FileVerifier:
             DiskError: the disk can't be read.
         """
         number = partition.partition
-        file, manifest = self._needed_file(partition, name), self._manifests.get(number)
+        file, manifest = self.needed_file(partition, name), self._manifests.get(number)
         gone = UnavailableError(
             f"partition {number}: its file {name} was replaced: begin again", retriable=False
         )
@@ -167,7 +178,7 @@ class FileVerifier:
                     if not self._is_served(partition) or not self._is_still_listed(number, manifest, name):
                         raise gone from None
                     partition.needs_log = True  # the next checkpoint writes the file anew
-            elif not self._is_served(partition) or self._needed_file(partition, name) is None:
+            elif not self._is_served(partition) or self.needed_file(partition, name) is None:
                 raise gone from None
             else:
                 await self._on_confirmed_damage(partition, name, error)
@@ -193,9 +204,13 @@ class FileVerifier:
         if file is not None and not file.is_readable_despite(error):
             file.close()
             _rebuild_file_table(partition, file)
-        if file is None and archiver is not None and partition.index.log_start == 0:
-            archiver.archives.mark_damaged(partition.partition, error.message)  # the log has all events
-        else:
+        is_rebuilt = (
+            file is None
+            and archiver is not None
+            and self._is_served(partition)
+            and archiver.archives.rebuild_if_in_log(partition.partition, error.message)
+        )
+        if not is_rebuilt:
             self._store.damage.confirm(partition)
 
     async def _read_again(self, partition: Partition, name: str) -> None:
@@ -208,6 +223,9 @@ class FileVerifier:
             archive := archiver.archives.get(partition.partition)
         ):
             archive.reader.release(name)
+        self._note_intact(partition, name)
+
+    def _note_intact(self, partition: Partition, name: str) -> None:
         if partition.damaged_files.pop(name, None):
             _log.warning("partition %d: the file %s is intact again", partition.partition, name)
 
@@ -229,7 +247,10 @@ class FileVerifier:
         size = 0
         for partition in self._served_partitions():
             for name in list(partition.damaged_files):
-                file = self._needed_file(partition, name)
+                if name == ARCHIVE_MANIFEST:
+                    await self._verify_archive_manifest(partition)
+                    continue
+                file = self.needed_file(partition, name)
                 size += 0 if file is None else file.size
                 await self._verify_in_background(partition, name, _UPGRADE_BYTES_PER_SECOND)
             if not partition.damaged_files:

@@ -30,7 +30,7 @@ from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.recount.shedding import NO_MONTH, chains_to_shed, last_month_to_shed
 from tallymark_store.ledger.storage.usage_rows import UsageRow
 from tallymark_store.partition.partition import Partition
-from tallymark_store.replicas.damage import are_raw_events_lost, refusing_damage
+from tallymark_store.replicas.damage import refusing_damage
 from tallymark_store.wal import DamagedError
 
 _log = logging.getLogger(__name__)
@@ -250,7 +250,7 @@ class LedgerRecounts:
         try:
             measured = await measurement.run()
         except (InvalidRequestError, UnavailableError) as error:
-            if not self._is_loss_of_events(error):
+            if not _is_loss_of_events(error):
                 raise
             if len(times) > 1:  # bisect: other accounts may still have their raw events
                 for half in (chains[::2], chains[1::2]):
@@ -282,11 +282,11 @@ class LedgerRecounts:
         try:
             return (await measurement.run())[terms.account]
         except (InvalidRequestError, UnavailableError) as error:
-            if not self._is_loss_of_events(error):
+            if not _is_loss_of_events(error):
                 raise
             return None
 
-    def _is_loss_of_events(self, error: TallymarkError) -> bool:
-        return not error.retriable and (
-            not isinstance(error, DamagedError) or are_raw_events_lost(self._store, error)
-        )
+
+def _is_loss_of_events(error: TallymarkError) -> bool:
+    """Return whether raw events are gone for good. Damage can be repaired, so a recount waits for that."""
+    return not error.retriable and not isinstance(error, DamagedError)

@@ -32,7 +32,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import BackupFile, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
 from tallymark_protocol.release import DATA_FORMAT
-from tallymark_runtime.disk import Disk, DiskError, FileMissingError
+from tallymark_runtime.disk import Disk, FileMissingError
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.archive import manifest as archives
 from tallymark_store.checkpoints.store_files import StoreFiles
@@ -41,7 +41,7 @@ from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.damage import has_other_replicas, refuse_damaged
 from tallymark_store.replicas.packed_records import pack_record
-from tallymark_store.replicas.pin_sets import PinLimits, PinnedFile, PinSet, PinSets, archived
+from tallymark_store.replicas.pin_sets import PinLimits, PinnedFile, PinSet, PinSets
 from tallymark_store.wal import DamagedError
 
 PIECE_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -109,8 +109,10 @@ class Backups:
             )
             problem = "" if archive is not None else await self._archive_problem(number, start)
             if archive is not None:
+                pin_set.files += await self._pin_sets.check_archived(
+                    pin_set, archive.files, is_incremental=True
+                )
                 archive = archives.as_all_local(archive)  # the backup includes files in remote storage
-                pin_set.files += archived(archive.files)
             # The receipt of an ASYNC append may have been sent before its record was committed.
             await self._store.wait_committed(partition, partition.log_end)
             pin_set.log_end, digest = partition.high_watermark, ""
@@ -235,33 +237,10 @@ class Backups:
         try:
             return await self._pin_sets.read(pin_set, file, position, length)
         except FileMissingError:
-            archive = (
-                None if self._archiving.archiver is None else self._archiving.archiver.archives.get(number)
-            )
-            # A missing file is damage only if the manifest in memory is known to match the disk. Otherwise
-            # the manifest on disk may list a merged file in its stead.
-            is_listed = (
-                archive is not None
-                and archive.is_certain
-                and any(other.name == file.name for other in archive.manifest.files)
-            )
-            if is_listed:
-                raise DamagedError(
-                    f"partition {number}: the archive's file {file.name} is missing", partition=number
-                ) from None
             self._pin_sets.end(pin_set)
             raise UnavailableError(
                 f"partition {number}: {file.name} is gone: begin again", retriable=False
             ) from None
-        except DiskError as error:
-            if file.archived is None or not error.is_bad_sector:
-                raise
-            # Report a bad sector as damage of this one file, so that the backup continues with the other
-            # files.
-            raise DamagedError(
-                f"partition {number}: the archive's file {file.name} can't be read: {error}",
-                partition=number,
-            ) from error
 
     async def _read_log(self, pin_set: PinSet, call: StoreBackupRead, length: int) -> BackupPiece:
         number, offset = pin_set.number, call.position

@@ -9,16 +9,7 @@ from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_store.engine.store import Store
 from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.partition import Partition
-from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 from tallymark_store.wal import DamagedError
-
-
-def are_raw_events_lost(store: Store, error: DamagedError) -> bool:
-    """Return whether the damage is in the archive of a partition that has no other replica.
-
-    Such a replica keeps serving, because its totals are still right.
-    """
-    return isinstance(error, ArchiveDamagedError) and not has_other_replicas(store, error.partition)
 
 
 def has_other_replicas(store: Store, number: int) -> bool:
@@ -28,13 +19,11 @@ def has_other_replicas(store: Store, number: int) -> bool:
 
 
 def refuse_damaged(store: Store, partition: Partition, error: DamagedError) -> None:
-    """Report damage that a call has found, unless `are_raw_events_lost`.
+    """Report damage that a call has found.
 
     Raises:
         UnavailableError: the replica is being rebuilt, or another replica takes over. The caller may retry.
     """
-    if are_raw_events_lost(store, error):
-        return
     store.report_damage(partition, error)
     store.folding.check_not_discarded(partition)
     found = partition.error

@@ -23,7 +23,7 @@ from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.file_verifier import FileVerifier
 from tallymark_store.checkpoints.listed_files import ListedFiles
 from tallymark_store.checkpoints.store_files import StoreFiles
-from tallymark_store.immutable_files import FileDamagedError, FileEntry
+from tallymark_store.immutable_files import FileDamagedError, FileEntry, ImmutableFile
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
@@ -156,23 +156,50 @@ class PinSets:
             listed.append(PinnedFile(name, size, crc32c, damage=damage))
         pin_set.files = [*listed, *(file for file in pin_set.files if not file.is_of_checkpoint)]
 
-    async def _verify(self, pin_set: PinSet, name: str) -> FileEntry:
-        """Verify a file of the pinned checkpoint.
+    async def check_archived(
+        self, pin_set: PinSet, files: Iterable[ArchiveFile], *, is_incremental: bool = False
+    ) -> list[PinnedFile]:
+        """Verify pinned files of the archive as `check` does, and return them. Raises as `check`."""
+        listed = []
+        for file in files:
+            damage = ""
+            if file.is_remote:
+                pass  # it is verified when it is fetched
+            elif is_incremental and file.name not in pin_set.partition.damaged_files:
+                pin_set.unchecked.add(file.name)
+            else:
+                try:
+                    await self._verify(pin_set, file.name, file)
+                except FileDamagedError as error:
+                    damage = error.message
+            listed.append(PinnedFile(file.name, file.bytes, file.crc32c, archived=file, damage=damage))
+        return listed
+
+    def _immutable_file(self, pin_set: PinSet, name: str, archived: ArchiveFile | None) -> ImmutableFile:
+        """Return a pinned file. Call it in a thread, because a file without an entry is read."""
+        if archived is not None:
+            assert self._archiving.archiver is not None, "only an archive's files are listed as such"
+            return self._archiving.archiver.archives.stored(pin_set.number, archived)
+        assert pin_set.manifest is not None, "the file is a checkpoint's"
+        return ListedFiles(self._manifests.folder(pin_set.number), pin_set.manifest).named(name)
+
+    async def _verify(self, pin_set: PinSet, name: str, archived: ArchiveFile | None = None) -> FileEntry:
+        """Verify a file of the pinned checkpoint, or the `archived` file.
 
         Raises:
             FileDamagedError: the file is damaged, and no better copy is to be expected.
             UnavailableError, DiskError: as `check`.
         """
-        partition, manifest = pin_set.partition, pin_set.manifest
-        assert manifest is not None, "the file is a checkpoint's"
-        listed = ListedFiles(self._manifests.folder(pin_set.number), manifest)
+        partition = pin_set.partition
         with contextlib.suppress(FileDamagedError):
-            entry: FileEntry = await self._offload(lambda: listed.named(name).verify())
+            entry: FileEntry = await self._offload(
+                lambda: self._immutable_file(pin_set, name, archived).verify()
+            )
             return entry
         try:
             await self._verifier.verify(partition, name)
         except FileDamagedError as error:
-            is_needed = partition.error is None and any(file.name == name for file in partition.files())
+            is_needed = partition.error is None and self._verifier.needed_file(partition, name) is not None
             if is_needed and not self._store.damage.can_fail_over(pin_set.number):
                 raise
             raise UnavailableError(
@@ -219,10 +246,10 @@ class PinSets:
         data: bytes
         if file.content is not None:
             return file.content[position : position + length]
+        if file.name in pin_set.unchecked:
+            await self._verify(pin_set, file.name, file.archived)
+            pin_set.unchecked.discard(file.name)
         if file.archived is None:
-            if file.name in pin_set.unchecked:
-                await self._verify(pin_set, file.name)
-                pin_set.unchecked.discard(file.name)
             disk = self._manifests.folder(pin_set.number)
             data = await self._offload(read_piece, disk, file.name, position, length)
             return data
@@ -263,11 +290,6 @@ class PinSets:
         """End the pin sets of a partition whose replica was discarded."""
         for pin_set in [pin_set for pin_set in self._pin_sets.values() if pin_set.number == number]:
             self.end(pin_set)
-
-
-def archived(files: Iterable[ArchiveFile]) -> list[PinnedFile]:
-    """Return the entries of an archive's manifest as files of a pin set."""
-    return [PinnedFile(file.name, file.bytes, file.crc32c, archived=file) for file in files]
 
 
 def in_memory_file(name: str, content: bytes) -> PinnedFile:

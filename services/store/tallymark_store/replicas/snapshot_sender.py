@@ -13,14 +13,15 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 import google_crc32c
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.release import FIRST_MARKED_FORMAT
 from tallymark_runtime.disk import DiskError
 from tallymark_store.archive import manifest as archives
+from tallymark_store.archive.incoming_archive import without_damaged_files
 from tallymark_store.checkpoints.store_files import StoreFiles
-from tallymark_store.replicas.pin_sets import PinLimits, PinnedFile, PinSet, PinSets, archived, in_memory_file
+from tallymark_store.replicas.pin_sets import PinLimits, PinnedFile, PinSet, PinSets, in_memory_file
 from tallymark_store.replication.messages import Ask, Offer, Piece
 from tallymark_store.whole_files import checksum
 
@@ -109,13 +110,7 @@ class SnapshotSender:
             for index, file in enumerate(pin_set.files):
                 if file.damage:
                     pin_set.files[index] = await self._as_it_is(pin_set, file)
-            if self._archiving.archiver is not None:
-                manifest = await self._archiving.archiver.snapshots.pin_up_to(pin_set, pin_set.number, offset)
-                if manifest is not None:
-                    pin_set.files.append(
-                        in_memory_file(archives.NAME, archives.encode(archives.as_all_local(manifest)))
-                    )
-                    pin_set.files += archived(manifest.files)
+            pin_set.files += await self._archive_files(pin_set, offset)
             self._pin_sets.open(pin_set)
         except (DiskError, UnavailableError) as error:
             _log.warning("partition %d: its checkpoint cannot be sent: %s", pin_set.number, error)
@@ -123,6 +118,30 @@ class SnapshotSender:
         except BaseException:
             self._pin_sets.end(pin_set)  # otherwise the log would stay pinned for ever
             raise
+
+    async def _archive_files(self, pin_set: PinSet, offset: int) -> list[PinnedFile]:
+        """Pin and verify the archive below `offset`. Return its manifest and its files, or [] without one.
+
+        If no other member can take over, the manifest marks the damaged files, and they aren't requested.
+
+        Raises DiskError, UnavailableError.
+        """
+        if self._archiving.archiver is None:
+            return []
+        manifest = await self._archiving.archiver.snapshots.pin_up_to(pin_set, pin_set.number, offset)
+        if manifest is None:
+            damage = pin_set.partition.damaged_files.get(archives.NAME)
+            if damage and self._store.damage.can_fail_over(pin_set.number):
+                raise UnavailableError(damage)
+            return []
+        below = [file for file in manifest.files if file.start_offset < offset]
+        files = await self._pin_sets.check_archived(pin_set, below)
+        damaged = {file.name for file in files if file.damage}
+        marked = (replace(file, is_damaged=True) if file.name in damaged else file for file in manifest.files)
+        manifest = replace(manifest, files=tuple(marked))
+        if pin_set.partition.fold.rules.version < FIRST_MARKED_FORMAT:  # the receiver may not know the mark
+            manifest, files = without_damaged_files(manifest), [file for file in files if not file.damage]
+        return [in_memory_file(archives.NAME, archives.encode(archives.as_all_local(manifest))), *files]
 
     async def _as_it_is(self, pin_set: PinSet, file: PinnedFile) -> PinnedFile:
         """Return a damaged file with the length and the checksum that it has on the disk.

@@ -20,6 +20,7 @@ from tallymark_store.archive.archiver import Archiver
 from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.parquet_files import open_file
 from tallymark_store.archive.threads import StoreClosingError
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.folder import folder
 from tallymark_store.queries.scan.archived_rows import Wanted
 from tallymark_store.queries.scan.event_pages import EventsScan
@@ -56,6 +57,8 @@ class World:
 
     def start(self, disk: Any = None) -> None:
         """Begin a life of the archiver."""
+        for partition in self.driver.partitions.values():
+            partition.damaged_files.clear()
         self.store = SimpleNamespace(
             wal=self.driver.wal,
             partitions=self.driver.partitions,
@@ -66,7 +69,7 @@ class World:
             stopped=asyncio.Event(),
             events_folded=0,
             replicating=SimpleNamespace(file=SimpleNamespace(is_new=False)),
-            report_damage=lambda partition, error: self.refused.append((partition.partition, error.message)),
+            report_damage=self._on_damage,
         )
         self.archiver = Archiver(
             self.store,  # type: ignore[arg-type]
@@ -75,6 +78,16 @@ class World:
             report=self.reports.append,
             **{"events": 10, "interval_s": 60.0, "offload": inline, **self.others},
         )
+
+    def _on_damage(self, partition: Any, error: Any) -> None:
+        """Act as a store does whose verifier confirms the damage."""
+        if not isinstance(error, FileDamagedError):
+            self.refused.append((partition.partition, error.message))
+        elif not self.archiver.archives.rebuild_if_in_log(partition.partition, error.message):
+            partition.damaged_files[error.file_name] = error.message
+
+    def damaged(self, number: int = 0) -> list[str]:
+        return list(self.driver.partitions[number].damaged_files)
 
     def send(self, n: int, number: int = 0, *, repeat: bool = False) -> None:
         """Append n events, of which one is a duplicate where there was an event before, and sync."""
@@ -264,6 +277,7 @@ async def lives_through_power_cut(step: int, *, lose_all: bool) -> bool:
     world.driver.crash(lose_all=lose_all)
     if has_crashed:
         world.start()
+        await world.archiver.archives.open_all()
         world.check()  # whatever is archived at that moment
         world.send(2)
         for _ in range(3):
@@ -405,13 +419,9 @@ async def test_a_damaged_archive_is_made_anew_from_the_log(small: None, kind: st
         if kind == "flip when merged":
             disk.flip_bit(name, 90)
         else:
-            for _ in range(2):  # once may be a failure that passes
-                disk.fail_next("read", name=name)
+            disk.fail_next("read", name=name)
         world.send(9)
     world.start()
-    if kind == "unreadable when merged":
-        with pytest.raises(DiskError):
-            await world.archiver.archive_all()
     for _ in range(3):
         await world.archiver.archive_all()
     world.check()
@@ -549,27 +559,24 @@ async def test_a_file_that_does_not_fit_on_the_disk_is_removed(small: None, oper
 
 
 async def test_an_unreadable_file_holds_up_no_other_partition(small: None) -> None:
-    """An archive with an unreadable file is refused if the log can't replace it."""
+    """If the log can't replace the file, it is reported, and the other files are still merged."""
     world = World(2)
     for _ in range(2):
         world.send(6, 0)
         await world.archiver.archive_all()
     world.driver.partitions[0].index.log_start = 1
-    for _ in range(2):
-        world.folder().fail_next("read", name=world.manifest().files[1].name)  # type: ignore[union-attr]
-    world.send(6, 0)
-    world.send(6, 1)
-    with pytest.raises(DiskError):
+    name = world.manifest().files[1].name  # type: ignore[union-attr]
+    world.folder().fail_next("read", name=name)
+    for _ in range(4):
+        world.send(6, 0)
+        world.send(6, 1)
         await world.archiver.archive_all()
-    assert world.archiver.archives.problem(0) == ""  # it may have been a failure that passes
-    assert world.archiver.archives.end_offset(1) == world.driver.partitions[1].log_end
-    await world.archiver.archive_all()
-    assert "can't be read" in world.archiver.archives.problem(0)
-    assert len(world.reports) == 1
-    assert world.archiver.archives.end_offset(1) == world.driver.partitions[1].log_end
-    world.send(6, 1)
-    await world.archiver.archive_all()
-    assert world.archiver.archives.end_offset(1) == world.driver.partitions[1].log_end
+    assert world.damaged() == [name]
+    for number, partition in world.driver.partitions.items():
+        assert world.archiver.archives.end_offset(number) == partition.log_end
+    files = world.archiver.archives[0].manifest.files
+    assert files[1].name == name
+    assert files[2].rows == 18
 
 
 async def test_the_archiver_goes_on_after_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -704,28 +711,20 @@ async def test_archives_are_open_from_the_start() -> None:
     assert world.archiver.archives.end_offset(0) == world.end
 
 
-async def test_a_damaged_archive_keeps_the_log() -> None:
-    """The archive is made again from a whole log.
-
-    Otherwise its files stay, and the log is dropped no further.
-    """
+async def test_an_archive_is_made_anew_only_from_a_whole_log() -> None:
+    """Until it is made anew, the log is kept."""
     world = World()
     world.send(12)
     await world.archiver.archive_all()
-    world.archiver.files.handle_damage(0, "a read has found it")
+    world.archiver.archives.rebuild_if_in_log(0, "a read has found it")
     assert (world.archiver.archives.end_offset(0), world.archiver.archives.view(0)) == (0, None)
     await world.archiver.archive_all()
     await world.archiver.archive_all()
     assert world.archiver.archives.end_offset(0) == world.end
     assert "archiving from the beginning: a read has found it" in world.reports[0]
     world.driver.partitions[0].index.log_start = 1
-    before = world.folder().list()
-    world.archiver.files.handle_damage(0, "again")
-    for _ in range(2):
-        world.send(12)
-        await world.archiver.archive_all()
-    assert (world.archiver.archives.end_offset(0), world.folder().list()) == (0, before)
-    assert "left untouched" in world.reports[1]
+    assert not world.archiver.archives.rebuild_if_in_log(0, "again")
+    assert world.archiver.archives.end_offset(0) == world.end
 
 
 async def test_the_archive_of_a_copy_from_a_snapshot_begins_where_its_log_does() -> None:

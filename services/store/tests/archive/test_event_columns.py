@@ -18,9 +18,9 @@ from tallymark_runtime.disk import MemoryDisk, MemoryFile
 from tallymark_store.archive import event_columns, parquet_files, slices
 from tallymark_store.archive import merge as merging
 from tallymark_store.archive.event_columns import sort_order
-from tallymark_store.archive.manifest import ArchiveError
 from tallymark_store.archive.merge import merge, merge_files
 from tallymark_store.archive.metric_names import MetricNames
+from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.wal import DamagedError
 from tallymark_store.whole_files import checksum
@@ -328,8 +328,8 @@ def test_files_are_merged_without_mapping_them(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(MemoryFile, "map", None)
     merge(disk, files, "m", {})
     disk.fail_next("read", name=files[1].name)
-    with pytest.raises(ArchiveError, match="can't be read"):
-        merge(disk, files, "n", {})
+    with pytest.raises(ArchiveDamagedError, match="can't be read"):
+        merge_files(disk, 0, files)
 
 
 @pytest.mark.ci

@@ -302,9 +302,10 @@ async def test_a_late_readers_error_does_not_condemn_a_new_archive() -> None:
     earlier = world.archiver.archives[0].reader
     world.archiver.archives.close(0)
     await world.archiver.archives.open_all()
-    error = earlier.damage_error(world.manifest().files[0], "it is missing")  # type: ignore[union-attr]
+    first = world.manifest().files[0]  # type: ignore[union-attr]
+    error = earlier.map(first, earlier.generation).damage()
     assert error.reader is earlier
-    assert not world.archiver.files.handle_damage(0, error.message, error.reader)
+    assert world.archiver.files.work_around(error)
     assert world.archiver.archives.end_offset(0) == world.end
     unused: Any = None
     store: Any = SimpleNamespace(folding=SimpleNamespace(check_not_discarded=lambda _: None), offload=unused)
@@ -320,12 +321,13 @@ async def test_a_late_readers_error_does_not_condemn_a_new_archive() -> None:
     reading._run_in_steps = in_steps
     partition: Any = SimpleNamespace(partition=0, index=SimpleNamespace(log_start=7))
     assert await reading.run(partition, lambda: None) == "answer"
-    first = world.manifest().files[0]  # type: ignore[union-attr]
-    present = world.archiver.archives[0].reader.damage_error(first, "it is missing")
+    world.driver.partitions[0].index.log_start = 7
+    reader = world.archiver.archives[0].reader
+    present = reader.map(first, reader.generation).damage()
     reads = iter([present])
     with pytest.raises(ArchiveDamagedError):
         await reading.run(partition, lambda: None)
-    assert world.archiver.archives.end_offset(0) == 0
+    assert world.archiver.archives.end_offset(0) == world.end
 
 
 async def test_nothing_is_offered_before_the_archive_is_at_hand(

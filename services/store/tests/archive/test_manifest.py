@@ -45,6 +45,14 @@ def published(*ranges: tuple[int, int]) -> MemoryDisk:
     return disk
 
 
+def loaded(disk: MemoryDisk) -> Manifest | None:
+    """Load a manifest, and check that its files are there."""
+    found = manifests.load(disk)
+    for file in found.files if found else ():
+        assert disk.open(file.name).size() == file.bytes
+    return found
+
+
 def test_a_published_manifest_is_loaded() -> None:
     """An archive may have no files. Files that the manifest doesn't list are removed."""
     disk = MemoryDisk()
@@ -61,15 +69,16 @@ def test_a_published_manifest_is_loaded() -> None:
     found = manifests.load(disk)
     assert found == of(NEW)
     assert (found.rows, found.bytes) == (2, 6)
+    manifests.remove_unlisted(disk, found)
     assert disk.list() == ["MANIFEST.json", *names]
 
 
-def test_files_without_a_manifest_are_removed() -> None:
-    """`load` removes them."""
+def test_files_without_a_manifest_stay() -> None:
+    """They may be the only copy of their events."""
     disk = MemoryDisk()
     disk.create(manifests.file_name(0, 5))
     assert manifests.load(disk) is None
-    assert disk.list() == []
+    assert disk.list() == [manifests.file_name(0, 5)]
 
 
 @pytest.mark.parametrize("lose_all", [False, True])
@@ -84,7 +93,7 @@ def test_power_may_go_at_every_step_of_publishing(lose_all: bool) -> None:
             manifests.publish(CountingDisk(disk, calls), of(NEW))  # type: ignore[arg-type]
         except CrashAt:
             disk.crash(random.Random(step), lose_all=lose_all)
-            assert manifests.load(disk) in [of(OLD), of(NEW)]
+            assert loaded(disk) in [of(OLD), of(NEW)]
             step += 1
             continue
         disk.crash(random.Random(step), lose_all=lose_all)
@@ -106,6 +115,8 @@ def test_a_loaded_manifest_survives_a_power_cut() -> None:
             manifests.publish(CountingDisk(disk, calls), of(NEW))  # type: ignore[arg-type]
         except CrashAt:
             found = manifests.load(disk)
+            assert found is not None
+            manifests.remove_unlisted(disk, found)
             disk.crash(random.Random(step), lose_all=True)
             assert manifests.load(disk) == found
             step += 1
@@ -125,7 +136,7 @@ def test_power_may_go_at_every_step_of_discarding(lose_all: bool) -> None:
             manifests.discard(CountingDisk(disk, calls))  # type: ignore[arg-type]
         except CrashAt:
             disk.crash(random.Random(step), lose_all=lose_all)
-            assert manifests.load(disk) in [of(OLD), None]
+            assert loaded(disk) in [of(OLD), None]
             step += 1
             continue
         assert disk.list() == []
@@ -144,11 +155,11 @@ def test_a_failing_disk_leaves_one_whole_archive(operation: str) -> None:
     with pytest.raises(DiskError):
         manifests.publish(disk, of(NEW))
     disk.crash(random.Random(1))
-    assert manifests.load(disk) in [of(OLD), of(NEW)]
+    assert loaded(disk) in [of(OLD), of(NEW)]
 
 
 def test_damage_is_an_error_and_never_another_archive() -> None:
-    """The damage is a flipped bit, a cut, or a missing, short or long file."""
+    """The damage is a flipped bit or a cut."""
     size = len(manifests.encode(of(OLD)))
     for position in range(size):
         disk = published(*OLD)
@@ -160,15 +171,6 @@ def test_damage_is_an_error_and_never_another_archive() -> None:
         disk.cut("MANIFEST.json", cut)
         with pytest.raises(ArchiveError, match="checksum"):
             manifests.load(disk)
-    name = manifests.file_name(*OLD[1])
-    disk = published(*OLD)
-    disk.remove(name)
-    with pytest.raises(ArchiveError, match=f"{name} is missing"):
-        manifests.load(disk)
-    disk = published(*OLD)
-    disk.cut(name, 2)
-    with pytest.raises(ArchiveError, match="has 2 bytes instead of 3"):
-        manifests.load(disk)
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from tallymark_protocol.messages import EventRecord, StoreEvents, StoreTotals
 from tallymark_protocol.model import AggType
 from tallymark_protocol.periods.boundaries import day_of
 from tallymark_runtime.disk import MemoryDisk
-from tallymark_store.archive import archived_events, parquet_files, slices
+from tallymark_store.archive import archived_events, parquet_files, slices, stored_file
 from tallymark_store.archive import reader as reading
 from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.merge import merge_files
@@ -31,6 +31,7 @@ from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.raw_totals import TotalsScan
 from tallymark_store.queries.scan.record_source import MemorySource
 from tallymark_store.queries.scan.scanned_metric import ScanMetric
+from tallymark_store.whole_files import read_file
 
 from .. import archive_helpers
 from ..archive_helpers import APPEND
@@ -280,6 +281,34 @@ def test_a_flipped_bit_never_gives_a_wrong_answer() -> None:
     assert answers() == right
 
 
+@pytest.mark.parametrize("has_block_checksums", [True, False])
+def test_valid_pages_of_another_file_are_damage(
+    has_block_checksums: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A file is overwritten after its footer was cached, and its pages pass Parquet's checksums."""
+    for module in (parquet_files, stored_file):
+        monkeypatch.setattr(module, "BLOCK_BYTES", 100)
+    if not has_block_checksums:
+        monkeypatch.setattr(parquet_files, "BLOCKS_KEY", "unknown")
+    disk = MemoryDisk()
+    (file,) = archive_helpers.usual_log(records=2).archived(disk)
+    table = parquet_files.open_file(disk, file.name).read()
+    values = pa.array(
+        [None if value is None else value + 1 for value in table["value"].to_pylist()], pa.int64()
+    )
+    other = table.set_column(table.column_names.index("value"), table.field("value"), values)
+    parquet_files.write_file(disk, "other", [other], {})
+    right = read_file(disk, file.name)
+    reader = ArchiveReader(disk, PARTITION)
+    groups = reading.RowGroups(reader, reader.map(file, reader.generation))
+    disk.open(file.name).write(0, [read_file(disk, "other")[: file.bytes - file.tail_bytes]])
+    assert parquet_files.open_file(disk, file.name).read(["value"])["value"].to_pylist() == values.to_pylist()
+    with pytest.raises(ArchiveDamagedError, match=file.name):
+        groups.decoded(0, ["value"])
+    disk.open(file.name).write(0, [right])
+    assert groups.parquet_file().read() == table
+
+
 @pytest.mark.ci
 @pytest.mark.parametrize("kind", [pa.ArrowMemoryError, pa.ArrowCapacityError])
 def test_lack_of_memory_is_no_damage(kind: type[Exception], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -412,7 +441,7 @@ def test_small_row_groups_are_decoded_once(monkeypatch: pytest.MonkeyPatch) -> N
     expected = log.reads.totals(request)
     assert expected.rows[0].stats.count
     assert log.reader is not None
-    monkeypatch.setattr(ArchiveReader, "open", None)
+    monkeypatch.setattr(reading.MappedFile, "read", None)
     log.reader.switch_manifest(log.manifest)
     assert log.reads.totals(request) == expected
     log.reader.switch_manifest(Manifest(PARTITION, ""))

@@ -28,7 +28,7 @@ from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.archive.archiver import Archiver
 from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints import log_recycler
-from tallymark_store.wal import DamagedError, WalConfig
+from tallymark_store.wal import WalConfig
 
 from ..cluster_driver import Cluster
 from ..payload_builder import event
@@ -258,29 +258,6 @@ async def test_events_from_before_their_metric_are_counted_as_refused(cluster: C
     everything = await node.call(StoreEvents(0, 1, "late", -(2**64), 2**64, refused=True))
     assert isinstance(everything, EventsResult)
     assert everything.refused == found.refused  # bounds beyond 64 bits include all times
-
-
-async def test_a_damaged_archive_keeps_the_log_and_totals_go_on(cluster: Cluster) -> None:
-    """Queries of lost events fail, and all others are answered."""
-    sequence = await fill(cluster, 0, 12)
-    await archive(cluster)
-    start = await checkpoint(cluster)
-    assert start > 0
-    files = archiver(cluster).archives[0].manifest.files
-    cluster.disks["a"].at("archive").at("p-0000").flip_bit(
-        files[0].name, files[0].bytes - files[0].tail_bytes // 2
-    )
-    with pytest.raises(DamagedError, match=files[0].name):
-        await raw_count(cluster, 5, 90)
-    for _ in range(2):
-        with pytest.raises(UnavailableError, match="no longer in the log"):
-            await raw_count(cluster, 5, 90)
-        await fill(cluster, sequence, 4)
-        sequence += 4
-        await archive(cluster)
-        assert await cluster.count("a", 1, at_ns=TIME) == sequence * BATCH
-        assert await checkpoint(cluster) == start
-    assert "left untouched" in cluster.reports[0]
 
 
 async def test_a_damaged_archive_is_not_missed_while_the_log_is_whole(cluster: Cluster) -> None:

@@ -106,7 +106,7 @@ async def filled(world: World, rounds: int) -> None:
 
 
 def own_manifest(world: World) -> Manifest:
-    found = manifests.load(world.folder(), has_remote=True)
+    found = manifests.load(world.folder())
     assert found is not None
     return found
 
@@ -137,7 +137,7 @@ async def events(world: World) -> list[tuple[int, int, int]]:
                     async with world.archiver.files.local_copy(0, error.file):
                         read.step()
         except ArchiveDamagedError as error:
-            if world.archiver.files.handle_damage(0, error.message, error.reader, error.file):
+            if not world.archiver.files.work_around(error):
                 raise
             continue
         return [(event.offset, event.account_id, int(event.value)) for event in read.result().events]
@@ -275,33 +275,50 @@ async def test_a_final_file_that_has_rotted_keeps_no_other_from_its_remote_stora
     for _ in range(3):
         await settle(world)
     assert target.names(FOLDER) == [file.object_name for file in away(world)]
-    assert len(world.reports) == 1
-    assert f"{first.name} is damaged" in world.reports[0]
     assert uploader(world).problem == ""
     if is_dropped:
         assert [file.name for file in away(world)] == [file.name for file in others]
-        assert uploader(world).waiting_bytes == first.bytes
+        assert world.damaged() == [first.name]
         assert world.archiver.archives.problem(0) == ""
     else:
         assert "archiving from the beginning" in world.reports[0]
+        assert first.name in world.reports[0]
         assert uploader(world).waiting_bytes == 0
         assert await events(world) == world.in_log()
 
 
-async def test_a_final_file_that_cannot_be_read_is_tried_twice() -> None:
-    """Only a second failure counts as damage."""
-    for failures in (1, 2):
-        world, target = World(), MemoryTarget()
-        uploaded(world, target)
-        first, *others = await with_final_files(world)
-        world.driver.partitions[0].index.log_start = first.end_offset
-        for _ in range(failures):
-            world.folder().fail_next("read", name=first.name)
-        await uploader(world).run_round()
-        assert "can't be read" in uploader(world).problem
-        await settle(world)
-        assert uploader(world).problem == ""
-        assert len(away(world)) == len(others) + (failures == 1)
+async def test_a_final_file_that_could_not_be_read_is_sent_once_it_is_intact() -> None:
+    """The other files are sent meanwhile."""
+    world, target = World(), MemoryTarget()
+    uploaded(world, target)
+    first, *others = await with_final_files(world)
+    world.driver.partitions[0].index.log_start = first.end_offset
+    world.folder().fail_next("read", name=first.name)
+    await settle(world)
+    assert (world.damaged(), len(away(world))) == ([first.name], len(others))
+    world.driver.partitions[0].damaged_files.clear()
+    await settle(world)
+    assert len(away(world)) == len(others) + 1
+
+
+@pytest.mark.parametrize("is_missing", [False, True])
+async def test_a_damaged_manifest_deletes_no_remote_file(is_missing: bool) -> None:
+    """It is missing, or from before the uploads, and the disk has no copy of the files."""
+    world, target = World(), MemoryTarget()
+    uploaded(world, target)
+    await with_final_files(world)
+    stale = own_manifest(world)
+    await settle(world)
+    objects = target.names(FOLDER)
+    world.driver.partitions[0].index.log_start = stale.end_offset
+    for name in world.folder().list():
+        world.folder().remove(name)
+    if not is_missing:
+        manifests.publish(world.folder(), stale)
+    world.start()
+    await settle(world)
+    assert world.damaged()
+    assert target.names(FOLDER) == objects != []
 
 
 async def test_a_remote_storage_without_the_earlier_files_gets_no_others() -> None:
@@ -339,7 +356,7 @@ async def test_a_partition_knows_its_remote_storage_by_the_files_of_other_partit
     assert empty.objects == {}
     uploaded(world, target)
     await settle(world)
-    files = manifests.load(world.folder(1), has_remote=True).files  # type: ignore[union-attr]
+    files = manifests.load(world.folder(1)).files  # type: ignore[union-attr]
     assert target.names("p-0001/first") == [file.object_name for file in files if file.is_remote] != []
 
 

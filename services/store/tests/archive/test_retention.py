@@ -15,11 +15,11 @@ import pyarrow.parquet as pq
 import pytest
 
 from tallymark_protocol.definitions.metrics import Part, update_record
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import StoreEvents, StoreTotals
 from tallymark_protocol.model import AggType, PeriodType
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_runtime.disk import DiskError, DiskFullError, MemoryDisk
+from tallymark_runtime.disk import DiskFullError, MemoryDisk
 from tallymark_store.archive import cut as cut_module
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import merge_policy, parquet_files, retention
@@ -34,10 +34,11 @@ from tallymark_store.archive.retention import (
     drop_expired_events,
     may_have_expired_events,
 )
+from tallymark_store.archive.stored_file import StoredFile
 from tallymark_store.fold.metrics.schemas import DAY_NS
 from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.scan.archived_files import Dropped
-from tallymark_store.queries.scan.archived_rows import check_not_dropped
+from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, check_not_dropped
 from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.verify.archived_files import ArchiveCheck
 from tallymark_store.verify.findings import Report
@@ -135,7 +136,9 @@ def test_a_file_is_rewritten_without_old_events(bound: int, monkeypatch: pytest.
     disk = MemoryDisk()
     (file,) = log.archived(disk)
     cutoff = APPEND + bound
-    swept = drop_expired_events(disk, file, {5: Rule("a", cutoff), 77: Rule("none", 2**62)}, {})
+    swept = drop_expired_events(
+        StoredFile(disk, 0, file), {5: Rule("a", cutoff), 77: Rule("none", 2**62)}, {}
+    )
     gone = [
         row for row in log.rows
         if row["metric_uid"] == 5 and row["time_ns"] < cutoff and row["append_time_ns"] < cutoff
@@ -158,7 +161,10 @@ def test_a_file_is_rewritten_without_old_events(bound: int, monkeypatch: pytest.
         ),
     )  # fmt: skip
     # And again, by what is left: nothing more goes; all of it, where the other metric goes, too.
-    assert drop_expired_events(disk, swept.file, {5: Rule("a", cutoff)}, {})[:2] == (swept.file, ())
+    assert drop_expired_events(StoredFile(disk, 0, swept.file), {5: Rule("a", cutoff)}, {})[:2] == (
+        swept.file,
+        (),
+    )
     # Until when nobody needs to look at what is left is known of each metric, and that it has no others.
     assert (
         swept.due
@@ -176,12 +182,12 @@ def test_a_file_is_rewritten_without_old_events(bound: int, monkeypatch: pytest.
         assert not may_have_expired_events(swept.file, {uid: Rule("", due), 77: Rule("", 2**62)})
         assert may_have_expired_events(swept.file, {uid: Rule("", due + 1)})
     everything = {5: Rule("a", 2**62), 6: Rule("s", 2**62)}
-    rest = drop_expired_events(disk, swept.file, everything, {})
+    rest = drop_expired_events(StoredFile(disk, 0, swept.file), everything, {})
     assert rest.file is None
     assert sum(item.events for item in rest.dropped) == len(left)
     disk.flip_bit(file.name, 30)
-    with pytest.raises(ArchiveError):
-        drop_expired_events(disk, file, everything, {})
+    with pytest.raises(ArchiveDamagedError):
+        drop_expired_events(StoredFile(disk, 0, file), everything, {})
 
 
 @pytest.mark.ci
@@ -234,9 +240,9 @@ async def test_a_file_is_not_opened_before_it_is_due(monkeypatch: pytest.MonkeyP
     opened: list[int] = []
     inner = retention.drop_expired_events
 
-    def counted(disk: Any, file: Any, *args: Any) -> Any:
-        opened.append(file.start_offset)
-        return inner(disk, file, *args)
+    def counted(source: Any, *args: Any) -> Any:
+        opened.append(source.listed.start_offset)
+        return inner(source, *args)
 
     monkeypatch.setattr(retention, "drop_expired_events", counted)
     days: list[tuple[int, int]] = []  # of each day: how many files were opened, and how many events went
@@ -268,7 +274,8 @@ async def test_files_are_written_again_once_there_is_space(monkeypatch: pytest.M
         await world.archiver.archive_all()
     world.send_day(6, 2)
     reads = []
-    monkeypatch.setattr(retention, "verify_checksum", lambda _, file: reads.append(file.name))
+    verified = StoredFile.verified
+    monkeypatch.setattr(StoredFile, "verified", lambda file: reads.append(file.name) or verified(file))
     disk, segment = world.driver.disk, world.driver.wal.segment_bytes
     largest = max(file.bytes for file in world.manifest().files)  # type: ignore[union-attr]
     disk.capacity = disk._memory.used() + segment + largest // 2
@@ -290,11 +297,11 @@ def test_a_file_that_cannot_be_read_is_damaged() -> None:
     disk = MemoryDisk()
     (file,) = usual_log().archived(disk)
     disk.fail_next("read", name=file.name)
-    with pytest.raises(ArchiveError, match="can't be read"):
-        drop_expired_events(disk, file, {5: Rule("a", 2**62)}, {})
+    with pytest.raises(ArchiveDamagedError, match="can't be read"):
+        drop_expired_events(StoredFile(disk, 0, file), {5: Rule("a", 2**62)}, {})
     disk.fail_next("read", name=file.name, number=12)
-    with pytest.raises(DiskError):
-        drop_expired_events(disk, file, {5: Rule("a", 2**62)}, {})
+    with pytest.raises(UnavailableError, check=lambda error: error.retriable):
+        drop_expired_events(StoredFile(disk, 0, file), {5: Rule("a", 2**62)}, {})
 
 
 @pytest.mark.parametrize("kind", [MemoryError, pa.ArrowMemoryError, pa.ArrowCapacityError])
@@ -316,9 +323,9 @@ def test_lack_of_memory_is_no_damage(
     with monkeypatch.context() as full:
         full.setattr(pq.ParquetFile, "read_row_group", refuse)
         with pytest.raises(kind, match="malloc"):
-            drop_expired_events(disk, file, ruled, {})
+            drop_expired_events(StoredFile(disk, 0, file), ruled, {})
     assert disk.list() == [file.name]
-    assert drop_expired_events(disk, file, ruled, {}).dropped
+    assert drop_expired_events(StoredFile(disk, 0, file), ruled, {}).dropped
 
 
 @pytest.mark.ci
@@ -355,7 +362,7 @@ def test_large_rows_are_written_as_they_come(monkeypatch: pytest.MonkeyPatch) ->
     counts = []
     for size in (1, 2**25):
         monkeypatch.setattr(cut_module, "ROW_GROUP_BYTES", size)
-        swept = drop_expired_events(disk, file, {5: Rule("a", APPEND + 25)}, {})
+        swept = drop_expired_events(StoredFile(disk, 0, file), {5: Rule("a", APPEND + 25)}, {})
         assert swept.file is not None
         opened = open_file(disk, swept.file.name)
         assert opened.metadata.num_rows == file.rows - swept.dropped[0].events
@@ -536,7 +543,7 @@ async def test_an_archive_that_is_made_anew_drops_again(small: None) -> None:
         world.send_day(day)
     await world.settle()
     (before,) = world.manifest().dropped  # type: ignore[union-attr]
-    world.archiver.files.handle_damage(0, "a read has found it")
+    world.archiver.archives.rebuild_if_in_log(0, "a read has found it")
     await world.settle()
     world.check_all()
     assert world.manifest().dropped == (before,)  # type: ignore[union-attr]
@@ -648,7 +655,7 @@ def test_rewritten_files_are_merged() -> None:
     disk = MemoryDisk()
     half = log.rows[len(log.rows) // 2]["offset"] // 50 * 50 + 2
     files = [*log.archived(disk, 0, half), *log.archived(disk, half)]
-    swept = drop_expired_events(disk, files[0], {5: Rule("a", APPEND + 25)}, {})
+    swept = drop_expired_events(StoredFile(disk, 0, files[0]), {5: Rule("a", APPEND + 25)}, {})
     assert swept.file is not None
     made = merge_files(disk, 3, (swept.file, files[1]))
     assert made.name == manifests.file_name(files[0].start_offset, files[1].end_offset)

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from tallymark_protocol.messages import Appended
+from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.messages import Appended, StoreEvents
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.disk import DiskError, MemoryDisk
 from tallymark_store.archive import incoming_archive, merge_policy, slices
@@ -437,31 +438,48 @@ async def test_an_archive_that_was_not_put_in_force_is_so_by_the_next_checkpoint
 # ------------------------------------------------------------ damage, and what is no archive
 
 
-async def test_a_damaged_archive_is_not_sent(cluster: Cluster) -> None:
-    """The snapshot comes without an archive.
-
-    The copy reports the gap, and adds no files to its own archive.
-    """
-    leader, name, sequence = await behind(cluster)
+@pytest.mark.parametrize("index", [0, -1])
+async def test_a_snapshot_comes_without_a_file_that_no_member_has_intact(
+    cluster: Cluster, index: int
+) -> None:
+    """The receiver keeps its own copy of the events. If it has none, the file is damaged there too."""
+    leader, name, _ = await behind(cluster)
+    file = manifest_of(cluster, leader).files[index]
     for other in cluster.nodes:
-        folder = archive_folder(cluster, other)
-        folder.flip_bit(manifest_of(cluster, other).files[1].name, 100)
+        archive_folder(cluster, other).flip_bit(manifest_of(cluster, other).files[index].name, 100)
+        await cluster.nodes[other].verifier.verify_all()
+    partition = cluster.nodes[await cluster.wait_leader()].store.partitions[0]
+    assert file.name in partition.damaged_files
     await cluster.start(name)
     await installed(cluster, name)
+    await cluster.until(lambda: archiver(cluster, name).archives.current_archive(0))
+    manifest = manifest_of(cluster, name)
+    assert (manifest.start_offset, manifest.gaps) == (0, ())
+    assert manifest.end_offset >= file.end_offset
+    damaged = list(cluster.nodes[name].store.partitions[0].damaged_files)
+    assert damaged == ([file.name] if index else [])
+    assert set(archive_folder(cluster, name).list()) == {
+        manifests.NAME,
+        *(one.name for one in manifest.files),
+    } - {*damaged}
+
+
+async def test_a_replica_with_a_damaged_file_is_rebuilt(cluster: Cluster) -> None:
+    """The leader finds the damage in a query, and another member takes over."""
+    await cluster.start()
+    sequence = await fill(cluster, 0)
+    await caught_up(cluster)
+    await archive_and_recycle(cluster)
+    name = await cluster.wait_leader()
     before = manifest_of(cluster, name)
-    assert before.end_offset < log_start(cluster, name)
-    sequence = await fill(cluster, sequence, batches=2)
+    archive_folder(cluster, name).remove(before.files[0].name)
+    with pytest.raises(UnavailableError, check=lambda error: error.retriable):
+        await cluster.nodes[name].call(StoreEvents(0, 1, None, 0, 2**62, 0, 50))
+    archives = archiver(cluster, name).archives
+    await cluster.until(lambda: archives.copy_id(0) != before.copy_id and archives.end_offset(0))
     await caught_up(cluster)
     await archive_and_recycle(cluster, name)
-    start = log_start(cluster, name)
-    await fill(cluster, sequence, batches=4)
-    await caught_up(cluster)
-    await archive_and_recycle(cluster, name)
-    assert manifest_of(cluster, name) == before
-    assert log_start(cluster, name) == start  # it holds what nobody archives
-    assert any("is damaged" in report for report in cluster.reports)
-    assert any(f"the log begins at offset {start}" in report for report in cluster.reports)
-    assert leader in cluster.nodes
+    check(cluster, name, sequence)
 
 
 async def test_a_file_that_arrives_damaged_is_not_installed(

@@ -116,7 +116,7 @@ async def test_a_pin_set_stays_as_it_is(cluster: Cluster, monkeypatch: pytest.Mo
     node = cluster.nodes["a"]
     await fill(cluster, 2, 12)
     assert node.archiver.counters.merges > 0
-    archive = manifests.load(node.archiver.archives.folder(0), frozenset(file.name for file in plan.files))
+    archive = manifests.load(node.archiver.archives.folder(0))
     assert archive is not None
     assert not {file.name for file in plan.files} & {file.name for file in archive.files}
     assert node.store.partitions[0].index.log_start == plan.log_start

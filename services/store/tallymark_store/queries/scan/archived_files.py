@@ -29,6 +29,8 @@ class ArchiveFile(msgspec.Struct, frozen=True):
     # no events of other metrics. Empty: the file hasn't been examined yet.
     due: tuple[tuple[int, int, int], ...] = ()
     erased_below: int = 0  # all erasures at lower offsets are already applied to the file
+    # Set only in a snapshot's manifest, for a file that isn't sent because the sender has no intact copy.
+    is_damaged: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def clean_below(self) -> int:

@@ -17,9 +17,9 @@ import numpy.typing as npt
 from tallymark_core.library import Structure, core
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import EventRecord
+from tallymark_store.immutable_files import Fault, FileDamagedError, ImmutableFile
 from tallymark_store.queries.scan.archived_files import ArchiveFile, Dropped
 from tallymark_store.queries.scan.record_source import RecordSource
-from tallymark_store.wal import DamagedError
 
 ByteArray = npt.NDArray[np.uint8]
 IntArray = npt.NDArray[np.int64]
@@ -28,21 +28,19 @@ IntArray = npt.NDArray[np.int64]
 _BEGINNING = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 
 
-class ArchiveDamagedError(DamagedError):
-    """A file of the archive is damaged or missing.
+class ArchiveDamagedError(FileDamagedError):
+    """A file of the archive, or its manifest, is damaged or missing.
 
     Attributes:
-        reader: of the archive that is damaged; a later archive of the partition has another one. None: not
-            known.
-        file: the damaged file; None: not known.
+        listed: the manifest's entry of the damaged file; None if the manifest itself is damaged.
     """
 
     def __init__(
-        self, message: str, *, partition: int, reader: object = None, file: ArchiveFile | None = None
+        self, file: ImmutableFile, reason: str, position: int, fault: Fault, *, listed: ArchiveFile | None
     ) -> None:
-        super().__init__(message, partition=partition)
-        self.reader = reader
-        self.file = file
+        super().__init__(file, reason, position, fault)
+        self.listed = listed
+        self.reader: object = None  # of the query that found the damage; each opened archive has its own
 
 
 class FileNotLocalError(UnavailableError):
@@ -254,11 +252,11 @@ def check_not_dropped(
             f"this needs raw events that were dropped: metric {item.metric!r} keeps them for a limited time, "
             "and "
             f"{'at most ' if item.is_at_most else ''}{item.events} events timed from "
-            f"{_format_utc(item.start_ns)} "
+            f"{format_utc(item.start_ns)} "
             "up to "
-            f"{_format_utc(item.end_ns)} are gone (retain_raw_days, or the setting retain_months); "
+            f"{format_utc(item.end_ns)} are gone (retain_raw_days, or the setting retain_months); "
             f"{error_hint}; "
-            f"a query from that time on (`--from {_format_utc(item.end_ns)}`), or for "
+            f"a query from that time on (`--from {format_utc(item.end_ns)}`), or for "
             f"another metric, doesn't need them",
             code=ErrorCode.EVENTS_DROPPED,
             details={
@@ -270,7 +268,7 @@ def check_not_dropped(
         )
 
 
-def _format_utc(time_ns: int) -> str:
+def format_utc(time_ns: int) -> str:
     """Return a time in the form of RFC 3339, exact, without trailing zeros."""
     seconds, ns = divmod(time_ns, 10**9)
     text = (_BEGINNING + dt.timedelta(seconds=seconds)).replace(tzinfo=None).isoformat()
