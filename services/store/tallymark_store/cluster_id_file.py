@@ -30,6 +30,9 @@ HOW_TO_REFILL = (
     "if other stores have a majority of the replicas of each of its partitions, start the store on an empty "
     "data directory, and they refill it; otherwise restore a backup"
 )
+_HOW_TO_REPAIR: Final = (
+    "run `tallymark check data --repair`, or copy the file from another store of the cluster"
+)
 
 
 class ClusterFile(NamedTuple):
@@ -37,6 +40,11 @@ class ClusterFile(NamedTuple):
 
     cluster_id: bytes
     data_format: int  # 0: the file names no format
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether the file is neither a line with its checksum, nor an id alone."""
+        return not self.data_format and not re.fullmatch(rb"[0-9a-f]{32}", self.cluster_id)
 
 
 def has_cluster_file(disk: Disk) -> bool:
@@ -80,7 +88,7 @@ def check_cluster(disk: Disk, cluster: Cluster) -> None:
             disk.sync_dir()  # the process that renamed the file may have been killed before its sync
             return
     elif disk.at("wal").list():
-        raise UnavailableError(f"the store's data has no file {NAME}; {HOW_TO_REFILL}", retriable=False)
+        raise UnavailableError(f"the store's data has no file {NAME}; {_HOW_TO_REPAIR}", retriable=False)
     temporary = f"{NAME}.new"
     with contextlib.closing(disk.create(temporary)) as file:
         file.write_sync(0, [encode_cluster_file(cluster.cluster_id, DATA_FORMAT)])
@@ -90,9 +98,12 @@ def check_cluster(disk: Disk, cluster: Cluster) -> None:
 
 def _check_id(found: ClusterFile, cluster: Cluster) -> None:
     if found.cluster_id != cluster.cluster_id.encode():
+        if found.is_damaged:
+            raise UnavailableError(f"the store's file {NAME} is damaged; {_HOW_TO_REPAIR}", retriable=False)
         raise UnavailableError(
-            "the store's data and the coordinator's state belong to different clusters; nothing was "
-            "changed. Check the settings data_dir, coordinator and coordinator_prefix. If etcd was lost and "
+            f"according to the store's file {NAME}, the store's data and the coordinator's state belong to "
+            "different clusters; nothing was changed. "
+            "Check the settings data_dir, coordinator and coordinator_prefix. If etcd was lost and "
             "has a new cluster, as after `tallymark cluster restore`, the stores' data can be kept whole: "
             f"stop all roles, empty etcd, and {HOW_TO_RECOVER}. Only if the stores' data or an embedded "
             "coordinator is lost, restore both from one backup, which discards all later data",

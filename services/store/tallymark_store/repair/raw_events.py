@@ -18,9 +18,10 @@ from tallymark_runtime.disk import Disk
 from tallymark_store.archive.cut import row_groups
 from tallymark_store.archive.lazy_arrow import pa
 from tallymark_store.archive.manifest import ArchiveError, Manifest, subtract_ranges
-from tallymark_store.archive.merge import concat_tables, verify_checksum
+from tallymark_store.archive.merge import concat_tables
 from tallymark_store.archive.metric_names import MetricNames
-from tallymark_store.archive.parquet_files import compact_dictionaries, open_file
+from tallymark_store.archive.parquet_files import compact_dictionaries
+from tallymark_store.archive.stored_file import StoredFile
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.record_source import WalSource
@@ -70,8 +71,7 @@ class RawEvents:
         logged = min(max(start, self._partition.index.log_start), end)
         try:
             for file in self._needed_files(start, logged, times):
-                verify_checksum(self._archive, file)
-                groups = row_groups(open_file(self._archive, file.local_name))
+                groups = row_groups(StoredFile(self._archive, self._partition.partition, file).verified())
                 yield from _by_offset([_selected(group, start, logged, names, times) for group in groups])
             if logged < end:
                 number = self._partition.partition

@@ -7,7 +7,6 @@ or a restore can bring back.
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
@@ -20,6 +19,7 @@ from tallymark_store import cluster_id_file
 from tallymark_store.archive import manifest as archives
 from tallymark_store.checkpoints import checkpoint, incoming_checkpoint, wal_start
 from tallymark_store.partition.partition import Partition
+from tallymark_store.repair.archive_repair import repair_archive
 from tallymark_store.repair.checkpoint_repair import CheckpointRepair
 from tallymark_store.repair.context import BackedUpPartition, RepairContext, Result
 from tallymark_store.repair.raw_events import RawEvents
@@ -95,6 +95,7 @@ def _repair_partition(context: RepairContext, inputs: RepairInputs, copy_id: str
 
     repair = CheckpointRepair(context, inputs.scratch.at(str(context.number)), inputs.dedup_window_ns)
     repair.copy()
+    repair_archive(context, repair.state, copy_id)
     repair.recount(events_of)
     repair.list_losses()
     if not _has_other_members(context):
@@ -139,9 +140,7 @@ def _repair_cluster_file(disk: Disk, cluster_id: str) -> list[tuple[str, str]]:
     """Write CLUSTER again, unless it is intact: it may then be another cluster's, like the whole folder."""
     name = cluster_id_file.NAME
     content = read_file(disk, name) if name in disk.list() else b""
-    if not cluster_id or re.fullmatch(
-        rb"[0-9a-f]{32}", cluster_id_file.decode_cluster_file(content).cluster_id
-    ):
+    if not cluster_id or not cluster_id_file.decode_cluster_file(content).is_damaged:
         return []
     replace_file(disk, name, cluster_id_file.encode_cluster_file(cluster_id, DATA_FORMAT))
     return [(name, "written again from the coordinator's state")]
