@@ -41,7 +41,6 @@ from tallymark_store.checkpoints.erasure_purge import Purger
 from tallymark_store.checkpoints.file_verifier import FileVerifier
 from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.manifests import Manifests
-from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.spiller import Aging, Spilling
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.config import StoreConfig, replica_config
@@ -55,6 +54,7 @@ from tallymark_store.engine.legacy_versions import accepts_zone_updates
 from tallymark_store.engine.poll_interval import PollInterval, idle_factor
 from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.store import Store, StoreData
+from tallymark_store.pins import Pins
 from tallymark_store.replicas.backups import Backups
 from tallymark_store.replicas.hosted import HostedReplicas
 from tallymark_store.replicas.pin_sets import PinSets

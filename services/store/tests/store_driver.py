@@ -30,7 +30,6 @@ from tallymark_store.checkpoints.id_files import id_counts, merge_id_files, open
 from tallymark_store.checkpoints.id_merger import plan_merge
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.month_writer import write_months
-from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.recovery import Recovered, recover
 from tallymark_store.checkpoints.wal_start import write_wal_start
 from tallymark_store.engine.backlog import Backlog
@@ -42,6 +41,7 @@ from tallymark_store.partition.dedup.id_index import SHARD_COUNT
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import FoldItem, LoggedVerdicts, Prepared
+from tallymark_store.pins import Pins
 from tallymark_store.wal import RecordKind, RecordMeta, WalConfig
 from tallymark_store.wal.format import parse_batch
 

@@ -29,11 +29,11 @@ from tallymark_store.archive.remote_storage import RemoteStorage
 from tallymark_store.archive.snapshot_archives import SnapshotArchives
 from tallymark_store.archive.threads import StoreClosingError, Threads
 from tallymark_store.archive.uploader import Uploader, has_uploaded_files
-from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.engine.disk_reserve import DiskReserve
 from tallymark_store.engine.poll_interval import PollInterval
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
+from tallymark_store.pins import Pins
 from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 
 _log = logging.getLogger(__name__)

@@ -27,10 +27,10 @@ from tallymark_store.archive.retention_plan import RetentionPlan
 from tallymark_store.archive.slices import plan_slice, write_slice
 from tallymark_store.archive.stored_file import StoredFile
 from tallymark_store.archive.threads import Threads
-from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.engine.disk_reserve import DiskReserve
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
+from tallymark_store.pins import Pins
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 from tallymark_store.queries.scan.record_source import WalSource

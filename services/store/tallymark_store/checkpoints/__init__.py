@@ -23,7 +23,6 @@ While the store is serving:
 
     manifests               publishes checkpoints, and removes unused files
     store_files             the store, its manifests, pins and archive: what most modules here need
-    pins                    protect files that are being read or written from removal
     checkpointer            takes checkpoints when they are due (`schedule`)
     partition_checkpoint    takes the checkpoint of one partition
     snapshot_publisher      publishes an installed snapshot as the replica's newest checkpoint

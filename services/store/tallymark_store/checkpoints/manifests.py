@@ -15,12 +15,12 @@ from collections.abc import Iterator, Mapping
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
-from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.dedicated_threads import wait_despite_cancel
 from tallymark_store.engine.ports import Offload
 from tallymark_store.immutable_files import FileEntry
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
+from tallymark_store.pins import Pins
 
 
 def may_republish(partition: Partition, manifest: checkpoint.Manifest) -> bool:

@@ -15,7 +15,6 @@ from tallymark_protocol.release import FIRST_MARKED_FORMAT
 from tallymark_runtime.disk import Disk, DiskError, File
 from tallymark_store.checkpoints.checkpoint import alerts_name, cells_name
 from tallymark_store.checkpoints.legacy_record_bins import RecordBins
-from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.spilled_files import write_alerts, write_cells
 from tallymark_store.dedicated_threads import wait_despite_cancel
 from tallymark_store.engine.disk_reserve import DiskReserve
@@ -25,6 +24,7 @@ from tallymark_store.fold.files.alert_files import AlertFile
 from tallymark_store.fold.files.cell_files import SpilledFile, merged_records
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
+from tallymark_store.pins import Pins
 from tallymark_store.wal import DamagedError
 
 F = TypeVar("F")  # the type of an opened file

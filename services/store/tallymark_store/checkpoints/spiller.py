@@ -31,7 +31,6 @@ from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_runtime.system.clock import Clock
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.spill_merger import SpillMerger
 from tallymark_store.checkpoints.spill_writer import SpillWriter
 from tallymark_store.engine.poll_interval import PollInterval
@@ -42,6 +41,7 @@ from tallymark_store.fold.files.alert_files import in_pieces
 from tallymark_store.fold.files.cell_files import BATCH_RECORDS, SpillBatch
 from tallymark_store.fold.tables.thresholds import ALERT_BYTES
 from tallymark_store.partition.partition import Partition
+from tallymark_store.pins import Pins
 from tallymark_store.wal import DamagedError
 
 _log = logging.getLogger(__name__)

@@ -7,8 +7,8 @@ from typing import NamedTuple
 from tallymark_runtime.disk import Disk
 from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints.manifests import Manifests
-from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.engine.store import Store
+from tallymark_store.pins import Pins
 
 
 class StoreFiles(NamedTuple):

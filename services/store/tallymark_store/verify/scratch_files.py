@@ -12,10 +12,10 @@ from typing import Any, NoReturn
 
 from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints.manifests import Manifests
-from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.spiller import Spilling
 from tallymark_store.fold.cold_groups import cutoff_for_ended
 from tallymark_store.partition.partition import Partition
+from tallymark_store.pins import Pins
 from tallymark_store.wal import DamagedError
 
 

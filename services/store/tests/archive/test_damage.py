@@ -11,9 +11,12 @@ from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import StoreBackup, StoreBackupRead
 from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.disk import MemoryDisk
+from tallymark_store.archive import incoming_archive
 from tallymark_store.archive import manifest as manifests
+from tallymark_store.archive.manifest import Manifest
 from tallymark_store.corrections.ledger_recounts import _is_loss_of_events
 from tallymark_store.immutable_files import FileDamagedError
+from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.whole_files import read_file, write_synced
 
 from ..cluster_driver import Cluster
@@ -162,3 +165,10 @@ async def test_a_running_server_writes_its_manifest_anew() -> None:
     world.clock.advance(60 * 10**9)
     await world.archiver.archive_due()
     world.check()
+
+
+def test_a_senders_damaged_file_that_contains_the_snapshots_offset_becomes_a_gap() -> None:
+    """The receiver can't cut a file that it doesn't have."""
+    file = ArchiveFile(manifests.file_name(0, 9), 0, 9, 9, 100, 0, 0, 0, is_damaged=True)
+    made = incoming_archive.assemble(MemoryDisk(), Manifest(0, "sender", 9, (file,)), "receiver", 5)
+    assert (made.files, made.end_offset, made.covered_ranges(5)) == ((), 5, [])

@@ -10,8 +10,8 @@ import pytest
 
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.checkpoints.log_recycler import recycle_floor
-from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.partition.dedup import STEPS, WindowTimes
+from tallymark_store.pins import Pins
 from tallymark_store.replication.memory_log import MemoryLog
 from tallymark_store.replication.messages import Record, Tail
 from tallymark_store.replication.replica_state import divergence_point

@@ -1,8 +1,8 @@
 """Pins, which protect a partition's files from removal while they are being read or written.
 
-Pure. Normally the log below a checkpoint is dropped, and checkpoint files that no manifest lists are removed.
+Pure. Normally the log below a checkpoint is dropped, and files that no manifest lists are removed.
 A backup, an outgoing snapshot and a file that is still being written need such files for longer, so each
-holds a pin.
+holds a pin. The checkpoints and the archives each have their own `Pins`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import NamedTuple
 class _Pin(NamedTuple):
     partition: int
     log_start: int | None  # the log is kept from this offset on; None: the log isn't pinned
-    files: frozenset[str]  # the names of the pinned checkpoint files
+    files: frozenset[str]  # the names of the pinned files
 
 
 class Pins:
@@ -30,7 +30,7 @@ class Pins:
     def pin(
         self, owner: object, number: int, files: Iterable[str] = (), *, log_start: int | None = None
     ) -> None:
-        """Protect a partition's checkpoint `files`, and its log from `log_start` on, until `unpin`."""
+        """Protect a partition's `files`, and its log from `log_start` on, until `unpin`."""
         self._pins[owner] = _Pin(number, log_start, frozenset(files))
 
     def unpin(self, owner: object) -> None:
@@ -55,5 +55,5 @@ class Pins:
         return min([offset, *(start for start in starts if start is not None)])
 
     def files(self, number: int) -> frozenset[str]:
-        """Return the names of a partition's checkpoint files that are pinned."""
+        """Return the names of a partition's files that are pinned."""
         return frozenset().union(*(pin.files for pin in self._pins.values() if pin.partition == number))
