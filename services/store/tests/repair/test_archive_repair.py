@@ -170,7 +170,7 @@ async def test_a_file_that_is_lost_with_the_manifest_is_missed(has_backup: bool)
     assert len(world.driver.disk.at("replaced").list()) == 2
 
 
-@pytest.mark.ci
+@pytest.mark.long
 async def test_power_may_go_at_every_step_of_a_repair() -> None:
     """The next repair finishes the work."""
     for step in range(100):
