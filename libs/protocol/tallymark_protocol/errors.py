@@ -65,7 +65,7 @@ class ErrorCode(enum.IntEnum):
     DISK_FULL = 49  # the server is out of disk space
     NOT_LEADER = 50  # the store isn't the partition's leader
     PARTITION_UNAVAILABLE = 51  # no node can serve the request at the moment
-    PARTITION_DAMAGED = 52  # too few replicas are undamaged; an operator must act, and retries don't help
+    PARTITION_DAMAGED = 52  # the call needs a damaged file or log; retries help only after a repair
     TIMEOUT = 53  # the request didn't complete in time
     CLOSED = 54  # the connection failed, or the client or server is closed
 

@@ -485,7 +485,10 @@ class Sender:
         if not all(failure.not_stored for failure in failures):
             flight.chunk.ambiguous = True
         errors = [_failure_error(f) for f in failures if f.partition in flight.chunk.unresolved]
-        retriable = [error for error in errors if error.retriable]
+        # Events that need a damaged file wait for an operator, so their caller hears of that at once.
+        retriable = [
+            error for error in errors if error.retriable and error.code != ErrorCode.PARTITION_DAMAGED
+        ]
         if retriable:
             self._failed(flight, retriable[0])
             return

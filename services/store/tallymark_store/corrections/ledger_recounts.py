@@ -14,7 +14,7 @@ from collections.abc import Container, Mapping, Sequence
 from typing import Final
 
 from tallymark_framing.shields import shield
-from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.periods.bill_periods import FIRST_MONTH
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
@@ -31,7 +31,6 @@ from tallymark_store.ledger.recount.shedding import NO_MONTH, chains_to_shed, la
 from tallymark_store.ledger.storage.usage_rows import UsageRow
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.damage import refusing_damage
-from tallymark_store.wal import DamagedError
 
 _log = logging.getLogger(__name__)
 
@@ -289,4 +288,4 @@ class LedgerRecounts:
 
 def _is_loss_of_events(error: TallymarkError) -> bool:
     """Return whether raw events are gone for good. Damage can be repaired, so a recount waits for that."""
-    return not error.retriable and not isinstance(error, DamagedError)
+    return not error.retriable and error.code != ErrorCode.PARTITION_DAMAGED

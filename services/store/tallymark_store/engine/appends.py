@@ -123,6 +123,7 @@ class Appends:
         self._progress = progress
         self._counters = counters
         self._on_damage = on_damage
+        self._fitness = committer.replicating.fitness
         self._check_pages = ports.check_pages
         self._parked = ParkedAppends(ports.offload, self.run)
         self._loop = asyncio.get_running_loop()
@@ -394,8 +395,10 @@ class Appends:
         if found is not None:
             self._on_damage(partition, found.error)
             self._led.serving(partition.partition)  # raises if the totals are now being recounted
+            found = found._replace(can_fail_over=self._fitness.has_undamaged_peer(partition.partition))
             if isinstance(request, OwnAppend):
-                raise UnavailableError(found.refusal.message, code=found.refusal.code, retriable=True)
+                refusal = found.refusal
+                raise UnavailableError(refusal.message, code=refusal.code, retriable=found.can_fail_over)
         return found
 
     async def _store_reused_id_events(

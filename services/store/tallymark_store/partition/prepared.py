@@ -75,12 +75,14 @@ class Unreadable(NamedTuple):
 
     events: npt.NDArray[np.bool_]
     error: FileDamagedError
+    can_fail_over: bool = False  # another replica is about to lead, so the caller's retries will succeed
 
     @property
     def refusal(self) -> WireError:
         """The error for the callers of these events."""
         message = f"{self.error.message}; no event of this call was stored in this partition: {REPAIR_ADVICE}"
-        return WireError(int(ErrorCode.PARTITION_DAMAGED), True, message, self.error.details)
+        code = ErrorCode.PARTITION_UNAVAILABLE if self.can_fail_over else ErrorCode.PARTITION_DAMAGED
+        return WireError(int(code), True, message, self.error.details)
 
 
 class JudgedChunks(NamedTuple):
