@@ -21,4 +21,7 @@ Each subpackage imports only from the subpackages listed below it:
     ledger/        grants, subscriptions, reservations and caps
     fold/          a partition's totals as of an offset
     wal/           the write-ahead log, shared by all partitions
+
+`immutable_files` has the life cycle that the files of checkpoints and archives share, and `pins` keeps such
+files while something reads them.
 """

@@ -12,7 +12,9 @@ On disk:
     legacy_record_bins      splits the cell files of earlier releases by month
     incoming_checkpoint     the files of an incoming snapshot
     wal_start               the saved log state at which recovery begins
-    integrity               detects damage in these files
+    listed_files            opens the files that a manifest lists, each as its kind
+    offline_checkpoint      takes a checkpoint of a partition that no store is serving
+    replaced_files          the files that a repair has replaced
 
 At startup:
 
@@ -26,11 +28,10 @@ While the store is serving:
     checkpointer            takes checkpoints when they are due (`schedule`)
     partition_checkpoint    takes the checkpoint of one partition
     snapshot_publisher      publishes an installed snapshot as the replica's newest checkpoint
-    file_verifier           verifies old files in the background
+    file_verifier           verifies all files now and then, and damaged files again and again
     log_recycler            drops the part of the log that checkpoints and archives cover
     erasure_purge           removes the data of erased accounts from the store's files
-    id_spiller              spills event ids (`id_budget`); `id_merger` merges their files, `id_damage`
-                            handles damaged files
+    id_spiller              spills event ids (`id_budget`); `id_merger` merges their files
     spiller                 spills cells and alert records, by age and for memory (`spill_writer`);
                             `spill_merger` merges their files
 """
