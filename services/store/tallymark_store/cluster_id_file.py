@@ -101,9 +101,9 @@ def _check_id(found: ClusterFile, cluster: Cluster) -> None:
         if found.is_damaged:
             raise UnavailableError(f"the store's file {NAME} is damaged; {_HOW_TO_REPAIR}", retriable=False)
         raise UnavailableError(
-            f"according to the store's file {NAME}, the store's data and the coordinator's state belong to "
-            "different clusters; nothing was changed. "
-            "Check the settings data_dir, coordinator and coordinator_prefix. If etcd was lost and "
+            "the store's data and the coordinator's state belong to different clusters; nothing was "
+            f"changed. Check the files {NAME} and coordinator/coordinator.state, and the settings data_dir, "
+            "coordinator and coordinator_prefix. If etcd was lost and "
             "has a new cluster, as after `tallymark cluster restore`, the stores' data can be kept whole: "
             f"stop all roles, empty etcd, and {HOW_TO_RECOVER}. Only if the stores' data or an embedded "
             "coordinator is lost, restore both from one backup, which discards all later data",

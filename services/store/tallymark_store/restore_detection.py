@@ -57,7 +57,7 @@ async def begin_disk_version(
                 report(
                     f"partition {number}: the data directory is older than this store's record at the "
                     "coordinator; there is no other replica, so the events that were acknowledged later "
-                    "are lost"
+                    "are lost, unless only the file REPLICAS is older"
                 )
                 restored.append(number)
             else:

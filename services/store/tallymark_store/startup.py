@@ -196,8 +196,8 @@ async def check_revision(
             await mark_outdated(coordinator, next(iter(now.results[0]), None))
         raise UnavailableError(
             f"the coordinator is at revision {revision}, but the log has seen {seen}: the coordinator's "
-            f"state was lost or belongs to another store; with etcd, {HOW_TO_RECOVER}; otherwise restore a "
-            "backup",
+            f"state was lost or belongs to another store; with etcd, {HOW_TO_RECOVER}; otherwise put the "
+            "newest coordinator/coordinator.state back, or restore a backup",
             retriable=False,
         )
 

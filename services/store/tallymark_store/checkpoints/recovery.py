@@ -121,7 +121,7 @@ def recover(
     ):
         directory.sync_dir()
     try:
-        start = load_wal_start(checkpoints)
+        start = load_wal_start(checkpoints, disk.at("wal"))
     except checkpoint.CheckpointError as error:
         report(f"reading the whole log: {error}")
         start = None

@@ -10,6 +10,7 @@ from __future__ import annotations
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.checkpoints.checkpoint import CheckpointError, read_container, replace_container
 from tallymark_store.wal import WalStart
+from tallymark_store.wal.recovery import log_ids_in
 
 WAL_STARTS = ("wal-start", "wal-start-copy")
 
@@ -28,8 +29,10 @@ def write_wal_start(disk: Disk, start: WalStart) -> None:
         disk.sync_dir()
 
 
-def load_wal_start(disk: Disk) -> WalStart | None:
+def load_wal_start(disk: Disk, log: Disk | None = None) -> WalStart | None:
     """Return the log's saved state, or None if there is none. Of two intact copies, the later one counts.
+
+    If the copies belong to different logs, the segments in the folder `log` decide.
 
     Raises:
         CheckpointError: all copies of it are damaged.
@@ -43,13 +46,29 @@ def load_wal_start(disk: Disk) -> WalStart | None:
         except (CheckpointError, DiskError) as error:
             damage = damage or error
             continue
-        if start is not None and (
-            found is None or (start.log_id == found.log_id and start.number > found.number)
-        ):
+        if start is None:
+            continue
+        if found is None or start.log_id == found.log_id:
+            found = start if found is None or start.number > found.number else found
+        elif log is not None and found.log_id not in log_ids_in(log):
             found = start
     if found is None and damage is not None:
         raise damage
     return found
+
+
+def damaged_copies(disk: Disk, start: WalStart | None) -> dict[str, str]:
+    """Return by name what is wrong with each copy. `start` is the result of `load_wal_start`."""
+    damaged = {}
+    for name in WAL_STARTS:
+        try:
+            copy = read_wal_start(disk, name)
+        except (CheckpointError, DiskError) as error:
+            damaged[name] = str(error)
+            continue
+        if copy is not None and start is not None and copy.log_id != start.log_id:
+            damaged[name] = f"the file {name} belongs to another log"
+    return damaged
 
 
 def read_wal_start(disk: Disk, name: str) -> WalStart | None:

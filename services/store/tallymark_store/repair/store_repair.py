@@ -59,7 +59,7 @@ def repair_store(disk: Disk, inputs: RepairInputs, prefix: str = "") -> list[Res
         Result(f"{prefix}{name}", -1, is_lost=False, sentence=sentence)
         for name, sentence in _repair_cluster_file(disk, inputs.cluster_id)
     ]
-    start, repaired = _repair_wal_start(disk.at("checkpoints"))
+    start, repaired = _repair_wal_start(disk)
     results += [
         Result(f"{prefix}checkpoints/{name}", -1, is_lost=False, sentence="written again from its other copy")
         for name in repaired
@@ -146,18 +146,14 @@ def _repair_cluster_file(disk: Disk, cluster_id: str) -> list[tuple[str, str]]:
     return [(name, "written again from the coordinator's state")]
 
 
-def _repair_wal_start(disk: Disk) -> tuple[WalStart | None, list[str]]:
+def _repair_wal_start(store: Disk) -> tuple[WalStart | None, list[str]]:
     """Return the log's saved state, and the names of its copies that were damaged and are written again."""
-    damaged = []
-    for name in wal_start.WAL_STARTS:
-        try:
-            wal_start.read_wal_start(disk, name)
-        except checkpoint.CheckpointError:
-            damaged.append(name)
+    folder = store.at("checkpoints")
     try:
-        start = wal_start.load_wal_start(disk)
-    except checkpoint.CheckpointError:
+        start = wal_start.load_wal_start(folder, OverlayDisk(store.at("wal")))
+    except (checkpoint.CheckpointError, LogVersionError):
         return None, []
-    if start is not None and damaged:
-        wal_start.write_wal_start(disk, start)
-    return start, damaged
+    if start is None or not (damaged := wal_start.damaged_copies(folder, start)):
+        return start, []
+    wal_start.write_wal_start(folder, start)
+    return start, [*damaged]

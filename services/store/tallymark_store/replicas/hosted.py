@@ -80,11 +80,11 @@ class HostedReplicas:
             # all its records in the current log.
             damage = ""
             if file.is_lost(number):
-                damage = "its log is gone: a new log replaced it"
+                damage = "its log is gone: a new log replaced it, or the file REPLICAS is another store's"
             elif number in older:
                 damage = (
                     "the data directory is older than this store's record at the coordinator: "
-                    "it was restored from a backup"
+                    "it was restored from a backup, or its file REPLICAS was"
                 )
             self._start_replica(
                 number, state, foundings.get(number), damage, is_stopped=number in stopped and not damage

@@ -16,6 +16,7 @@ DiskError.
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Callable
 
@@ -214,15 +215,12 @@ class StoreDirectory:
                 self._has_refused = True
 
     def _read_wal_start(self) -> WalStart | None:
-        found: list[WalStart] = []
-        for name in wal_start.WAL_STARTS:
-            try:
-                start = wal_start.read_wal_start(self.disk.at("checkpoints"), name)
-            except (checkpoint.CheckpointError, DiskError) as error:
-                self.report.add_finding(str(error), file=f"{self.prefix}checkpoints/{name}")
-            else:
-                found += [] if start is None else [start]
-        return found[0] if found else None
+        folder, start = self.disk.at("checkpoints"), None
+        with contextlib.suppress(checkpoint.CheckpointError, DiskError, LogVersionError):
+            start = wal_start.load_wal_start(folder, OverlayDisk(self.disk.at("wal")))
+        for name, sentence in wal_start.damaged_copies(folder, start).items():
+            self.report.add_finding(sentence, file=f"{self.prefix}checkpoints/{name}")
+        return start
 
     def _report_recovery_damage(self, found: Recovery) -> None:
         for damage in (*found.damages.values(), *found.findings):

@@ -199,6 +199,11 @@ def recover(disk: Disk, *, new_log_id: bytes, start: WalStart | None = None) -> 
     return recovered
 
 
+def log_ids_in(disk: Disk) -> set[bytes]:
+    """Return the log ids in the headers of a folder's segments. Raises DiskError and LogVersionError."""
+    return set(_log_ids(_list_segments(disk)))
+
+
 def _list_segments(disk: Disk) -> dict[int, _Segment]:
     segments: dict[int, _Segment] = {}
     for name in disk.list():
