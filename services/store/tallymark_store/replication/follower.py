@@ -17,6 +17,7 @@ from tallymark_store.replication.messages import (
     Promised,
     Rebuild,
     Record,
+    Withdraw,
 )
 from tallymark_store.replication.ports import Membership
 from tallymark_store.replication.replica_state import ReplicaState, divergence_point
@@ -220,19 +221,22 @@ def installed(replica: ReplicaState, offset: int, membership: Membership, now_ns
     replica.consider_candidacy(now_ns)
 
 
-def on_rebuild(replica: ReplicaState, message: Rebuild, now_ns: int) -> None:
-    """Discard this damaged replica and start empty under a new id, as a leader with a quorum demands.
+def on_withdraw(replica: ReplicaState, message: Withdraw, now_ns: int) -> None:
+    """Stop acknowledging because of a damaged file, and keep the log: the leader may still count on it.
 
-    A follower with a damaged file first stops acknowledging, because the leader may still count on it. The
-    leader repeats the demand once a majority has all committed records without this replica.
+    The leader sends `Rebuild` once a majority has all committed records without this replica.
     """
     if message.copy_id != replica.copy_id or message.epoch < replica.promised:
         return
-    if replica.role is not Role.DAMAGED:
-        if replica.role is Role.FOLLOWER and replica.has_damaged_files:
-            replica.declare_damaged(
-                "a file is damaged, so the other replicas rebuild it", now_ns, is_final=False
-            )
+    if replica.role is Role.FOLLOWER and replica.has_damaged_files:
+        replica.declare_damaged("a file is damaged, so the other replicas rebuild it", now_ns, is_final=False)
+
+
+def on_rebuild(replica: ReplicaState, message: Rebuild) -> None:
+    """Discard this damaged replica and start empty under a new id, as a leader with a quorum demands."""
+    if replica.role is not Role.DAMAGED or message.copy_id != replica.copy_id:
+        return
+    if message.epoch < replica.promised:
         return
     # The promises stay, because they bind the node, whatever its replica id.
     replica.state = msgspec.structs.replace(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tallymark_store.replication import waiting_times
 from tallymark_store.replication.effects import AppendMembership, Role
 from tallymark_store.replication.membership import ReplicaView, next_membership
-from tallymark_store.replication.messages import HandOver, Rebuild
+from tallymark_store.replication.messages import HandOver, Rebuild, Withdraw
 from tallymark_store.replication.ports import Membership
 from tallymark_store.replication.progress import Progress
 from tallymark_store.replication.replica_state import NEVER, ReplicaState
@@ -144,7 +144,7 @@ def consider_rebuild(replica: ReplicaState, progress: Progress, now_ns: int) -> 
 
 
 def rebuild_damaged_member(replica: ReplicaState, damaged: frozenset[str], now_ns: int) -> None:
-    """Tell one of these nodes, which have damaged files, to rebuild its replica.
+    """Tell one of these nodes, which have damaged files, to withdraw. `consider_rebuild` does the rest.
 
     That replica's log and other files are intact, so it is given up only while nothing depends on them: this
     leader is undamaged, and all other members are a majority that has all committed records.
@@ -153,14 +153,23 @@ def rebuild_damaged_member(replica: ReplicaState, damaged: frozenset[str], now_n
     wanted = next((progress for progress in followers if progress.node_id in damaged), None)
     if replica.role is not Role.LEADER or replica.has_damaged_files or wanted is None:
         return
-    is_current = {
-        other.node_id: is_alive(replica, other, now_ns) and other.match_end >= replica.high_watermark
-        for other in member_followers(replica)
-        if other is not wanted and not other.is_damaged
-    }
+    current = sum(_is_current(replica, one, now_ns) for one in member_followers(replica) if one is not wanted)
     others = len(replica.membership.members) - replica.membership.has(wanted.node_id, wanted.copy_id)
-    if replica.is_member + sum(is_current.values()) == others >= replica.membership.quorum:
-        replica.send(wanted.node_id, Rebuild(replica.partition, replica.epoch, wanted.copy_id))
+    if replica.is_member + current == others >= replica.membership.quorum:
+        wanted.withdrawn_until_ns = now_ns + replica.config.lease_ns
+        replica.send(wanted.node_id, Withdraw(replica.partition, replica.epoch, wanted.copy_id))
+
+
+def _is_current(replica: ReplicaState, progress: Progress, now_ns: int) -> bool:
+    """Return whether a follower has just shown that it counts, and has all committed records.
+
+    `is_alive` isn't enough: within a lease time, the follower may have lost its disk or withdrawn.
+    """
+    return (
+        not progress.is_damaged
+        and progress.heard_ns > max(progress.withdrawn_until_ns, now_ns - 2 * replica.config.heartbeat_ns)
+        and progress.match_end >= replica.high_watermark
+    )
 
 
 # ------------------------------------------------------------ handing over

@@ -119,6 +119,16 @@ class Rebuild(Message, frozen=True, gc=False):
     copy_id: str  # the damaged replica's id
 
 
+class Withdraw(Message, frozen=True, gc=False):
+    """A leader tells a follower with a damaged file to stop acknowledging, so that it can be rebuilt.
+
+    Only a store that has reported damaged files gets this message, so no earlier release does.
+    """
+
+    epoch: int
+    copy_id: str  # the follower's replica id
+
+
 class HandOver(Message, frozen=True, gc=False):
     """The leader is stepping down for this caught-up node, which should create the key at once."""
 
@@ -178,6 +188,7 @@ AnyMessage = (
     | Appended
     | Mismatch
     | Rebuild
+    | Withdraw
     | HandOver
     | Offer
     | Ask

@@ -28,6 +28,7 @@ class Progress:
         "progress_ns",
         "resend_ns",
         "sent_ns",
+        "withdrawn_until_ns",
     )
 
     def __init__(self, node_id: str, next_offset: int, now_ns: int) -> None:
@@ -50,6 +51,8 @@ class Progress:
         self.is_damaged = False
         self.heard_ns = 0  # when the follower last responded; 0 = never
         self.sent_ns = 0
+        # The follower was sent `Withdraw`. Until this time, a response doesn't show that it still counts.
+        self.withdrawn_until_ns = 0
         self.offered_ns = 0  # when a snapshot was offered last; 0 = never
         # The start of the resend timeout: the last acknowledgement, or the next send.
         self.progress_ns = now_ns

@@ -28,6 +28,7 @@ from tallymark_store.replication.messages import (
     Promised,
     Rebuild,
     Record,
+    Withdraw,
 )
 from tallymark_store.replication.ports import Membership
 from tallymark_store.replication.replica_state import ReplicaState
@@ -92,7 +93,9 @@ class Replica(ReplicaState):
             case Fetched():
                 election.on_fetched(self, sender, message, records, now_ns)
             case Rebuild():
-                follower.on_rebuild(self, message, now_ns)
+                follower.on_rebuild(self, message)
+            case Withdraw():
+                follower.on_withdraw(self, message, now_ns)
             case HandOver():
                 election.on_hand_over(self, sender, message, now_ns)
             case Offer():

@@ -4,7 +4,15 @@ copies.
 
 from tallymark_store.replication.effects import AppendMembership, Role, Send
 from tallymark_store.replication.memory_log import MemoryLog
-from tallymark_store.replication.messages import Append, Appended, Mismatch, Promised, Rebuild, Record
+from tallymark_store.replication.messages import (
+    Append,
+    Appended,
+    Mismatch,
+    Promised,
+    Rebuild,
+    Record,
+    Withdraw,
+)
 from tallymark_store.replication.ports import DurableState, Member, Membership, ReplicaConfig
 from tallymark_store.replication.replica import Replica
 from tallymark_store.wal import RecordKind, RecordMeta
@@ -156,6 +164,27 @@ def test_a_damaged_copy_is_kept_until_others_have_all_committed_records():
     replica.step("b", Appended(0, 5, "b1", 2), [], START)
     effects = effects_of(replica.step, "c", damaged("c", 2), [], START)
     assert [e.message for e in effects if isinstance(e, Send)] == [Rebuild(0, 5, "c1")]
+
+
+def withdrawals(replica, nodes, now):
+    effects = effects_of(replica.rebuild_damaged_member, frozenset(nodes), now)
+    return [e.message.copy_id for e in effects if isinstance(e, Send) and isinstance(e.message, Withdraw)]
+
+
+def test_members_with_damaged_files_withdraw_one_at_a_time():
+    """A member may have withdrawn, or lost its disk, since its last response. Two such members would leave
+    the leader without a majority.
+    """
+    replica = leader_of("b", "c")
+    write(replica)
+    for node in "bc":
+        replica.step(node, Appended(0, 5, f"{node}1", 2), [], START)
+    assert withdrawals(replica, "b", START + 1_000 * MS) == [], "c has been silent"
+    assert withdrawals(replica, "bc", START) == ["b1"]
+    assert withdrawals(replica, "c", START + MS) == []
+    later = START + replica.config.lease_ns + MS
+    replica.step("b", Appended(0, 5, "b1", 2), [], later)
+    assert withdrawals(replica, "c", later) == ["c1"], "the file of b is back, and b hasn't withdrawn"
 
 
 def test_of_unwanted_members_an_absent_one_is_removed_first():
