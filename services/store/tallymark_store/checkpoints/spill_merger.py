@@ -118,8 +118,8 @@ class SpillMerger:
             DiskError: a disk operation failed. Files that were already finished are kept.
             UnavailableError: the replica was discarded meanwhile, or a file is damaged.
         """
-        state, alerts = partition.fold.state, partition.fold.alerts
-        damaged = partition.damaged_files
+        fold, damaged = partition.fold, partition.damaged_files
+        state, alerts = fold.state, fold.alerts
         if (unsorted := state.spilled.unsorted) and not has_damage(unsorted, damaged):
             async with self._writer.cells_by_month(partition, unsorted) as written:
                 state.replace_files(unsorted, *written)
@@ -129,6 +129,7 @@ class SpillMerger:
             if cell_months.is_old(key, cut) and (old := files_to_compact(_before_damage(files, damaged))):
                 await self._write_merged_cells(partition, old)
         await partition.totals_lock.wait()
+        self._writer.check(partition, fold)
         alerts.files.remove_below(alerts.first)
         for month in _group_by_month(alerts.files.files):
             is_small = month[-1].end - month[0].start <= MERGED_ALERTS_MAX
@@ -146,8 +147,8 @@ class SpillMerger:
         All files of a month are processed together, so that a group with copies in several files is counted
         once.
         """
-        state = partition.fold.state
-        floors = state.floors
+        fold = partition.fold
+        state, floors = fold.state, fold.state.floors
         for key, files in state.spilled.by_month().items():
             if not cell_floors.may_have_expired_groups(key, floors):
                 continue
@@ -156,7 +157,7 @@ class SpillMerger:
                 continue
             dropped = await self._offload(cell_floors.count_dropped, files, floors)
             await partition.totals_lock.wait()
-            self._writer.check(partition)
+            self._writer.check(partition, fold)
             if not dropped.kept_records:
                 state.replace_files(files)
             elif dropped.cells:
@@ -170,9 +171,9 @@ class SpillMerger:
         self, partition: Partition, key: int, files: Sequence[SpilledFile]
     ) -> None:
         """Remove a month's files unread, once all metrics' groups of that month have expired."""
-        await partition.totals_lock.wait()
-        self._writer.check(partition)
         fold = partition.fold
+        await partition.totals_lock.wait()
+        self._writer.check(partition, fold)
         if cell_floors.has_only_expired_groups(key, fold.state.floors, fold.schemas.count):
             fold.state.replace_files(files)
             fold.state.reduce_spilled_counts(0, 0)

@@ -19,6 +19,7 @@ from tallymark_store.checkpoints.spilled_files import write_alerts, write_cells
 from tallymark_store.dedicated_threads import wait_despite_cancel
 from tallymark_store.engine.disk_reserve import DiskReserve
 from tallymark_store.engine.ports import Offload
+from tallymark_store.fold import Fold
 from tallymark_store.fold.files import cell_months
 from tallymark_store.fold.files.alert_files import AlertFile
 from tallymark_store.fold.files.cell_files import SpilledFile, merged_records
@@ -60,14 +61,16 @@ class SpillWriter:
         self._offload = offload
         self._count = 0  # the number of file names issued so far
 
-    def check(self, partition: Partition) -> None:
-        """Check that the partition's replica wasn't replaced during an await.
+    def check(self, partition: Partition, fold: Fold) -> None:
+        """Check that neither the replica nor the fold on which the work began was replaced during an await.
 
         Raises:
-            UnavailableError: the replica was discarded, or is damaged.
+            UnavailableError: the replica was discarded or is damaged, or its totals were recounted.
         """
         if self._partitions.get(partition.partition) is not partition or partition.error is not None:
             raise UnavailableError(f"this replica of partition {partition.partition} was discarded")
+        if partition.fold is not fold:
+            raise UnavailableError(f"the totals of partition {partition.partition} were recounted")
 
     def cells(
         self, partition: Partition, *arguments: Any, is_warm: bool = False
@@ -98,7 +101,7 @@ class SpillWriter:
 
         The obligations and errors are those of `cells`.
         """
-        number = partition.partition
+        number, fold = partition.partition, partition.fold
 
         def fill(disk: Disk, name: str, bins: RecordBins) -> None:
             self._reserve.check(disk, name, 2 * sum(file.size for file in files))
@@ -123,12 +126,12 @@ class SpillWriter:
                     )
                 del unwanted[1:]
             except DamagedError:
-                self.check(partition)
+                self.check(partition, fold)
                 raise
             finally:
                 await self._offload(_close_and_remove, disk, scratch, unwanted)
             await partition.totals_lock.wait()
-            self.check(partition)
+            self.check(partition, fold)
             yield written
 
     def _next_file_name(self, name_of: Callable[[int, int], str]) -> str:
@@ -152,18 +155,18 @@ class SpillWriter:
         write: Callable[..., F],
         *arguments: Any,
     ) -> AsyncIterator[F]:
-        number = partition.partition
+        number, fold = partition.partition, partition.fold
         name = self._next_file_name(name_of)
         with self._pins.pinned(number, [name]):
             try:
                 disk = self._disk.at(folder(number))
                 file: F = await self._offload(write, disk, name, number, *arguments, self._reserve)
                 await partition.totals_lock.wait()
-                self.check(partition)
+                self.check(partition, fold)
             except DamagedError:
                 # Files also disappear when the replica is reset. Check for that first, so that the new
                 # replica isn't reported as damaged.
-                self.check(partition)
+                self.check(partition, fold)
                 raise
             yield file
 

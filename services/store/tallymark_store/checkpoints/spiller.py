@@ -225,7 +225,7 @@ class Spilling:
                 continue
             changed = await self._offload(file.cold_copy if file.is_warm else file.warm_up)
             await partition.totals_lock.wait()
-            self._writer.check(partition)
+            self._writer.check(partition, fold)
             fold.state.replace_files([file], changed or file)
 
     def _file_count_limit(self, partition: Partition, files_max: int) -> int:
@@ -290,14 +290,14 @@ class Spilling:
         set_sizes = np.zeros(0, dtype=np.int32)
         for counted in cold_groups.set_sizes(fold):
             set_sizes = counted
-            await self._yield_to_event_loop(partition)
+            await self._yield_to_event_loop(partition, fold)
         row = 0
         while row < fold.state.cell_rows:
             batch = SpillBatch(cut, fold.state.cell_rows, BATCH_RECORDS)
             while row < fold.state.cell_rows:
                 end = min(row + SLICE_ROWS, fold.state.cell_rows)
                 row = cold_groups.collect(fold, batch, row, end, set_sizes)
-                await self._yield_to_event_loop(partition)
+                await self._yield_to_event_loop(partition, fold)
                 if row < end:
                     break  # the batch is full
             if not batch.group_count:
@@ -309,34 +309,33 @@ class Spilling:
                 self._has_too_many_files = True  # the next poll continues, once files have been merged
                 return
             for _ in cold_groups.collect_sets(fold, batch):
-                await self._yield_to_event_loop(partition)
+                await self._yield_to_event_loop(partition, fold)
             for groups in months:
                 arguments = batch.sorted_records(groups), int(groups[:, CellGroup.LENGTH].sum()), len(groups)
                 async with self._writer.cells(partition, *arguments, is_warm=is_warm) as file:
                     if fold.state.floors is not floors:
                         return  # the file may have groups that retention deleted meanwhile
                     fold.state.add_file(file)
-            await self._evict_batch(partition, batch)
+            await self._evict_batch(partition, fold, batch)
 
-    async def _yield_to_event_loop(self, partition: Partition) -> None:
-        """Yield to the event loop. Raises UnavailableError if the replica was discarded meanwhile."""
+    async def _yield_to_event_loop(self, partition: Partition, fold: Fold) -> None:
+        """Yield to the event loop. Raises UnavailableError if the fold was replaced meanwhile."""
         await asyncio.sleep(0)
-        self._writer.check(partition)
+        self._writer.check(partition, fold)
 
-    async def _evict_batch(self, partition: Partition, batch: SpillBatch) -> None:
-        fold = partition.fold
+    async def _evict_batch(self, partition: Partition, fold: Fold, batch: SpillBatch) -> None:
         # Block ranking queries until the whole batch is evicted. If a ranking ran between every two
         # steps, memory would be freed very slowly.
         async with partition.totals_lock.exclusive():
             first = 0
             while first < batch.group_count:
                 await partition.totals_lock.wait()  # an erasure's scan may be reading the totals
-                self._writer.check(partition)
+                self._writer.check(partition, fold)
                 end = batch.end_of_slice(first, SLICE_RECORDS)
                 self.spilled_groups += cold_groups.evict(fold, batch, first, end)
                 first = end
                 await asyncio.sleep(0)
-        self._writer.check(partition)
+        self._writer.check(partition, fold)
 
     # ------------------------------------------------------------ alert records
 
@@ -358,8 +357,8 @@ class Spilling:
 
     async def _spill_alerts(self, partition: Partition, count: int) -> bool:
         """Spill the `count` oldest alerts. Return False if `count` <= 0 or there are too many files."""
-        self._writer.check(partition)
         fold = partition.fold
+        self._writer.check(partition, fold)
         if count <= 0 or len(fold.alerts.files.files) >= self._file_count_limit(
             partition, checkpoint.ALERT_FILES_MAX
         ):

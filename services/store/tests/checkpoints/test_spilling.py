@@ -693,6 +693,33 @@ async def test_an_only_copy_counts_rotten_totals_again(
     assert await alone.count("a", 1) == 120 * 5
 
 
+async def test_a_spill_that_a_recount_overtakes_evicts_nothing(
+    alone: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The spill's file belongs to the old totals, so the new totals would lose the cells."""
+    node = alone.nodes["a"]
+    partition, spilling = node.store.partitions[0], node.parts.spilling
+    offload, is_writing, may_write = spilling._writer._offload, asyncio.Event(), asyncio.Event()
+
+    async def slow_offload(*call: Any) -> Any:
+        is_writing.set()
+        await may_write.wait()
+        return await offload(*call)
+
+    async with spilling._lock:
+        await fill(alone, 3, batches=2)
+        assert await alone.count("a", 1) == 120 * 5
+        monkeypatch.setattr(spilling._writer, "_offload", slow_offload)
+        spill = asyncio.create_task(spilling.spill(partition, 1.0))
+        await is_writing.wait()
+        node.store.report_damage(partition, partition.fold.state.spilled.files[0].damage())
+        await alone.until(lambda: partition.error is None)
+        may_write.set()
+        with pytest.raises(UnavailableError, match="were recounted"):
+            await spill
+    assert await alone.count("a", 1) == 120 * 5
+
+
 async def test_an_only_copy_without_its_whole_log_refuses_only_the_read(alone: Cluster) -> None:
     """Nothing else has the records that were in the rotten files."""
     node = alone.nodes["a"]
