@@ -235,6 +235,7 @@ class Store:
     def _on_rebuilt(self, number: int) -> None:
         self.tail.wake_partition_calls(number)
         self.folding.schedule_fold()
+        self.damage.found.set()  # the verifier has skipped the partition during the recount
 
     def damage_error(self, number: int, error: WireError) -> WireError:
         """Return the error for requests to a damaged replica; see `Damage.error_for_calls`."""
