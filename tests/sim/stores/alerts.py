@@ -208,7 +208,8 @@ class Alerts:
             if known is not None and known[0] == copy:
                 seen = known[1]
             if count != seen or (known is not None and known[0] != copy):
-                self._compare(process, number, seen, count)
+                with self._s.faults.files.skipping_damaged():
+                    self._compare(process, number, seen, count)
             copies[number] = (copy, count, state)
 
     def _compare(self, process: Process, number: int, seen: int, count: int) -> None:

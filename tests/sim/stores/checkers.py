@@ -134,6 +134,8 @@ class Checkers:
     ) -> None:
         self.committed: list[list[Committed]] = [[] for _ in range(partitions)]
         self._gone: dict[tuple[int, str], Gone] = {}  # by partition and copy id
+        # The replicas that have lost acknowledged records or votes, by partition and replica id.
+        self._incomplete: set[tuple[int, str]] = set()
         self.ends = [0] * partitions  # by partition the known end of the committed log
         self.models = [Model(number) for number in range(partitions)]
         self.crossings = [Crossings(number) for number in range(partitions)]
@@ -143,7 +145,7 @@ class Checkers:
         ]  # with those refused for lack of room
         # By partition the committed records of metrics, each with its offset and append time.
         self.schemas: list[list[tuple[int, int, MetricRecord]]] = [[] for _ in range(partitions)]
-        self.on_sample: Callable[[Process, int], None] = lambda _process, _number: None  # for further checks
+        self.on_sample: Callable[[Process, int], None] = self.compare_digest  # checks a replica now and then
         self.commits = 0
         self.leaderships: list[dict[int, tuple[str, int]]] = [{} for _ in range(partitions)]  # epoch -> who
         self.digests_compared = 0
@@ -220,6 +222,11 @@ class Checkers:
                 seen.life, seen.copy_id = process.life, replica.copy_id
                 seen.high_watermark = seen.applied = seen.log_end = 0
                 seen.role = Role.FOLLOWER
+            if (number, replica.copy_id) in self._incomplete and replica.role is not Role.DAMAGED:
+                raise SimulationError(
+                    f"DAMAGE-4: {process} partition {number} has lost records or votes, and is a "
+                    f"{replica.role.value} under the same replica id"
+                )
             if replica.promised != seen.promised and replica.role is not Role.DAMAGED:
                 if replica.promised < seen.promised and seen.promised_by == replica.copy_id:
                     raise SimulationError(
@@ -275,6 +282,7 @@ class Checkers:
         """Check LOG-5: after a restart the records on disk are still there, or the copy is known to be
         damaged, or the store has removed it.
         """
+        self._note_losses(process, wal)
         for number, durable_end in process.durable_ends.items():
             seen = self._seen[process.name].get(number)
             index = wal.partitions.get(number)
@@ -290,6 +298,13 @@ class Checkers:
                     f"{found} after "
                     f"a restart, as if nothing was wrong"
                 )
+
+    def _note_losses(self, process: Process, wal: Wal) -> None:
+        """Remember for DAMAGE-4 the replicas that start without committed records which they had on disk."""
+        for number, seen in self._seen[process.name].items():
+            had = process.durable_ends.get(number, process.lost_ends.get(number, 0))
+            if wal.log_end(number) < min(had, seen.high_watermark):
+                self._incomplete.add((number, seen.copy_id))
 
     def _moved(self, process: Process, number: int, seen: Seen, high_watermark: int, applied: int) -> None:
         where = f"{process} partition {number}"
@@ -308,7 +323,6 @@ class Checkers:
         if applied > seen.applied:
             seen.applied = applied
             if self._rng.random() < 0.05:
-                self.compare_digest(process, number)
                 self.on_sample(process, number)
 
     def _advance(self, process: Process, number: int, start: int, end: int) -> None:

@@ -157,6 +157,8 @@ class Model:
         self._ids: dict[tuple[int, int, bytes], LoggedEvent] = {}
         # Whether an event comes too late, by its metric, its time and its append time.
         self.is_sealed: Callable[[str, int, int], bool] = lambda _code, _time, _append: False
+        # Whether the leader may have refused a chunk for a damaged file. The log has it as a repeat.
+        self.may_refuse: Callable[[], bool] = lambda: False
 
     def learn(self, record: MetricRecord) -> None:
         """Take a metric's creation, change or deletion from the log."""
@@ -183,6 +185,8 @@ class Model:
                 (chunk.producer, chunk.sequence) == (c.producer, c.sequence) for c in fresh
             )
             marked = [event.verdict == REPEAT for event in events]
+            is_refused = all(marked) and not known and self.may_refuse()
+            known = known or is_refused
             if all(marked) != known or any(marked) != known:
                 raise SimulationError(
                     f"DEDUP-1: partition {self.partition} holds chunk "

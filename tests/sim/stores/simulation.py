@@ -10,6 +10,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -28,7 +29,8 @@ from tallymark_store.wal import WalConfig
 from ..profile import BaseOptions, Profile, reported
 from ..world.clock import EPOCH_NS, SimClock
 from ..world.coordination import Etcd
-from ..world.faults import Faults, draw_kinds
+from ..world.faults import DAMAGE_FILE, Faults, draw_kinds
+from ..world.logs import logged_defects
 from ..world.loop import MILLISECOND, SECOND, SimulationError, World
 from ..world.members import Members
 from ..world.network import Network, Weather
@@ -50,6 +52,7 @@ LIVE_NS = 8 * SECOND  # the longest time from healing to an answered new write: 
 DAY_NS = SECOND  # the retention of raw events, in runs with one
 RETAINED = ("m0", SEATS)  # metrics with a retention, in some runs
 REST_NS = 40 * SECOND  # the longest time until the cluster is at rest
+DAMAGE_SHARE = 0.6  # the share of seeds that damage files, of those whose stores need files
 
 
 class Options(BaseOptions, kw_only=True):
@@ -89,7 +92,7 @@ class Simulation(Members):
         self.metrics = Metrics(self, random.Random(seed ^ 0x3E7C))  # has its own generator, see below
         self.partition_count = options.partitions or rng.choice((1, 2, 2, 3))
         count = options.nodes or rng.choice((3, 3, 3, 4, 5))
-        factor = 5 if count == 5 and rng.random() < 0.4 else 3
+        factor = 5 if count == 5 and rng.random() < 0.4 else min(count, 3)
         self.ledger = Ledger()
         self.processes: dict[str, Process] = {}
         self._defect: BaseException | None = None
@@ -168,12 +171,14 @@ class Simulation(Members):
             self.processes[name].remote_rng = random.Random(remote_rng.getrandbits(64))
         for process in self.processes.values():
             process.peers = self.processes
-        self.faults = Faults(
-            self,
-            random.Random(rng.getrandbits(64)),
-            kinds=draw_kinds(rng) if options.kinds is None else options.kinds,
-            is_destructive=options.is_destructive,
-        )
+        fault_rng = random.Random(rng.getrandbits(64))
+        kinds = draw_kinds(rng) if options.kinds is None else options.kinds
+        has_files = does_recycle or does_spill
+        if options.kinds is None and has_files and random.Random(seed ^ 0xF11E).random() < DAMAGE_SHARE:
+            kinds += (DAMAGE_FILE,)
+        self.faults = Faults(self, fault_rng, kinds=kinds, is_destructive=options.is_destructive)
+        for model in self.checkers.models:
+            model.may_refuse = partial(self.faults.files.was_damaged, model.partition, "ids", "cells")
         self.weather = Weather(
             loss=rng.choice((0.0, 0.0, 0.01, 0.05)),
             doubled=rng.choice((0.0, 0.0, 0.02, 0.1)),
@@ -208,7 +213,7 @@ class Simulation(Members):
         self.subscribers = Subscribers(self, random.Random(rng.getrandbits(64)))
         self.names = Names(self, random.Random(seed ^ 0x4A3E))  # has its own generator, as above
         self.parts = Parts(self, random.Random(seed ^ 0x9A27))  # has its own generator, as above
-        self.checkers.on_sample = self.parts.check
+        self.checkers.on_sample = self._sample
 
     # ------------------------------------------------------------ services for the parts
 
@@ -246,6 +251,12 @@ class Simulation(Members):
         if process.ended:
             process.ended = False
             self.world.after(1, self._end, process, process.life)
+
+    def _sample(self, process: Process, number: int) -> None:
+        with self.faults.files.skipping_damaged():
+            self.checkers.compare_digest(process, number)
+        with self.faults.files.skipping_damaged():
+            self.parts.check(process, number)
 
     def _end(self, process: Process, life: int) -> None:
         if process.life == life and process.is_up:
@@ -292,6 +303,7 @@ class Simulation(Members):
                 mock.patch.object(partition_archive, "RULES_NS", DAY_NS // 4),
                 mock.patch.object(uploader, "POLL_S", 0.1),
                 short_hashes(),
+                logged_defects(self._found),
             ):
                 self._run()
         finally:
@@ -305,7 +317,12 @@ class Simulation(Members):
             epochs=sum(len(epochs) for epochs in self.checkers.leaderships),
             ms_from_healing_to_writes=self.live_ms,
         )
-        return happened + work_of(self.processes.values()) + Counter(self.faults.counts)
+        return (
+            happened
+            + work_of(self.processes.values())
+            + Counter(self.faults.counts)
+            + self.faults.files.counts
+        )
 
     def _run(self) -> None:
         rng, world, options = self.rng, self.world, self.options
@@ -344,6 +361,7 @@ class Simulation(Members):
             waiting = [part for part in fresh if part.outcome is None]
             raise SimulationError(f"LIVE-1: {LIVE_NS / 1e9} s after healing {waiting} have no answer")
         self.clients.is_calm = True
+        self._wait_mended(healed_ns + REST_NS)
         if not self._go(healed_ns + REST_NS, self._is_at_rest):
             raise SimulationError(f"LIVE-1: not at rest {REST_NS / 1e9} s after healing: {self._unrest()}")
         while self._go(world.now_ns + 300 * MILLISECOND, None) or self._unrest():
@@ -364,6 +382,15 @@ class Simulation(Members):
             raise SimulationError("LIVE-1: reads were not answered after healing")
         if self.ledger.acknowledged < self.ledger.asked:
             raise SimulationError("not everything was answered")
+
+    def _wait_mended(self, until_ns: int) -> None:
+        """Check DAMAGE-3 and DAMAGE-5: no file stays damaged, and no replica takes itself for damaged."""
+        files = self.faults.files
+        while left := list(files.unmended()):
+            if self.world.now_ns >= until_ns:
+                raise SimulationError("; ".join(left))
+            files.verify_now()
+            self._go(self.world.now_ns + 500 * MILLISECOND, None)
 
     def _go(self, until_ns: int, condition: Any) -> bool:
         found = self.world.run(until_ns, condition)
@@ -386,6 +413,8 @@ class Simulation(Members):
         """Return why the cluster is not at rest; "" if it is."""
         if pending := self.ledger.pending():
             return f"{pending} have no answer"
+        if damage := next(self.faults.files.unmended(), ""):
+            return damage
         for number in range(self.partition_count):
             end = self.checkers.ends[number]
             members = self.members(number)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ..mutation import Mutation, check_caught
-from . import alert_mutations, mutations, part_mutations
+from . import alert_mutations, damage_mutations, mutations, part_mutations
 from .simulation import PROFILE
 
 pytestmark = pytest.mark.ci
@@ -25,6 +25,11 @@ def test_sim_mutation_is_caught(mutation: Mutation) -> None:
 @pytest.mark.parametrize("mutation", alert_mutations.ALL, ids=lambda mutation: mutation.name)
 def test_sim_alert_mutation_is_caught(mutation: Mutation) -> None:
     check_caught(mutation, PROFILE, range(9_500, 9_530), rule="ALERT-1")
+
+
+@pytest.mark.parametrize("mutation", damage_mutations.ALL, ids=lambda mutation: mutation.name)
+def test_sim_damage_mutation_is_caught(mutation: Mutation) -> None:
+    check_caught(mutation, PROFILE, range(13_000, 13_030), rule=mutation.what)
 
 
 @pytest.mark.parametrize("mutation", part_mutations.ALL, ids=lambda mutation: mutation.name)

@@ -20,6 +20,7 @@ from tallymark_store.replication.effects import Role
 from tallymark_store.wal import Position
 from tallymark_store.wal.format import segment_name
 
+from .file_damage import FileDamage
 from .loop import MILLISECOND, SECOND
 from .network import Weather
 from .process import Process
@@ -49,6 +50,8 @@ KINDS = (
     "move",
     "checkpoint",
 )
+# Not one of `KINDS`: only the profiles whose callers and checkers expect damaged files draw it.
+DAMAGE_FILE = "damage_file"
 # The relative frequencies of faults.
 WEIGHTS = {
     "power": 3,
@@ -59,6 +62,7 @@ WEIGHTS = {
     "isolate": 3,
     "move": 2,
     "wipe": 2,
+    DAMAGE_FILE: 5,
 }
 
 
@@ -83,6 +87,9 @@ class Faults:
         self._old_copies: dict[str, dict[int, str]] = {}  # the earlier copy ids of tainted processes
         self._at_creation: list[Callable[[Process], None]] = []
         self.is_healed = False
+        self.files = FileDamage(simulation, rng)
+        if DAMAGE_FILE in kinds:
+            self.files.watch()
         simulation.etcd.on_key = self._on_key
 
     def plan(self, end_ns: int, mean_ns: int, *, start_ns: int = 0) -> None:
@@ -300,10 +307,23 @@ class Faults:
             self._restart_later(process)
         return None
 
+    def _damage_file(self) -> object:
+        process = self._process(up=self._rng.random() < 0.9) or self._process()
+        if process is None or not self.files.intact_files_of(process):
+            return False
+        if process.is_up and self._rng.random() < 0.3:
+            process.crash("before a file is damaged", is_power_lost=self._rng.random() < 0.5)
+            self._later(5, 600, self._s.restart, process)
+        return self.files.damage_any(process)
+
     def _wipe(self) -> object:
         process = self._process(up=self._rng.random() < 0.8)
         if process is None or not self.may_damage(process):
             return False
+        return self.wipe(process)
+
+    def wipe(self, process: Process) -> None:
+        """Give a store an empty disk, and restart it later."""
         self._taint(process)
         process.crash("its disk is lost", is_power_lost=True)
         process.disk = MemoryDisk()
@@ -314,7 +334,7 @@ class Faults:
         process.lost_ns = self._s.world.now_ns
         process.wiped += 1
         self._s.trace("faults", "%s has an empty disk", process)
-        return self._restart_later(process)
+        self._restart_later(process)
 
     def _taint(self, process: Process) -> None:
         process.is_tainted = True
@@ -335,7 +355,10 @@ class Faults:
             whole = [
                 m
                 for m in members
-                if m.node_id in processes and not processes[m.node_id].is_tainted and m.node_id != victim.name
+                if m.node_id in processes
+                and not processes[m.node_id].is_tainted
+                and m.node_id != victim.name
+                and not self.files.may_be_rebuilt(number, m)
             ]
             if len(whole) <= len(members) // 2:
                 return False
@@ -438,6 +461,7 @@ class Faults:
         """End all faults, for good."""
         self.is_healed = True
         self.mend()
+        self.files.release()
 
     def mend(self) -> None:
         """End all present faults. Planned ones still happen."""

@@ -145,6 +145,7 @@ class Process:
         self.machine_bytes = 0  # the size of its machine's memory; 0: unknown
         self._archive_rng = archive_rng
         self._page_checks = 0
+        self._verifying: asyncio.Task[None] | None = None
         self._world = world
         self._network = network
         self._etcd = etcd
@@ -388,6 +389,11 @@ class Process:
 
         loop.post(lambda: loop.create_task(take()))
         return None
+
+    def verify_files(self) -> None:
+        """Have the node verify all its files now, unless it is still doing so."""
+        if self._verifying is None or self._verifying.done() or self._verifying.get_loop() is not self.loop:
+            self._verifying = self.loop.create_task(self.node.parts.verifier.verify_all())
 
     def _check_pages(self, pages: Loadable) -> None:
         """Find the pages of every second check not loaded."""

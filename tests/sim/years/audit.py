@@ -14,7 +14,6 @@ from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.periods.instants import from_ns
 
 from ..bills.calendars import DAY, FIRST, MINUTE, NEVER, Months, Span
-from ..bills.histories import done
 from ..bills.model import FEATURE, Drawn
 from ..bills.readers import Figures, add_adjustment, all_adjustments, compare, of_bills
 from ..world.loop import SimulationError
@@ -36,7 +35,7 @@ class Audit:
         before.
         """
         try:
-            found = await done(call)
+            found = await self._business.done(call)
         except InvalidRequestError as error:
             if error.code != ErrorCode.EVENTS_DROPPED or span[0] >= kept:
                 raise SimulationError(f"YEAR-5: {what} of {_text(span)} is refused: {error}") from error
@@ -48,20 +47,21 @@ class Audit:
 
     # ------------------------------------------------------------ bills
 
-    async def _bills(self, name: str) -> list[Bill]:
+    async def bills(self, name: str) -> list[Bill]:
+        """Return the bills of a month."""
         return [one async for one in self._business.client.bills(name, group_by=DIMENSIONS)]
 
     async def check_bills(self, names: Iterable[str], *, are_just_closed: bool = False) -> None:
         """Check the ended bills of some months, with their adjustments."""
         adjusted: dict[tuple[int, dt.datetime], Figures] = {}
-        for subject, one in await all_adjustments(self._business.client, METRICS):
+        for subject, one in await self._business.done(all_adjustments, self._business.client, METRICS):
             key = one.change.account_id, from_ns(one.change.end_ns)
             add_adjustment(adjusted.setdefault(key, Figures()), subject, one)
         drawn = {one: one.facts.replay().drawn for one in self._customers}
         for name in names:
             span = Months().span(dt.datetime.fromisoformat(f"{name}-01T00:00Z"))
             kept = self._business.kept.start
-            found = await self._read("the bills", (span[0], span[0] + DAY), kept, partial(self._bills, name))
+            found = await self._read("the bills", (span[0], span[0] + DAY), kept, partial(self.bills, name))
             if found is None:
                 continue
             bills = {(one.account_id, one.period.end): one for one in found if one.state != "running"}
@@ -135,11 +135,11 @@ class Audit:
         """Check what depends on a customer's whole past: the balance, the level and the lifetime total."""
         client, now = self._business.client, self._business.now + MINUTE
         if not customer.is_erased:
-            left = (await done(client.entitlement, customer.number, FEATURE)).left
+            left = (await self._business.done(client.entitlement, customer.number, FEATURE)).left
             _compare("the balance", customer, left, customer.facts.left(customer.name, now))
-        usage = await done(client.query, customer.number, STORAGE, current_billing_period())
+        usage = await self._business.done(client.query, customer.number, STORAGE, current_billing_period())
         _compare("the level", customer, usage.value.amount, customer.level(now))
-        usage = await done(client.query, customer.number, LIFETIME, current_billing_period())
+        usage = await self._business.done(client.query, customer.number, LIFETIME, current_billing_period())
         _compare(
             "the lifetime total",
             customer,

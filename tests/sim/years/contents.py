@@ -25,7 +25,6 @@ from ..bills.calendars import DAY
 from ..calls.cluster import Cluster
 from ..erasures.simulation import files_with, store_files
 from ..world.loop import SimulationError
-from ..world.process import Process
 from .customers import Kept
 
 # A billing month of 31 days, the rest of the calendar month in which it ends, and 35 days.
@@ -81,15 +80,6 @@ def old_files(partition: Partition, began: dt.datetime, now: dt.datetime) -> set
     ]
     months = [one for one in fold.month_records.files if one.month < month_number(end_ns)]
     return {one.name for one in (*cells, *months)}
-
-
-def is_unused(process: Process, path: str) -> bool:
-    """Return whether neither a fold nor a checkpoint of a running store has a file."""
-    used: set[str] = set()
-    for number, partition in process.store.partitions.items():
-        manifest = process.node.parts.manifests.get(number)
-        used.update(partition.fold.file_names(), checkpoint.files_of(manifest) if manifest else ())
-    return path.rpartition("/")[2] not in used
 
 
 def deleted_files(cluster: Cluster, kept: Kept) -> Iterator[str]:

@@ -5,10 +5,11 @@ Each step is a call of the SDK, and the same change of the facts that `bills.mod
 
 from __future__ import annotations
 
+import asyncio
 import datetime as dt
 import random
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 from zoneinfo import ZoneInfo
@@ -29,6 +30,7 @@ from tallymark import (
     Reason,
     Rollover,
 )
+from tallymark_protocol.errors import ErrorCode, TallymarkError
 
 from ..bills.calendars import DAY, FIRST, HOUR, MINUTE, SECOND, Anchor, Months, Span
 from ..bills.histories import ZONES, done
@@ -59,9 +61,22 @@ class Business:
     now: dt.datetime
     trace: Callable[..., None]
     counts: Counter[str]
+    explains: Callable[[str], bool]  # whether an error's message names a file that was damaged
     client: AsyncClient = field(init=False)
     kept: Kept = field(default_factory=Kept)
     is_full: bool = False  # whether the stores are at their memory limit
+
+    async def done(self, call: Callable[..., Awaitable[Any]], *args: Any, **options: Any) -> Any:
+        """Repeat a call until it is answered, also if it needs a damaged file that no replica can replace."""
+        while True:
+            try:
+                return await done(call, *args, **options)
+            except TallymarkError as error:
+                if error.code != ErrorCode.PARTITION_DAMAGED or not self.explains(error.message):
+                    raise
+                self.trace("callers", "are refused: %s", error)
+                self.counts["refused_for_damage"] += 1
+                await asyncio.sleep(0.2)
 
     async def define(self) -> None:
         """Create the metrics, the feature and the plan."""
@@ -144,15 +159,17 @@ class Customer:
     async def sign_up(self) -> None:
         """Subscribe, or buy credits."""
         client, plan = self._business.client, self._business.plan
-        self.number = await done(client.account_number, self.name, registers=True)
+        self.number = await self._business.done(client.account_number, self.name, registers=True)
         self._business.trace(self.word, "signs up from %s in %s as %d", self.starts, self._zone, self.number)
         if self._has_plan:
-            await done(client.subscribe, self.name, plan.plan, when=self.starts, time_zone=self._zone)
+            await self._business.done(
+                client.subscribe, self.name, plan.plan, when=self.starts, time_zone=self._zone
+            )
             self._add_fact("plan", self.starts, version=plan)
             return
         if self._zone is not None:
             day = self.starts.astimezone(ZoneInfo(self._zone)).date()
-            await done(
+            await self._business.done(
                 client.accounts.set_billing, self.name, day=day.day, time_zone=self._zone, since=f"{day}"
             )
         await self._grant(self.starts)
@@ -167,7 +184,7 @@ class Customer:
         self.ends = business.now - 40 * MINUTE
         await self._send([self._event(STORAGE, self.ends, -self.level(business.now))])
         if self._has_plan:
-            await done(business.client.cancel, self.name, business.plan.plan, when=self.ends)
+            await business.done(business.client.cancel, self.name, business.plan.plan, when=self.ends)
             self._add_fact("cancellation", self.ends)
         business.counts["departures"] += 1
 
@@ -213,7 +230,7 @@ class Customer:
             Event(self.name, one.metric, one.value, one.time, self._properties(one), id=one.id)
             for one in events
         ]
-        receipt = await done(business.client.ingest, sent)
+        receipt = await business.done(business.client.ingest, sent)
         reasons = {one.index: one.reason for one in receipt.rejected}
         for index, event in enumerate(events):
             business.trace(self.word, "sends %s: %s", event, reasons.get(index))
@@ -242,7 +259,7 @@ class Customer:
         """Make a call that changes the past from an instant on, and return whether it was accepted."""
         refusal = None
         try:
-            await done(call, *args, **options)
+            await self._business.done(call, *args, **options)
         except (InvalidRequestError, NotFoundError) as error:
             refusal = error
         self._business.trace(self.word, "%s: %r", what, refusal)
@@ -260,7 +277,25 @@ class Customer:
         )
         await self._send([self._event(metric, self._instant(*span)) for metric in metrics])
 
+    async def use_today(self, *, takes: bool) -> None:
+        """Send an event of the last hours. With `takes`, also take one."""
+        business = self._business
+        span = business.now - 2 * HOUR, business.now - HOUR
+        await self._send([self._event(SUM, self._instant(*span))])
+        if not takes:
+            return
+        event = self._event(SUM, self._instant(*span))
+        options = {"id": event.id, "timestamp": event.time, "properties": self._properties(event)}
+        event.counts = bool(await done(business.client.take, self.name, SUM, event.value, **options))
+        business.counts["takes"] += event.counts
+
     # ------------------------------------------------------------ changes of the past
+
+    async def send_late(self, month: Span) -> None:
+        """Send an event of an ended month, if the customer was there."""
+        start, end = max(month[0], self.starts), min(month[1], self.ends or month[1])
+        if start + DAY < end:
+            await self._send([self._event(SUM, self._instant(start, end))])
 
     async def change_past(self) -> None:
         """Make one change, often in a month that has left memory."""
@@ -318,7 +353,7 @@ class Customer:
         """Check that an earlier grant is a duplicate, and return its start."""
         grant = self.facts.grants[position]
         try:
-            found = await done(
+            found = await self._business.done(
                 self._business.client.grant, self.name, FEATURE, grant.amount, **self._terms(position, grant)
             )
         except InvalidRequestError as error:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import random
 from collections import Counter
-from collections.abc import Sequence
 from typing import Any, Final
 
 from tallymark_store.checkpoints import checkpoint
@@ -20,22 +19,20 @@ _FILE_KINDS: Final = {
     checkpoint.ALERTS: "alert_files",
     checkpoint.INCOMING: "snapshot_files",
 }
-_OLD_FILES: Final = (checkpoint.MONTH, checkpoint.TEXTS, checkpoint.CELLS)
 _STRUCK_WORK: Final = (*_FILE_KINDS.values(), "month_files_installed", "starting_points")
 _FAULTS: Final = (
     "power", "kill", "kill_in_write", "kill_all", "stop", "isolate", "end_lease", "sync_error", "full_disk",
 )  # fmt: skip
-_DAMAGE: Final = ("wipe", "rot", "rot_file", "rot_file")
+_LOSSES: Final = ("wipe", "rot", "", "")
 
 
 def draw_kinds(rng: random.Random, *, has_replicas: bool) -> tuple[str, ...]:
     """Return the kinds of a run's faults that come at any time."""
-    return (*rng.sample(_FAULTS, 3), *(rng.sample(_DAMAGE, 2) if has_replicas else ()))
+    return (*rng.sample(_FAULTS, 3), *filter(None, rng.sample(_LOSSES, 2) if has_replicas else ()))
 
 
 class MonthFaults(Faults):
-    """Has two more kinds, `full_disk` and `rot_file`, and strikes stores in the middle of their work on
-    months.
+    """Has one more kind, `full_disk`, and strikes stores in the middle of their work on months.
 
     Attributes:
         strikes: by kind of work, how many more of its steps pass before a fault.
@@ -48,7 +45,6 @@ class MonthFaults(Faults):
         super().__init__(simulation, rng, kinds=kinds, is_destructive=False)
         self.strikes: dict[str, int] = {}
         self.work = work
-        self._rotten: list[tuple[Process, str, object]] = []  # with the path and the inode
         for process in simulation.processes.values():
             process.on_name = self._on_name
 
@@ -126,30 +122,3 @@ class MonthFaults(Faults):
             return False
         self._s.trace("faults", "the disk of %s is full", process)
         return self._fill(process)
-
-    def _rot_file(self) -> object:
-        process = self._process()
-        if process is None or not self.may_damage(process):
-            return False
-        files = process.disk._memory.names
-        paths = [
-            path
-            for path, inode in sorted(files.items())
-            if path.rpartition("/")[2].startswith(_OLD_FILES) and len(inode.data) and not inode.pending
-        ]
-        if not paths:
-            return False
-        path = self._rng.choice(paths)
-        return self.rot(process, path, [self._rng.randrange(len(files[path].data))])
-
-    def rot(self, process: Process, path: str, positions: Sequence[int]) -> None:
-        """Flip a bit at some positions of a file."""
-        self._taint(process)
-        for position in positions:
-            process.disk.flip_bit(path, position, self._rng.randrange(8))
-        self._rotten.append((process, path, process.disk._memory.names[path]))
-        self._s.trace("faults", "bits rot on the disk of %s: %s at %s", process, path, positions)
-
-    def rotten_files(self) -> dict[Process, str]:
-        """Return the stores that still have a rotten file, each with the path of such a file."""
-        return {one: path for one, path, inode in self._rotten if one.disk._memory.names.get(path) is inode}

@@ -5,6 +5,7 @@ The profile `years` must notice each, by the invariant that is named.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from typing import Any
 
@@ -15,12 +16,16 @@ from tallymark_store.checkpoints import spill_merger
 from tallymark_store.checkpoints.file_verifier import FileVerifier
 from tallymark_store.fold import retention
 from tallymark_store.fold.files.cell_months import Ages
+from tallymark_store.fold.files.month_files import MonthFile
 from tallymark_store.fold.month_records import Flush, MonthRecords
+from tallymark_store.immutable_files import FileDamagedError, ImmutableFile
 from tallymark_store.ledger.recount import account_grants
+from tallymark_store.partition import unreadable_events
 from tallymark_store.partition.restrictions import Restrictions
 from tallymark_store.split.month_records import MonthsSplit
 
 from ..mutation import Mutation, Patch
+from ..world.faults import DAMAGE_FILE
 from .simulation import Options
 
 # ------------------------------------------------------------ month files
@@ -58,6 +63,24 @@ def _split_months_once() -> list[Patch]:
         return self.names
 
     return [(MonthsSplit, "split", split)]
+
+
+# ------------------------------------------------------------ damaged files
+
+
+def _trust_the_header_on_disk() -> list[Patch]:
+    original = ImmutableFile.open
+
+    def open_file(self: MonthFile) -> None:
+        with contextlib.suppress(FileDamagedError):
+            self._identify()
+        original(self)
+
+    return [(MonthFile, "open", open_file)]
+
+
+def _log_events_without_their_cells() -> list[Patch]:
+    return [(unreadable_events, "_with_unreadable_cells", lambda *_: None)]
 
 
 # ------------------------------------------------------------ cells by age
@@ -114,14 +137,20 @@ def _forget_known_accounts() -> list[Patch]:
 
 
 def _options(*occasions: str, **more: Any) -> Options:
-    return Options(**{"months": 8, "stores": 1, "closings": 1.0, "occasions": occasions} | more)
+    return Options(
+        **{"months": 8, "stores": 1, "closings": 1.0, "damages": False, "occasions": occasions} | more
+    )
 
+
+_DAMAGING = _options(months=6, partitions=1, kinds=(DAMAGE_FILE,))
 
 ALL = [
     Mutation("start_without_rollover", "BILL-3", _options(), _start_without_rollover),
     Mutation("lose_records_during_a_flush", "BILL-", _options(), _lose_records_during_a_flush),
     Mutation("keep_erased_texts", "ERASE-2", _options("erasure"), _keep_erased_texts),
-    Mutation("verify_no_files", "YEAR-3", _options(stores=3, kinds=("rot_file",)), _verify_no_files),
+    Mutation("verify_no_files", "YEAR-3", _options(stores=3, kinds=(DAMAGE_FILE,)), _verify_no_files),
+    Mutation("trust_the_header_on_disk", "BILL-", _DAMAGING, _trust_the_header_on_disk),
+    Mutation("log_events_without_their_cells", "DAMAGE-1", _DAMAGING, _log_events_without_their_cells),
     Mutation("rewrite_all_months", "YEAR-4", _options(), _rewrite_all_months),
     Mutation("split_months_once", "BILL-", _options("move"), _split_months_once),
     Mutation("prefer_older_cells", "YEAR-1", _options(), _prefer_older_cells),

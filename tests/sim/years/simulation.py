@@ -2,7 +2,7 @@
 and its stores fail.
 
 Some seeds also have an erasure, a restore, a move to more partitions, retention, or stores at their memory
-limit. BILL-1 to BILL-3, ERASE-2 and LOG-2 hold, and:
+limit. BILL-1 to BILL-3, ERASE-2, LOG-2 and the rules for damaged files hold, and:
 
 YEAR-1  totals, levels and balances are the model's, in all months that are kept
 YEAR-2  ended months leave the memory of every replica
@@ -41,12 +41,12 @@ from tallymark_runtime.object_stores.targets import MemoryTarget
 from tallymark_store import memory_budget
 from tallymark_store.checkpoints import checkpoint, checkpointer, file_verifier, spiller
 from tallymark_store.corrections import ledger_recounts
+from tallymark_store.engine.damage import Damage
 from tallymark_store.fold.month_records import MonthRecords
 from tallymark_store.ledger.recount import recounter as recounts
 from tallymark_store.wal import WalConfig
 
 from ..bills.calendars import DAY, HOUR
-from ..bills.histories import done
 from ..bills.rounds import RoundSimulation
 from ..bills.timelines import Version
 from ..calls.backups import restored_cluster
@@ -54,6 +54,7 @@ from ..calls.cluster import Cluster
 from ..calls.simulation import Options as CallOptions
 from ..profile import Profile
 from ..world.coordination import SimCoordinator
+from ..world.faults import DAMAGE_FILE
 from ..world.logs import logged_defects
 from ..world.loop import MILLISECOND, SECOND, SimulationError
 from ..world.members import Members
@@ -62,9 +63,11 @@ from . import contents, moves, retention
 from .audit import Audit
 from .customers import LIFETIME, SUM, Business, Customer
 from .faults import MonthFaults, draw_kinds
+from .spared_calls import SparedCalls
 
 OCCASIONS: Final = ("erasure", "restore", "move", "retention", "memory_limit")
 _AMPLE_BYTES: Final = 2**30
+_DAMAGE_SHARE: Final = 0.6  # of seeds
 _FULL_ROUNDS: Final = 3  # at the memory limit
 _ROUND_NS: Final = 600 * MILLISECOND  # at least, so that the stores notice the date
 
@@ -76,6 +79,7 @@ class Options(CallOptions, kw_only=True):
     months: int = 0  # 0: drawn
     occasions: tuple[str, ...] | None = None  # of OCCASIONS; None: drawn
     closings: float | None = None  # the share of rounds that close the ended months; None: drawn
+    damages: bool | None = None  # whether damaged files are among the drawn faults; None: drawn
 
 
 class YearSimulation(RoundSimulation, Members):
@@ -96,12 +100,15 @@ class YearSimulation(RoundSimulation, Members):
         closings = rng.choice((0.4, 1.0) if "retention" in occasions else (0.0, 0.15, 0.4, 1.0))
         self._closings = closings if options.closings is None else options.closings
         kinds = draw_kinds(rng, has_replicas=len(self.processes) > 1)
+        damages = random.Random(f"damage {seed}").random() < _DAMAGE_SHARE
+        if damages if options.damages is None else options.damages:
+            kinds += (DAMAGE_FILE,)
         self._kinds = (kinds if options.kinds is None else options.kinds) if options.faults else ()
         self._verifies_often = rng.random() < 0.5  # else calls often meet damage first
         self._verifier_passes: Counter[file_verifier.FileVerifier] = Counter()
         self._counts = Counter[str]()
         plan = Version("pro", 1, rng.randint(40, 120), rng.choice((1, 3, 6)), rng.choice((50, 150, 10**9)))
-        self._business = Business(plan, self._now, self._now, self.trace, self._counts)
+        self._business = Business(plan, self._now, self._now, self.trace, self._counts, self._explains)
         self._customers: list[Customer] = []
         self._audit = Audit(self._business, self._customers)
         self._backups = MemoryTarget()
@@ -123,9 +130,16 @@ class YearSimulation(RoundSimulation, Members):
             process.slow_modules = ("tallymark_store.checkpoints.", "tallymark_store.fold.")
             process._archive_rng = self._new_rng() if self.seed % 3 else None
 
+    def _explains(self, message: str) -> bool:
+        return self.faults.files.is_named_in(message)
+
     def figures(self) -> Counter[str]:
         """Return how much has happened."""
-        return self._counts + Counter(months=(self._now - self._business.began) // (30 * DAY))
+        return (
+            self._counts
+            + self.faults.files.counts
+            + Counter(months=(self._now - self._business.began) // (30 * DAY))
+        )
 
     # ------------------------------------------------------------ the run
 
@@ -133,6 +147,8 @@ class YearSimulation(RoundSimulation, Members):
         with self._watched(), logged_defects(self.found):
             self._live()
             self._rest()
+            if DAMAGE_FILE in self._kinds:
+                self._check_spared_calls()
             self._counts["days_deleted"] = int(self._business.kept.daily_start > self._business.began)
             self._counts["months_deleted"] = int(self._business.kept.start > self._business.began)
             self._work(self._check_everything())
@@ -179,7 +195,7 @@ class YearSimulation(RoundSimulation, Members):
             mock.patch.object(memory_budget, "unspillable_limit", side_effect=lambda _: self._limit_bytes),
             told("starting_points", recounts, "build_shedding"),
             told("deletions", MonthRecords, "drop_before"),
-            told("found_by_verifier", file_verifier, "replica_damage_error"),
+            told("confirmed_damage", Damage, "confirm"),
         ):
             yield
 
@@ -235,37 +251,39 @@ class YearSimulation(RoundSimulation, Members):
         """End all faults, wait until the replicas are whole, and compare them."""
         self.faults.strikes = {}
         self._mend()
+        self.faults.files.release()
         if self._verifies_often:
             self._verifier_passes.clear()
             self._wait(self._unverified_stores, "YEAR-3", seconds=600)
-        self._wait(self._rotten_files, "YEAR-3")
+        self._wait(self._unmended, "YEAR-3")
         self._go(lambda: not self.world.events % 20 and self.cluster.is_at_rest(), "at rest")
         self._check_digests()
 
     def _unverified_stores(self) -> Iterator[str]:
-        """Name the stores with a rotten file whose verifier hasn't ended two passes.
+        """Name the stores with a damaged file whose verifier hasn't ended two passes.
 
-        The first pass may have read the file before it rotted. On a slow disk, a pass takes over a minute.
+        The first pass may have read the file before the damage. On a slow disk, a pass takes over a minute.
         """
-        for process in self.faults.rotten_files():
+        for process, _ in self.faults.files.present():
             if process.store is None or self._verifier_passes[process.node.parts.verifier] < 2:
                 yield f"{process} hasn't verified its files"
 
-    def _rotten_files(self) -> list[str]:
-        """Return the rotten files that stores still have.
+    def _unmended(self) -> Iterator[str]:
+        """Describe the damage that is left. Where a verifier's next pass is far off, begin it now."""
+        if not self._verifies_often:
+            self.faults.files.verify_now()
+        return self.faults.files.unmended()
 
-        Where a verifier's next pass is far off, begin it now. Do the same with the checkpoint that removes an
-        unused file, such as the input of a merge.
-        """
-        found = self.faults.rotten_files()
-        for process, path in found.items():
-            if process.store is None:
-                continue
-            if contents.is_unused(process, path):
-                process.checkpoint()
-            elif not self._verifies_often:
-                process.loop.create_task(process.node.parts.verifier.verify_all())
-        return [f"{process} has {path}" for process, path in found.items()]
+    def _check_spared_calls(self) -> None:
+        """Check DAMAGE-1 after a checkpoint, because a start stops at a logged event that needs the file."""
+        if self._business.is_full:
+            self._add_memory()
+        for process in self.processes.values():
+            process.checkpoint()
+        self.world.run(self.world.now_ns + SECOND)
+        self._rest()
+        SparedCalls(self, self._new_rng(), self._business, self._customers, self._audit).run(self._work)
+        self._rest()
 
     # ------------------------------------------------------------ the business
 
@@ -323,7 +341,7 @@ class YearSimulation(RoundSimulation, Members):
     async def _close(self) -> None:
         names = self._names(are_open=True)
         for name in names:
-            found = await done(self._client.close_bills, name)
+            found = await self._business.done(self._client.close_bills, name)
             self.trace("finance", "closes %s: %s", name, found)
             if found.unanswered:
                 raise SimulationError(f"BILL-1: {found}")
@@ -375,14 +393,17 @@ class YearSimulation(RoundSimulation, Members):
         if customer.ends is None:
             await customer.leave()
         customer.is_erased = True
-        await done(self._client.accounts.erase, customer.number)
+        await self._business.done(self._client.accounts.erase, customer.number)
         self._counts["erasures"] += 1
 
     async def _check_erased(self) -> None:
         for customer in (one for one in self._customers if one.is_erased):
-            while not (found := await done(self._client.accounts.erasure, customer.number)).is_finished:
+            while not (
+                found := await self._business.done(self._client.accounts.erasure, customer.number)
+            ).is_finished:
                 self.trace("erasures", "left: %s", found.left)
                 await asyncio.sleep(0.3)
+            self.faults.files.forget_earlier_files()
             if places := contents.places_of(customer.word, self.cluster):
                 raise SimulationError(f"ERASE-2: {places} have words of {customer.word}")
 
@@ -420,7 +441,7 @@ class YearSimulation(RoundSimulation, Members):
         self._wait(unrestricted, "YEAR-7")
         events = [Event(account, SUM, 1, self._now - HOUR) for account in ("a newcomer", 7)]
         events += [Event(one.name, SUM, 1, self._now - HOUR, {"member": "new"}) for one in self._active()]
-        receipt = self._work(done(self._client.ingest, events))
+        receipt = self._work(self._business.done(self._client.ingest, events))
         if [one.reason for one in receipt.rejected] != [Reason.MEMORY_FULL] * len(events):
             raise SimulationError(f"YEAR-7: new accounts and values are answered with {receipt}")
         self._counts["newcomers_refused"] += 1
@@ -435,17 +456,21 @@ class YearSimulation(RoundSimulation, Members):
                 backup_writer = BackupWriter(
                     self._backups, coordinator, self._new_rng(), digests=True, timeout_s=3.0
                 )
-                return layout.load_manifest(
-                    self._backups, (await backup_writer.run(auditor._clock.now_ns())).number
-                )
+                summary = await backup_writer.run(auditor._clock.now_ns())
             except TallymarkError as error:
                 self.trace("operator", "has no backup: %s", error)
-                await asyncio.sleep(1)
+            else:
+                if not summary.lacking:
+                    return layout.load_manifest(self._backups, summary.number)
+                if not self._explains(str(summary.lacking)):
+                    raise SimulationError(f"DAMAGE-1: a backup lacks intact files: {summary.lacking}")
+                self._counts["backups_lacking_files"] += 1
+            await asyncio.sleep(1)
 
     def _restore(self) -> None:
         self._work(self._back_up())
         self._succeed(restored_cluster(self, self._backups, self.partition_count, settings=self._settings))
-        self._work(done(self._client._call, ClusterEndRestore(), ClusterInfo, None))
+        self._work(self._business.done(self._client._call, ClusterEndRestore(), ClusterInfo, None))
         self._counts["restores"] += 1
 
     def _move(self, calls: Awaitable[None]) -> None:
@@ -458,7 +483,9 @@ class YearSimulation(RoundSimulation, Members):
         """End the cluster, and go on with its successor."""
         self.faults.is_healed = True
         self.cluster.crash()
-        self._counts.update(work_of(self.processes.values()) + Counter(self.faults.counts))
+        self._counts.update(
+            work_of(self.processes.values()) + Counter(self.faults.counts) + self.faults.files.counts
+        )
         self._adopt(cluster)
         self._start(2 * HOUR)
         self._work(self._check_erased())
@@ -482,7 +509,7 @@ class YearSimulation(RoundSimulation, Members):
         # Only a partition with new records takes a checkpoint.
         accounts = {partition_of(account, self.partition_count): account for account in range(1, 100)}
         events = [Event(account, LIFETIME, 1, self._now - HOUR) for account in accounts.values()]
-        self._work(done(self._client.ingest, events))
+        self._work(self._business.done(self._client.ingest, events))
         self._rest()
         self._wait(old_state, "YEAR-2")
         self._wait(lambda: contents.deleted_files(self.cluster, self._business.kept), "YEAR-5")

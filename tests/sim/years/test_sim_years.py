@@ -13,7 +13,7 @@ _MOVED_MONTHS = {"month_files", "text_files", "cell_files", "starting_points", "
 _OCCASIONS = {"erased_texts", "restores", "moves", "months_deleted", "reads_refused", "newcomers_refused"}
 _OLD_CHANGES = {"old_late", "old_void", "old_backdate", "old_repeat_grant", "changes_refused"}
 _STRIKES = {f"struck_in_{work}" for work in ("month_files", "cell_files", "starting_points", "deletions")}
-_REPAIRS = {"month_files_installed", "found_by_verifier"}
+_REPAIRS = {"month_files_installed", "confirmed_damage"}
 
 
 @pytest.mark.ci

@@ -38,14 +38,18 @@ class _DamagedLeader(YearSimulation):
         self._pass(2 * DAY + 2 * HOUR)
         self._shed()
         (leader,) = (self.processes[name] for name, one in contents.replicas(self.cluster) if one.epoch)
-        for path, inode in sorted(leader.disk._memory.names.items()):
-            if f"/{self._prefix}" in path:
-                self.faults.rot(leader, path, range(_HEADER_BYTES, len(inode.data), 40))
+        rotten = {path: one for path, one in leader.disk._memory.names.items() if f"/{self._prefix}" in path}
+        for path, inode in rotten.items():
+            for position in range(_HEADER_BYTES, len(inode.data), 40):
+                leader.disk.flip_bit(path, position, position % 7)
         for customer in self._customers:
             self._work(self._call(self._audit, customer))
-        assert not leader.store.partitions[0].epoch or not self.faults.rotten_files(), (
-            "a call has met the damage"
-        )
+
+        def unreplaced() -> list[str]:
+            return [path for path, inode in rotten.items() if leader.disk._memory.names.get(path) is inode]
+
+        assert not leader.store.partitions[0].epoch or not unreplaced(), "a call has met the damage"
+        self._wait(unreplaced, "DAMAGE-5")
 
 
 async def _read_a_bill(audit: Audit, customer: Customer) -> None:
