@@ -293,6 +293,8 @@ def _load_checkpoint(
         if not isinstance(error, checkpoint.CheckpointError | RemoteProtocolError | DiskError | DamagedError):
             _log.exception("partition %d: restoring the checkpoint failed", number)
             sentence = f"{type(error).__name__} {error}".strip()
+        if manifest is not None and _has_later_state_file(disk, manifest):
+            sentence += "; the file MANIFEST may be stale, because the folder has a later state file"
         if not is_ahead and start > 0:
             raise _StoppedError(
                 f"partition {number}: the log begins at offset {start}, and the checkpoint cannot be used: "
@@ -315,6 +317,10 @@ def _load_checkpoint(
             partition=number,
         )
     return partition, manifest
+
+
+def _has_later_state_file(disk: Disk, manifest: checkpoint.Manifest) -> bool:
+    return any(name.startswith(checkpoint.STATE) and name > manifest.state_file for name in disk.list())
 
 
 def _find_usable_manifest(
