@@ -7,13 +7,26 @@ from typing import Any
 
 from tallymark_store import startup
 from tallymark_store.engine.damage import Damage
+from tallymark_store.fold.files.cell_files import SpilledFile
 from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.dedup import IdFile
 from tallymark_store.replication.replica import Replica
 
 from ..mutation import Mutation, Patch
 from ..world.faults import DAMAGE_FILE
+from ..world.loop import SECOND
 from .simulation import Options
+
+
+def _trust_the_header_on_disk() -> list[Patch]:
+    original = SpilledFile.open
+
+    def open_file(self: SpilledFile) -> None:
+        with contextlib.suppress(FileDamagedError):
+            self._identify()
+        original(self)
+
+    return [(SpilledFile, "open", open_file)]
 
 
 def _take_unchecked_ids_for_new() -> list[Patch]:
@@ -47,10 +60,15 @@ def _rebuild_no_damaged_member() -> list[Patch]:
 
 def _options(*kinds: str, **more: Any) -> Options:
     plain = {"recycle": True, "spills": True, "retains": False, "remote": False, "renews": False}
-    return Options(**plain | {"kinds": kinds, "nodes": 1, "partitions": 1, "mean_ms": 200} | more)
+    return Options(
+        **plain
+        | {"kinds": kinds, "nodes": 1, "partitions": 1, "mean_ms": 150, "safety_ns": 4 * SECOND}
+        | more
+    )
 
 
 ALL = [
+    Mutation("trust_the_header_on_disk", "ALERT-1", _options(DAMAGE_FILE), _trust_the_header_on_disk),
     Mutation(
         "take_unchecked_ids_for_new", "DEDUP-1", _options(DAMAGE_FILE, chunks=80), _take_unchecked_ids_for_new
     ),

@@ -29,7 +29,7 @@ def test_sim_alert_mutation_is_caught(mutation: Mutation) -> None:
 
 @pytest.mark.parametrize("mutation", damage_mutations.ALL, ids=lambda mutation: mutation.name)
 def test_sim_damage_mutation_is_caught(mutation: Mutation) -> None:
-    check_caught(mutation, PROFILE, range(13_000, 13_030), rule=mutation.what)
+    check_caught(mutation, PROFILE, range(13_000, 13_100), rule=mutation.what)
 
 
 @pytest.mark.parametrize("mutation", part_mutations.ALL, ids=lambda mutation: mutation.name)

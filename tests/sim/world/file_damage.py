@@ -1,4 +1,4 @@
-"""Damages the files of checkpoints, and plays the operator who puts the right bytes back.
+"""Damages the files of checkpoints and archives, and plays the operator who puts the right bytes back.
 
 Any number of replicas may have damaged files, because such damage costs no vote. The operator leaves some
 damage to the cluster, as long as the partition has an intact replica. All other files come back after a few
@@ -21,8 +21,9 @@ from typing import Any, Final
 import google_crc32c
 
 from tallymark_runtime.disk import MemoryDisk
+from tallymark_store.archive import manifest as archives
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.immutable_files import FileDamagedError, FileEntry
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.folder import folder
 from tallymark_store.replication.effects import Role
 from tallymark_store.replication.ports import Member
@@ -30,7 +31,7 @@ from tallymark_store.replication.ports import Member
 from .loop import MILLISECOND
 from .process import Process
 
-MANIFEST: Final = "MANIFEST"
+_MANIFESTS: Final = ("MANIFEST", archives.NAME)
 # The kinds of files, by the prefix of their names.
 FILE_KINDS: Final = {
     checkpoint.IDS: "ids",
@@ -39,7 +40,9 @@ FILE_KINDS: Final = {
     checkpoint.MONTH: "months",
     checkpoint.TEXTS: "texts",
     checkpoint.STATE: "state",
-    MANIFEST: "manifest",
+    "events-": "archive",
+    archives.NAME: "archive_manifest",
+    "MANIFEST": "manifest",
 }
 WAYS: Final = ("missing", "cut", "flipped", "stale", "foreign")
 _POLL_NS: Final = 250 * MILLISECOND
@@ -52,6 +55,7 @@ class DamagedFile:
     """A file that was damaged on one store."""
 
     process: Process
+    disk: MemoryDisk
     number: int  # of the partition
     name: str
     right: bytes
@@ -59,7 +63,6 @@ class DamagedFile:
     mapped: Any  # the array that the store may have mapped before the damage
     due_ns: int  # when the operator attends to the file
     is_left: bool  # whether the operator leaves the file to a cluster that has an intact replica
-    listed: dict[str, int]  # the checksums of the files that the replica needed at that time
 
     @property
     def path(self) -> str:
@@ -92,7 +95,7 @@ class FileDamage:
 
     def intact_files(self, process: Process, number: int) -> list[str]:
         """Return the names of a replica's undamaged files whose creation is durable."""
-        memory, names = process.disk._memory, [*self._needed(process, number), MANIFEST]
+        memory, names = process.disk._memory, [*self._needed(process, number), *_MANIFESTS]
         damaged = {file.name for one, file in self.present() if one is process and file.number == number}
         changing = {path for _, paths, _ in memory.pending for path in paths.split("\0")}
         return [
@@ -115,18 +118,24 @@ class FileDamage:
         if not files:
             return False
         kinds = sorted({kind_of(name) for _, name in files})
-        # A running store reads neither its state file nor its manifest, and soon replaces them.
-        weights = [1 if process.is_up and kind in {"state", "manifest"} else 3 for kind in kinds]
+        # A running store reads neither its state file nor its manifests, and soon replaces them.
+        weights = [1 if process.is_up and kind.endswith(("state", "manifest")) else 3 for kind in kinds]
         (kind,) = rng.choices(kinds, weights)
         self.damage(process, *rng.choice([file for file in files if kind_of(file[1]) == kind]))
         return True
 
-    def damage(self, process: Process, number: int, name: str, *, is_held: bool = False) -> None:
-        """Damage a file in a drawn way. With `is_held`, the operator waits for `release`."""
+    def damage(
+        self, process: Process, number: int, name: str, *, way: str = "", is_held: bool = False
+    ) -> None:
+        """Damage a file in one of `WAYS` if that is possible, or else in a drawn way.
+
+        With `is_held`, the operator waits for `release`.
+        """
         rng, right = self._rng, _content(process.disk, _path(number, name))
         assert right, "the file is intact"
-        copies = {way: self._copies(process, number, name, way) for way in ("stale", "foreign")}
-        way = rng.choice([way for way in (*WAYS, "stale") if copies.get(way, True)])  # stale ones are rare
+        copies = {one: self._copies(process, number, name, one) for one in ("stale", "foreign")}
+        possible = [one for one in (*WAYS, "stale") if copies.get(one, True)]  # stale is often impossible
+        way = way if way in possible else rng.choice(possible)
         wrong: bytes | None = None
         if way == "cut":
             wrong = right[: rng.choice((0, len(right) - 1, rng.randrange(len(right))))]
@@ -136,7 +145,7 @@ class FileDamage:
             at = rng.choice(rng.choice((range(min(_HEAD_BYTES, len(right))), range(len(right)), used, used)))
             wrong = right[:at] + bytes([right[at] ^ 1 << rng.randrange(8)]) + right[at + 1 :]
         elif way in copies:
-            wrong = rng.choice(copies[way])
+            wrong = rng.choice((copies[way][-1], rng.choice(copies[way])))  # often the newest
         file = self.replace(process, number, name, wrong, way)
         if is_held:
             file.due_ns = _NEVER
@@ -146,11 +155,11 @@ class FileDamage:
         rng, path = self._rng, _path(number, name)
         mapped = process.disk._memory.names[path].data
         due_ns = self._s.world.now_ns + rng.randint(100, 3_000) * MILLISECOND
-        listed = self._needed(process, number)
+        key = process if name in _MANIFESTS else self._needed(process, number)[name]
         file = DamagedFile(
-            process, number, name, mapped.tobytes(), wrong, mapped, due_ns, rng.random() < 0.6, listed
+            process, process.disk, number, name, mapped.tobytes(), wrong, mapped, due_ns, rng.random() < 0.6
         )
-        self._files[path, process if name == MANIFEST else listed[name]] = file
+        self._files[path, key] = file
         self._ever_damaged.add((number, name))
         _write(process.disk, path, wrong, is_in_place=way in {"cut", "flipped"} or rng.random() < 0.7)
         self._s.trace("faults", "%s on the disk of %s is %s", path, process, way)
@@ -168,7 +177,7 @@ class FileDamage:
     def _copies(self, process: Process, number: int, name: str, way: str) -> list[bytes]:
         """Return the store's earlier files of this kind, or those of its other partitions.
 
-        Files of the same month come first, and then files of the same length: they are the hardest to notice.
+        Files of the same month and of the same length are preferred: they are the hardest to notice.
         """
         right = _content(process.disk, _path(number, name)) or b""
         found = [
@@ -183,7 +192,8 @@ class FileDamage:
             month = name[: len(checkpoint.MONTH) + len("2026-01")]
             found = [one for one in found if one[0].startswith(month)] or found
         contents = [content for _, content in found]
-        return [content for content in contents if len(content) == len(right)] or contents
+        same = [content for content in contents if len(content) == len(right)]
+        return contents if name in _MANIFESTS else same or contents
 
     def forget_earlier_files(self) -> None:
         """Keep no copy of the files so far, because an erasure can't reach the operator's copies."""
@@ -191,29 +201,36 @@ class FileDamage:
 
     # ------------------------------------------------------------ finding
 
-    def _damaged_manifest(self, process: Process, number: int) -> DamagedFile | None:
-        file = self._files.get((_path(number, MANIFEST), process))
+    def _damaged_manifest(self, process: Process, number: int, name: str) -> DamagedFile | None:
+        file = self._files.get((_path(number, name), process))
         if file is None or _content(process.disk, file.path) != file.wrong:
             return None
-        # A store that has discarded the checkpoint misses no manifest.
-        has_files = any(_path(number, name) in process.disk._memory.names for name in file.listed)
-        return file if has_files or file.wrong is not None else None
+        # A store that has removed listed files has done without the manifest, which is now stale itself.
+        has_files = all(
+            _path(number, listed) in process.disk._memory.names or (number, listed) in self._ever_damaged
+            for listed in _checksums_in(name, file.right)
+        )
+        return file if has_files and process.disk is file.disk else None
 
     def _needed(self, process: Process, number: int) -> dict[str, int]:
-        """Return the checksums of the files that a replica's manifest lists, or that the replica reads."""
-        damaged = self._damaged_manifest(process, number)
-        manifest = damaged.right if damaged else _content(process.disk, _path(number, MANIFEST))
-        entries = dict(_entries_in(manifest)) if manifest else {}
+        """Return the checksums of the files that a replica's manifests list, or that the replica reads."""
+        found: dict[str, int] = {}
+        for name in _MANIFESTS:
+            damaged = self._damaged_manifest(process, number, name)
+            if content := damaged.right if damaged else _content(process.disk, _path(number, name)):
+                found |= _checksums_in(name, content)
         if process.store is not None and (partition := process.store.partitions.get(number)):
-            entries |= {one.name: one.entry for one in partition.files() if one.entry and not one.staged_name}
-        return {name: entry.crc32c for name, entry in entries.items()}
+            found |= {
+                one.name: one.entry.crc32c for one in partition.files() if one.entry and not one.staged_name
+            }
+        return found
 
     def present(self) -> list[tuple[Process, DamagedFile]]:
         """Return the damaged files that replicas still need, each with its store."""
         found, needed = [], {}
         for key, file in list(self._files.items()):
-            if file.name == MANIFEST:
-                if self._damaged_manifest(file.process, file.number):
+            if file.name in _MANIFESTS:
+                if self._damaged_manifest(file.process, file.number, file.name):
                     found.append((file.process, file))
                 else:
                     del self._files[key]
@@ -289,10 +306,9 @@ class FileDamage:
     def _keep_copies(self) -> None:
         for process in self._s.processes.values():
             for path, inode in process.disk._memory.durable_names.items():
-                top, _, rest = path.partition("/p-")
-                number, _, name = rest.partition("/")
-                if top == "checkpoints" and kind_of(name) and len(inode.data) and not inode.pending:
-                    version = google_crc32c.value(inode.data) if name == MANIFEST else 0
+                number, _, name = path.partition("/p-")[2].partition("/")
+                if kind_of(name) and len(inode.data) and not inode.pending:
+                    version = google_crc32c.value(inode.data) if name in _MANIFESTS else 0
                     if (key := (process.name, int(number), name, version)) not in self._earlier:
                         self._earlier[key] = inode.data.tobytes()
 
@@ -360,7 +376,8 @@ def _is_stopped(process: Process, number: int) -> bool:
 
 
 def _path(number: int, name: str) -> str:
-    return f"checkpoints/{folder(number)}/{name}"
+    top = "archive" if kind_of(name).startswith("archive") else "checkpoints"
+    return f"{top}/{folder(number)}/{name}"
 
 
 def _content(disk: MemoryDisk, path: str) -> bytes | None:
@@ -369,10 +386,13 @@ def _content(disk: MemoryDisk, path: str) -> bytes | None:
 
 
 @functools.lru_cache(maxsize=32)
-def _entries_in(manifest: bytes) -> dict[str, FileEntry]:
+def _checksums_in(name: str, content: bytes) -> dict[str, int]:
+    """Return the checksums of the local files that an intact manifest lists, by the files' names."""
+    if name == archives.NAME:
+        return {file.name: file.crc32c for file in archives.decode(content).files if not file.is_remote}
     disk = MemoryDisk()
-    _write(disk, MANIFEST, manifest)
-    return checkpoint.load_manifest(disk).entries
+    _write(disk, name, content)
+    return {file: entry.crc32c for file, entry in checkpoint.load_manifest(disk).entries.items()}
 
 
 def _write(disk: MemoryDisk, path: str, content: bytes | None, *, is_in_place: bool = False) -> None:

@@ -5,7 +5,6 @@ The profile `years` must notice each, by the invariant that is named.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Sequence
 from typing import Any
 
@@ -16,9 +15,7 @@ from tallymark_store.checkpoints import spill_merger
 from tallymark_store.checkpoints.file_verifier import FileVerifier
 from tallymark_store.fold import retention
 from tallymark_store.fold.files.cell_months import Ages
-from tallymark_store.fold.files.month_files import MonthFile
 from tallymark_store.fold.month_records import Flush, MonthRecords
-from tallymark_store.immutable_files import FileDamagedError, ImmutableFile
 from tallymark_store.ledger.recount import account_grants
 from tallymark_store.partition import unreadable_events
 from tallymark_store.partition.restrictions import Restrictions
@@ -66,17 +63,6 @@ def _split_months_once() -> list[Patch]:
 
 
 # ------------------------------------------------------------ damaged files
-
-
-def _trust_the_header_on_disk() -> list[Patch]:
-    original = ImmutableFile.open
-
-    def open_file(self: MonthFile) -> None:
-        with contextlib.suppress(FileDamagedError):
-            self._identify()
-        original(self)
-
-    return [(MonthFile, "open", open_file)]
 
 
 def _log_events_without_their_cells() -> list[Patch]:
@@ -142,15 +128,23 @@ def _options(*occasions: str, **more: Any) -> Options:
     )
 
 
-_DAMAGING = _options(months=6, partitions=1, kinds=(DAMAGE_FILE,))
+_MISSING_CELLS = _options(
+    months=5, count=2, partitions=1, faults=False, recycle=True, spared=("cells", "missing")
+)
 
 ALL = [
     Mutation("start_without_rollover", "BILL-3", _options(), _start_without_rollover),
     Mutation("lose_records_during_a_flush", "BILL-", _options(), _lose_records_during_a_flush),
     Mutation("keep_erased_texts", "ERASE-2", _options("erasure"), _keep_erased_texts),
-    Mutation("verify_no_files", "YEAR-3", _options(stores=3, kinds=(DAMAGE_FILE,)), _verify_no_files),
-    Mutation("trust_the_header_on_disk", "BILL-", _DAMAGING, _trust_the_header_on_disk),
-    Mutation("log_events_without_their_cells", "DAMAGE-1", _DAMAGING, _log_events_without_their_cells),
+    Mutation(
+        "verify_no_files", "YEAR-3", _options(months=4, stores=3, kinds=(DAMAGE_FILE,)), _verify_no_files
+    ),
+    Mutation(
+        "log_events_without_their_cells",
+        "DAMAGE-1",
+        _MISSING_CELLS,
+        _log_events_without_their_cells,
+    ),
     Mutation("rewrite_all_months", "YEAR-4", _options(), _rewrite_all_months),
     Mutation("split_months_once", "BILL-", _options("move"), _split_months_once),
     Mutation("prefer_older_cells", "YEAR-1", _options(), _prefer_older_cells),

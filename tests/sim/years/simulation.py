@@ -80,6 +80,9 @@ class Options(CallOptions, kw_only=True):
     occasions: tuple[str, ...] | None = None  # of OCCASIONS; None: drawn
     closings: float | None = None  # the share of rounds that close the ended months; None: drawn
     damages: bool | None = None  # whether damaged files are among the drawn faults; None: drawn
+    recycle: bool | None = None  # whether stores drop their log below checkpoints; None: drawn
+    # The kind of the files that `spared_calls` damages, and the way. None: drawn, in seeds with damage.
+    spared: tuple[str, str] | None = None
 
 
 class YearSimulation(RoundSimulation, Members):
@@ -89,7 +92,7 @@ class YearSimulation(RoundSimulation, Members):
         rng = random.Random(f"years {seed}")
         drawn = tuple(one for one in OCCASIONS if rng.random() < 0.35)
         occasions = drawn if options.occasions is None else options.occasions
-        self._settings = _draw_settings(rng, has_retention="retention" in occasions)
+        self._settings = _draw_settings(rng, has_retention="retention" in occasions, recycle=options.recycle)
         super().__init__(
             seed, msgspec.structs.replace(options, stores=options.stores or rng.choice((1, 3, 3)))
         )
@@ -123,6 +126,8 @@ class YearSimulation(RoundSimulation, Members):
         self.cluster, self.etcd, self.processes = cluster, cluster.etcd, cluster.processes
         self.partition_count = cluster.partition_count
         self.faults = MonthFaults(self, self._new_rng(), self._kinds, self._counts)
+        if self.options.spared:
+            self.faults.files.watch()
         for process in self.processes.values():
             process.follows_moves = "move" in self._rounds
             process.machine_bytes = 1  # so that the limit holds for a store that has never led
@@ -147,7 +152,7 @@ class YearSimulation(RoundSimulation, Members):
         with self._watched(), logged_defects(self.found):
             self._live()
             self._rest()
-            if DAMAGE_FILE in self._kinds:
+            if DAMAGE_FILE in self._kinds or self.options.spared:
                 self._check_spared_calls()
             self._counts["days_deleted"] = int(self._business.kept.daily_start > self._business.began)
             self._counts["months_deleted"] = int(self._business.kept.start > self._business.began)
@@ -282,7 +287,9 @@ class YearSimulation(RoundSimulation, Members):
             process.checkpoint()
         self.world.run(self.world.now_ns + SECOND)
         self._rest()
-        SparedCalls(self, self._new_rng(), self._business, self._customers, self._audit).run(self._work)
+        SparedCalls(self, self._new_rng(), self._business, self._customers, self._audit).run(
+            self._work, *self.options.spared or ()
+        )
         self._rest()
 
     # ------------------------------------------------------------ the business
@@ -558,13 +565,14 @@ def _draw_steps(rng: random.Random, months: int) -> list[dt.timedelta]:
     return steps
 
 
-def _draw_settings(rng: random.Random, *, has_retention: bool) -> dict[str, Any]:
+def _draw_settings(rng: random.Random, *, has_retention: bool, recycle: bool | None) -> dict[str, Any]:
     """Return the stores' settings. Only a store that drops its log sends snapshots."""
     settings: dict[str, Any] = {
         "wal": WalConfig(segment_bytes=32 * 1024),
         "checkpoint_interval_s": rng.choice((1.0, 3.0, 600.0)),
     }
-    if rng.random() < 0.6:
+    is_drawn = rng.random() < 0.6
+    if is_drawn if recycle is None else recycle:
         settings |= {"archive": "on", "recycle": True, "archive_interval_s": 3.0}
     settings["memory_bytes"] = 1 if rng.random() < 0.15 else _AMPLE_BYTES
     if has_retention:

@@ -27,6 +27,8 @@ from .customers import SUM, Business, Customer
 
 _ANSWER_S: Final = 30.0  # the longest time for the spared calls, including an election and a snapshot
 _NEAR: Final = 2  # a billing month overlaps two calendar months, so nearer months may share a file
+# A list of bills looks for accounts in the ledger's months of the longest possible bill.
+_NEAR_BILLS: Final = 3
 
 
 def _months_of_old_files(partition: Partition, business: Business) -> dict[str, int]:
@@ -55,8 +57,11 @@ class SparedCalls:
         self._month = 0  # the number of the damaged month
         self._bills: dict[str, list[Bill]] = {}  # of the other months, as they were before the damage
 
-    def run(self, work: Callable[[Awaitable[Any]], Any]) -> None:
-        """Make the checks, and let the operator put the files back. `work` runs a coroutine to its end."""
+    def run(self, work: Callable[[Awaitable[Any]], Any], kind: str = "", way: str = "") -> None:
+        """Make the checks, and let the operator put the files back.
+
+        `work` runs a coroutine to its end. The kind of the files and the way of damage are drawn by default.
+        """
         rng, simulation = self._rng, self._s
         customer = rng.choice([one for one in self._customers if not one.is_erased])
         number = partition_of(customer.number, simulation.partition_count)
@@ -65,9 +70,10 @@ class SparedCalls:
             for process in simulation.processes.values()
         }
         choices = {(kind_of(name), month) for months in files.values() for name, month in months.items()}
-        if not choices:
+        kinds = sorted({other for other, _ in choices if kind in {"", other}})
+        if not kinds:
             return
-        kind = rng.choice(sorted({kind for kind, _ in choices}))
+        kind = rng.choice(kinds)
         self._month = rng.choice(sorted(month for other, month in choices if other == kind))
         work(self._read_other_bills())
         victim = rng.choice(list(files))
@@ -78,7 +84,7 @@ class SparedCalls:
                 process.crash("before a file is damaged", is_power_lost=False)
             for name in self._files.intact_files(process, number):
                 if (kind_of(name), months.get(name)) == (kind, self._month):
-                    self._files.damage(process, number, name, is_held=True)
+                    self._files.damage(process, number, name, way=way, is_held=True)
             simulation.restart(process)
         if is_wiped:
             simulation.faults.wipe(victim)
@@ -86,17 +92,16 @@ class SparedCalls:
         work(self._make_calls(customer))
         self._business.counts[f"calls_spared_by_{kind}"] += 1
 
-    def _is_far(self, time: dt.datetime) -> bool:
-        return abs(month_number(to_ns(time)) - self._month) >= _NEAR
+    def _is_far(self, time: dt.datetime, months: int = _NEAR) -> bool:
+        return abs(month_number(to_ns(time)) - self._month) >= months
 
     async def _read_other_bills(self) -> None:
-        for customer in self._customers:
-            for month in customer.closed:
-                name = customer.name_of(month)
-                start = dt.datetime.fromisoformat(f"{name}-01T00:00Z")
-                if self._is_far(start) and start >= self._business.kept.start and name not in self._bills:
-                    self._bills[name] = []
-        self._bills = {name: await done(self._audit.bills, name) for name in sorted(self._bills)[-4:]}
+        closed = sorted({one.name_of(month) for one in self._customers for month in one.closed})
+        starts = {name: dt.datetime.fromisoformat(f"{name}-01T00:00Z") for name in closed}
+        kept = self._business.kept.start
+        names = [name for name in closed if starts[name] >= kept and self._is_far(starts[name], _NEAR_BILLS)]
+        for name in self._rng.sample(names, min(len(names), 4)):
+            self._bills[name] = await done(self._audit.bills, name)
 
     async def _make_calls(self, customer: Customer) -> None:
         await self._expect_answers(self._compare_other_bills())
