@@ -7,7 +7,6 @@ from typing import Any
 
 from tallymark_store import startup
 from tallymark_store.engine.damage import Damage
-from tallymark_store.fold.files.cell_files import SpilledFile
 from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.dedup import IdFile
 from tallymark_store.replication.replica import Replica
@@ -16,17 +15,6 @@ from ..mutation import Mutation, Patch
 from ..world.faults import DAMAGE_FILE
 from ..world.loop import SECOND
 from .simulation import Options
-
-
-def _trust_the_header_on_disk() -> list[Patch]:
-    original = SpilledFile.open
-
-    def open_file(self: SpilledFile) -> None:
-        with contextlib.suppress(FileDamagedError):
-            self._identify()
-        original(self)
-
-    return [(SpilledFile, "open", open_file)]
 
 
 def _take_unchecked_ids_for_new() -> list[Patch]:
@@ -68,7 +56,6 @@ def _options(*kinds: str, **more: Any) -> Options:
 
 
 ALL = [
-    Mutation("trust_the_header_on_disk", "ALERT-1", _options(DAMAGE_FILE), _trust_the_header_on_disk),
     Mutation(
         "take_unchecked_ids_for_new", "DEDUP-1", _options(DAMAGE_FILE, chunks=80), _take_unchecked_ids_for_new
     ),

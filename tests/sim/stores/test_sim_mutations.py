@@ -27,6 +27,7 @@ def test_sim_alert_mutation_is_caught(mutation: Mutation) -> None:
     check_caught(mutation, PROFILE, range(9_500, 9_530), rule="ALERT-1")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutation", damage_mutations.ALL, ids=lambda mutation: mutation.name)
 def test_sim_damage_mutation_is_caught(mutation: Mutation) -> None:
     check_caught(mutation, PROFILE, range(13_000, 13_100), rule=mutation.what)

@@ -5,6 +5,7 @@ The profile `years` must notice each, by the invariant that is named.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from typing import Any
 
@@ -14,8 +15,10 @@ from tallymark_core.layouts import Cutoff
 from tallymark_store.checkpoints import spill_merger
 from tallymark_store.checkpoints.file_verifier import FileVerifier
 from tallymark_store.fold import retention
+from tallymark_store.fold.files.cell_files import SpilledFile
 from tallymark_store.fold.files.cell_months import Ages
 from tallymark_store.fold.month_records import Flush, MonthRecords
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.ledger.recount import account_grants
 from tallymark_store.partition import unreadable_events
 from tallymark_store.partition.restrictions import Restrictions
@@ -63,6 +66,17 @@ def _split_months_once() -> list[Patch]:
 
 
 # ------------------------------------------------------------ damaged files
+
+
+def _trust_the_header_on_disk() -> list[Patch]:
+    original = SpilledFile.open
+
+    def open_file(self: SpilledFile) -> None:
+        with contextlib.suppress(FileDamagedError):
+            self._identify()
+        original(self)
+
+    return [(SpilledFile, "open", open_file)]
 
 
 def _log_events_without_their_cells() -> list[Patch]:
@@ -128,9 +142,9 @@ def _options(*occasions: str, **more: Any) -> Options:
     )
 
 
-_MISSING_CELLS = _options(
-    months=5, count=2, partitions=1, faults=False, recycle=True, spared=("cells", "missing")
-)
+def _cells(way: str) -> Options:
+    return _options(months=5, count=2, partitions=1, faults=False, recycle=True, spared=("cells", way))
+
 
 ALL = [
     Mutation("start_without_rollover", "BILL-3", _options(), _start_without_rollover),
@@ -142,9 +156,10 @@ ALL = [
     Mutation(
         "log_events_without_their_cells",
         "DAMAGE-1",
-        _MISSING_CELLS,
+        _cells("missing"),
         _log_events_without_their_cells,
     ),
+    Mutation("trust_the_header_on_disk", "BILL-3", _cells("stale"), _trust_the_header_on_disk),
     Mutation("rewrite_all_months", "YEAR-4", _options(), _rewrite_all_months),
     Mutation("split_months_once", "BILL-", _options("move"), _split_months_once),
     Mutation("prefer_older_cells", "YEAR-1", _options(), _prefer_older_cells),

@@ -385,7 +385,7 @@ class YearSimulation(RoundSimulation, Members):
 
     async def _retain(self) -> None:
         """Have a gateway take its hourly steps, and check how far the horizons have moved."""
-        horizons, announced = await retention.move_horizons(self.cluster.gateways[0])
+        horizons, announced = await self._business.done(retention.move_horizons, self.cluster.gateways[0])
         retention.check_closed(announced, self._settings["retention"], self._now, self._names(are_open=True))
         self._business.kept = retention.kept_by(horizons, announced)
         self.trace("retention", "%s", self._business.kept)
