@@ -73,9 +73,9 @@ async def start(
 
 
 @contextlib.asynccontextmanager
-async def serving(commit: str, data: Path) -> AsyncIterator[str]:
+async def serving(commit: str, data: Path, settings: dict[str, str] | None = None) -> AsyncIterator[str]:
     """Run a release's single server on the folder `data`, and yield its gateway's address."""
-    server = await start(commit, "dev", "--port", 0, "--api-port", 0, "--data-dir", data)
+    server = await start(commit, "dev", "--port", 0, "--api-port", 0, "--data-dir", data, settings=settings)
     try:
         assert server.stdout is not None
         while not (ready := re.match(rb"ready.*gateway=(\S+)", line := await server.stdout.readline())):

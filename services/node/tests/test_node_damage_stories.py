@@ -249,8 +249,8 @@ async def test_a_damaged_month_is_closed_completely_or_later(shop):
     await shop.send(calls("initech", 70, 1))
     await shop.file_away()
     await shop.lose(*shop.january("cells"))
-    with pytest.raises(TallymarkError, match="continues in the background"):
-        await shop.client.close_bills("2027-01", timeout=0.3)
+    with pytest.raises(TallymarkError, match="is damaged"):
+        await shop.client.close_bills("2027-01")
     await right_or_refused(shop.billed("acme", 1), {"calls": 300})
     await shop.put_back()
     await shop.client.close_bills("2027-01")
@@ -288,8 +288,7 @@ async def test_a_late_event_and_a_void_adjust_a_damaged_month_once(shop):
     voided = 100 * await attempt(shop.client.void("acme", "calls", id="acme-1-20"))
     await right_or_refused(shop.adjusted(), late - voided)
     await shop.send(Event("globex", "calls", 1))
-    with contextlib.suppress(TallymarkError):  # the closing may wait for the file
-        await shop.client.close_bills("2027-02", timeout=0.3)
+    await shop.client.close_bills("2027-02")
     await shop.repair(shop.backups)
     await shop.send(calls("acme", 40, 1, 21))
     await shop.client.void("acme", "calls", id="acme-1-20")
@@ -598,3 +597,152 @@ async def test_a_caller_who_insists_on_the_damaged_month_holds_up_nobody(shop):
     await shop.put_back()
     await shop.send(calls("globex", 40, 1, 21))
     assert await shop.billed("globex", 1) == {"calls": 70}
+
+
+async def outcome(call):
+    try:
+        return await call
+    except TallymarkError as error:
+        return f"REFUSED: {error}"
+
+
+async def closed(shop, name, account=None):
+    return (await shop.client.close_bills(name, account=account, timeout=3)).closed
+
+
+async def count(rows):
+    return len(await listed(rows))
+
+
+async def test_one_late_event_for_a_lost_bill_stops_no_closing(shop):
+    await lose_globex_january(shop)
+    assert not await attempt(shop.send(calls("globex", 40, 1, 21)))
+    await shop.send(calls("initech", 5, 6))
+    found = {"close June": await outcome(closed(shop, "2027-06"))}
+    await shop.repair(shop.backups, "--accept-loss", status=1)  # the only advice that the server has
+    found["close Initech's February"] = await outcome(closed(shop, "2027-02", "initech"))
+    assert found == {"close June": 1, "close Initech's February": 1}
+
+
+async def test_one_late_event_for_a_lost_bill_leaves_the_running_bills(shop):
+    await lose_globex_january(shop)
+    assert not await attempt(shop.send(calls("globex", 40, 1, 21)))
+    await shop.send(calls("initech", 5, 6), calls("globex", 4, 10))
+    found = {
+        "Initech's June": await outcome(shop.billed("initech", 6)),
+        "Globex's October": await outcome(shop.billed("globex", 10)),
+        "all of June": await outcome(count(shop.client.bills("2027-06"))),
+    }
+    assert found == {"Initech's June": {"calls": 5}, "Globex's October": {"calls": 4}, "all of June": 1}
+
+
+@pytest.mark.parametrize("kind", ["cells", "lost"])
+async def test_closing_the_damaged_month_holds_up_no_other_month(shop, kind):
+    if kind == "lost":
+        await lose_globex_january(shop)  # January is closed already, and closing "is safe to repeat"
+    else:
+        await usual(shop)
+        await shop.file_away()
+        await shop.lose(*shop.cells(1))
+    await shop.send(calls("initech", 5, 6), calls("initech", 9, 10))
+    client = shop.client
+    preview = await client.corrections.preview("calls", month(2027, 6), account="initech")
+    await outcome(closed(shop, "2027-01"))
+
+    async def correct():
+        return bool(await client.corrections.apply(preview, "wrong June", timeout=2))
+
+    found = {
+        "correct June": await outcome(correct()),
+        "close September": await outcome(closed(shop, "2027-09")),
+        "June's billed totals": await outcome(count(client.list_billed("calls", "2027-06", timeout=2))),
+    }
+    assert not [one for one in found.values() if str(one).startswith("REFUSED")]
+
+
+@pytest.mark.parametrize("accepts_loss", [False, True])
+async def test_a_late_event_does_not_cost_todays_takes(shop, accepts_loss):
+    await prepaid(shop)
+    await shop.file_away()
+    await shop.lose("month-2027-01-*")
+    if accepts_loss:
+        await shop.repair("--accept-loss", status=1)
+    assert await shop.client.take("acme", "calls", 10)
+    late = 0 if await outcome(shop.send(calls("acme", 40, 1, 21))) else 40
+    if accepts_loss:
+        await shop.repair("--accept-loss", status=1)
+        await shop.client.grant("acme", "api", 500, id="bought again")
+    assert await shop.client.take("acme", "calls", 10)
+    assert await shop.left("acme") == 380 - late + 500 * accepts_loss
+
+
+async def test_automatic_closing_goes_on_for_other_accounts(shop):
+    await shop.send(calls("acme", 300, 8), calls("acme", 200, 9), calls("globex", 7, 10))
+    await shop.client.close_bills("2027-08")
+    await shop.file_away()
+    await shop.lose("month-2027-08-*", close_after_days=15)
+    await outcome(shop.send(calls("acme", 40, 8, 21)))
+    await outcome(shop.client.advance_clock(to=at(2027, 11, 20), timeout=5))
+    assert (await shop.client.bill("globex", "2027-10")).state == "closed"
+
+
+@pytest.mark.parametrize("kind", ["month", "cells"])
+async def test_bills_of_other_months_are_served(shop, kind):
+    await prepaid(shop)
+    await shop.send(calls("old", 1, 3), calls("old", 2, 5), calls("acme", 3, 5))
+    await shop.client.accounts.join("old", into="acme")
+    await shop.file_away()
+    await shop.lose(*(shop.cells(3) if kind == "cells" else ["month-2027-03-*"]))
+    found = {
+        "Acme's May": await outcome(shop.billed("acme", 5)),
+        "all of February": await outcome(count(shop.client.bills("2027-02"))),
+        "all of May": await outcome(count(shop.client.bills("2027-05"))),
+    }
+    assert found == {"Acme's May": {"calls": 5}, "all of February": 2, "all of May": 2}
+
+
+@pytest.mark.parametrize("lost", [1, 2])
+async def test_a_late_event_beside_a_lost_month_leaves_later_bills(shop, lost):
+    """Acme's January is served, from its own file or from the backup's. Its adjustment of 40 is settled."""
+    await usual(shop)
+    await shop.client.close_bills("2027-01")
+    await shop.client.close_bills("2027-02", account="globex")
+    await shop.file_away()
+    await back_up(shop.node, shop.backups)
+    await shop.send(calls("acme", 40, 1, 21), calls("acme", 3, 10))
+    assert await shop.adjusted() == 40
+    await shop.client.adjustments.settle("calls", invoice="7", account="acme")
+    await shop.client.close_bills("2027-02")
+    await shop.file_away()
+    await shop.lose(f"month-2027-0{lost}-*")
+    await shop.repair(shop.backups, "--accept-loss", status=1)
+    assert await shop.billed("acme", 1) == {"calls": 300}
+    assert await shop.billed("acme", 10) == {"calls": 3}
+    await outcome(shop.send(calls("acme", 5, 1, 22)))
+    assert await shop.billed("acme", 10) == {"calls": 3}
+
+
+async def test_an_account_whose_late_event_meets_unnoticed_damage_holds_up_no_other_bill(shop):
+    """Acme's event is logged before anybody has read January's file."""
+    await prepaid(shop)
+    await shop.client.close_bills("2027-01")
+    await shop.send(calls("acme", 4, 9), calls("globex", 5, 9))
+    await shop.file_away()
+    await shop.stop()
+    await shop.start()
+    (file,) = shop.data.glob("store/checkpoints/*/month-2027-01-*")
+    whole = file.read_bytes()
+    file.write_bytes(b"")
+    await shop.send(calls("acme", 40, 1, 21))
+
+    closing = await shop.client.close_bills("2027-09")
+    acme = str(await shop.client.account_number("acme"))
+    assert (closing.closed, list(closing.unanswered)) == (1, [acme])
+    assert file.name in closing.unanswered[acme]
+    assert await shop.billed("globex", 9) == {"calls": 5}
+    assert not await attempt(shop.billed("acme", 9))
+
+    file.write_bytes(whole)
+    await shop.node._store.verifier.verify_damaged_files()
+    assert await closed(shop, "2027-09") == 1
+    assert await shop.adjusted() == 40

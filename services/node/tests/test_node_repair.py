@@ -20,6 +20,7 @@ pytestmark = pytest.mark.ci
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs/guides/repair.md"
 JANUARY = "2027-01-05T00:00:00Z"
+JANUARY_NS = 1_799_107_200 * 10**9
 SECRET = "zoe-private-model"
 
 
@@ -220,7 +221,7 @@ async def test_calls_that_need_damaged_cells_are_refused_before_they_are_logged(
         assert "timeout" not in problem["detail"]
         for call in (
             client.void("acme", "calls", id="acme-01"),
-            client.take("acme", "calls", timestamp=1_799_107_200 * 10**9),
+            client.take("acme", "calls", timestamp=JANUARY_NS),
             client.accounts.erase("zoe"),
         ):
             with pytest.raises(TallymarkError, match=r"cells-.* is damaged"):
@@ -233,3 +234,42 @@ async def test_calls_that_need_damaged_cells_are_refused_before_they_are_logged(
     async with running(tmp_path) as (node, client):
         assert (await client.ingest(Event("acme", "calls", 5, JANUARY, id="late"))).n_stored == 1
         assert await total_of(client, "2027-01") == 15
+
+
+async def test_a_lost_folder_of_the_archive_is_noticed_and_copied_from_a_backup(tmp_path):
+    data, backups = tmp_path / "data", tmp_path / "backups"
+    async with running(data) as (node, client):
+        await fill(node, client)
+        await back_up(node, backups)
+    shutil.rmtree(data / "store/archive")
+    async with running(data) as (node, client):
+        assert "MANIFEST.json" in await command("status", "--server", node.address, status=1)
+        await back_up(node, backups, status=4)
+    await repair(data, backups)
+    async with running(data) as (node, client):
+        events = client.list_events("acme", JANUARY_NS, JANUARY_NS + 1)
+        assert [event.value async for event in events] == [10]
+
+
+async def test_stale_copies_of_a_checkpoint_and_of_the_coordinator_are_findings(tmp_path):
+    data, earlier = tmp_path / "data", tmp_path / "earlier"
+    async with running(data) as (node, client):
+        await fill(node, client)
+    shutil.copytree(data, earlier)
+    async with running(data) as (node, client):
+        await client.metrics.create(MetricSchema(code="later"))
+        await drop_log(node, client)
+        await back_up(node, tmp_path / "backups")
+
+    shutil.copytree(
+        earlier / "store/checkpoints/p-0000", data / "store/checkpoints/p-0000", dirs_exist_ok=True
+    )
+    assert "MANIFEST is stale" in await command("check", "data", "--data-dir", data, status=1)
+    await repair(data, tmp_path / "backups")
+
+    shutil.copytree(earlier / "coordinator", data / "coordinator", dirs_exist_ok=True)
+    assert "coordinator's state is stale" in await command("check", "data", "--data-dir", data, status=1)
+    for _ in range(20):  # a supervisor tries again and again
+        with pytest.raises(TallymarkError, match=r"coordinator\.state"):
+            async with running(data):
+                pass

@@ -11,7 +11,6 @@ import logging
 
 from tallymark_protocol.errors import ErrorCode, WireError
 from tallymark_store.engine.store import Store
-from tallymark_store.partition.partition import Partition
 from tallymark_store.replication.effects import Role
 from tallymark_store.replication.key_requests import KeyRequests
 from tallymark_store.replication.ports import Membership
@@ -58,7 +57,7 @@ class CoordinatorListener:
 
     def seen(self, partition: int) -> int:
         """Return the highest epoch or metric uid in a partition's log."""
-        return highest_logged_revision(self._store.partitions[partition])
+        return self._store.partitions[partition].highest_revision()
 
     def on_created(self, partition: int, epoch: int, seen: int) -> None:
         """Handle the result of creating a leader key. `epoch` is 0 if no key was created.
@@ -142,8 +141,3 @@ class CoordinatorListener:
         replica = self._running_replica(partition)
         if replica is not None:
             self._store.replicating.call(partition, replica.set_registered, nodes)
-
-
-def highest_logged_revision(partition: Partition) -> int:
-    """Return the highest epoch or metric uid in a partition's log. Both are coordinator revisions."""
-    return max(partition.index.last_epoch(), *(int(uid) for uid in partition.judged.schemas.uids), 0)

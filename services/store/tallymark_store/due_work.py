@@ -21,7 +21,7 @@ async def catch_up(parts: StoreParts) -> int:
     while store.ledger_keeper.write_all_due_records():
         pass
     for partition in store.partitions.values():
-        await parts.recounts.catch_up(partition, partition.judged.ledger.stale_chains())
+        await parts.recounts.catch_up_undamaged(partition, partition.judged.ledger.stale_chains())
         await parts.recounts.shed(partition)
     await _wait_all_folded(parts)
     next_ns = min(await parts.threshold_watch.check(), await store.ledger_keeper.pace_watch.check())

@@ -26,7 +26,10 @@ from tallymark_runtime.disk import ByteArray, Disk, DiskError, File, FileMissing
 from tallymark_store.wal.errors import DamagedError
 from tallymark_store.whole_files import checksum_of
 
-REPAIR_ADVICE: Final = "put the file back, or stop the server and run `tallymark check data --repair`"
+REPAIR_ADVICE: Final = (
+    "put the file back, or stop the server and run `tallymark check data --repair` with the folder or URL of "
+    "your backups"
+)
 
 
 class FileEntry(msgspec.Struct, frozen=True, array_like=True):

@@ -32,7 +32,6 @@ from tallymark_store.coordinator_copy.keeper import LOST
 from tallymark_store.coordinator_copy.logs import collect_logged
 from tallymark_store.coordinator_copy.outdated import mark_if_outdated, mark_outdated
 from tallymark_store.coordinator_copy.recovery import StoreRecovery
-from tallymark_store.coordinator_listener import highest_logged_revision
 from tallymark_store.engine.histories import Histories
 from tallymark_store.engine.ports import Ports
 from tallymark_store.partition.partition import Partition
@@ -109,10 +108,13 @@ async def open_data_directory(config: StoreConfig, ports: Ports) -> OpenedData:
                 cluster=cluster,
                 has_data=not file.is_new,
                 is_protected=bool(ports.mark),
-                seen=max(map(highest_logged_revision, recovered.partitions.values()), default=0),
+                seen=max(map(Partition.highest_revision, recovered.partitions.values()), default=0),
             )
             await recovering.take_part(offer, collect_logged(recovered))
             foundings = await _read_foundings(ports.coordinator, None)
+        if ports.hosts_coordinator:
+            # Before the first write, or repeated starts would raise a stale state's revision above the log's.
+            await check_revision(ports.coordinator, recovered.partitions.values(), flags_outdated=False)
         file.use_log(recovered.wal.log_id)
         _revise_verdicts(file, recovered, ports.report)
         histories = ports.histories(
@@ -186,7 +188,7 @@ async def check_revision(
 
     Raises UnavailableError if the coordinator is behind, or can't be reached.
     """
-    seen = max((highest_logged_revision(partition) for partition in partitions), default=0)
+    seen = max((partition.highest_revision() for partition in partitions), default=0)
     # The transaction includes a read, because a lagging etcd member may answer an empty transaction by
     # itself.
     now = await coordinator.txn([], [Get(RECOVERY)])

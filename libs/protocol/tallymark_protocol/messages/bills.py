@@ -80,6 +80,7 @@ class Unanswered(Message, frozen=True):
     account_id: int
     account: str
     reason: str
+    is_damaged: bool = False  # the bill needs a damaged file
 
 
 class QueryBills(Call, QueryCall, frozen=True, tag="query_bills"):

@@ -18,9 +18,9 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from tallymark import AsyncClient, internal
-from tallymark_protocol.errors import TallymarkError
+from tallymark_protocol.errors import ErrorCode, TallymarkError
 from tallymark_protocol.messages import BillsPage, BillsReview, CloseRequest
-from tallymark_protocol.periods.bill_periods import month_number
+from tallymark_protocol.periods.bill_periods import month_name, month_number
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.coordinator import Coordinator
@@ -83,11 +83,23 @@ class BillSchedule:
             client, month = await self._connected(), month_number((day - self._days) * DAY_NS - 1)
             record = await self._coordinator.get(CLOSING_MONTH)
             saved = int(record.value) if record is not None and record.value.isdigit() else None
+            is_complete = True  # the saved month stays at the first month that needs a damaged file
             for one in range(month - 1 if saved is None else min(saved, month - 1), month + 1):
-                if one < month and (saved is None or saved < one):
+                if is_complete and one < month and (saved is None or saved < one):
                     await self._coordinator.put(CLOSING_MONTH, str(one).encode())
-                await internal.run_operation(client.operations, CloseRequest(one, days=self._days), _CALL_S)
+                is_complete &= await self._close_month(client, one)
             self._done_day = day
+
+    async def _close_month(self, client: AsyncClient, month: int) -> bool:
+        """Close a month's due bills. Return False if a damaged file keeps them open."""
+        try:
+            await internal.run_operation(client.operations, CloseRequest(month, days=self._days), _CALL_S)
+        except TallymarkError as error:
+            if error.code != ErrorCode.PARTITION_DAMAGED:
+                raise
+            _log.warning("the bills of %s can't be closed at present: %s", month_name(month), error.message)
+            return False
+        return True
 
     def next_closing_ns(self, bill_end_after: Callable[[int], int]) -> int:
         """Return when `close_due_bills` next finds a bill.

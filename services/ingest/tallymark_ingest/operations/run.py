@@ -9,7 +9,7 @@ import msgspec
 
 from tallymark import AsyncClient
 from tallymark_protocol.errors import ErrorCode, OutcomeUnknownError, TallymarkError
-from tallymark_protocol.messages import Message
+from tallymark_protocol.messages import CloseRequest, Message
 from tallymark_protocol.values.partitions import Partitioning
 from tallymark_protocol.wire.codec import decode, encode
 from tallymark_runtime.catalogs.operations import OperationRecord, owner_key, put_record
@@ -23,8 +23,13 @@ STEP_S: Final = 5.0  # for a call, retries included; after that the operation sa
 _TRANSIENT: Final = frozenset({ErrorCode.PARTITION_DAMAGED, ErrorCode.CLOSED, ErrorCode.TIMEOUT})
 
 
-def is_transient(error: TallymarkError) -> bool:
-    """Return whether an operation waits after an error of a step, and tries again."""
+def is_transient(error: TallymarkError, request: Message | None = None) -> bool:
+    """Return whether an operation waits after an error of a step, and tries again.
+
+    A closing doesn't wait for a damaged file: it can be repeated, and all later operations would wait for it.
+    """
+    if isinstance(request, CloseRequest) and error.code == ErrorCode.PARTITION_DAMAGED:
+        return False
     return error.retriable or error.code in _TRANSIENT or isinstance(error, OutcomeUnknownError)
 
 

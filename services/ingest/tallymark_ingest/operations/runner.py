@@ -244,7 +244,7 @@ class Runner:
             except Exception as error:
                 if not isinstance(error, TallymarkError):
                     _log.error("the operation %s has failed", run.record.entry.name, exc_info=error)
-                if not isinstance(error, TallymarkError) or not is_transient(error):
+                if not isinstance(error, TallymarkError) or not is_transient(error, request):
                     return Outcome(), to_wire(error)
                 run.wait_for(to_wire(error).message.removeprefix("no answer within the timeout: "))
             if run.record.entry.heartbeats != heartbeats:

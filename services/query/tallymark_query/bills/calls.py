@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol.definitions.metrics import MetricRecord
-from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, UnavailableError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotAllowedError, UnavailableError
 from tallymark_protocol.messages import (
     BillInfo,
     BillsCall,
@@ -79,12 +79,16 @@ class BillCalls:
 
     async def _review(self, call: BillsReview) -> None:
         if call.account_id is not None:
-            await self._reviews.of_accounts([call.account_id], call.operation)
+            damage = await self._reviews.of_accounts([call.account_id], call.operation)
         elif not -1 <= call.partition < self._count:
             raise InvalidRequestError(f"there is no partition {call.partition}")
         else:
+            damage = ""
             for partition in range(self._count) if call.partition < 0 else [call.partition]:
-                await self._reviews.of_partition(partition, call.operation)
+                damage = await self._reviews.of_partition(partition, call.operation) or damage
+        # An operation goes on without such accounts. Other callers rely on all adjustments being made.
+        if damage and not call.operation:
+            raise UnavailableError(damage, code=ErrorCode.PARTITION_DAMAGED, retriable=False)
 
     async def bills(self, call: QueryBills, permissions: Permissions) -> BillsPage:
         """Return the bills of an account, or a page."""

@@ -61,28 +61,35 @@ _READ_S: Final = 30.0  # for each page of a review that no caller's time bounds
 
 
 class Reviews:
-    """Reviews accounts. Methods raise TallymarkError."""
+    """Reviews accounts. Methods raise TallymarkError.
+
+    An account that needs a damaged file keeps its review flag. Methods then return that error's message, and
+    otherwise "".
+    """
 
     def __init__(self, around: Surroundings, reader: BillReader) -> None:
         self._around = around
         self._reader = reader
-        self._running: dict[tuple[int, str], asyncio.Task[None]] = {}  # by partition and operation
+        self._running: dict[tuple[int, str], asyncio.Task[str]] = {}  # by partition and operation
 
     async def close(self) -> None:
         """Stop the reviews of whole partitions."""
         await stop_tasks(*self._running.values())
 
-    async def of_accounts(self, accounts: Iterable[int], operation: str = "") -> None:
+    async def of_accounts(self, accounts: Iterable[int], operation: str = "") -> str:
         """Make the adjustments of some accounts, and of those that are joined into them."""
         joins = await self._around.final_joins()
         by_partition: dict[int, list[int]] = {}
         for account in sorted({one for payer in accounts for one in (payer, *joins.joined_into(payer))}):
             by_partition.setdefault(self._reader.partition_of(account), []).append(account)
+        damage = ""
         for partition, own in by_partition.items():
-            found = await self._flags(partition, ReviewFlagsGet(own))
-            await _Review(self._around, self._reader, operation).of_flags(partition, found)
+            review = _Review(self._around, self._reader, operation)
+            await review.of_flags(partition, await self._flags(partition, ReviewFlagsGet(own)))
+            damage = damage or review.damage
+        return damage
 
-    async def of_partition(self, partition: int, operation: str = "") -> None:
+    async def of_partition(self, partition: int, operation: str = "") -> str:
         """Make the adjustments that a partition's review flags call for.
 
         The work goes on if the caller gives up.
@@ -96,17 +103,18 @@ class Reviews:
                 )
                 self._running[key] = task
                 task.add_done_callback(lambda done: self._ended(key, done))
-            await shield(self._running[key])
+            damage = await shield(self._running[key])
             if is_last:
-                return
+                break
+        return damage
 
-    def _ended(self, key: tuple[int, str], task: asyncio.Task[None]) -> None:
+    def _ended(self, key: tuple[int, str], task: asyncio.Task[str]) -> None:
         del self._running[key]
         if not task.cancelled() and task.exception() is not None:
             _log.info("partition %d: a review of closed bills has failed: %s", key[0], task.exception())
 
-    async def _all(self, partition: int, operation: str) -> None:
-        after = -1
+    async def _all(self, partition: int, operation: str) -> str:
+        after, damage = -1, ""
         while True:
             with with_deadline(_READ_S):
                 found = await self._flags(partition, ReviewFlagsGet(None, after))
@@ -114,9 +122,10 @@ class Reviews:
             if not found.flags:
                 break
             await review.of_flags(partition, found)
-            after = max(found.flags)
+            after, damage = max(found.flags), damage or review.damage
         if found.of_all is not None:
             await review.of_all(partition, found)
+        return damage or review.damage
 
     async def _flags(self, partition: int, call: ReviewFlagsGet) -> ReviewFlagsResult:
         return await self._around.asking.ask(partition, StoreBills(partition, call), ReviewFlagsResult)
@@ -130,6 +139,9 @@ class _Review:
         reader: of bills.
         operation: as in `BillsReview`.
         seconds: for each step; None: the time of the present call.
+
+    Attributes:
+        damage: why an account's review needs a damaged file, or "".
     """
 
     def __init__(
@@ -139,6 +151,7 @@ class _Review:
         self._reader = reader
         self._operation = operation
         self._seconds = seconds
+        self.damage = ""
         self._joins = Joins()
         self._left: set[int] = set()  # accounts whose bills can't be reviewed at present
         self._recorded: set[int] = set()  # joined accounts that this review has named in a `BillsAdjust`
@@ -235,6 +248,7 @@ class _Review:
             page = await self._reader.read(partition, read, self._joins)
             is_busy = await self._around.busy_since(revision, self._joins, self._operation)
             self._left |= {one.account_id for one in page.unanswered}
+            self.damage = next((one.reason for one in page.unanswered if one.is_damaged), self.damage)
             self._left |= {
                 bill.account_id for bill in page.bills if bill.is_changing or is_busy(bill.account_id)
             }

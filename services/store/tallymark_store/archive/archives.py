@@ -216,6 +216,7 @@ class Archives(Mapping[int, PartitionArchive]):
             copy_id,
             partition.index.log_start,
             shared.pins.files(number),
+            partition.archived_by == copy_id,
         )
         if self._store.partitions.get(number) is not partition or self.copy_id(number) != copy_id:
             return None  # the replica was reset or replaced during the await
@@ -239,6 +240,7 @@ class Archives(Mapping[int, PartitionArchive]):
         if not fresh.is_current:
             return None  # the replica was reset during the await
         self._open[number] = fresh
+        partition.archived_by = copy_id
         self._refused.pop(number, None)
         for error in found.damaged:
             self._store.report_damage(partition, error)

@@ -34,8 +34,12 @@ class Found(NamedTuple):
     not_local: tuple[str, ...] = ()  # the listed files that are only in remote storage
 
 
-def examine(root: Disk, number: int, copy_id: str, log_start: int, pinned: Collection[str] = ()) -> Found:
+def examine(
+    root: Disk, number: int, copy_id: str, log_start: int, pinned: Collection[str], had_archive: bool
+) -> Found:
     """Read a replica's manifest, and compare it with the folder. `root` is the folder of all archives.
+
+    `had_archive` is evidence from outside the folder, which may be gone as a whole.
 
     Raises DiskError.
     """
@@ -55,7 +59,8 @@ def examine(root: Disk, number: int, copy_id: str, log_start: int, pinned: Colle
         # A discarded replica's archive ends before the log begins, unless the log has all events.
         earlier = manifest or Manifest(number, "")
         is_needed = log_start > 0 and (
-            earlier.end_offset >= log_start
+            had_archive
+            or earlier.end_offset >= log_start
             or _only_copy(earlier, {name for name in names if not name.startswith(CACHED)}, pinned, log_start)
             or has_uploaded(root, number, copy_id)
         )
@@ -97,6 +102,27 @@ def _only_copy(manifest: Manifest, names: set[str], pinned: Collection[str], log
         replaces = any(file.start_offset < end and file.end_offset > start for file in missing)
         if start < end and (end > manifest.end_offset or replaces):
             return name
+    return ""
+
+
+def evidence_of_archive(store: Disk, number: int, numbers: Collection[int]) -> str:
+    """Return the evidence in a stopped store's folder that a partition had an archive, or "".
+
+    The partition's log begins late, and its archive has no manifest. A log also begins late if its replica
+    started from a snapshot. With archiving on, a manifest then says where the archive begins. If archiving
+    was never on, there is no archive at all, and no log segment was ever removed.
+    """
+    root = store.at("archive")
+    names = root.at(folder(number)).list()
+    if manifests.LACKS in names:
+        return "it was not in the backup that this was restored from"
+    if any(name.startswith("events-") for name in names):
+        return "archive files exist, but no manifest"
+    for other in numbers:
+        if manifests.NAME in root.at(folder(other)).list():
+            return f"archiving was on, as the archive of partition {other} shows"
+    if "wal-0000000000000000.seg" not in store.at("wal").list():
+        return "files of the log were removed, which happens only after their events are archived"
     return ""
 
 

@@ -86,6 +86,7 @@ class Manifest(msgspec.Struct, frozen=True):
     # Month files may have texts of the accounts that were erased from this offset on, because a file was
     # damaged when they were to be removed. -1: no file has such texts.
     purged_end: int = -1
+    archived_by: str = ""  # as in `Partition`
 
 
 class CheckpointError(Exception):

@@ -52,6 +52,7 @@ def judge_parts(
         cell_files=cell_files,
         alert_files=alert_files,
         entries={file.name: file.entry for file in partition.fold.files() if file.entry is not None},
+        archived_by=partition.archived_by,
     )
     return manifest, parts
 

@@ -60,6 +60,7 @@ def restore(
         return file
 
     files.state().open()
+    partition.archived_by = manifest.archived_by
     with checkpoint.open_container(disk, manifest.state_file, later=_TABLES) as state:
         fold_parts = {
             name.removeprefix("fold."): part for name, part in state.items() if name.startswith("fold.")

@@ -78,17 +78,32 @@ class LedgerRecounts:
                     store.ledger_keeper.recounts_due.set()
             await asyncio.sleep(began_s + RECOUNT_INTERVAL_S - loop.time())
 
-    async def _recount_skipping_damage(self, partition: Partition, chains: Sequence[Chain]) -> None:
-        """Recount chains, and isolate those with a damaged file by bisection.
+    async def _recount_skipping_damage(
+        self, partition: Partition, chains: Sequence[Chain]
+    ) -> dict[int, FileDamagedError]:
+        """Recount chains, and return the accounts whose recounts need a damaged file. Bisection finds them.
 
         A partition's only replica keeps serving despite such a file, which must not block other accounts.
         """
         try:
             await self._recount_chains(partition, chains)
+        except FileDamagedError as error:
+            if len(chains) == 1:
+                return {chains[0][0]: error}
+            found = await self._recount_skipping_damage(partition, chains[::2])
+            return found | await self._recount_skipping_damage(partition, chains[1::2])
+        return {}
+
+    async def catch_up_undamaged(
+        self, partition: Partition, chains: Sequence[Chain]
+    ) -> dict[int, FileDamagedError]:
+        """Do as `catch_up`, but go on without the accounts that need a damaged file, and return those."""
+        try:
+            await self.catch_up(partition, chains)
         except FileDamagedError:
-            if len(chains) > 1:
-                await self._recount_skipping_damage(partition, chains[::2])
-                await self._recount_skipping_damage(partition, chains[1::2])
+            if due := [chain for chain in chains if partition.judged.ledger.is_stale(*chain)]:
+                return await self._recount_skipping_damage(partition, due)
+        return {}
 
     async def run_shedding(self) -> None:
         """Shed ended months once they are old enough, until the store stops."""

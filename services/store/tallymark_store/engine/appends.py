@@ -255,7 +255,7 @@ class Appends:
         nothing changes and the result is False. `at_ns` is the append time from `append_at`, or 0. If `check`
         is given, the method raises WouldWaitError instead of blocking on the disk.
         """
-        if checked is None and partition.restrictions is not None:
+        if checked is None and (partition.restrictions is not None or partition.damaged_files):
             return False
         number = partition.partition
         header, payload = request.header, request.payload
@@ -344,9 +344,11 @@ class Appends:
     ) -> Prepared:
         payload, without_memory = request.payload, memory_full_mask(request, partition, checked, now_ns)
         unreadable = self._find_unreadable(request, partition, checked, now_ns, check)
-        # In these two cases the fast path was skipped only for checks that the payload has now passed.
-        was_skipped = partition.restrictions is not None or (
-            bool(partition.fold.state.spilled.files) and now_ns < partition.spilled_until_ns()
+        # In these cases the fast path was skipped only for checks that the payload has now passed.
+        was_skipped = (
+            partition.restrictions is not None
+            or bool(partition.damaged_files)
+            or (bool(partition.fold.state.spilled.files) and now_ns < partition.spilled_until_ns())
         )
         if was_skipped and without_memory is None and unreadable is None and may_be_fresh(request, checked):
             checksum = request.header.checksum

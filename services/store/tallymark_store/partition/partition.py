@@ -99,6 +99,8 @@ class Partition:
         self.totals_lock = TotalsLock(lambda: self.fold)
         # Whether the newest checkpoint may be damaged. The log is then kept until the next checkpoint.
         self.needs_log = False
+        # The id of the replica that had an archive of this state, so that it notices the loss of its folder.
+        self.archived_by = ""
         self.damaged_files: dict[str, str] = {}  # the message for each damaged file, by the file's name
         # The result of `spilled_until_ns`, with the table of files and the schemas' changes that it is for.
         self._spilled_until: tuple[object, int, int] = (None, 0, 0)
@@ -155,6 +157,10 @@ class Partition:
                 until_ns = max(until_ns, end_ns if spilled.may_have(1, start_ns, start_ns + 1) else start_ns)
             self._spilled_until = spilled.table, schemas.changes, until_ns
         return until_ns
+
+    def highest_revision(self) -> int:
+        """Return the highest epoch or metric uid in the log. Both are revisions of the coordinator."""
+        return max(self.index.last_epoch(), *(int(uid) for uid in self.judged.schemas.uids), 0)
 
     def dedup_floor(self, append_ns: int) -> int:
         """Return the lowest offset whose event ids are remembered at `append_ns`, by the log alone."""

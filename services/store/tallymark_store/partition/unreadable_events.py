@@ -21,6 +21,7 @@ from tallymark_store.partition.event_ids import hash_event_ids
 from tallymark_store.partition.judge import sealed_or_memory_full
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, Unreadable
+from tallymark_store.partition.unreadable_months import with_unreadable_months
 from tallymark_store.wal.pages import Loadable, PageCheck
 
 
@@ -46,10 +47,14 @@ def find_unreadable(
         check: is called with the blocks of cells before they are read, and may raise WouldWaitError.
     """
     judged = partition.judged
-    found = [_with_unreadable_cells(partition, payload, slots, append_ns, check)]
+    found = [
+        _with_unreadable_cells(partition, payload, slots, append_ns, check),
+        with_unreadable_months(partition, payload, slots),
+    ]
     for metric_index, code in derived:
         own = np.where(np.arange(len(slots)) == metric_index, judged.schemas.slot_of(code), -1)
         found.append(_with_unreadable_cells(partition, payload, own, append_ns, check))
+        found.append(with_unreadable_months(partition, payload, own))
     data, columns = payload
     has_ids = bool(partition.damaged_files) and columns[C_ID_ENCODING] == PLAIN
     if not has_ids and not any(found):

@@ -283,7 +283,11 @@ class CheckpointRepair:
     # ------------------------------------------------------------ shared steps
 
     def _no_backup(self) -> str:
-        return "no backup has it" if self._context.backups else "no backup was given"
+        if not (backups := self._context.backups):
+            return "no backup was given"
+        if any(backup.is_of_this_cluster for backup in backups):
+            return "no backup has an intact copy of it"
+        return "the backups are of another cluster, or from before a restore, and none has this very file"
 
     def _damaged_month_files(self) -> list[MonthFile]:
         files = [] if self.state is None else self.state.fold.month_records.files

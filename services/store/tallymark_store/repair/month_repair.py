@@ -114,7 +114,7 @@ class MonthRepair:
             accounts.update(active_accounts(state.fold, for_all, bounds.start_ns, bounds.end_ns).tolist())
         except FileDamagedError:
             accounts.update(state.judged.names.table().numbers.tolist())
-        return [
+        lost = [
             f"{month_name(month)} {state.judged.names.name_of(account) or account}"
             for account in sorted(accounts)
             for bill in bill_periods(
@@ -123,6 +123,7 @@ class MonthRepair:
             if state.fold.bills.closed.is_closed(account, bill)
             and not self._is_readable(account, month, bill.end_ns)
         ]
+        return list(dict.fromkeys(lost))  # an account whose billing day has changed has two bills in a month
 
     def _is_readable(self, account: int, month: int, end_ns: int) -> bool:
         try:

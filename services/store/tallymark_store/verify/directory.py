@@ -71,6 +71,7 @@ class StoreDirectory:
         dedup_window_ns: int = limits.DEDUP_WINDOW_NS,
         scratch: Scratch | None = None,
     ) -> None:
+        self.highest_revision = 0  # of the coordinator, as far as the logs show; set by `verify`
         self.scratch = scratch
         self.disk = disk
         self.report = report
@@ -121,6 +122,7 @@ class StoreDirectory:
                 check = PartitionCheck(store, wal, found, number)
                 check.run()
                 self._has_refused |= check.is_refused
+                self.highest_revision = max(self.highest_revision, check.highest_revision)
         finally:
             wal.close()
         if self._has_refused:

@@ -11,6 +11,7 @@ from tallymark_protocol.chunks.payload import COLUMNS
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.archive import manifest as manifests
+from tallymark_store.archive.manifest_check import evidence_of_archive
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.listed_files import ListedFiles
 from tallymark_store.checkpoints.loader import restore
@@ -47,6 +48,7 @@ class PartitionCheck:
     """Checks one partition's checkpoint and archive, and recounts its totals; see `directory`."""
 
     def __init__(self, store: CheckedStore, wal: Wal, found: Recovery, number: int) -> None:
+        self.highest_revision = 0  # of the coordinator, as far as the log shows
         self.is_refused = False  # whether startup would refuse to serve the replica
         self._store = store
         self._report = store.report
@@ -100,13 +102,14 @@ class PartitionCheck:
         newest = recounted
         if newest is None and running is not None and not self._is_damaged and index is not None:
             newest = self._replay_after_checkpoint(running)
+        self.highest_revision = 0 if newest is None else newest.highest_revision()
         names = set(self._disk.at("archive").at(folder(self._number)).list())
         if names:
             has_log = not self._is_damaged and index is not None
             self._check_archive(newest, running, has_log=has_log)
         if index is None or index.log_start == 0 or manifests.NAME in names:
             return
-        lost = self._lost_archive_evidence(names)
+        lost = evidence_of_archive(self._disk, self._number, self._store.numbers)
         if lost:
             self._report.add_finding(
                 f"the log begins at offset {index.log_start}, and the archive of the earlier events is "
@@ -120,25 +123,6 @@ class PartitionCheck:
                 f"partition {self._number} was not recounted: its log begins at offset {index.log_start}, "
                 "and there is no archive"
             )
-
-    def _lost_archive_evidence(self, names: set[str]) -> str:
-        """Return the evidence that a partition without an archive manifest had an archive, or "".
-
-        A log also begins late if its replica started from a snapshot. With archiving on, a manifest then says
-        where the archive begins. If archiving was never on, there is no archive at all, and no log segment
-        was ever removed.
-        """
-        if manifests.LACKS in names:
-            return "it was not in the backup that this was restored from"
-        if any(name.startswith("events-") for name in names):
-            return "archive files exist, but no manifest"
-        root = self._disk.at("archive")
-        for number in self._store.numbers:
-            if manifests.NAME in root.at(folder(number)).list():
-                return f"archiving was on, as the archive of partition {number} shows"
-        if not any(name == "wal-0000000000000000.seg" for name in self._disk.at("wal").list()):
-            return "files of the log were removed, which happens only after their events are archived"
-        return ""
 
     # ------------------------------------------------------------ checkpoint
 
@@ -165,6 +149,11 @@ class PartitionCheck:
             index = self._wal.partitions.get(number)
             if manifest.partition != number:
                 raise checkpoint.CheckpointError(f"the manifest belongs to partition {manifest.partition}")
+            if index is not None and manifest.offset < index.log_start:
+                raise checkpoint.CheckpointError(
+                    f"the file MANIFEST is stale: it is of offset {manifest.offset}, and the log begins at "
+                    f"offset {index.log_start}"
+                )
             log_end = 0 if index is None else index.log_end
             if manifest.offset > log_end and not self._is_damaged:
                 self._has_lost_records = True

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
 _HALF = 0  # of the machine's memory may go to a recount
 _AFTER_REPAIR = (
-    "you can start the server: it refuses only what is listed as lost, and serves that again if you find the "
-    "files later"
+    "read the lines that begin with `lost`. The server starts, refuses only what they name, and serves that "
+    "again if you find the files later"
 )
 _SHOWN_MAX = 100  # findings; all are in the JSON document
 
@@ -169,7 +169,7 @@ def verify_directory(
                 ) from error
             stack.callback(disk.unlock)
         report = Report(progress)
-        cluster = _coordinator(data_dir / "coordinator", report)
+        cluster, revision = _coordinator(data_dir / "coordinator", report)
         if cluster is None:
             window_ns = DEDUP_WINDOW_NS if dedup_window_seconds is None else dedup_window_seconds * 10**9
         else:
@@ -192,32 +192,41 @@ def verify_directory(
                     ),
                 )
                 directory.verify()
+            if cluster is not None and revision < directory.highest_revision:
+                report.add_finding(
+                    "the coordinator's state is stale: the log has seen a later revision",
+                    file="coordinator/coordinator.state",
+                    expected=f"at least {directory.highest_revision}",
+                    found=revision,
+                )
+                report.advise(advice.DIRECTORY)
         if report.count and not report.advice:
             report.advise(advice.OTHER)
     return report
 
 
-def _coordinator(folder: Path, report: Report) -> Cluster | None:
-    """Return the cluster's constants from the embedded coordinator's state; None if there is none."""
-    from tallymark_runtime.cluster.records import CLUSTER, Cluster, decode_value
+def _coordinator(folder: Path, report: Report) -> tuple[Cluster | None, int]:
+    """Return the cluster's constants and the revision from the embedded coordinator, if it has any."""
+    from tallymark_runtime.cluster.records import CLUSTER, EPOCH_BASE, Cluster, EpochBase, decode_value
     from tallymark_runtime.coordinator.local import DamagedStateError, read_image
     from tallymark_store.verify import advice
 
     if not folder.is_dir():
         report.note("the coordinator's state is not in this directory, and was not checked")
-        return None
+        return None, 0
     try:
         image = read_image(folder)
         report.count_verified("coordinator states")
-        for item in () if image is None else image.items:
-            if item.key == CLUSTER:
-                return decode_value(Cluster, item)
+        items = {item.key: item for item in (() if image is None else image.items)}
+        if image is not None and CLUSTER in items:
+            base = decode_value(EpochBase, items[EPOCH_BASE]).base if EPOCH_BASE in items else 0
+            return decode_value(Cluster, items[CLUSTER]), image.revision + base
         problem = "the coordinator's state has no cluster"
     except (DamagedStateError, RemoteProtocolError) as error:
         problem = error.message
     report.add_finding(problem, file="coordinator/coordinator.state")
     report.advise(advice.DIRECTORY)
-    return None
+    return None, 0
 
 
 def _show(report: Report, results: list[Result] | None, *, as_json: bool) -> None:

@@ -3,6 +3,7 @@
     calls            the call handlers, and the changes that they write
     pages            reads the bills of given accounts, or of a page of accounts
     page_accounts    finds the accounts of a page
+    damaged_accounts leaves out the accounts whose bills need a damaged file
     layouts          determines the lines of an account's bills, and their time ranges
     usage_lines      computes the totals of these lines
     cell_lines       the fast path of `usage_lines`: reads a line directly from cells

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
@@ -32,6 +33,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.metric_kinds import PLANS_UID
 from tallymark_protocol.periods.bill_periods import bill_at, line_ranges
 from tallymark_runtime.server.handlers import handles
+from tallymark_store.calls.bills.damaged_accounts import DamagedAccounts
 from tallymark_store.calls.bills.layouts import Layouts, all_subjects, wanted_subjects
 from tallymark_store.calls.bills.legacy_shedding import BillShedding
 from tallymark_store.calls.bills.pages import BillsPage
@@ -45,6 +47,7 @@ from tallymark_store.fold.billing.adjustments import without_free_values
 from tallymark_store.fold.billing.bill_pages import encode_page
 from tallymark_store.fold.billing.correction_steps import ClosedPage
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.damage import refuse_damaged
 from tallymark_store.wal import DamagedError
@@ -69,6 +72,7 @@ class BillCalls:
         self._read_calls = read_calls
         self._levels = levels
         self._shedding = BillShedding(parts.store, parts.corrections)
+        self._unreviewed = defaultdict[int, dict[int, FileDamagedError]](dict)  # by partition and account
 
     @handles
     async def answer(self, asked: StoreBills) -> Message:
@@ -113,10 +117,13 @@ class BillCalls:
         if partition.schemas_stale:
             self._store.control_records.refresh_schemas(self._store.leading(partition.partition))
 
-    async def _recount_and_fold(self, partition: Partition, accounts: list[int] | None) -> None:
+    async def _recount_and_fold(
+        self, partition: Partition, accounts: list[int] | None
+    ) -> dict[int, FileDamagedError]:
         """Run due recounts, log which lines with postponed adjustments are final, and wait for the fold.
 
-        `accounts` limits the work; None means all accounts.
+        `accounts` limits the work; None means all accounts. Returns the accounts whose recounts need a
+        damaged file.
         """
         ledger = partition.judged.ledger
         if accounts is None:
@@ -128,13 +135,14 @@ class BillCalls:
                 for feature_index in range(len(ledger.features))
             ]
         end, generation = partition.log_end, self._store.generation(partition.partition)
-        await self._parts.recounts.catch_up(partition, chains)
+        damaged = await self._parts.recounts.catch_up_undamaged(partition, chains)
         records = self._store.control_records
         if (final := final_lines_record(partition.fold, accounts, records.sealing_ns(partition))) is not None:
             records.append_correction(self._store.leading(partition.partition), final)
         if ledger.features or partition.log_end > end:
             await self._store.wait_committed(partition, partition.log_end, generation)
         await self._store.wait_applied(partition)
+        return damaged
 
     # ------------------------------------------------------------ reading
 
@@ -142,8 +150,9 @@ class BillCalls:
         store = self._store
         if not 1 <= read.asked.limit <= limits.PAGE_EVENTS_MAX:
             raise InvalidRequestError(f"limit must be 1 to {limits.PAGE_EVENTS_MAX}, not {read.asked.limit}")
+        unrecounted = {}
         if read.asked.features != [] or read.view is not View.SHOWN:
-            await self._recount_and_fold(partition, read.accounts)
+            unrecounted = await self._recount_and_fold(partition, read.accounts)
         await store.wait_applied(partition)
         await self._levels.catch_up(partition)
         subjects = await wanted_subjects(store, partition, read)
@@ -157,7 +166,8 @@ class BillCalls:
         )
         layouts.check_kept(read.accounts)
         horizons = fold.rules.horizons
-        found = await BillsPage(partition, self._parts.reads, read, subjects[0], layouts).run(as_of)
+        damaged = DamagedAccounts(store, partition, read, unrecounted, self._unreviewed[partition.partition])
+        found = await BillsPage(partition, self._parts.reads, read, subjects[0], layouts, damaged).run(as_of)
         store.folding.check_not_discarded(partition)
         if fold.rules.horizons != horizons:
             raise UnavailableError("retention deleted months while the bills were being read: try again")

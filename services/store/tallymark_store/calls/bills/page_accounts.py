@@ -22,6 +22,7 @@ from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import Fold
 from tallymark_store.fold.month_records import RecordKind
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.ledger.reads.monthly_usage import accounts_with_usage
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.partition.partition import Partition
@@ -158,8 +159,11 @@ class PageAccounts:
     async def _add_billing_day_accounts(self, subjects: Sequence[Subject], *, has_plans: bool) -> None:
         reach = range_covering_bills(self._layouts.ends)
         if self._read.view is View.REVIEW or not all(map(self._is_closed_for_all, self._bill_months())):
-            accounts, has_more = await self._usage.active_accounts(reach.start_ns, reach.end_ns)
-            self._add_accounts(accounts, has_more=has_more)
+            try:
+                accounts, has_more = await self._usage.active_accounts(reach.start_ns, reach.end_ns)
+                self._add_accounts(accounts, has_more=has_more)
+            except FileDamagedError:  # the file may be of a neighbouring month, which few bills need
+                self._add_lowest_accounts(self._fold.billings.accounts)
             for subject in subjects:
                 if subject.source.is_feature:
                     starts = Period(reach.start_ns - 1, reach.end_ns)

@@ -43,6 +43,7 @@ from tallymark_protocol.totals.bill_lines import (
     within_limit,
 )
 from tallymark_protocol.wire.codec import encode
+from tallymark_store.calls.bills.damaged_accounts import DamagedAccounts
 from tallymark_store.calls.bills.layouts import Layout, Layouts, LineSpec, Subject, is_wanted
 from tallymark_store.calls.bills.page_accounts import PageAccounts, needs_fresh_lines
 from tallymark_store.calls.bills.stored_bills import StoredBillReader, last_closed_bill
@@ -51,6 +52,7 @@ from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.billing.frozen_plan_lines import frozen_lines
 from tallymark_store.fold.metrics.parts import loads_checksum
 from tallymark_store.fold.rules import V13_TERMS
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.ledger.reads.plan_lines import plan_lines
 from tallymark_store.ledger.reads.plan_usage import PlanUsage
 from tallymark_store.ledger.recount.ended_months import EndedMonths
@@ -73,7 +75,9 @@ class BillsPage:
         read: BillsRead,
         subjects: Sequence[Subject],
         layouts: Layouts,
+        damaged: DamagedAccounts,
     ) -> None:
+        self._damaged = damaged
         self._partition = partition
         self._fold = partition.fold
         self._closed = partition.fold.bills.closed
@@ -119,9 +123,12 @@ class BillsPage:
         for done, account in enumerate(self._accounts, 1):
             try:
                 await self._add_bills_of_account(account, bills, adjustments)
-            except InvalidRequestError as error:
+            except (InvalidRequestError, FileDamagedError) as error:
+                if isinstance(error, FileDamagedError) and not self._damaged.leave_out(account, error):
+                    raise
+                name = self._partition.judged.names.name_of(account) or ""
                 unanswered.append(
-                    Unanswered(account, self._partition.judged.names.name_of(account) or "", error.message)
+                    Unanswered(account, name, error.message, isinstance(error, FileDamagedError))
                 )
             if not done % _ACCOUNTS_PER_ITERATION:
                 await asyncio.sleep(0)
@@ -338,6 +345,7 @@ class BillsPage:
             return closed or BillInfo(
                 account, period.month, period.start_ns, period.end_ns, state, [], [], name
             )
+        self._damaged.check(account)
         if layout.features and (
             shed := self._ended.shed_months(Period(layout.features[0].start_ns, period.end_ns))
         ):

@@ -216,8 +216,12 @@ class SpilledFile(ImmutableFile):
         """Return the range of the records of a `day_kind` or `period_kind`. Raises DamagedError."""
         first, end = core.first_record_of_kind(self.row, kind), core.first_record_of_kind(self.row, kind + 1)
         if first < 0 or end < 0:
-            raise self.damage()
+            raise self.failed_read()
         return first, end
+
+    def failed_read(self) -> FileDamagedError:
+        """Return the error for a read by the core that has failed."""
+        return self.damage() if self.is_open else self.damage("it is missing, cut or another file")
 
 
 class SpilledFiles:
@@ -322,7 +326,7 @@ def _found_damage(files: Sequence[SpilledFile], number: int = 0) -> FileDamagedE
     found = next((file for file in files if file.failures[0]), files[max(number, 0)])
     for file in files:
         file.failures[0] = 0
-    return found.damage() if found.is_open else found.damage("it is missing, cut or another file")
+    return found.failed_read()
 
 
 class SpillBatch:

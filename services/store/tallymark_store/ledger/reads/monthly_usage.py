@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Callable
 from itertools import islice
 from typing import Final
@@ -13,7 +14,8 @@ from tallymark_protocol.periods.account_months import MARGIN_NS, NO_BILLINGS, Ac
 from tallymark_protocol.periods.boundaries import DAY_NS, Period, PeriodSpec
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.ledger.recount.ended_months import EndedMonths, Month
+from tallymark_store.immutable_files import FileDamagedError
+from tallymark_store.ledger.recount.ended_months import EndedMonths, Month, shed_record_month
 from tallymark_store.ledger.state import LedgerState
 
 # Picks the billing months of an account that a query asks for.
@@ -67,7 +69,12 @@ def accounts_with_usage(
     accounts = months["account"][is_near & (months["feature"] == feature_index)]
     if after >= 0:
         accounts = accounts[accounts > np.uint64(after)]
-    shed = islice(ended.accounts(ended.shed_months(starts), after), count)
+    try:
+        shed = list(islice(ended.accounts(ended.shed_months(starts), after), count))
+    except FileDamagedError:  # the file may be of a neighbouring month, which few accounts need
+        shed = heapq.nsmallest(
+            count, (one for one in ended.ledger.shed.accounts(feature_index) if one > after)
+        )
     return sorted({*sorted_distinct(accounts)[:count].tolist(), *shed})[:count]
 
 
@@ -85,7 +92,12 @@ def months_with_usage(
     accounts = accounts_with_usage(ended, feature_index, starts, cursor - 1, count + 1)
     for account in accounts[:count]:
         own = ledger.billings.months_of(account)
-        for month in ended.sealed_months(account, feature_index, shed_months):
+        try:
+            months = ended.sealed_months(account, feature_index, shed_months)
+        except FileDamagedError:
+            needed = {shed_record_month(month.end_ns) for month in own.named(spec, now_ns, zone)}
+            months = ended.sealed_months(account, feature_index, sorted(needed.intersection(shed_months)))
+        for month in months:
             period = Period(month.start_ns, month.end_ns)
             if not own.billings:
                 is_selected = period.start_ns in common

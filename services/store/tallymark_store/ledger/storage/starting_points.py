@@ -105,6 +105,10 @@ class ShedSummaries:
         found = self._by_feature[feature_index].get(account) if feature_index in self._by_feature else None
         return NOTHING_SHED if found is None else decode_summary(found)
 
+    def accounts(self, feature_index: int) -> Collection[int]:
+        """Return the accounts that have shed months of a feature."""
+        return self._by_feature.get(feature_index, {}).keys()
+
     def chains_with_loads(self, sources: Collection[int]) -> Iterator[tuple[int, int]]:
         """Yield the chains that have shed usage rows of any of the given loads."""
         for chain in () if self._loads.isdisjoint(sources) else sorted(self._with_loads):
