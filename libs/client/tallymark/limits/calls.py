@@ -25,6 +25,7 @@ from tallymark_protocol.messages import (
     CustomersPage,
     EntitlementResult,
     QueryBills,
+    QueryEvents,
     RefusalList,
     RefusalsResult,
 )
@@ -281,13 +282,17 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         Raises the same errors as `entitlement`.
         """
         found = await self._balances(account, feature, timeout)
-        made = {
-            event.offset: event
-            async for event in self.list_events(
-                account, 0, TIME_END_NS, metric_code=grants_metric(feature), timeout=timeout
-            )
-        }
         made_grants = sorted((one for one in found.grants if one.offset >= 0), key=lambda one: one.offset)
+        # Only the events have the grants' ids. Archive files outside the grants' offsets aren't read.
+        asked = QueryEvents(
+            await self._number_of(account, timeout),
+            0,
+            TIME_END_NS,
+            grants_metric(feature),
+            first_offset=made_grants[0].offset if made_grants else 0,
+            end_offset=made_grants[-1].offset + 1 if made_grants else 0,
+        )
+        made = {event.offset: event async for event in self._events(asked, timeout)}
         return [GrantState.of(balance, found.now_ns, made.get(balance.offset)) for balance in made_grants]
 
     async def _balances(self, account: Account, feature: str, timeout: float | None) -> EntitlementResult:
