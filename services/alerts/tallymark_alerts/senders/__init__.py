@@ -28,7 +28,14 @@ from tallymark_alerts.senders.customers import CustomerCatalog
 from tallymark_alerts.senders.feedback import Progress
 from tallymark_alerts.senders.metrics import corrections_of, metric_and_problem
 from tallymark_alerts.senders.ports import Outlet, SenderUsage
-from tallymark_alerts.senders.records import Sender, State, sender_key, state_in, state_key
+from tallymark_alerts.senders.records import (
+    Sender,
+    State,
+    sender_key,
+    state_in,
+    state_key,
+    with_earlier_figures,
+)
 from tallymark_alerts.senders.runs.pace import ACCOUNTS_MAX
 from tallymark_alerts.senders.runs.reporter import Reporter
 from tallymark_alerts.webhooks.lookups import Lookups
@@ -85,7 +92,7 @@ class Senders:
         reports: how many reports endpoints have taken in earlier runs of senders that were changed or have
             moved since.
         failures: how many attempts have failed in those runs.
-        run_failures: how many runs failed with an error.
+        run_failures: how many runs failed with an error, or skipped what they couldn't read.
     """
 
     def __init__(
@@ -244,7 +251,10 @@ class Senders:
                         ]
                     if reporter is not None and not problem:
                         corrections = await corrections_of(self._coordinator, sender.metric_code)
-                        await reporter.run(corrections, sender_count=len(self._senders.records))
+                        tally = await reporter.run(corrections, sender_count=len(self._senders.records))
+                        if skipped := tally.unreadable.error:
+                            self.run_failures += 1
+                            _log.warning("a run of the sender %s is incomplete: %s", sender_id, skipped)
                         reporter.trouble = ""
                         problem = reporter.stopped
                     if problem and not sender.paused:
@@ -301,19 +311,14 @@ class Senders:
 
         Return what the coordinator has.
         """
-        tally = reporter.tally
-        state = msgspec.structs.replace(
-            tally.state(sender_id, sender.ledger_uid, owner=self._config.node_id),
-            last_error=reporter.trouble or tally.last_error,
-            notes=reporter.notes,
-            heard_ns=reporter.progress.heard_ns,
-            invoices_ns=reporter.progress.invoices_ns,
-        )
-        times = {name: getattr(written, name) for name in ("checked_ns", *Progress._fields)}
-        is_same = msgspec.structs.replace(state, **times) == written
-        if not tally.seen_ns or (is_same and tally.seen_ns - written.checked_ns < _SAME_S * 1e9):
+        if not reporter.tally.seen_ns and not reporter.trouble:
             return written
         try:
+            state = await self._state_of(sender_id, sender, reporter)
+            times = {name: getattr(written, name) for name in ("checked_ns", *Progress._fields)}
+            is_same = msgspec.structs.replace(state, **times) == written
+            if is_same and state.checked_ns - written.checked_ns < _SAME_S * 1e9:
+                return written
             await self._coordinator.txn(
                 [unchanged(item)], [Put(state_key(sender_id), msgspec.msgpack.encode(state))]
             )
@@ -321,6 +326,22 @@ class Senders:
             _log.info("the state of the sender %s isn't written yet: %s", sender_id, error.message)
             return written
         return state
+
+    async def _state_of(self, sender_id: str, sender: Sender, reporter: Reporter) -> State:
+        """Return a sender's state. Stored figures stay until a scan replaces them. Raises TallymarkError."""
+        tally, owner = reporter.tally, self._config.node_id
+        state = tally.state(sender_id, sender.ledger_uid, owner=owner)
+        if not tally.seen_ns or tally.unreadable.has_missing_figures:
+            stored = state_in(await self._coordinator.get(state_key(sender_id)))
+            state = with_earlier_figures(state, stored) if tally.seen_ns else stored
+        return msgspec.structs.replace(
+            state,
+            owner=owner,
+            last_error=reporter.trouble or state.last_error,
+            notes=reporter.notes,
+            heard_ns=reporter.progress.heard_ns,
+            invoices_ns=reporter.progress.invoices_ns,
+        )
 
     async def _pause(self, item: KeyValue, sender: Sender, problem: str) -> None:
         """Pause a sender that can't go on without a person."""

@@ -98,6 +98,22 @@ def state_in(item: KeyValue | None) -> State:
         return State(last_error="its state can't be read")
 
 
+def with_earlier_figures(state: State, earlier: State) -> State:
+    """Return the state of an incomplete scan, with what an earlier scan has found and this one may lack.
+
+    Retention goes by `checked_ns`, `expired` and `unclear_count`, and must keep unreported usage.
+    """
+    unclear = state if state.unclear_count else earlier
+    return msgspec.structs.replace(
+        state,
+        checked_ns=earlier.checked_ns,
+        expired=state.expired if state.expired.accounts else earlier.expired,
+        uninvoiced=state.uninvoiced if state.uninvoiced.accounts else earlier.uninvoiced,
+        unclear=unclear.unclear,
+        unclear_count=unclear.unclear_count,
+    )
+
+
 def describe(sender_id: str, sender: Sender, state: State) -> SenderInfo:
     """Return a sender as callers see it, without its secret."""
     scaled = (

@@ -23,6 +23,12 @@ class ScanSpan(NamedTuple):
     span: Period
     is_expired: bool = False  # whether its usage is too old to be sent
     is_day: bool = False  # whether it lies within one day
+    is_piece: bool = False  # whether it is a day of a longer span that can't be read as a whole
+
+    @property
+    def key(self) -> tuple[bool, int]:
+        """Identifies a span that isn't expired from one run to the next, while its bounds move."""
+        return self.is_day, self.span.start_ns if self.is_piece else 0
 
 
 def scan_spans(start_ns: int, now_ns: int, zone: ZoneTable) -> list[ScanSpan]:

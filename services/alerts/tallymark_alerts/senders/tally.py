@@ -7,6 +7,7 @@ from typing import Final
 from tallymark_alerts.senders.ports import Used
 from tallymark_alerts.senders.records import State
 from tallymark_alerts.senders.report_log import PlannedReport, identifier_of
+from tallymark_alerts.senders.unreadable import Unreadable
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.messages import SenderBacklog, UnclearReport
 
@@ -25,11 +26,13 @@ class Tally:
         unknown: the accounts without a customer.
         shared: the accounts that share their customer, each with that customer.
         payers: the names of the accounts that pay for usage which isn't too old to be sent.
+        has_all_payers: False if the totals of some of that usage can't be read.
         has_reports: whether the report log has any report.
         withheld: the overage that isn't payable.
         uninvoiced: what was reported, and is on no invoice.
         refused: why the endpoint refuses an account.
         last_error: of the last failed report; "" if a later one was taken.
+        unreadable: what the run has skipped because of damage.
         seen_ns: when all accounts were scanned; 0: they weren't yet.
     """
 
@@ -42,11 +45,13 @@ class Tally:
         self.unknown: set[int] = set()
         self.shared: dict[int, str] = {}
         self.payers: dict[int, str] = {}
+        self.has_all_payers = True
         self.has_reports = False
         self.withheld: dict[int, int] = {}
         self.uninvoiced: dict[int, Used] = {}
         self.refused: dict[int, str] = {}
         self.last_error = ""
+        self.unreadable = Unreadable()
         self._unclear: list[PlannedReport] = []
 
     @property
@@ -94,13 +99,15 @@ class Tally:
 
     def state(self, sender_id: str, ledger_uid: int, *, owner: str) -> State:
         """Return the figures as the coordinator keeps them."""
+        refused = self.unreadable.accounts | self.refused
+        errors = self.unreadable.error, self.last_error
         return State(
             checked_ns=self.seen_ns,
             owner=owner,
-            last_error=self.last_error,
+            last_error="; ".join(filter(None, errors)),
             behind=self._backlog(self.left),
             unknown=self._backlog({one: self.left.get(one, 0) for one in self.unknown}),
-            refused=self._backlog({one: self.left.get(one, 0) for one in self.refused}),
+            refused=self._backlog({one: self.left.get(one, 0) for one in refused}, refused),
             expired=self._backlog(self.expired),
             shared=self._backlog({one: self.left.get(one, 0) for one in self.shared}, self.shared),
             withheld=self._backlog(self.withheld, {}),

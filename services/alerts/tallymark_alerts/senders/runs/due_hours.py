@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from tallymark_alerts.senders.ports import SenderUsage, UsageSpan, Used
 from tallymark_alerts.senders.spans import ScanSpan
+from tallymark_alerts.senders.unreadable import Unreadable
 from tallymark_protocol.limits import QUERY_BUCKETS_MAX
 from tallymark_protocol.periods.boundaries import buckets
 from tallymark_protocol.periods.instants import Period
@@ -49,14 +50,20 @@ async def tasks_of_day(usage: SenderUsage, day: Period, tasks: Mapping[int, Task
     return {account_id: task for account_id, task in parts.items() if task.is_needed}
 
 
-async def hours_of_one(usage: SenderUsage, scan: ScanSpan, account_id: int, task: Task) -> list[UsageSpan]:
-    """Return an account's hours that may have something to report, or an open report."""
+async def hours_of_one(
+    usage: SenderUsage, scan: ScanSpan, account_id: int, task: Task, unreadable: Unreadable
+) -> list[UsageSpan]:
+    """Return an account's hours that may have something to report, or an open report.
+
+    Of several days, those whose hours can't be read are left out, and noted in `unreadable`.
+    """
     if scan.is_day:
         return await usage.parts(account_id, scan.span, "hour")
     hours: list[UsageSpan] = []
     for day in await usage.parts(account_id, scan.span, "day"):
         if day.due or day.logged.open or task.is_thorough:
-            hours += await usage.parts(account_id, day.span, "hour")
+            with unreadable.skipping(account_id, has_figures=bool(day.logged.open)):
+                hours += await usage.parts(account_id, day.span, "hour")
     return hours
 
 

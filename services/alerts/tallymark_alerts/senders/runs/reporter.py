@@ -7,6 +7,8 @@ A report is planned in the report log, sent (`dispatch`), and then marked as sen
 rules). A process that dies in between leaves an open report, which the next run resends under the same
 identifier. Endpoints remember an identifier for a day. After that the report is never resent: an operator has
 to record its outcome.
+
+A run skips the days and accounts that need a damaged file (`unreadable`).
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ from tallymark_alerts.senders.runs.survey import Surveyed, Surveyor
 from tallymark_alerts.senders.spans import DELAY_NS, ScanSpan
 from tallymark_alerts.senders.stripe.rejections import take_back
 from tallymark_alerts.senders.tally import Tally
+from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.periods.boundaries import hour_of
 from tallymark_protocol.periods.instants import Period
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
@@ -107,8 +110,9 @@ class Reporter:
         self._feedback = self._kind.feedback(
             FeedbackSources(sender_id, sender, zone, usage, outlet, customers, progress)
         )
-        # By account and kind of span: how many rejected reports have a known cause.
-        self._rejected: dict[tuple[int, bool], int] = {}
+        # By account and `ScanSpan.key`: how many rejected reports have a known cause.
+        self._rejected: dict[tuple[int, tuple[bool, int]], int] = {}
+        self._maybe_refused: set[int] = set()  # accounts whose rejections this run can't read
         self._month_ends: dict[int, list[int]] = {}  # by account, for the hours of this run
         self._undone: set[int] = set()  # accounts of which this run has left something
 
@@ -197,6 +201,7 @@ class Reporter:
         tally.last_error, tally.uninvoiced = self.tally.last_error, self.tally.uninvoiced
         self._dispatch.begin(tally, is_paused=self.is_paused)
         self._undone.clear()
+        self._maybe_refused.clear()
         self._month_ends.clear()
         corrections = corrections._replace(steps=await self._usage.take_corrections())
         work = await self._surveyor.survey(now_ns, corrections, tally)
@@ -204,7 +209,7 @@ class Reporter:
         # customer.
         await self._feedback.refresh_customers()
         for surveyed in work:
-            await self._learn_refusals(surveyed)
+            await self._learn_refusals(surveyed, tally)
         await self._feedback.prepare(tally, has_work=self._has_work(work, tally), sender_count=sender_count)
         self._dispatch.is_halted |= self.is_paused
         for surveyed in work:
@@ -213,12 +218,15 @@ class Reporter:
             await self._find_open(surveyed, tally)
         # People may ask at any moment, and a run can take hours: from here on the tally lacks nothing.
         self.tally = tally
-        await self._close_early(now_ns)
+        with tally.unreadable.skipping():
+            await self._close_early(now_ns)
         for surveyed in work:
             await self._scan(*surveyed)
             if not self._dispatch.is_halted and not surveyed.scan.is_expired:
-                self._surveyor.compared(corrections, surveyed, self._undone)
-        await self._feedback.finish(tally)
+                undone = self._undone | tally.unreadable.accounts.keys()
+                self._surveyor.compared(corrections, surveyed, undone)
+        with tally.unreadable.skipping():  # the tally keeps the last run's figures
+            await self._feedback.finish(tally)
         return tally
 
     def _has_work(self, work: Sequence[Surveyed], tally: Tally) -> bool:
@@ -236,15 +244,20 @@ class Reporter:
             for one, task in tasks.items()
         )
 
-    async def _learn_refusals(self, surveyed: Surveyed) -> None:
+    async def _learn_refusals(self, surveyed: Surveyed, tally: Tally) -> None:
         """Skip accounts whose reports Stripe has rejected later, also if an earlier process found that."""
         scan, tasks = surveyed
         for account_id, task in tasks.items():
             count = task.used.logged.rejected
-            if scan.is_expired or count == self._rejected.get((account_id, scan.is_day), 0):
+            if scan.is_expired or count == self._rejected.get((account_id, scan.key), 0):
                 continue
-            self._rejected[account_id, scan.is_day] = count
-            filed = await self._usage.filed(account_id, scan.span)
+            filed = None
+            with tally.unreadable.skipping(account_id):
+                filed = await self._usage.filed(account_id, scan.span)
+            if filed is None:
+                self._maybe_refused.add(account_id)
+                continue
+            self._rejected[account_id, scan.key] = count
             refused_ns, refusal = max(
                 ((one.refused_ns, one.refusal) for one in filed if one.refusal), default=(0, Refusal())
             )
@@ -260,14 +273,17 @@ class Reporter:
         for account_id, task in surveyed.tasks.items():
             if not task.used.logged.open:
                 continue
-            for hour in await hours_of_one(self._usage, surveyed.scan, account_id, task):
-                plan = await self._open_plan(account_id, hour) if hour.logged.open else None
-                if plan is None:
-                    continue
-                if self._dispatch.is_old(plan):
-                    tally.unclear(plan)
-                else:
-                    tally.wait(plan)
+            with tally.unreadable.skipping(account_id, has_figures=True):
+                for hour in await hours_of_one(
+                    self._usage, surveyed.scan, account_id, task, tally.unreadable
+                ):
+                    plan = await self._open_plan(account_id, hour) if hour.logged.open else None
+                    if plan is None:
+                        continue
+                    if self._dispatch.is_old(plan):
+                        tally.unclear(plan)
+                    else:
+                        tally.wait(plan)
 
     async def _open_plan(self, account_id: int, hour: UsageSpan) -> PlannedReport | None:
         """Return the open report of an hour; None where its outcome was found out a moment ago."""
@@ -295,7 +311,8 @@ class Reporter:
         for account_id in found:
             customer = self._customer(self.tally, account_id)
             if customer and (cuts := self._feedback.period_ends(customer, ended)):
-                await self._report_parts(account_id, customer, hour, cuts, is_open=True)
+                with self.tally.unreadable.skipping(account_id):
+                    await self._report_parts(account_id, customer, hour, cuts, is_open=True)
 
     async def _scan(self, scan: ScanSpan, tasks: Tasks) -> None:
         """Report what accounts have to report in a span."""
@@ -310,13 +327,16 @@ class Reporter:
         if len(wanted) <= FEW or scan.is_expired:
             await self._work(scan, wanted, customers, {})
         elif scan.is_day:
-            hours = await hours_of_all(self._usage, scan.span, wanted, self._zone)
+            hours = {}
+            with self.tally.unreadable.skipping():  # each account is then read by itself
+                hours = await hours_of_all(self._usage, scan.span, wanted, self._zone)
             await self._work(scan, wanted, customers, hours)
         else:
             for day in days_of(scan.span, self._zone):
                 if self._dispatch.is_halted and not any(task.used.logged.open for task in wanted.values()):
                     return
-                await self._scan(day, await tasks_of_day(self._usage, day.span, wanted))
+                with self.tally.unreadable.skipping(*wanted):
+                    await self._scan(day, await tasks_of_day(self._usage, day.span, wanted))
 
     async def _work(
         self,
@@ -328,11 +348,12 @@ class Reporter:
         """Report accounts, several at a time. `hours` has the hours of each, if they are known."""
 
         async def report(account_id: int) -> None:
-            found = hours.get(account_id)
-            if found is None:
-                found = await hours_of_one(self._usage, scan, account_id, tasks[account_id])
-            if not await self._account(scan, account_id, customers[account_id], found):
-                self._undone.add(account_id)
+            found, unreadable = hours.get(account_id), self.tally.unreadable
+            with unreadable.skipping(account_id):
+                if found is None:
+                    found = await hours_of_one(self._usage, scan, account_id, tasks[account_id], unreadable)
+                if not await self._account(scan, account_id, customers[account_id], found):
+                    self._undone.add(account_id)
 
         # Open reports come first: while the endpoint fails, no further ones are made.
         lanes = lanes_of(sorted(tasks, key=lambda one: -tasks[one].used.logged.open), customers)
@@ -400,7 +421,8 @@ class Reporter:
         if self._feedback.is_shared(customer):
             tally.shared[account_id] = customer
             return None
-        return None if self._dispatch.is_held(account_id, customer) else customer
+        is_held = self._dispatch.is_held(account_id, customer) or account_id in self._maybe_refused
+        return None if is_held else customer
 
     async def _learn_month_ends(self, scan: ScanSpan, account_id: int, hours: Sequence[UsageSpan]) -> None:
         """Find the months of an account's payer that end within one of some hours, as they do in India."""
@@ -478,15 +500,22 @@ class Reporter:
                 is_well = False
                 if not answer.may_be_taken:
                     steps.append((plan, Step.WITHDRAWN))
-        await self._feedback.note_sent(
-            [plan for plan, step in steps if step is Step.SENT], self._clock.now_ns()
-        )
-        await self._usage.write(steps)
+        await self._record(steps)
         if not is_well:
             return None
         self._dispatch.pace.widen_hours()
         after = [hour.after(plan) for hour, plan in zip(hours, plans, strict=True)]
         return [hour for hour in after if hour.due]
+
+    async def _record(self, steps: Sequence[tuple[PlannedReport, Step]]) -> None:
+        """Store the outcomes of reports. If that fails, halt the run: further reports might stay open too."""
+        try:
+            sent = [plan for plan, step in steps if step is Step.SENT]
+            await self._feedback.note_sent(sent, self._clock.now_ns())
+            await self._usage.write(steps)
+        except TallymarkError:
+            self._dispatch.is_halted = True
+            raise
 
     async def _plan(self, account_id: int, customer: str, hour: UsageSpan) -> PlannedReport | None:
         """Return the next report of an hour; None where its payer has no customer."""
@@ -539,6 +568,5 @@ class Reporter:
             return False
         plan = plan._replace(is_repeat=answer.is_repeat)
         self.tally.sent(plan)
-        await self._feedback.note_sent([plan], self._clock.now_ns())
-        await self._usage.write([(plan, Step.SENT)])
+        await self._record([(plan, Step.SENT)])
         return True

@@ -3,17 +3,20 @@
 A scan compares the usage and the report log of all accounts at once. Usage that was removed from one hour and
 added to another leaves the sums equal. That requires negative events or corrections (`moves`), so the
 affected accounts are then compared hour by hour.
+
+A span that needs a damaged file is scanned day by day, without the days that can't be read.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
 from tallymark_alerts.senders.metrics import Corrections
 from tallymark_alerts.senders.ports import SenderUsage, Used
 from tallymark_alerts.senders.records import Sender
-from tallymark_alerts.senders.runs.due_hours import Task, Tasks
+from tallymark_alerts.senders.runs.due_hours import Task, Tasks, days_of
 from tallymark_alerts.senders.runs.moves import Moves
 from tallymark_alerts.senders.spans import ScanSpan, scan_spans
 from tallymark_alerts.senders.tally import Tally
@@ -45,6 +48,7 @@ class Surveyor:
         self._zone = zone
         self._usage = usage
         self._moves = Moves()
+        self._piece_moves: dict[tuple[bool, int], Moves] = {}  # by `ScanSpan.key`, for the last run's pieces
         self._followed = 0  # the revision of the metric's record that all totals go by
 
     async def survey(self, now_ns: int, corrections: Corrections, tally: Tally) -> list[Surveyed]:
@@ -52,28 +56,49 @@ class Surveyor:
         if corrections.revision != self._followed:
             await self._usage.follow(corrections.revision)
             self._followed = corrections.revision
-        found = []
-        for whole in scan_spans(self._start_ns, now_ns, self._zone):
-            tasks: Tasks = {}
-            voided = {}
-            if corrections.voids and not whole.is_expired:
-                voided = await self._usage.voided(corrections.voids, whole.span)
-            scan, totals = await self._kept_totals(whole)
-            for account_id, used in totals.items():
-                if self._accounts and account_id not in self._accounts:
-                    continue
-                tally.count(account_id, used, is_expired=scan.is_expired)
-                may_differ = not scan.is_expired and self._moves.may_hide(
-                    corrections, account_id, used, voided.get(account_id, 0), is_day=scan.is_day
-                )
-                task = Task(used, may_differ)
-                if task.is_needed:
-                    tally.name(account_id, used)
-                    due = tally.expired if scan.is_expired else tally.left
-                    due[account_id] = due.get(account_id, 0) + used.due
-                    tasks[account_id] = task
-            found.append(Surveyed(scan, tasks))
+        found: list[Surveyed] = []
+        scans = deque(scan_spans(self._start_ns, now_ns, self._zone))
+        while scans:
+            scan = scans.popleft()
+            has_days = not scan.is_expired and not scan.is_day
+            with tally.unreadable.skipping(has_figures=not has_days):
+                found.append(await self._survey_span(scan, corrections, tally))
+                continue
+            if has_days:
+                days = days_of(scan.span, self._zone)
+                scans.extendleft(day._replace(is_piece=True) for day in reversed(days))
+            elif not scan.is_expired:
+                tally.has_all_payers = False
+        pieces = [one.scan.key for one in found if one.scan.is_piece]
+        self._piece_moves = {key: self._piece_moves[key] for key in pieces}
         return found
+
+    async def _survey_span(self, whole: ScanSpan, corrections: Corrections, tally: Tally) -> Surveyed:
+        """Return what there is to do in a span. The tally is unchanged if a read fails."""
+        voided = {}
+        if corrections.voids and not whole.is_expired:
+            voided = await self._usage.voided(corrections.voids, whole.span)
+        scan, totals = await self._kept_totals(whole)
+        moves = self._moves_of(scan)
+        tasks: Tasks = {}
+        for account_id, used in totals.items():
+            if self._accounts and account_id not in self._accounts:
+                continue
+            tally.count(account_id, used, is_expired=scan.is_expired)
+            may_differ = not scan.is_expired and moves.may_hide(
+                corrections, account_id, used, voided.get(account_id, 0), is_day=scan.is_day
+            )
+            task = Task(used, may_differ)
+            if task.is_needed:
+                tally.name(account_id, used)
+                due = tally.expired if scan.is_expired else tally.left
+                due[account_id] = due.get(account_id, 0) + used.due
+                tasks[account_id] = task
+        return Surveyed(scan, tasks)
+
+    def _moves_of(self, scan: ScanSpan) -> Moves:
+        """Return what was compared in a span. The comparison of a piece says nothing of the whole span."""
+        return self._piece_moves.setdefault(scan.key, Moves()) if scan.is_piece else self._moves
 
     async def _kept_totals(self, scan: ScanSpan) -> tuple[ScanSpan, dict[int, Used]]:
         """Return a span without the days that retention has deleted, and its totals.
@@ -92,4 +117,5 @@ class Surveyor:
     def compared(self, corrections: Corrections, surveyed: Surveyed, undone: AbstractSet[int]) -> None:
         """Note that the hours of accounts were compared, but for `undone` ones."""
         thorough = {one for one, task in surveyed.tasks.items() if task.is_thorough}
-        self._moves.compared(corrections, thorough - undone, thorough & undone, is_day=surveyed.scan.is_day)
+        moves = self._moves_of(surveyed.scan)
+        moves.compared(corrections, thorough - undone, thorough & undone, is_day=surveyed.scan.is_day)

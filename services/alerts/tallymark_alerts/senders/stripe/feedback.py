@@ -32,6 +32,7 @@ class StripeFeedback(Feedback):
         self._busy_ns = 0  # when the last run with usage began, or else the first run
         self._asked_ns = 0  # when the periods were last polled, whether or not Stripe has answered
         self._payers: dict[str, set[int]] = {}  # by customer, the accounts with usage
+        self._has_all_payers = True  # False: accounts that `_payers` lacks may have usage, too
 
     @property
     def stopped(self) -> str:
@@ -62,6 +63,7 @@ class StripeFeedback(Feedback):
                 self._rejections.note_report(now_ns)
         self._run_ns = now_ns
         self._payers.clear()
+        self._has_all_payers = tally.has_all_payers
         for account_id, name in tally.payers.items():
             self.note_payer(account_id, name)
         is_busy = await self._needs_periods(now_ns, has_work=has_work)
@@ -75,7 +77,8 @@ class StripeFeedback(Feedback):
             if is_busy or not self._meter.id:
                 await self._meter.follow(now_ns)
             await self._periods.poll(now_ns)
-        await self._checks.check_news(now_ns)
+        with tally.unreadable.skipping():  # the news stays until it is checked
+            await self._checks.check_news(now_ns)
 
     async def _needs_periods(self, now_ns: int, *, has_work: bool) -> bool:
         """Return whether there is usage for which the known periods are too old."""
@@ -122,7 +125,7 @@ class StripeFeedback(Feedback):
         if not has_several_payers and self._customers.account_count(customer) < 2:
             return False
         billable = self._periods.billable(customer, self._run_ns)
-        if has_several_payers:
+        if has_several_payers or not self._has_all_payers:
             return len(billable) > 1 or (not billable and self._sender.is_overage)
         metered = [one for one in billable if any(item.meter == self._meter.id for item in one.state.items)]
         return bool(self._meter.id) and len(metered) > 1
