@@ -62,4 +62,4 @@ async def test_a_partition_found_damaged_by_a_read_is_refused_from_then_on(tmp_p
     async with dev.running(settings, reports.append) as node, AsyncClient([node.address]) as client:
         await expect_damage(client.query(7, "m", current_period()))
         assert (await client.query_realtime(other, "m")).value.count == 2
-    assert any("damaged" in report for report in reports)
+    assert any("damaged" in report for report in reports), reports

@@ -95,17 +95,19 @@ async def test_a_day_without_raw_events_waits_and_other_usage_is_reported(shop, 
     assert (sender.last_error, sender.behind.amount, sender.refused.amount) == ("", 0, 0)
 
 
-async def test_usage_waits_visibly_for_a_gap_in_the_archive(shop, billing):
+async def test_only_the_days_of_a_gap_in_the_archive_wait(shop, billing):
+    """The lost file has events up to the present hour."""
     await shop.lose("events-*")
     await shop.stop()
     await command("check", "data", "--data-dir", shop.data, "--repair", "--accept-loss", status=0)
     await shop.start()
     await shop.send(Event("initech", "calls", 5))
     await shop.client.advance_clock(days=1)
+    await shop.send(Event("globex", "calls", 6))
     sender = await billing.run()
     assert "neither in the archive" in sender.last_error
     assert "initech" in sender.behind.examples
-    assert await billing.reported() == {"acme": 300}
+    assert await billing.reported() == {"acme": 300, "globex": 6}
 
 
 async def test_a_failed_first_run_shows_its_error_and_keeps_the_figures(shop, billing, monkeypatch):

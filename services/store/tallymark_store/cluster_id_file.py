@@ -99,7 +99,10 @@ def check_cluster(disk: Disk, cluster: Cluster) -> None:
 def _check_id(found: ClusterFile, cluster: Cluster) -> None:
     if found.cluster_id != cluster.cluster_id.encode():
         if found.is_damaged:
-            raise UnavailableError(f"the store's file {NAME} is damaged; {_HOW_TO_REPAIR}", retriable=False)
+            raise UnavailableError(
+                f"the store's file {NAME} is damaged, and nothing was changed; {_HOW_TO_REPAIR}",
+                retriable=False,
+            )
         raise UnavailableError(
             "the store's data and the coordinator's state belong to different clusters; nothing was "
             f"changed. Check the files {NAME} and coordinator/coordinator.state, and the settings data_dir, "

@@ -27,8 +27,6 @@ from .customers import SUM, Business, Customer
 
 _ANSWER_S: Final = 30.0  # the longest time for the spared calls, including an election and a snapshot
 _NEAR: Final = 2  # a billing month overlaps two calendar months, so nearer months may share a file
-# A list of bills looks for accounts in the ledger's months of the longest possible bill.
-_NEAR_BILLS: Final = 3
 
 
 def _months_of_old_files(partition: Partition, business: Business) -> dict[str, int]:
@@ -92,14 +90,14 @@ class SparedCalls:
         work(self._make_calls(customer))
         self._business.counts[f"calls_spared_by_{kind}"] += 1
 
-    def _is_far(self, time: dt.datetime, months: int = _NEAR) -> bool:
-        return abs(month_number(to_ns(time)) - self._month) >= months
+    def _is_far(self, time: dt.datetime) -> bool:
+        return abs(month_number(to_ns(time)) - self._month) >= _NEAR
 
     async def _read_other_bills(self) -> None:
         closed = sorted({one.name_of(month) for one in self._customers for month in one.closed})
         starts = {name: dt.datetime.fromisoformat(f"{name}-01T00:00Z") for name in closed}
         kept = self._business.kept.start
-        names = [name for name in closed if starts[name] >= kept and self._is_far(starts[name], _NEAR_BILLS)]
+        names = [name for name in closed if starts[name] >= kept and self._is_far(starts[name])]
         for name in self._rng.sample(names, min(len(names), 4)):
             self._bills[name] = await done(self._audit.bills, name)
 

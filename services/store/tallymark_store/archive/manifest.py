@@ -26,7 +26,7 @@ import google_crc32c
 import msgspec
 
 from tallymark_runtime.disk import Disk
-from tallymark_store.queries.scan.archived_files import CACHED, SUFFIX, ArchiveFile, Dropped
+from tallymark_store.queries.scan.archived_files import CACHED, SUFFIX, ArchiveFile, Dropped, GapTimes
 from tallymark_store.whole_files import read_file, replace_file, write_synced
 
 FORMAT_VERSION = 1
@@ -89,6 +89,7 @@ class Manifest(msgspec.Struct, frozen=True):
     # repair gave them up. They are sorted and disjoint, and no file spans a gap.
     gaps: tuple[tuple[int, int], ...] = ()
     dropped: tuple[Dropped, ...] = ()  # one entry per metric, sorted by uid
+    gap_times: tuple[GapTimes, ...] = ()  # of the gaps that a repair has made
 
     @property
     def bytes(self) -> int:

@@ -12,7 +12,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.archive.archived_events import EventsCursor
 from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.reader import ArchiveReader, OpenedFiles, RowGroups
-from tallymark_store.queries.scan.archived_files import ArchiveFile, Dropped
+from tallymark_store.queries.scan.archived_files import ArchiveFile, Dropped, GapTimes
 from tallymark_store.queries.scan.archived_rows import Columns, Wanted
 from tallymark_store.queries.scan.bucket_plan import overlap_intervals
 
@@ -27,6 +27,7 @@ class ArchiveView:
         self.start_offset = manifest.start_offset
         self.end_offset = manifest.end_offset
         self.gaps = manifest.gaps
+        self.gap_times = manifest.gap_times
         self.dropped = manifest.dropped
         self._reader = reader
         self._files = manifest.files
@@ -82,6 +83,7 @@ class UnreadableView:
     def __init__(self, end_offset: int, error: Callable[[], UnavailableError]) -> None:
         self.start_offset, self.end_offset = 0, end_offset
         self.gaps: tuple[tuple[int, int], ...] = ()
+        self.gap_times: tuple[GapTimes, ...] = ()
         self.dropped: tuple[Dropped, ...] = ()
         self._error = error
 

@@ -69,9 +69,11 @@ def write_months(disk: Disk, partition: int, offset: int, flush: Flush) -> Flush
         found = {group: writer.flush(group, changed.get(group)) for group in sorted({*flush.files, *changed})}
         if writer.written:
             disk.sync_dir()
-    except BaseException:
+    except BaseException as error:
         with contextlib.suppress(DiskError):
             checkpoint.remove(disk, writer.written)
+        if isinstance(error.__cause__, DiskError) and not isinstance(error, FileDamagedError):
+            raise error.__cause__ from None  # a month file couldn't be read
         raise
     is_purged = not any(name.startswith(checkpoint.TEXTS) for name in writer.damage)
     return Flushed(

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from tallymark_protocol.limits import TIME_FUTURE_NS_MAX
 from tallymark_store.archive import incoming_archive, manifest_check
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.manifest import Manifest
@@ -22,7 +23,7 @@ from tallymark_store.archive.stored_file import StoredFile
 from tallymark_store.engine.logged_runs import replay
 from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.partition import Partition
-from tallymark_store.queries.scan.archived_files import ArchiveFile
+from tallymark_store.queries.scan.archived_files import ArchiveFile, GapTimes
 from tallymark_store.queries.scan.archived_rows import format_utc
 from tallymark_store.repair import archive_listing
 from tallymark_store.repair.archived_events import EventSources, Range, Recovered
@@ -111,7 +112,7 @@ def _repair_file(
     # The new files have no event that the damaged file lacked, so the same count means the same events.
     is_same = sum(new.rows for new in found.files) == file.rows
     manifest = replace(manifest, files=others, dropped=manifest.dropped if is_same else found.dropped)
-    manifest = _publish(context, sources, manifest, found)
+    manifest = _publish(context, sources, manifest, found, (file.min_time_ns, file.max_time_ns + 1))
     if found.missing:
         context.lost("archive", file.name, _loss(context, found.missing, times))
     else:
@@ -181,8 +182,21 @@ def _repair_manifest(
         context.repaired("archive", manifests.NAME, f"built again from {origins}")
 
 
-def _publish(context: RepairContext, sources: EventSources, manifest: Manifest, found: Recovered) -> Manifest:
-    """Add the recovered files to a manifest, and a gap for each missing range, and publish the manifest."""
+def _publish(
+    context: RepairContext,
+    sources: EventSources,
+    manifest: Manifest,
+    found: Recovered,
+    times: Range | None = None,
+) -> Manifest:
+    """Add the recovered files to a manifest, and a gap for each missing range, and publish the manifest.
+
+    `times` are half-open bounds of the missing events' times. Without them, the log gives an upper bound.
+    """
+    index = context.wal.partitions[context.number]
+    times = times or (0, index.append_ns_before(index.log_start) + TIME_FUTURE_NS_MAX + 1)
+    bounds = [GapTimes(*offsets, *times) for offsets in found.missing if offsets[1] <= index.log_start]
+    manifest = replace(manifest, gap_times=(*manifest.gap_times, *bounds))
     files = sorted([*manifest.files, *found.files], key=lambda file: file.start_offset)
     manifest = replace(manifest, files=tuple(files))
     for start, end in found.missing:

@@ -218,7 +218,7 @@ class Wal(WalWriter):
     @staticmethod
     def _damaged(partition: int, segment: int, position: int, what: str) -> DamagedError:
         return DamagedError(
-            f"partition {partition}: a record at {segment_name(segment)}:{position} can't be read: {what}",
+            f"partition {partition}: a record at {segment_name(segment)}:{position} is damaged: {what}",
             partition=partition,
             segment=segment,
             position=position,

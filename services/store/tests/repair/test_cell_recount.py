@@ -236,7 +236,7 @@ def test_a_damaged_archive_file_is_refused(store):
     data = bytearray(read_file(intact, name))
     data[100] ^= 1
     write_synced(store.archive, name, bytes(data))
-    with pytest.raises(RecountImpossibleError, match="its checksum doesn't match"):
+    with pytest.raises(RecountImpossibleError, match="its checksum differs"):
         store.recount(DAYS)
 
 

@@ -55,6 +55,15 @@ class ArchiveFile(msgspec.Struct, frozen=True):
         return (self.name, self.bytes, self.crc32c) == (other.name, other.bytes, other.crc32c)
 
 
+class GapTimes(msgspec.Struct, frozen=True):
+    """Half-open bounds of the times of the events in a gap, so that queries of other times go on."""
+
+    start_offset: int
+    end_offset: int
+    start_ns: int
+    end_ns: int
+
+
 class Dropped(msgspec.Struct, frozen=True):
     """Accepted events of one metric that were removed from the archive after their retention time."""
 

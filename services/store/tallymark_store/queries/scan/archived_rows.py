@@ -18,7 +18,7 @@ from tallymark_core.library import Structure, core
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import EventRecord
 from tallymark_store.immutable_files import Fault, FileDamagedError, ImmutableFile
-from tallymark_store.queries.scan.archived_files import ArchiveFile, Dropped
+from tallymark_store.queries.scan.archived_files import ArchiveFile, Dropped, GapTimes
 from tallymark_store.queries.scan.record_source import RecordSource
 
 ByteArray = npt.NDArray[np.uint8]
@@ -162,6 +162,7 @@ class Archived(Protocol):
     start_offset: int
     end_offset: int
     gaps: tuple[tuple[int, int], ...]  # the ranges of offsets [from, to) that the archive lacks
+    gap_times: tuple[GapTimes, ...]
     dropped: tuple[Dropped, ...]  # the events that retention has removed
 
     def time_bounds(self, first: int, last: int) -> tuple[int, int] | None:
@@ -194,8 +195,16 @@ def archive_if_contiguous(archived: Archived | None, log_start: int) -> Archived
     return archived
 
 
-def check_offsets_available(source: RecordSource, archived: Archived | None, first: int, last: int) -> None:
+def check_offsets_available(
+    source: RecordSource,
+    archived: Archived | None,
+    first: int,
+    last: int,
+    times: tuple[int, int] | None = None,
+) -> None:
     """Check that a usable archive and the log together have all events at the offsets [first, last).
+
+    With `times`, only the events of that half-open range of times are needed.
 
     Raises:
         UnavailableError: the first events are missing.
@@ -207,13 +216,23 @@ def check_offsets_available(source: RecordSource, archived: Archived | None, fir
             f"events below offset {start} are no longer in the {where} of partition {source.partition}",
             retriable=False,
         )
-    for start, end in () if archived is None else archived.gaps:
-        if start < last and end > first:
+    if archived is None:
+        return
+    for start, end in archived.gaps:
+        if start < last and end > first and (times is None or _may_have(archived, start, end, times)):
             raise UnavailableError(
                 f"events at offsets from {start} up to {end} are neither in the archive of partition "
                 f"{source.partition} nor in its log",
                 retriable=False,
             )
+
+
+def _may_have(archived: Archived, start: int, end: int, times: tuple[int, int]) -> bool:
+    """Return whether the gap at the offsets [start, end) may have had events in a range of times."""
+    for one in sorted(archived.gap_times, key=lambda one: one.start_offset):
+        if one.start_offset <= start and (one.end_ns <= times[0] or times[1] <= one.start_ns):
+            start = max(start, one.end_offset)
+    return start < end
 
 
 def check_not_dropped(

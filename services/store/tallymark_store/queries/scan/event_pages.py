@@ -98,7 +98,7 @@ class EventsScan:
             last = min(last, metric.end_offset)
         archived = archive_if_contiguous(archived, source.log_start)
         split = 0 if archived is None else min(archived.end_offset, applied)
-        check_offsets_available(source, archived, first, last)
+        check_offsets_available(source, archived, first, last, (start_ns, end_ns))
         if start_ns < end_ns and first < last:
             check_not_dropped(
                 archived,

@@ -137,7 +137,8 @@ class TotalsScan:
         archived = archive_if_contiguous(archived, source.log_start)
         last = min(metric.end_offset, applied)
         if intervals:
-            check_offsets_available(source, archived, metric.first_offset, metric.end_offset)
+            times = int(self._starts[0]), int(self._ends[-1])
+            check_offsets_available(source, archived, metric.first_offset, metric.end_offset, times)
             check_not_dropped(
                 archived,
                 [metric.uid],
