@@ -269,8 +269,7 @@ async def test_automatic_closing_catches_up_when_the_totals_are_back(shop):
     await shop.client.advance_clock(to=at(2027, 11, 8))
     await shop.file_away()
     await shop.lose(*shop.cells(9), *shop.cells(10), close_after_days=15)
-    with pytest.raises(TallymarkError):
-        await shop.client.advance_clock(to=at(2027, 12, 20), timeout=1)
+    await shop.client.advance_clock(to=at(2027, 12, 20))
     await right_or_refused(shop.billed("acme", 10), {"calls": 7})
     await shop.repair()
     await shop.client.advance_clock(days=1)

@@ -11,7 +11,7 @@ import msgspec
 from tallymark.answers.bills import name_of
 from tallymark.connections.calls import AsyncCalls
 from tallymark.reading.queries import loads_changed
-from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import BillsPage, QueryBills, Unanswered
 from tallymark_protocol.periods.boundaries import Period, PeriodSpec
 
@@ -29,7 +29,8 @@ async def bill_pages(
     """Iterate over all pages.
 
     Raises:
-        UnavailableError: with the code `CHANGED`: a load or a join has come between two pages.
+        UnavailableError: with the code `CHANGED`: a load or a join has come between two pages. With
+            `PARTITION_DAMAGED`: some bills need a damaged file.
         InvalidRequestError: after the last page, where the bills of some accounts can't be made.
     """
     counting: dict[int, int] = {}
@@ -52,7 +53,10 @@ async def bill_pages(
             reading.cancel()
     if unanswered:
         names = ", ".join(map(name_of, unanswered[:_NAMED_MAX])) + ", …" * (len(unanswered) > _NAMED_MAX)
-        raise InvalidRequestError(f"the bills of {names} can't be made: {unanswered[0].reason}")
+        message = f"the bills of {names} can't be made: {unanswered[0].reason}"
+        if unanswered[0].is_damaged:
+            raise UnavailableError(message, code=ErrorCode.PARTITION_DAMAGED, retriable=False)
+        raise InvalidRequestError(message)
 
 
 def _begun(client: AsyncCalls, asked: QueryBills, timeout: float | None) -> asyncio.Future[BillsPage]:

@@ -19,10 +19,11 @@ from typing import Final
 
 from tallymark import AsyncClient, internal
 from tallymark_protocol.errors import ErrorCode, TallymarkError
-from tallymark_protocol.messages import BillsPage, BillsReview, CloseRequest
+from tallymark_protocol.messages import BillsPage, BillsReview, CloseRequest, ClosingResult
 from tallymark_protocol.periods.bill_periods import month_name, month_number
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.wire.codec import decode
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.tasks import stop_tasks
@@ -91,15 +92,16 @@ class BillSchedule:
             self._done_day = day
 
     async def _close_month(self, client: AsyncClient, month: int) -> bool:
-        """Close a month's due bills. Return False if a damaged file keeps them open."""
+        """Close a month's due bills. Return False if a damaged file keeps some of them open."""
+        request = CloseRequest(month, days=self._days)
         try:
-            await internal.run_operation(client.operations, CloseRequest(month, days=self._days), _CALL_S)
+            status = await internal.run_operation(client.operations, request, _CALL_S)
         except TallymarkError as error:
             if error.code != ErrorCode.PARTITION_DAMAGED:
                 raise
             _log.warning("the bills of %s can't be closed at present: %s", month_name(month), error.message)
             return False
-        return True
+        return not any(one.is_damaged for one in decode(ClosingResult, status.result).unanswered)
 
     def next_closing_ns(self, bill_end_after: Callable[[int], int]) -> int:
         """Return when `close_due_bills` next finds a bill.
