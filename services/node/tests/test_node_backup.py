@@ -346,13 +346,8 @@ async def test_a_backup_begins_again_when_an_archive_file_was_merged_away(tmp_pa
     Otherwise the backup begins again.
     """
     async with dev.running(settings_of(tmp_path / "first")) as node, AsyncClient([node.address]) as client:
-        await client.metrics.create(METRICS[0])
-        await client.ingest([Event(account_id=i, metric_code="sum") for i in range(200)])
-        archives = node._store.archiver.archives
-        while 0 not in archives or not archives[0].manifest.files:
-            await asyncio.sleep(0.01)  # until the archive is open and knows that the events are committed
-            await node._store.archiver.archive_all()
-        archive = archives[0]
+        await with_a_short_log(node, client)  # or the archive would be rebuilt from the log
+        archive = node._store.archiver.archives[0]
         kept = node._store.backups
         plan = await kept.begin(StoreBackup(0, data_format=DATA_FORMAT))
         name = next(file.name for file in plan.files if file.kind == "archive")
@@ -423,6 +418,8 @@ async def test_a_backup_without_an_archive_says_so(tmp_path: Path, monkeypatch: 
         file.write_bytes(content[:place] + bytes([content[place] ^ 1]) + content[place + 1 :])
         arguments = ("backup", target, "--server", node.address)
         rotten = await command(*arguments)
+        file.write_bytes(content)
+        await node._store.verifier.verify_damaged_files()
 
         def read(disk: Disk, name: str, position: int, length: int) -> bytes:
             if name == file.name:
@@ -435,6 +432,7 @@ async def test_a_backup_without_an_archive_says_so(tmp_path: Path, monkeypatch: 
         file.unlink()
         gone = await command(*arguments, "--json")
         file.write_bytes(content)
+        await node._store.verifier.verify_damaged_files()
         assert (await command(*arguments)).exit_code == 0
         node._store.archiver.archives.refuse(1, "as it is of no use")
         refused = await command(*arguments, "--json")
@@ -443,7 +441,8 @@ async def test_a_backup_without_an_archive_says_so(tmp_path: Path, monkeypatch: 
     assert rotten.stderr.startswith(f"lacking: the archive file {file.name} of partition 1: ")
     assert "backup 1 is in" in rotten.stdout
     for result, reason in ((unreadable, "can't be read"), (gone, "missing")):
-        assert (result.exit_code, json.loads(result.stdout)["incomplete"]) == (5, [])
+        assert result.exit_code == 4, (reason, result.output)
+        assert json.loads(result.stdout)["incomplete"] == []
         (lacking,) = json.loads(result.stdout)["lacking"]
         assert (lacking["partition"], lacking["name"]) == (1, file.name)
         assert reason in lacking["reason"]

@@ -22,7 +22,7 @@ def cells(
     """Return all cells of a table. A diagonal through `every` kind stays; the others are for a release."""
     diagonal = {
         (kind, damages[number % len(damages)], settings[number % len(settings)])
-        for number, kind in enumerate(kinds[::every])
+        for number, kind in enumerate(kinds[::every], 1)
     }
     return [
         pytest.param(*cell, marks=() if cell in diagonal else pytest.mark.release)

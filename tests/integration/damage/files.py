@@ -82,6 +82,11 @@ KINDS = {
     "coordinator": Kind(_named("coordinator/coordinator.state"), stops="store"),
 }
 
+# A store on etcd keeps a copy of the coordinator's records instead.
+CLUSTER_KINDS = {name: kind for name, kind in KINDS.items() if name != "coordinator"} | {
+    "COORDINATOR": Kind(_named("store/COORDINATOR"), stops="store")
+}
+
 DAMAGES = ("missing", "cut", "first bit", "middle bit", "last bit", "stale", "foreign")
 
 

@@ -58,7 +58,7 @@ async def check_cell(folder, source, address, template, name, how):
     shutil.rmtree(target)
 
 
-@pytest.mark.parametrize(("name", "how", "source"), cells([*PATTERNS], DAMAGES, ("server",), every=3))
+@pytest.mark.parametrize(("name", "how", "source"), cells([*PATTERNS], DAMAGES, ("server",), every=9))
 async def test_a_servers_next_backup_can_be_restored(template, tmp_path, name, how, source):
     server = server_in(tmp_path / source, template.data)
     try:

@@ -6,7 +6,7 @@ import signal
 import pytest
 from cluster import PARTITIONS
 from damage.checks import cells, command
-from damage.files import DAMAGES, KINDS, damage
+from damage.files import CLUSTER_KINDS, DAMAGES, damage
 from damage.world import DAMAGED, NEIGHBOUR
 
 from tallymark_protocol.values.identifiers import partition_of
@@ -27,10 +27,10 @@ async def start_or_refill(store, kind, file):
 
 @pytest.mark.parametrize(
     ("name", "how", "when"),
-    cells([name for name in KINDS if name != "coordinator"], DAMAGES, ("stopped", "running"), every=3),
+    cells([*CLUSTER_KINDS], DAMAGES, ("stopped", "running"), every=6),
 )
 async def test_the_other_stores_serve_and_rebuild(world, name, how, when):
-    cluster, kind = world.cluster, KINDS[name]
+    cluster, kind = world.cluster, CLUSTER_KINDS[name]
     await cluster.wait_equal()
     backups = await world.back_up()
     store = cluster.store((await cluster.wait_leaders())[DAMAGED])
@@ -80,7 +80,7 @@ async def test_an_unnoticed_bit_on_the_leader_and_a_new_disk_leave_the_cluster_s
     await cluster.wait_equal()
     leader = cluster.store((await cluster.wait_leaders())[DAMAGED])
     follower = next(one for one in cluster.stores if one is not leader)
-    file = KINDS["month"].find(leader.data, DAMAGED)[0]
+    file = CLUSTER_KINDS["month"].find(leader.data, DAMAGED)[0]
     damage(file, "middle bit", stale=[], foreign=[])
     assert await follower.stop() == 0
     follower.wipe()

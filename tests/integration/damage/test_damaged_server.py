@@ -55,7 +55,7 @@ async def ask_and_write(client):
     return await history.ask(client) | await history.write(client, "probe", WRITERS)
 
 
-@pytest.mark.parametrize(("name", "how", "when"), cells([*KINDS], DAMAGES, ("stopped", "running")))
+@pytest.mark.parametrize(("name", "how", "when"), cells([*KINDS], DAMAGES, ("stopped", "running"), every=2))
 async def test_damage_costs_only_its_file_and_is_repaired(template, tmp_path, name, how, when):
     kind, server = KINDS[name], server_in(tmp_path, template.data)
     try:
@@ -113,7 +113,7 @@ COUNTED_AGAIN = {
         [name for name, kind in KINDS.items() if kind.stops != "store" or name == "CLUSTER"],
         ("missing", "middle bit"),
         ("stopped",),
-        every=2,
+        every=5,
     ),
 )
 async def test_without_a_backup_a_file_is_counted_again_or_listed_as_lost(

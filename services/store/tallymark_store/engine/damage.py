@@ -29,8 +29,8 @@ _log = logging.getLogger(__name__)
 
 DAMAGE_ADVICE: Final = (
     "the files on disk were left unchanged. A partition with replicas on other stores recovers from them "
-    "automatically; if this is the only replica, stop the server and run `tallymark check data --repair`. "
-    "Until then the partition is unavailable"
+    "automatically; if this is the only replica, stop the server and run `tallymark check data --repair`, "
+    "which says if you must restore a backup. Until then the partition is unavailable"
 )
 
 
@@ -70,8 +70,8 @@ class Damage:
             return
         if error.file_name not in partition.damaged_files:
             _log.error("%s; %s", error.message, REPAIR_ADVICE)
-            partition.damaged_files[error.file_name] = error.message
             self.found.set()
+        partition.damaged_files[error.file_name] = error.message
         if self._rebuilds.begin(partition, error):
             self._wake_calls(partition.partition)
 

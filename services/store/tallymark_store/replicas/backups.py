@@ -32,7 +32,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import BackupFile, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
 from tallymark_protocol.release import DATA_FORMAT
-from tallymark_runtime.disk import Disk, FileMissingError
+from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.archive import manifest as archives
 from tallymark_store.checkpoints.store_files import StoreFiles
@@ -241,6 +241,13 @@ class Backups:
             raise UnavailableError(
                 f"partition {number}: {file.name} is gone: begin again", retriable=False
             ) from None
+        except DiskError as error:
+            if not error.is_bad_sector:
+                raise
+            # A bad sector is damage of this one file, so that the backup continues with the other files.
+            raise DamagedError(
+                f"partition {number}: the file {file.name} can't be read: {error}", partition=number
+            ) from error
 
     async def _read_log(self, pin_set: PinSet, call: StoreBackupRead, length: int) -> BackupPiece:
         number, offset = pin_set.number, call.position

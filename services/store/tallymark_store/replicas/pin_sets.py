@@ -196,6 +196,12 @@ class PinSets:
                 lambda: self._immutable_file(pin_set, name, archived).verify()
             )
             return entry
+        archiver = self._archiving.archiver
+        if archived is not None and archiver and archiver.archives.stable_archive(pin_set.number) is None:
+            # The manifest on the disk may be a later one, which doesn't list the file.
+            raise UnavailableError(
+                f"partition {pin_set.number}: {name} is gone: begin again", retriable=False
+            )
         try:
             await self._verifier.verify(partition, name)
         except FileDamagedError as error:

@@ -200,7 +200,8 @@ async def test_without_its_remote_storage_an_archive_is_not_taken_for_whole() ->
     before = own_manifest(world)
     world.start()
     await world.archiver.archives.open_all()
-    assert world.archiver.archives.view(0) is None
+    with pytest.raises(UnavailableError, match="archive_url is not set"):
+        world.archiver.archives.view(0).rows()
     assert "is in remote storage, but archive_url is not set" in world.reports[0]
     assert own_manifest(world) == before
 

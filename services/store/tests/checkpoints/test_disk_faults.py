@@ -12,7 +12,9 @@ from typing import Any
 import pytest
 
 from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.messages import BackupPiece, StoreBackup, StoreBackupRead
 from tallymark_protocol.model import AggType
+from tallymark_protocol.release import DATA_FORMAT
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.disk import Disk, DiskError, DiskFullError
 from tallymark_store.archive import merge_policy
@@ -383,7 +385,7 @@ async def test_an_archive_outlives_a_read_that_fails_once(
     Only a file that can't be read twice is damaged.
     """
     monkeypatch.setattr(
-        merge_policy, "next_merge", lambda files, gaps: (0, len(files)) if len(files) > 2 else None
+        merge_policy, "next_merge", lambda files, gaps, damaged: (0, len(files)) if len(files) > 2 else None
     )
     sequence = 0
     for _ in range(2):
@@ -393,11 +395,11 @@ async def test_an_archive_outlives_a_read_that_fails_once(
     assert cluster.nodes["a"].store.partitions[0].index.log_start > 0
     sequence = await fill(cluster, sequence, 1)
     cluster.disks["a"].fail_next("read", name="events-")
-    with pytest.raises(DiskError):
-        await archive(cluster)
+    await archive(cluster)
+    await cluster.nodes["a"].verifier.verify_damaged_files()
     await archive(cluster)
     found = archiver(cluster)
-    assert found.archives.problem(0) == ""
+    assert (found.archives.problem(0), cluster.nodes["a"].store.partitions[0].damaged_files) == ("", {})
     assert found.counters.merges > 0
 
 
@@ -440,16 +442,21 @@ async def test_a_missing_file_of_ids_is_written_anew(
 
 
 async def test_an_archive_is_lent_after_a_read_that_fails_once(cluster: Cluster) -> None:
-    """The store that wanted the archive asks again, and the archive is as good as before."""
+    """The reader that wanted the archive asks again, and the archive is as good as before."""
     await fill(cluster, 0, 12)
     await archive(cluster)
     await taker(cluster).take()
     node = cluster.nodes["a"]
-    end = node.store.partitions[0].index.log_start
-    assert end > 0
+    assert node.store.partitions[0].index.log_start > 0
+
+    async def first_piece() -> BackupPiece:
+        plan = await node.call(StoreBackup(0, data_format=DATA_FORMAT))
+        file = next(file for file in plan.files if file.kind == "archive")
+        assert not file.damage
+        return await node.call(StoreBackupRead(plan.token, file.name, 0, 4))
+
     cluster.disks["a"].fail_next("read", name="events-")
-    with pytest.raises(UnavailableError, match="can't be read"):
-        await archiver(cluster).snapshots.pin_up_to("who", 0, end)
-    assert archiver(cluster).archives.problem(0) == ""
-    assert await archiver(cluster).snapshots.pin_up_to("who", 0, end) is not None
-    archiver(cluster).snapshots.unpin("who")
+    with pytest.raises(UnavailableError):
+        await first_piece()
+    assert (archiver(cluster).archives.problem(0), node.store.partitions[0].damaged_files) == ("", {})
+    assert (await first_piece()).data == b"PAR1"
