@@ -319,8 +319,8 @@ async def test_an_accounts_audit_entries_are_sought_only_in_their_own_times(site
 
 @pytest.mark.long
 async def test_a_list_that_finds_a_damaged_file_has_it_written_again(site, monkeypatch):
-    def read(file, _):
-        raise file._damage_error()
+    def read(file, _position, _length):
+        raise file.damage()
 
     await correct_and_settle(site)
     before, fold = await site.adjustments(), site.fold

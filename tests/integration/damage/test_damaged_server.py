@@ -95,13 +95,13 @@ async def test_damage_costs_only_its_file_and_is_repaired(template, tmp_path, na
         server.kill()
 
 
-# Without a backup, only these have another copy: in the archive and the log, or in a second file.
+# Without a backup, only these have another copy: in the archive and the log, or in a second file. Only the
+# archive's manifest knows that the offsets between two of its files have no events.
 COUNTED_AGAIN = {
     "old periods",
     "old days",
     "present periods",
     "ids",
-    "archive manifest",
     "wal-start",
     "CLUSTER",
 }

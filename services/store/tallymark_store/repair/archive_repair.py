@@ -209,7 +209,8 @@ def _publish(
 def _loss(context: RepairContext, ranges: Sequence[Range], qualifier: str) -> str:
     offsets = ", ".join(f"{start} up to {end}" for start, end in ranges)
     outcome = "were given up" if context.accepts_loss else "are in neither the log nor a backup"
+    advice = "" if context.accepts_loss else ". With --accept-loss, erasures and backups go on without them"
     return (
         f"the raw events at offsets {offsets}{qualifier} {outcome}; totals and bills are intact, and queries "
-        "that need these events are refused"
+        f"that need these events are refused{advice}"
     )

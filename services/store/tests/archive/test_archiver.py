@@ -275,9 +275,9 @@ async def lives_through_power_cut(step: int, *, lose_all: bool) -> bool:
     else:
         assert world.archiver.counters.merges > 0
     world.driver.crash(lose_all=lose_all)
+    world.start()
+    await world.archiver.archives.open_all()  # which removes the files whose removal wasn't durable
     if has_crashed:
-        world.start()
-        await world.archiver.archives.open_all()
         world.check()  # whatever is archived at that moment
         world.send(2)
         for _ in range(3):

@@ -214,7 +214,9 @@ def cut_while_spilling(lose_all: bool, samples: int | None, monkeypatch: pytest.
             driver.checkpoint(0)
             driver.send(4)
             driver.sync()
+            left, calls[0] = calls[0], 10**9  # the digest reads files, which is no step of the work
             expected = driver.partitions[0].digest()
+            calls[0] = left
             driver.spill_cells()
             driver.tidy()
             driver.calls = None
