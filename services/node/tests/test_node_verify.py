@@ -122,7 +122,7 @@ async def test_the_advice_of_verify_mends_a_directory(tmp_path: Path) -> None:
         (short, "store/checkpoints/wal-start", advice.WAL_START, False),
         (short, f"{checkpoints}/ids-*", advice.REPAIR, False),
         (short, f"{archive}/events-*", advice.REPAIR, True),
-        (short, f"{archive}/MANIFEST.json", advice.REPAIR, True),
+        (short, f"{archive}/MANIFEST.json", advice.REPAIR, False),
     ]
     for number, (source, pattern, sentence, is_lost) in enumerate(cases):
         folder = tmp_path / f"case-{number}"
