@@ -246,7 +246,7 @@ async def test_a_leader_whose_log_a_backup_finds_damaged_is_restored_and_the_nex
     try:
         leader = await damage_first_record(cluster)
         damaged = cluster.nodes[leader].store.partitions[0]
-        with pytest.raises(UnavailableError, match="can't be read"):
+        with pytest.raises(UnavailableError, match=r"a record at .* is damaged"):
             await read_log(cluster, leader, "first")
         with pytest.raises(UnavailableError, match="begin again"):
             await cluster.nodes[leader].call(StoreBackupRead("first", "", 0, 2**20))
@@ -261,7 +261,7 @@ async def test_an_only_replica_keeps_serving_when_a_backup_finds_its_log_damaged
     cluster = Cluster(("a",), replication_factor=1)
     try:
         await damage_first_record(cluster)
-        with pytest.raises(DamagedError, match="can't be read"):
+        with pytest.raises(DamagedError, match=r"a record at .* is damaged"):
             await read_log(cluster, "a", "token")
         await cluster.append_anywhere([event(1, "sum", value=1)], (1, 2))
         assert await cluster.count("a", 1) == 3
