@@ -44,13 +44,14 @@ async def check_cell(folder, source, address, template, name, how):
     assert (await command(folder, "cluster", "backup", target, *source))[0] == 0
     file, *others = sorted(target.glob(PATTERNS[name]), key=lambda path: -path.stat().st_size)
     earlier = sorted(template.earlier_backups.glob(PATTERNS[name]))
-    if name == "manifest":  # a whole backup of another time or cluster, without its objects
-        others = sorted(template.backups.glob(PATTERNS[name]))
     damage(file, how, stale=earlier, foreign=others + earlier)
 
     status, found = await command(folder, "cluster", "restore", target, "--data-dir", folder / "refused")
     assert (status, (folder / "refused").exists()) == (1, False), found
-    assert file.name in str(found) or (name == "manifest" and how in {"missing", "stale", "foreign"}), found
+    if name != "manifest":
+        assert file.name in str(found)
+    elif how not in {"missing", "stale", "foreign"}:  # those leave no backup, or one without its objects
+        assert "backup 1: the backup's manifest is damaged" in str(found)
 
     status, found = await command(folder, "cluster", "backup", target, *source)
     assert status == 0, found
