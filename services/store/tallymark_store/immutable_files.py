@@ -8,8 +8,8 @@
     restored   the right bytes are back: `verify` passes, and `open` makes the file readable again
     removed    no manifest lists the file, and no pin keeps it
 
-This module owns what all kinds share. A subclass parses its header, and checks its own blocks. What a store
-does about damage is in `engine.damage`.
+This module has the code that all kinds share. A subclass parses its header, and checks its own blocks.
+`engine.damage` has a store's reaction to damage.
 """
 
 from __future__ import annotations

@@ -205,7 +205,7 @@ class BackupWriter:
         verified = (self._reuse.read & objects.keys()) - written
         summary.verified_bytes = sum(objects[name] for name in verified)
         summary.verified_objects = len(verified)
-        # A log is cut into parts anew, so the records of a damaged part may be in an object of another name.
+        # A log is cut into new parts, so the records of a damaged part may be in an object of another name.
         summary.stored_again = sorted(
             name for name in self._reuse.damaged if name in written or name in self._damaged_parts
         )

@@ -284,7 +284,7 @@ class Archives(Mapping[int, PartitionArchive]):
     # ------------------------------------------------------------ damage; with `lock` held
 
     async def verify_manifest(self, number: int) -> None:
-        """Write an open archive's manifest anew if it is damaged, or try again to open a refused archive.
+        """Rewrite an open archive's manifest if it is damaged, or try again to open a refused archive.
 
         This method takes `lock` itself.
 

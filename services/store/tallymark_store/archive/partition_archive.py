@@ -340,12 +340,12 @@ class PartitionArchive:
         return self.current_entry(file)
 
     async def verify_manifest(self) -> None:
-        """Write the manifest anew if the disk doesn't have it. Raises as `publish`."""
+        """Rewrite the manifest if the disk doesn't have it. Raises as `publish`."""
         self.verified_ns = self._shared.clock.monotonic_ns()
         if not self.manifest.files or await self._shared.threads.run(self._is_on_disk) or not self.is_current:
             return
         number = self.manifest.partition
-        self._shared.report(f"partition {number}: its file {manifests.NAME} is damaged, and is written anew")
+        self._shared.report(f"partition {number}: its file {manifests.NAME} is damaged, and is rewritten")
         await self.publish(self.manifest)
 
     def _is_on_disk(self) -> bool:

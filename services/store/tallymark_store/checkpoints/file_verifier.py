@@ -5,7 +5,7 @@ while another replica or a backup still has the file. A pass begins soon after s
 It visits the files in random order, so that a store that restarts often still reaches all of them.
 
 A file that was found damaged is verified again every few seconds. If it is still damaged, the replica tells
-its leader (`engine.damage`), or the next checkpoint writes the file anew from memory. If the right bytes are
+its leader (`engine.damage`), or the next checkpoint rewrites the file from memory. If the right bytes are
 back, the file is read again.
 """
 
@@ -106,7 +106,7 @@ class FileVerifier:
                 _log.warning("a manifest could not be verified: %r", error)
                 return
         if not is_intact:
-            _log.error("partition %d: its file MANIFEST is damaged, and is written anew", partition.partition)
+            _log.error("partition %d: its file MANIFEST is damaged, and is rewritten", partition.partition)
             partition.needs_log = True
 
     async def _verify_archive_manifest(self, partition: Partition) -> None:
@@ -177,7 +177,7 @@ class FileVerifier:
                 async with self._manifests.lock:
                     if not self._is_served(partition) or not self._is_still_listed(number, manifest, name):
                         raise gone from None
-                    partition.needs_log = True  # the next checkpoint writes the file anew
+                    partition.needs_log = True  # the next checkpoint rewrites the file
             elif not self._is_served(partition) or self.needed_file(partition, name) is None:
                 raise gone from None
             else:

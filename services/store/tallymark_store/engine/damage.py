@@ -5,7 +5,7 @@
     a file that the fold needs     the replica's state: it stops serving, but still votes and acknowledges
     the log                        the replica: it may have lost records, so it counts for no quorum
 
-Only damage in the log is recorded on disk, so the next start judges each file anew. A replica with a damaged
+Only damage in the log is recorded on disk, so the next start checks each file again. A replica with a damaged
 file hands its leadership to an undamaged member, and that member has it rebuilt (`replication.fitness`). An
 only replica with a complete log recounts its totals (`rebuilds`).
 """

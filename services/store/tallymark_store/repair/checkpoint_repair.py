@@ -5,7 +5,7 @@
     all files         the complete log; or a backup that the log continues (`backup_replay`)
     cells, ids        the archive and the log (`cell_recount`, `id_recount`)
 
-The first four sources are exact, and so is a recount of cells. What no source has stays listed as damaged,
+The first four sources are exact, and so is a recount of cells. A file without a source stays damaged,
 so that the server goes on refusing the answers that need it.
 """
 
