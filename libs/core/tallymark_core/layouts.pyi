@@ -687,6 +687,8 @@ class Draw:
     COUNTS: int
     KEY_START: int
     KEY_END: int
+    ELSE_KEY_START: int
+    ELSE_KEY_END: int
     FIRST_VALUE_RATE: int
     END_VALUE_RATE: int
     SINCE_NS: int

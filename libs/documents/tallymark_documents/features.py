@@ -25,6 +25,8 @@ class DrawDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     by: str | UnsetType = UNSET  # The dimension on which the rate depends.
     rates: dict[str, int] | UnsetType = UNSET  # The rate for each value of that dimension; 0: free.
     otherwise: int | UnsetType = UNSET  # The rate for events with any other value, or without the dimension.
+    # A second dimension, whose value is looked up in `rates` if the value of `by` has no rate.
+    else_by: str | UnsetType = UNSET
 
 
 class UnitDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -57,6 +59,10 @@ class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
     unit: UnitDocument | UnsetType = UNSET
     # Whether excess over a hard limit is a debt, which the next one-time grants pay.
     carry_debt: bool | UnsetType = UNSET
+    # In percent. A model call whose provider reports its cost draws that cost with this markup.
+    markup: float | UnsetType | None = UNSET
+    # The markup that the rates include. Another `markup` is refused.
+    markup_in_rates: float | UnsetType | None = UNSET
 
 
 def unit_of(document: FeatureDocument) -> Unit | None:
@@ -84,6 +90,8 @@ def feature_of(document: FeatureDocument, decimals: int | None) -> Feature:
         name=document.name or "",
         alert_on_pace=document.alert_on_pace is True,
         carry_debt=None if document.carry_debt is UNSET else document.carry_debt,
+        markup=None if document.markup is UNSET else document.markup,
+        markup_in_rates=None if document.markup_in_rates is UNSET else document.markup_in_rates,
     )
 
 
@@ -96,4 +104,6 @@ def feature_document(feature: Feature, decimals: int | None) -> FeatureDocument:
         draws=[_as(DrawDocument, draw) for draw in feature.draws],
         default=None if feature.default is None else allowance_document(feature.default, decimals),
         carry_debt=UNSET if feature.carry_debt is None else feature.carry_debt,
+        markup=UNSET if feature.markup is None else feature.markup,
+        markup_in_rates=UNSET if feature.markup_in_rates is None else feature.markup_in_rates,
     )

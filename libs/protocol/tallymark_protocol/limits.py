@@ -18,11 +18,12 @@ TIME_ZONE_BYTES_MAX = 128
 DESCRIPTION_BYTES_MAX = 1_024
 
 FEATURE_CODE_BYTES_MAX = 40
-FEATURE_DRAWS_MAX = 16  # metrics that draw on one feature
+FEATURE_DRAWS_MAX = 32  # metrics that draw on one feature
 FEATURE_RATE_MAX = 10**9
+MARKUP_PERCENT_MAX = 100_000
 UNIT_NAME_CHARACTERS_MAX = 24
 DISPLAY_NAME_CHARACTERS_MAX = 100  # of a metric, a feature or a cap
-FEATURE_PRICES_MAX = 1_000  # rates by the value of a dimension, of all draws of a feature
+FEATURE_PRICES_MAX = 2_500  # rates by the value of a dimension, of all draws of a feature
 PRICED_VALUE_BYTES_MAX = 256  # of a value that has a rate
 FEATURE_THRESHOLDS_MAX = 8  # of each kind, at which a feature raises alerts
 FEATURE_PERCENT_MAX = 100_000  # of an alert threshold

@@ -193,14 +193,21 @@ class Draw(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
     by: str | None = None  # the dimension that the rate depends on, if any
     rates: dict[str, int] = {}  # maps values of the `by` dimension to rates; 0 means free
     otherwise: int | None = None  # the rate if the value is missing or not in `rates`; required with `by`
+    else_by: str | None = None  # a dimension whose value is looked up in `rates` before `otherwise` applies
+
+    @property
+    def dimensions(self) -> tuple[str, ...]:
+        """The dimensions that the rate depends on, in the order in which their values are looked up."""
+        return tuple(key for key in (self.by, self.else_by) if key is not None)
 
     def rate_of(self, properties: Mapping[str, str]) -> int:
         """Return the rate of an event with these properties."""
         if self.by is None or self.otherwise is None:
             return self.rate
-        return (
-            self.rates.get(properties[self.by], self.otherwise) if self.by in properties else self.otherwise
-        )
+        for key in (self.by, self.else_by):
+            if key is not None and key in properties and properties[key] in self.rates:
+                return self.rates[properties[key]]
+        return self.otherwise
 
 
 class Cap(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -308,6 +315,10 @@ class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     alert_on_pace: bool = False  # raise one alert per window when an account is on course to run out
     # Whether excess over a hard limit is a debt, which the next one-time grants pay. None: not stated, so no.
     carry_debt: bool | None = None
+    # In percent. A model call whose provider reports its cost draws that cost with this markup. None: every
+    # call draws by the rates.
+    markup: float | None = None
+    markup_in_rates: float | None = None  # the markup that the rates include; another `markup` is refused
 
     @property
     def has_marks(self) -> bool:

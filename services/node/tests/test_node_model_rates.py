@@ -47,7 +47,7 @@ def test_prices_with_a_markup_become_billionths_of_a_dollar(run, tmp_path):
     assert [rates[f"{kind}_tokens"].get("gpt-4o-mini") for kind in kinds] == [195, 780, 98, 195, None]
     assert (rates["input_tokens"]["prod"], rates["web_searches"]["prod"]) == (3_250, 13_000_000)
     assert "gpt-4o-mini: some rates are rounded up" in output
-    assert all(draw["otherwise"] >= max(draw.get("rates", {"": 1}).values()) for draw in table["draws"])
+    assert all(draw["otherwise"] >= max(1, *draw["rates"].values()) for draw in table["draws"][:-1])
 
 
 def test_the_rest_of_a_file_stays(run, tmp_path):
@@ -62,7 +62,7 @@ def test_the_rest_of_a_file_stays(run, tmp_path):
     assert (table["default"], rates["input_tokens"]["gpt-4o"], rates["input_tokens"]["gpt-4o-mini"]) == (
         5,
         5_000,
-        150,
+        300,
     )
     after = iter((tmp_path / "tallymark.toml").read_text().splitlines())
     assert all(line in after for line in before.splitlines())
@@ -73,8 +73,10 @@ def test_the_rest_of_a_file_stays(run, tmp_path):
     [
         ("gpt-4oo", "did you mean 'gpt-4o'"),
         ("gpt-4o --provider opnai", "did you mean 'openai'"),
-        ("whisper-1", "isn't priced by its text tokens alone"),
-        ("gpt-image-1", "isn't priced by its text tokens alone"),
+        ("whisper-1", "isn't priced by its tokens alone"),
+        ("tts-1", "isn't priced by its tokens alone"),
+        ("--markup 5", "has no rates yet: name its models"),
+        ("--latest", "name the models"),
         ("gpt-4o --markup much", "--markup takes a number"),
         ("gpt-4o --markup -100", "must be above -100"),
         ("gpt-4o --budget 1e9", "--budget takes a number"),
@@ -112,7 +114,7 @@ def test_a_table_from_a_url(run, tmp_path, monkeypatch):
             )
         finally:
             server.shutdown()
-    assert rates_in(tmp_path)[1]["output_tokens"] == {"new": 9_000}
+    assert rates_in(tmp_path)[1]["output_tokens"] == {"new": 9_000, "(reported)": 0}
 
 
 def test_the_markup_holds_for_later_models(run, tmp_path):
@@ -121,14 +123,14 @@ def test_the_markup_holds_for_later_models(run, tmp_path):
     assert rates_in(tmp_path)[1]["input_tokens"]["gpt-4o"] == 3_000
     assert "exists without the dimension 'team'" in run("rates gpt-4o --dimension team", 2)
     file = tmp_path / "tallymark.toml"
-    file.write_text(file.read_text().replace("a markup of 20%", ""))  # as `pull` writes it
+    file.write_text(file.read_text().replace("\nmarkup", "\n# markup"))
     assert "give --markup" in run("rates gpt-4o", 2)
 
 
 def test_apply_names_the_rate_that_changes(run, server):
     run("rates gpt-4o-mini claude-haiku-4-5")
     run(f"apply --yes --server {server}")
-    run("rates claude-haiku-4-5 --markup 10")
+    run("rates claude-haiku-4-5=claude-sonnet-4-6")
     output = run(f"apply --check --server {server}", 1)
-    assert "draws[ai_input_tokens].rates.claude-haiku-4-5: 1000 -> 1100" in output
+    assert "draws[ai_input_tokens].rates.claude-haiku-4-5: 1000 -> 3000" in output
     assert "gpt-4o-mini" not in output

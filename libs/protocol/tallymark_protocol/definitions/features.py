@@ -241,6 +241,7 @@ def check_feature(feature: Feature) -> None:
             raise _invalid("a feature's default allowance has no caps: use the feature's caps, or a plan")
     _check_thresholds("alert_at_percent", feature.alert_at_percent, limits.FEATURE_PERCENT_MAX)
     _check_thresholds("alert_below", feature.alert_below, limits.VALUE_MAX)
+    _check_markups(feature)
     if feature.needs_books and not feature.draws:
         raise _invalid(
             "no metric draws on the feature, so it has no alerts, no caps, no debt and no soft limit"
@@ -253,6 +254,12 @@ def check_feature(feature: Feature) -> None:
         raise _invalid("the description has a lone surrogate, which UTF-8 can't encode") from None
     if size > limits.DESCRIPTION_BYTES_MAX:
         raise _invalid(f"the description has {size} bytes, more than {limits.DESCRIPTION_BYTES_MAX}")
+
+
+def _check_markups(feature: Feature) -> None:
+    for percent in (feature.markup, feature.markup_in_rates):
+        if percent is not None and not -100 < percent <= limits.MARKUP_PERCENT_MAX:
+            raise _invalid(f"a markup must be above -100 and at most {limits.MARKUP_PERCENT_MAX} percent")
 
 
 def _check_unit(unit: Unit, *, has_draws: bool) -> None:
@@ -295,11 +302,15 @@ def _check_types_of_rates(feature: Feature) -> None:
 def _check_rates(draw: Draw) -> None:
     metric, most = f"{draw.metric!r:.100}", limits.FEATURE_RATE_MAX
     if draw.by is None:
-        if draw.rates or draw.otherwise is not None:
-            raise _invalid(f"the draw of {metric} has rates or otherwise: name their dimension with by")
+        if draw.rates or draw.otherwise is not None or draw.else_by is not None:
+            raise _invalid(
+                f"the draw of {metric} has else_by, rates or otherwise: name their dimension with by"
+            )
         if not 1 <= draw.rate <= most:
             raise _invalid(f"the rate of {metric} must be 1 to {most}")
         return
+    if draw.else_by == draw.by:
+        raise _invalid(f"the draw of {metric} names one dimension as both by and else_by")
     if draw.otherwise is None or draw.rate != 1:
         raise _invalid(
             f"the draw of {metric} depends on a dimension: set `otherwise` to the rate of all other values, "
@@ -307,7 +318,7 @@ def _check_rates(draw: Draw) -> None:
         )
     if not all(0 <= rate <= most for rate in (draw.otherwise, *draw.rates.values())):
         raise _invalid(f"the rates of {metric} must be 0 to {most}")
-    for text in (draw.by, *draw.rates):
+    for text in (*draw.dimensions, *draw.rates):
         try:
             size = len(text.encode())
         except UnicodeEncodeError:
@@ -338,10 +349,11 @@ def check_draws(feature: Feature, metrics: list[MetricSchema]) -> int | None:
         InvalidRequestError: their values don't add up to one quantity.
     """
     for draw, metric in zip(feature.draws, metrics, strict=True):
-        if draw.by is not None and draw.by not in [dimension.key for dimension in metric.filters]:
-            raise _invalid(
-                f"metric {metric.code!r} declares no dimension {draw.by!r:.100}, which its rate depends on"
-            )
+        for key in draw.dimensions:
+            if key not in [dimension.key for dimension in metric.filters]:
+                raise _invalid(
+                    f"metric {metric.code!r} declares no dimension {key!r:.100}, which its rate depends on"
+                )
         if not metric.aggregation.adds_up:
             raise _invalid(
                 f"metric {metric.code!r} is a {metric.agg_type.name}: only COUNT and SUM metrics draw on "

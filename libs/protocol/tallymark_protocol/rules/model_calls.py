@@ -31,8 +31,48 @@ FILE_SEARCHES: Final = "file_searches"
 KINDS: Final = (INPUT, OUTPUT, CACHE_READ, CACHE_WRITE, LONG_CACHE_WRITE, WEB_SEARCHES, FILE_SEARCHES)
 INPUT_KINDS: Final = (INPUT, CACHE_READ, CACHE_WRITE, LONG_CACHE_WRITE)
 
-# As what a kind counts if it has no metric of its own.
-_FALLBACKS: Final = {CACHE_READ: INPUT, CACHE_WRITE: INPUT, LONG_CACHE_WRITE: CACHE_WRITE}
+# A feature has metrics for these kinds only if one of its models has a price of its own for them.
+PREVIEW_SEARCHES: Final = "preview_searches"  # by OpenAI's tool `web_search_preview`
+AUDIO_INPUT: Final = "audio_input_tokens"
+IMAGE_INPUT: Final = "image_input_tokens"
+VIDEO_INPUT: Final = "video_input_tokens"
+AUDIO_CACHE_READ: Final = "audio_cache_read_tokens"
+IMAGE_CACHE_READ: Final = "image_cache_read_tokens"
+AUDIO_OUTPUT: Final = "audio_output_tokens"
+IMAGE_OUTPUT: Final = "image_output_tokens"
+VIDEO_OUTPUT: Final = "video_output_tokens"
+REASONING: Final = "reasoning_tokens"
+CITATION: Final = "citation_tokens"
+REQUEST_FEES: Final = "request_fees"  # 1 for each call
+
+# As what a kind counts where it has no rate. That kind may in turn count as an earlier one.
+COUNTS_AS: Final = {
+    CACHE_READ: INPUT,
+    CACHE_WRITE: INPUT,
+    LONG_CACHE_WRITE: CACHE_WRITE,
+    PREVIEW_SEARCHES: WEB_SEARCHES,
+    AUDIO_INPUT: INPUT,
+    IMAGE_INPUT: INPUT,
+    VIDEO_INPUT: INPUT,
+    AUDIO_CACHE_READ: CACHE_READ,
+    IMAGE_CACHE_READ: CACHE_READ,
+    AUDIO_OUTPUT: OUTPUT,
+    IMAGE_OUTPUT: OUTPUT,
+    VIDEO_OUTPUT: OUTPUT,
+    REASONING: OUTPUT,
+    CITATION: OUTPUT,
+}
+ALL_KINDS: Final = tuple(dict.fromkeys((*KINDS, *COUNTS_AS, REQUEST_FEES)))
+FEE_KINDS: Final = (WEB_SEARCHES, FILE_SEARCHES, PREVIEW_SEARCHES, REQUEST_FEES)  # one rate for each model
+
+REPORTED_COST: Final = "reported_cost"  # the provider's own cost with the markup, in the feature's amounts
+REPORTED: Final = "(reported)"  # the `priced_as` of the other usage of such a call, whose rate is 0
+
+# The last word of a tier, after the service tier and the speed.
+US_ONLY: Final = "us"  # Anthropic's `inference_geo`
+REGIONAL: Final = "regional"  # Vertex's non-global endpoints, and OpenAI's regional hosts
+
+_FALLBACKS: Final = {kind: other for kind, other in COUNTS_AS.items() if kind in KINDS}
 _VARIANT: Final = re.compile(r"(?: ([^>]+?))?(?: >([0-9]{1,18}))?")  # behind the model
 
 
@@ -78,7 +118,8 @@ def quote(call: ModelQuoteGet, feature: Feature, metrics: Mapping[str, MetricSch
         properties = {**call.properties, MODEL: call.model, PRICED_AS: name}
 
         def rate(kind: str) -> int:
-            return _rate(draws[kind], properties, feature.code, has_prices=has_prices)
+            priced = {**properties, PRICED_AS: call.model} if kind in FEE_KINDS else properties
+            return _rate(draws[kind], priced, feature.code, has_prices=has_prices)
 
         # A provider may read or write its cache unasked, but keeps an entry for long only on request.
         of_input = [kind for kind in INPUT_KINDS if kind != LONG_CACHE_WRITE or call.most.get(kind)]

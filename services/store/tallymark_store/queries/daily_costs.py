@@ -185,11 +185,15 @@ class DailyCosts:
         """Return whether a cell of undeclared values mixes values that `per` or the rates must tell apart."""
         if any(values[key].kind == _UNDECLARED for key in per):
             return True
-        if draw.by is None or values[draw.by].kind != _UNDECLARED:
-            return False
         schemas = self._fold.schemas
-        declared = schemas.declared(slot.number)[
-            self._fold.dimensions.dimension(schemas, slot.number, draw.by)
-        ]
-        first, _ = schemas.offsets_of(slot.number)
-        return any(declared.get(value, first + 1) > first for value in draw.rates)
+        for key in draw.dimensions:
+            if not values[key].kind and values[key].value in draw.rates:
+                break
+            if values[key].kind == _UNDECLARED:
+                declared = schemas.declared(slot.number)[
+                    self._fold.dimensions.dimension(schemas, slot.number, key)
+                ]
+                first, _ = schemas.offsets_of(slot.number)
+                if any(declared.get(value, first + 1) > first for value in draw.rates):
+                    return True
+        return False

@@ -172,6 +172,9 @@ typedef struct {
     int64_t counts;    /* whether each event costs the rate once, regardless of its value */
     int64_t key_start; /* range in `texts`: the name of the dimension on which the rate depends */
     int64_t key_end;
+    /* Range in `texts`: the dimension whose value is looked up if the first has no rate. Empty: none. */
+    int64_t else_key_start;
+    int64_t else_key_end;
     /* Range in `value_rates`, sorted by the length of the value, then by its bytes. */
     int64_t first_value_rate;
     int64_t end_value_rate;

@@ -546,20 +546,29 @@ int64_t rate_for_value(const uint8_t *data, span value, const tm_draw *rule, con
         else
             low = middle + 1;
     }
-    return rule->rate;
+    return -1;
+}
+
+/* Return the rate for the value that a property set has under a key in `ledger->texts`; -1: it has none. */
+static int64_t rate_for_key(
+    const uint8_t *data, span set, span key, const tm_draw *rule, const tm_ledger *ledger) {
+    for (int64_t position = set.start; position < set.end;) {
+        property found = property_at(data, position);
+        if (compare_texts(data, found.key, ledger, key.start, key.end) == 0)
+            return rate_for_value(data, found.value, rule, ledger);
+        position = found.value.end;
+    }
+    return -1;
 }
 
 static int64_t event_rate(const uint8_t *data, const tm_columns *columns, int64_t event, const tm_draw *rule,
     const tm_ledger *ledger) {
     if (rule->first_value_rate == rule->end_value_rate) return rule->rate;
     span set = property_set_span(data, columns, event_set_number(data, columns, event));
-    for (int64_t position = set.start; position < set.end;) {
-        property found = property_at(data, position);
-        if (compare_texts(data, found.key, ledger, rule->key_start, rule->key_end) == 0)
-            return rate_for_value(data, found.value, rule, ledger);
-        position = found.value.end;
-    }
-    return rule->rate;
+    int64_t rate = rate_for_key(data, set, (span){rule->key_start, rule->key_end}, rule, ledger);
+    if (rate < 0 && rule->else_key_start < rule->else_key_end)
+        rate = rate_for_key(data, set, (span){rule->else_key_start, rule->else_key_end}, rule, ledger);
+    return rate < 0 ? rule->rate : rate;
 }
 
 bool read_feature_use(const uint8_t *data, const tm_columns *columns, int64_t position, int64_t base_offset,

@@ -94,7 +94,7 @@ int64_t add_grant(const tm_ledger *ledger, int64_t offset, const tm_whole_grant 
 feature_balance sum_feature_balance(
     const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now);
 
-/* Return the rate for one value of the dimension on which a metric's rate depends. */
+/* Return the rate for one value of a dimension on which a metric's rate depends; -1: it has none. */
 int64_t rate_for_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger);
 
 /* Fill `event` with the feature and the cost of a payload's event. Return false if it draws on no feature. */

@@ -112,35 +112,39 @@ typedef struct {
     const tm_ledger *ledger;
     const tm_dimensions *dimensions;
     const tm_draw *rule;
-    int64_t dimension; /* the dimension on which the rate depends; -1: none */
-    int64_t cells;     /* number of cells read; -1: a file is damaged */
+    int64_t dimension;      /* the dimension on which the rate depends; -1: none */
+    int64_t else_dimension; /* the one that decides if the value of `dimension` has no rate; -1: none */
+    int64_t cells;          /* number of cells read; -1: a file is damaged */
 } cost_reader;
 
-static int64_t rate_dimension(const cost_reader *reader, int64_t slot, int64_t width) {
+static int64_t rate_dimension(const cost_reader *reader, int64_t slot, int64_t width, span name) {
     const tm_draw *rule = reader->rule;
-    int64_t length = rule->key_end - rule->key_start;
+    int64_t length = name.end - name.start;
     for (int64_t d = 0; d < width && rule->first_value_rate < rule->end_value_rate; d++) {
         const tm_dimension *one = &reader->dimensions->dimensions[slot * DIMENSIONS_MAX + d];
         const uint8_t *key = reader->dimensions->pool + one->key_start;
         if (one->key_end - one->key_start == length &&
-            !memcmp(key, reader->ledger->texts + rule->key_start, (size_t)length))
+            !memcmp(key, reader->ledger->texts + name.start, (size_t)length))
             return d;
     }
     return -1;
 }
 
-static int64_t cost_of_cell(cost_reader *reader, const tm_cell *cell) {
+/* Return the rate for a cell's value of a dimension; -1: it has none. */
+static int64_t rate_of_cell(const cost_reader *reader, const tm_cell *cell, int64_t dimension) {
     const tm_dimensions *dimensions = reader->dimensions;
-    int64_t rate = reader->rule->rate;
+    if (dimension < 0) return -1;
+    int64_t code = dimensions->combinations[cell->combination].codes[dimension];
+    if (code < CODE_VALUES) return -1;
+    const tm_dimension_value *value = &dimensions->values[code - CODE_VALUES];
+    return rate_for_value(dimensions->pool, (span){value->start, value->end}, reader->rule, reader->ledger);
+}
+
+static int64_t cost_of_cell(cost_reader *reader, const tm_cell *cell) {
     reader->cells++;
-    int64_t code = reader->dimension < 0
-                       ? CODE_MISSING
-                       : dimensions->combinations[cell->combination].codes[reader->dimension];
-    if (code >= CODE_VALUES) {
-        const tm_dimension_value *value = &dimensions->values[code - CODE_VALUES];
-        rate =
-            rate_for_value(dimensions->pool, (span){value->start, value->end}, reader->rule, reader->ledger);
-    }
+    int64_t rate = rate_of_cell(reader, cell, reader->dimension);
+    if (rate < 0) rate = rate_of_cell(reader, cell, reader->else_dimension);
+    if (rate < 0) rate = reader->rule->rate;
     wide amount = reader->rule->counts ? cell->count : to_wide((tm_total){cell->lo, cell->hi});
     return amount > 0 ? clamp_to_int64((wide)clamp_to_int64(amount) * rate) : 0;
 }
@@ -173,12 +177,15 @@ int64_t tm_read_recent_costs(const tm_ledger *ledger, const tm_fold *fold, const
      */
     enum { DAYS_MAX = RECENT_DAYS + PACE_DAYS - 1 };
     wide costs[DAYS_MAX] = {0};
-    cost_reader reader = {ledger, dimensions, NULL, -1, 0};
+    cost_reader reader = {ledger, dimensions, NULL, -1, -1, 0};
     *found = (tm_recent_costs){.today_ns = now};
     for (const tm_cost_source *source = sources; source < sources + source_count; source++) {
         const tm_metric *metric = &schemas->metrics[source->slot];
         reader.rule = &ledger->draws[source->draw];
-        reader.dimension = rate_dimension(&reader, source->slot, metric->dimensions);
+        span key = {reader.rule->key_start, reader.rule->key_end};
+        span else_key = {reader.rule->else_key_start, reader.rule->else_key_end};
+        reader.dimension = rate_dimension(&reader, source->slot, metric->dimensions, key);
+        reader.else_dimension = rate_dimension(&reader, source->slot, metric->dimensions, else_key);
         int64_t start = found->today_ns = find_interval(&metric->day, schemas->bounds, now).start;
         found->slot = source->slot;
         for (int64_t day = 0; day < DAYS_MAX && start > 0; day++) {

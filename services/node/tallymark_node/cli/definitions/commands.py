@@ -170,12 +170,12 @@ async def apply(options: Options, path: Path, check: bool, yes: bool, pairs: tup
 
 
 @definitions.command(short_help="Write the prices of language models into tallymark.toml.")
-@click.argument("models", metavar="[NAME=]MODEL...", nargs=-1, required=True)
+@click.argument("models", metavar="[[NAME=]MODEL]...", nargs=-1)
 @click.option("--feature", default="ai", show_default=True, help="Feature that counts the dollars.")
 @click.option(
     "--markup",
     metavar="PERCENT",
-    help="Add this much to the providers' prices. Default: as in the last run, or 0.",
+    help="Add this much to the prices of all the feature's models. Default: the file's markup, or 0.",
 )
 @click.option(
     "--dimension",
@@ -211,47 +211,53 @@ async def rates(
 
     The prices are those of the table genai-prices. Name each model as your requests do; NAME=MODEL gives
     NAME, such as a deployment, the prices of MODEL. The file's other models, lines and comments stay.
+    A new markup applies to all models, and needs none to be named.
 
     Short spelling: `tallymark rates`.
     """
     from genai_prices.update_prices import DEFAULT_UPDATE_URL
 
-    from tallymark_node.cli.definitions.model_prices import price_table, rates_of
-    from tallymark_node.cli.definitions.model_rates import markup_in, price_text, with_rates
+    from tallymark_ingest.models.price_table import price_table
+    from tallymark_node.cli.definitions.model_prices import rates_of
+    from tallymark_node.cli.definitions.model_rates import RatesFile
+    from tallymark_node.cli.definitions.rate_lines import price_text
     from tallymark_protocol.rules.model_calls import CACHE_READ, CACHE_WRITE, INPUT, OUTPUT
     from tallymark_runtime.system.clock import RealClock
 
-    before = _text_or_new(path)
-    if markup is None:
-        percent = markup_in(str(path), before, feature)
-    else:
-        percent = Decimal(_plain_number("--markup", markup.removesuffix("%"), sign="-?"))
-    if percent <= -100:
+    percent = None if markup is None else Decimal(_plain_number("--markup", markup.removesuffix("%"), "-?"))
+    if not models and (provider or latest or url):
+        raise click.UsageError("name the models that get the prices of this provider or table")
+    if percent is not None and percent <= -100:
         raise click.UsageError("--markup must be above -100")
     dollars = None if budget is None else _plain_number("--budget", budget.removeprefix("$"))
+    file = RatesFile(str(path), _text_or_new(path), feature, percent)
     table, source = price_table(url or (DEFAULT_UPDATE_URL if latest else None))
     now = dt.datetime.fromtimestamp(RealClock().now_ns() // 10**9, dt.UTC)
-    found = [rates_of(table, model, provider, percent, now) for model in models]
-    text = with_rates(
-        str(path), before, feature, found, markup=percent, budget=dollars, dimensions=dimensions
-    )
-    _write_new(path, text, "", replaces=True)
+    found = [rates_of(table, model, provider, file.markup, now) for model in models]
+    file.change_markup(found, table, now)
+    for one in found:
+        file.put(one, table)
+    _write_new(path, file.text(budget=dollars, dimensions=dimensions), "", replaces=True)
     written = [path, *_write_schema(path)]
     if options.as_json:
+        listed = [{key: getattr(one, key) for key in ("name", "source", "rates", "notes")} for one in found]
         output.document(
-            {"written": [*map(str, written)], "table": source, "models": [one._asdict() for one in found]}
+            {"written": [*map(str, written)], "table": source, "models": listed, "notes": file.notes}
         )
         return
-    kinds = (INPUT, OUTPUT, CACHE_READ, CACHE_WRITE)
-    output.line(f"per million tokens, from {source}, with a markup of {percent}%:")
-    output.table(
-        ("model", "listed as", "input", "output", "cache read", "cache write"),
-        [(one.name, one.source, *(price_text(one.rates[kind][one.name]) for kind in kinds)) for one in found],
-        numbers={2, 3, 4, 5},
-    )
-    for one in found:
-        for note in one.notes:
-            output.safe_line(f"{one.name}: {note}")
+    if found:
+        kinds = (INPUT, OUTPUT, CACHE_READ, CACHE_WRITE)
+        output.line(f"per million tokens, from {source}, with a markup of {file.markup:f}%:")
+        output.table(
+            ("model", "listed as", "input", "output", "cache read", "cache write"),
+            [
+                (one.name, one.source, *(price_text(one.rates[kind][one.name]) for kind in kinds))
+                for one in found
+            ],
+            numbers={2, 3, 4, 5},
+        )
+    for note in (*(f"{one.name}: {note}" for one in found for note in one.notes), *file.notes):
+        output.safe_line(note)
     _report_written(options, written, _next_step(path))
 
 

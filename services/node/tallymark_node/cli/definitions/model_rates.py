@@ -2,122 +2,261 @@
 
 from __future__ import annotations
 
+import datetime as dt
+import math
 import re
 from collections.abc import Sequence
 from decimal import Decimal
+from fractions import Fraction
 from typing import Any, Final
 
 import tomlkit
+from genai_prices.data_snapshot import DataSnapshot
 
 from tallymark import InvalidRequestError
 from tallymark_documents.features import feature_of, unit_of
+from tallymark_ingest.models.price_table import tier_words
 from tallymark_node.cli.definitions.file import DefinitionsFile, at
-from tallymark_node.cli.definitions.model_prices import DOLLARS, MILLION, SEARCH_PRICES, ModelRates
+from tallymark_node.cli.definitions.model_prices import DOLLARS, ModelRates, rates_of
+from tallymark_node.cli.definitions.rate_lines import DrawLines, RateLine
 from tallymark_protocol.definitions.features import check_feature
-from tallymark_protocol.model import Draw, Feature
+from tallymark_protocol.model import Feature
 from tallymark_protocol.rules.model_calls import (
+    ALL_KINDS,
     ESTIMATED,
+    FEE_KINDS,
     INPUT,
     KINDS,
     MODEL,
     OUTPUT,
     PRICED_AS,
+    REPORTED,
+    REPORTED_COST,
     draws_by_kind,
+    variant_name,
     variant_of,
 )
-from tallymark_protocol.values.units import amount_in_words
 
-_MARKUP: Final = re.compile(r"a markup of (-?[0-9]+(?:\.[0-9]+)?)%")  # in the comment of the unit
+# Files of earlier releases have the markup only in the comment of the unit.
+_NOTED_MARKUP: Final = re.compile(r"a markup of (-?[0-9]+(?:\.[0-9]+)?)%")
 
 
-def markup_in(name: str, text: str, code: str) -> Decimal:
-    """Return the markup that a file notes for a feature's rates, in percent; 0 for a feature without rates.
+class RatesFile:
+    """A feature in a definitions file, during one run of `tallymark rates`.
 
-    Raises InvalidRequestError.
+    Call `change_markup`, `put` for each named model, and then `text`. Each step can raise
+    InvalidRequestError: the file is invalid, or would be; or its feature doesn't count dollars.
     """
-    if not _feature_in(name, text, code).draws:
-        return Decimal(0)
-    document: Any = tomlkit.parse(text)
-    if (noted := _MARKUP.search(document["features"][code]["unit"].trivia.comment)) is None:
-        raise InvalidRequestError(
-            f"{name} doesn't say which markup the rates of {code!r} have: give --markup, which may be 0"
-        )
-    return Decimal(noted[1])
 
-
-def with_rates(
-    name: str,
-    text: str,
-    code: str,
-    models: Sequence[ModelRates],
-    *,
-    markup: Decimal,
-    budget: str | None,
-    dimensions: Sequence[str],
-) -> str:
-    """Return a file in which a feature has the rates of some models, besides those of its other models.
-
-    Args:
-        name: of the file, for errors.
-        text: of the file.
-        code: of the feature, which is added with its metrics if the file lacks it.
-        models: their rates replace those that they have in the file.
-        markup: that the models' rates include, in percent.
-        budget: the new amount of the default allowance, in dollars.
-        dimensions: of the metrics, besides those that every model call has.
-
-    Raises:
-        InvalidRequestError: the file is invalid, or would be; or its feature doesn't count dollars.
-    """
-    before = _feature_in(name, text, code)
-    document: Any = tomlkit.parse(text)
-    counting = draws_by_kind(before)
-    draws = [_draw(code, kind, counting.get(kind), models) for kind in KINDS]
-    metrics = document.setdefault("metrics", tomlkit.table(is_super_table=True))
-    for kind, draw in zip(KINDS, draws, strict=True):
-        if kind not in counting and draw.metric not in metrics:
-            keys = [*dict.fromkeys([MODEL, PRICED_AS, ESTIMATED, *dimensions])]
-            metrics[draw.metric] = {"aggregation": "sum", "period": "calendar", "dimensions": keys}
-        elif lacking := [
-            key for key in dimensions if key not in metrics.get(draw.metric, {}).get("dimensions", ())
-        ]:
+    def __init__(self, name: str, text: str, code: str, markup: Decimal | None) -> None:
+        """Read the feature `code`, which may be new. `markup` is in percent; None keeps the file's."""
+        self._name = name
+        self._before = before = _feature_in(name, text, code)
+        self._document: Any = tomlkit.parse(text)
+        self._document.setdefault("metrics", tomlkit.table(is_super_table=True))
+        features = self._document.setdefault("features", tomlkit.table(is_super_table=True))
+        self._table = features.setdefault(code, tomlkit.table())
+        self._others: list[Any] = []  # the entries of the draws that count no model calls
+        self._draws: dict[str, DrawLines] = {}  # by kind, which may be one that the user has added
+        self._read_draws()
+        noted = self._take_noted_markup() if before.draws else "0"
+        self._included = _first_percent(before.markup_in_rates, noted, before.markup)
+        if (wanted := _first_percent(markup, before.markup, self._included)) is None:
             raise InvalidRequestError(
-                f"the metric {draw.metric!r} exists without the dimension {lacking[0]!r}, and its dimensions "
-                "can't change"
+                f"{name} doesn't say which markup the rates of {code!r} have: give --markup, which may be 0"
             )
-    table = document.setdefault("features", tomlkit.table(is_super_table=True)).setdefault(
-        code, tomlkit.table()
-    )
-    others = [
-        one
-        for one, draw in zip(table.pop("draws", []), before.draws, strict=True)
-        if draw not in counting.values()
-    ]
-    if before.unit is None:
-        table["unit"] = tomlkit.value(f'{{ name = "{DOLLARS.name}", decimals = {DOLLARS.decimals} }}')
-    table["unit"].comment(f"`tallymark rates` adds a markup of {markup}%")
-    if not before.draws:  # an existing feature keeps its meaning, and `apply` warns
-        table.setdefault("carry_debt", tomlkit.item(True).comment("the next credits pay for a call's excess"))
-    if budget is not None:
-        amount = tomlkit.value(f"{Decimal(budget):f}")
-        if isinstance(table.get("default"), dict):
-            table["default"]["amount"] = amount
-        else:
-            table["default"] = amount
-    listed = tomlkit.aot()
-    for other in others:
-        listed.append({"metric": str(other)} if isinstance(other, str) else other.unwrap())
-    for kind, draw in zip(KINDS, draws, strict=True):
-        listed.append(_draw_table(draw, is_search=kind in SEARCH_PRICES))
-    table["draws"] = listed
-    found = tomlkit.dumps(document)
-    _feature_in(name, found, code)
-    return found
+        self.markup = wanted
+        # A user who has deleted the line `markup` wants no reported costs.
+        self._by_rates_alone = markup is None and before.markup is None and before.markup_in_rates is not None
+        self.notes: list[str] = []  # for the user
+
+    def change_markup(self, named: Sequence[ModelRates], prices: DataSnapshot, now: dt.datetime) -> None:
+        """Give the file's rates the new markup."""
+        included = self.markup if self._included is None else self._included
+        models = (
+            {key.partition(" ")[0] for key in self._draws[INPUT].rates} if INPUT in self._draws else set()
+        )
+        others = sorted(models - {REPORTED, *(one.name for one in named)})
+        unlike = [model for model in others if not self._restore_exact_rates(model, included, prices, now)]
+        if unlike and self._before.markup_in_rates is None:
+            self.notes.append(
+                f"{', '.join(unlike)}: the price table doesn't confirm that these rates had a markup of "
+                f"{included:f}%: name the models to renew their rates"
+            )
+        if included == self.markup:
+            return
+        factor = Fraction(100 + self.markup) / Fraction(100 + included)
+        for draw in self._draws.values():
+            draw.base = draw.base.times(factor)
+            draw.rates = {key: line.times(factor) for key, line in draw.rates.items()}
+        if self._draws:
+            self.notes.append(f"the markup of all models changes from {included:f}% to {self.markup:f}%")
+        if self._others:
+            metrics = ", ".join(one["metric"] for one in self._others)
+            self.notes.append(f"{metrics}: these metrics count no model calls, so their rates stay")
+
+    def put(self, model: ModelRates, prices: DataSnapshot) -> None:
+        """Replace the rates that a model has from the price table, and keep those written by hand."""
+        words, kept = tier_words(prices), set[str]()
+        for kind in ALL_KINDS:
+            new = model.exact.get(kind, {})
+            if not new and kind not in self._draws:
+                continue
+            draw = self._draw(kind)
+            if draw.by != PRICED_AS:
+                if new:
+                    self.notes.append(
+                        f"{model.name}: your own draw of {draw.metric} replaces the table's price"
+                    )
+                continue
+            # `pull` writes no comments. The table then decides about the thresholds of the tiers that it has.
+            is_pulled = model.name in draw.rates and draw.rates[model.name].comment is not None
+            for key, line in list(draw.rates.items()):
+                if key in new or (variant := variant_of(key, model.name)) is None:
+                    continue
+                is_from_table = line.comment is None and words.issuperset(variant.tier.split())
+                if is_from_table or (is_pulled and variant_name(model.name, variant.tier) in new):
+                    del draw.rates[key]
+                else:
+                    kept.add(f"{key!r} of {draw.metric}")
+            draw.rates |= {key: RateLine(rate, None) for key, rate in new.items()}
+        if kept:
+            self.notes.append(
+                f"{model.name}: these rates aren't in the table, and stay: {', '.join(sorted(kept))}"
+            )
+
+    def text(self, *, budget: str | None, dimensions: Sequence[str]) -> str:
+        """Return the new file.
+
+        Args:
+            budget: the new amount of the default allowance, in dollars.
+            dimensions: of the metrics, besides those that every model call has.
+        """
+        before, table = self._before, self._table
+        if INPUT not in self._draws:
+            raise InvalidRequestError(f"the feature {before.code!r} has no rates yet: name its models")
+        self._complete_draws()
+        self._add_metrics(dimensions)
+        if before.unit is None:
+            table["unit"] = tomlkit.value(f'{{ name = "{DOLLARS.name}", decimals = {DOLLARS.decimals} }}')
+        if not self._by_rates_alone:
+            self._write_markup("markup", "percent; after a change, run `tallymark rates`")
+        self._write_markup("markup_in_rates", "what the rates below include; `tallymark rates` sets it")
+        if not before.draws:  # an existing feature keeps its meaning, and `apply` warns
+            table.setdefault(
+                "carry_debt", tomlkit.item(True).comment("the next credits pay for a call's excess")
+            )
+        if budget is not None:
+            amount = tomlkit.value(f"{Decimal(budget):f}")
+            if isinstance(table.get("default"), dict):
+                table["default"]["amount"] = amount
+            else:
+                table["default"] = amount
+        listed = tomlkit.aot()
+        for other in self._others:
+            listed.append(other)
+        for kind in dict.fromkeys((*ALL_KINDS, REPORTED_COST, *self._draws)):
+            if kind in self._draws:
+                listed.append(self._draws[kind].table())
+        table["draws"] = listed
+        found = tomlkit.dumps(self._document)
+        _feature_in(self._name, found, before.code)
+        return found
+
+    def _read_draws(self) -> None:
+        prefix = f"{self._before.code}_"
+        kinds = {draw.metric: kind for kind, draw in draws_by_kind(self._before).items()}
+        for entry, draw in zip(self._table.pop("draws", []), self._before.draws, strict=True):
+            if draw.metric not in kinds and not draw.metric.startswith(prefix):
+                self._others.append({"metric": str(entry)} if isinstance(entry, str) else entry.unwrap())
+                continue
+            kind = kinds.get(draw.metric, draw.metric.removeprefix(prefix))
+            lines = self._draws[kind] = DrawLines.read(draw, entry, is_fee=kind in FEE_KINDS)
+            if kind in KINDS and kind in FEE_KINDS and draw.by == MODEL:  # as earlier releases wrote searches
+                lines.by = PRICED_AS
+            if kind in KINDS and lines.by != PRICED_AS:
+                raise InvalidRequestError(
+                    f"the rates of {draw.metric!r} don't depend on {PRICED_AS}: name another feature with "
+                    "--feature"
+                )
+
+    def _take_noted_markup(self) -> str | None:
+        trivia = getattr(self._table["unit"], "trivia", None)  # dotted keys have none
+        if trivia is None or (noted := _NOTED_MARKUP.search(trivia.comment)) is None:
+            return None
+        trivia.comment = trivia.comment_ws = ""
+        return noted[1]
+
+    def _restore_exact_rates(
+        self, model: str, markup: Decimal, prices: DataSnapshot, now: dt.datetime
+    ) -> bool:
+        """Undo the rounding that no comment notes. Return whether the model's rates are the table's."""
+        try:
+            listed = rates_of(prices, model, None, markup, now).exact
+        except InvalidRequestError:
+            return False
+        shared = [
+            (draw.rates, key, exact)
+            for kind, draw in self._draws.items()
+            for key, exact in listed.get(kind, {}).items()
+            if key in draw.rates
+        ]
+        if any(rates[key].exact not in {exact, math.ceil(exact)} for rates, key, exact in shared):
+            return False
+        for rates, key, exact in shared:
+            rates[key] = RateLine(exact, rates[key].comment)
+        return True
+
+    def _draw(self, kind: str) -> DrawLines:
+        new = DrawLines(f"{self._before.code}_{kind}", kind in FEE_KINDS, PRICED_AS)
+        return self._draws.setdefault(kind, new)
+
+    def _complete_draws(self) -> None:
+        """Add the draws and rates that every feature with a markup has."""
+        highest = {kind: _highest_rate(self._draw(kind)) for kind in (*KINDS, *self._draws)}
+        for kind, draw in self._draws.items():
+            if draw.by != PRICED_AS:
+                continue
+            draw.rates[REPORTED] = RateLine(Fraction(0), "the call draws the cost that its provider reports")
+            if MODEL in self._dimensions(draw.metric, (MODEL,)):
+                draw.else_by = draw.else_by or MODEL
+            # An event that names no listed model costs the most.
+            if kind in ALL_KINDS and (highest[kind] or not draw.base.exact):
+                draw.base = RateLine(Fraction(highest[kind] or max(highest[INPUT], highest[OUTPUT], 1)))
+        metric = f"{self._before.code}_{REPORTED_COST}"
+        self._draws[REPORTED_COST] = DrawLines(metric, is_fee=False, base=RateLine(Fraction(1)))
+
+    def _dimensions(self, metric: str, if_absent: Sequence[str] = ()) -> list[str]:
+        found = self._document["metrics"].get(metric, {"dimensions": if_absent})
+        return [str(key) for key in found.get("dimensions", ())]
+
+    def _add_metrics(self, dimensions: Sequence[str]) -> None:
+        metrics, drawing = self._document["metrics"], {draw.metric for draw in self._before.draws}
+        of_siblings = self._dimensions(self._draws[INPUT].metric)
+        keys = [*dict.fromkeys([MODEL, PRICED_AS, ESTIMATED, *of_siblings, *dimensions])]
+        for kind in filter(self._draws.__contains__, (*ALL_KINDS, REPORTED_COST)):
+            metric = self._draws[kind].metric
+            if metric not in drawing and metric not in metrics:
+                metrics[metric] = {"aggregation": "sum", "period": "calendar", "dimensions": keys}
+            elif kind in KINDS and (
+                lacking := [key for key in dimensions if key not in self._dimensions(metric)]
+            ):
+                raise InvalidRequestError(
+                    f"the metric {metric!r} exists without the dimension {lacking[0]!r}, and its dimensions "
+                    "can't change"
+                )
+
+    def _write_markup(self, key: str, comment: str) -> None:
+        item = tomlkit.value(f"{self.markup:f}")
+        self._table[key] = item if key in self._table else item.comment(comment)
 
 
-def price_text(rate: int, count: int = MILLION) -> str:
-    """Return what so many tokens or searches cost at a rate."""
-    return amount_in_words(rate * count, DOLLARS.decimals, DOLLARS.name)
+def _first_percent(*candidates: Decimal | float | str | None) -> Decimal | None:
+    return next((Decimal(str(one)).normalize() for one in candidates if one is not None), None)
+
+
+def _highest_rate(draw: DrawLines) -> int:
+    return max((math.ceil(line.exact) for line in draw.rates.values()), default=0)
 
 
 def _feature_in(name: str, text: str, code: str) -> Feature:
@@ -134,42 +273,3 @@ def _feature_in(name: str, text: str, code: str) -> Feature:
         if feature.draws:
             check_feature(feature)
     return feature
-
-
-def _draw(code: str, kind: str, before: Draw | None, models: Sequence[ModelRates]) -> Draw:
-    by = MODEL if kind in SEARCH_PRICES else PRICED_AS
-    if before is not None and before.by != by:
-        raise InvalidRequestError(
-            f"the rates of {before.metric!r} don't depend on {by}: name another feature with --feature"
-        )
-    earlier = {} if before is None else before.rates
-    rates = {
-        key: rate for key, rate in earlier.items() if not any(variant_of(key, one.name) for one in models)
-    }
-    for model in models:
-        rates |= model.rates.get(kind, {})
-    # An event that no metered client has made, and that names no listed model, costs the most.
-    highest = max(
-        rate for model in models for of_kind in (INPUT, OUTPUT) for rate in model.rates[of_kind].values()
-    )
-    otherwise = max(rates.values(), default=0) or (before and before.otherwise) or highest or 1
-    return Draw(
-        before.metric if before else f"{code}_{kind}",
-        by=by,
-        rates=dict(sorted(rates.items())),
-        otherwise=otherwise,
-    )
-
-
-def _draw_table(draw: Draw, *, is_search: bool) -> Any:
-    table, rates = tomlkit.table(), tomlkit.table()
-    table.update(metric=draw.metric, by=draw.by, otherwise=draw.otherwise)
-    for key, rate in draw.rates.items():
-        item = tomlkit.item(rate)
-        item.comment(
-            f"{price_text(rate, 1_000)} per thousand" if is_search else f"{price_text(rate)} per million"
-        )
-        rates[key] = item
-    if draw.rates:
-        table["rates"] = rates
-    return table

@@ -133,6 +133,8 @@ def _spelled(value: Any, kind: inspect.Type, path: KeyPath) -> Any:
             return {key: _spelled(item, inner, (*path, key)) for key, item in value.items()}
         case inspect.ListType(item_type=inner):
             return [_spelled(item, inner, (*path, index)) for index, item in enumerate(value)]
+        case inspect.FloatType():
+            return int(value) if value == int(value) else Decimal(str(value))
         case inspect.AnyType() if value in {None, UNLIMITED}:
             return UNLIMITED
         case inspect.AnyType():

@@ -48,7 +48,7 @@ class DrawTables(NamedTuple):
 
 def draw_tables(slots: Mapping[int, SlotDraws], metric_count: int) -> DrawTables:
     """Encode for the core how the events of `slots` draw on features. Other slots draw on no feature."""
-    nothing = (-1, 0, 0, 0, 0, 0, 0)
+    nothing = (-1, 0, 0, 0, 0, 0, 0, 0, 0)
     draws: list[tuple[int, ...]] = [(*nothing, _ALWAYS_NS, 0, 0, 0)] * metric_count
     prices: list[tuple[int, int, int]] = []
     texts = bytearray()
@@ -64,7 +64,8 @@ def draw_tables(slots: Mapping[int, SlotDraws], metric_count: int) -> DrawTables
             first = len(prices)
             values = sorted(map(str.encode, draw.rates), key=lambda text: (len(text), text))
             prices.extend((*span_of(value), draw.rates[value.decode()]) for value in values)
-            encoded[id(draw)] = *span_of((draw.by or "").encode()), first, len(prices)
+            key, else_key = (span_of((name or "").encode()) for name in (draw.by, draw.else_by))
+            encoded[id(draw)] = *key, *else_key, first, len(prices)
         return encoded[id(draw)]
 
     for slot, (rates, counts, source, is_staged) in slots.items():

@@ -189,8 +189,8 @@ class Versions:
         found: dict[str, list[str]] = {}
         for _, record in self._log:
             for uid, draw in zip(record.metrics, record.feature.draws, strict=False):
-                if uid == metric_uid and draw.by is not None:
-                    found[draw.by] = sorted({*found.get(draw.by, ()), *draw.rates})
+                for key in draw.dimensions if uid == metric_uid else ():
+                    found[key] = sorted({*found.get(key, ()), *draw.rates})
         return found
 
     def cost_change_points(self, metric_uid: int) -> tuple[list[int], list[int]]:

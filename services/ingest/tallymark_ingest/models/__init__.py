@@ -1,0 +1,1 @@
+"""Reads and prices the calls of language models."""

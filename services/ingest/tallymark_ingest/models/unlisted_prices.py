@@ -1,0 +1,50 @@
+"""The prices that providers document and the table of `genai-prices` lacks. Pure.
+
+Each row has the ids of providers in that table, and a pattern for the start of a model's name.
+"""
+
+from __future__ import annotations
+
+import re
+from fractions import Fraction
+from typing import Final
+
+from tallymark_protocol.rules.model_calls import PREVIEW_SEARCHES, REGIONAL, US_ONLY, WEB_SEARCHES
+
+REGION_FACTOR: Final = Fraction(11, 10)  # on the prices of tokens, and not on fees
+_REGIONS: Final = (
+    # `inference_geo`, from Claude 4.6 on: platform.claude.com/docs/en/build-with-claude/data-residency
+    (("anthropic",), r"claude-[a-z]+-(4-[6-9]|[5-9])", US_ONLY),
+    # Vertex's non-global endpoints, from Claude 4.5 on and for generally available models from Gemini 3 on:
+    # cloud.google.com/vertex-ai/generative-ai/pricing
+    (("anthropic", "google"), r"claude-[a-z]+-(4-[5-9]|[5-9])", REGIONAL),
+    (("google",), r"gemini-[3-9](?!.*preview)", REGIONAL),
+    # Models released from 5 March 2026 on: developers.openai.com/api/docs/guides/data-residency
+    (("openai",), r"gpt-(5\.[4-9]|[6-9])", REGIONAL),
+)
+# In dollars for a thousand.
+_FEES: Final = (
+    (("google",), r"claude-", WEB_SEARCHES, 10),  # cloud.google.com/vertex-ai/generative-ai/pricing
+    # developers.openai.com/api/docs/pricing
+    (("openai",), r"gpt-4o(-mini)?-search", WEB_SEARCHES, 25),
+    (("openai",), r"gpt-5-search", WEB_SEARCHES, 10),
+    (("openai",), r"gpt-(4o|4\.1)(-mini)?(-[0-9-]+)?$", PREVIEW_SEARCHES, 25),  # models without reasoning
+)
+
+
+def regions_of(provider: str, *names: str) -> list[str]:
+    """Return the words for the regions in which a model with these names costs `REGION_FACTOR` times more."""
+    return [
+        region
+        for providers, pattern, region in _REGIONS
+        if provider in providers and any(re.match(pattern, name) for name in names)
+    ]
+
+
+def fees_of(provider: str, name: str) -> dict[str, Fraction]:
+    """Return the dollars for one use of a model's tools, by kind."""
+    return {
+        kind: Fraction(dollars, 1_000)
+        for providers, pattern, kind, dollars in _FEES
+        if provider in providers and re.match(pattern, name)
+    }
