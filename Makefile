@@ -108,7 +108,7 @@ test-posix: $(VENV)/.test etcd network core ## the quick tests and 25 kills unde
 test-part: $(VENV)/.test etcd core ## the tests in TESTS=…, up to the tier `long`
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) $(TESTS) --tier $(or $(TIER),quick,ci,long)
 
-test-tools: $(VENV)/.test $(VENV)/.docs etcd proxies network systemd browser node compiler peers aarch64 go-cache otel hosts releases core ## install all that the tiers `ci` and `long` need outside containers
+test-tools: $(VENV)/.test $(VENV)/.docs etcd proxies network systemd browser node compiler peers aarch64 go-cache otel monitors hosts releases core ## install all that the tiers `ci` and `long` need outside containers
 
 catching-seeds: $(VENV)/.test core compiler ## note for each deliberate defect a seed that catches it, which its test tries first
 	TALLYMARK_RECORD_SEEDS=1 $(PYTEST) -n $(or $(WORKERS),2) tests/sim -k is_caught
@@ -223,6 +223,13 @@ otel: .tools/otel/.done ## install OpenTelemetry's SDKs, its OpenAI instrumentat
 	@cd $(@D) && npm install --silent --no-audit --no-fund --no-package-lock
 	@$(BIN)/python -m venv --without-pip $(@D)/python
 	$(call install,$(@D)/python,-r tests/clients/otel/requirements.txt)
+
+.PHONY: monitors
+monitors: .tools/monitors/.done ## install Sentry, Datadog, OpenTelemetry and gevent, beside which tests meter model calls
+.tools/monitors/.done: tests/models/monitors/requirements.txt | $(BIN)/python
+	@echo "installing Sentry, Datadog, OpenTelemetry and gevent"
+	@$(BIN)/python -m venv --clear --without-pip $(@D)
+	$(call install,$(@D),-r $<)
 
 .PHONY: screenshots
 screenshots: $(VENV)/.test browser core ## take the manual's pictures of the screens

@@ -32,7 +32,7 @@ TOOLS = {
     "tests/clients": ["node", "go-cache", "otel", "aarch64"],
     "tests/hosts": ["hosts"],
     "tests/integration": ["network", "releases"],
-    "tests/models": ["node", "clients"],
+    "tests/models": ["node", "monitors", "clients"],
     "tests/scenarios": ["node", "proxies"],
     "tests/screens": ["browser"],
     "tests/sim": ["compiler"],

@@ -374,8 +374,8 @@ class AsyncClient(
     def _finish_at_exit(self) -> None:
         """Store what is queued, on the client's loop if that has only stopped, or else on a new one."""
         loop = self._loop
-        if asyncio._get_running_loop() is not None or (loop is not None and loop.is_running()):
-            if loop is not None and loop is not asyncio._get_running_loop():  # of a daemon thread
+        if hosts.running_loop() is not None or (loop is not None and loop.is_running()):
+            if loop is not None and loop is not hosts.running_loop():  # of a daemon thread
                 with contextlib.suppress(TimeoutError):
                     asyncio.run_coroutine_threadsafe(self._disconnect(is_last=True), loop).result(
                         2 * CLOSE_SECONDS

@@ -3,20 +3,24 @@
 These hosts are uWSGI, gevent, Celery, `multiprocessing`, uvicorn and anyio.
 
 The SDK imports none of them. A host that runs the process has imported its own modules already.
+`docs/reference/python-hooks.md` lists each patch and private attribute.
 """
 
 from __future__ import annotations
 
 import asyncio
 import atexit
+import concurrent.futures  # its names are looked up at each use: Datadog may load the module again
+import contextlib
+import functools
 import gc
+import logging
 import os
 import signal
 import sys
 import threading
 import weakref
-from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable, Iterator
 from typing import Any, Final, Protocol, TypeVar
 
 from tallymark_framing.system_calls import page_wiped_on_fork
@@ -24,6 +28,20 @@ from tallymark_framing.system_calls import page_wiped_on_fork
 T = TypeVar("T")
 
 _COLLECTION_SPACING: Final = 100  # `collect_garbage` starts again after this many times its duration
+_NOT_SENT: Final = "queued usage isn't sent when the process ends, unless the program closes the client"
+
+_log = logging.getLogger("tallymark")
+
+
+@contextlib.contextmanager
+def optional_hook(name: str, consequence: str) -> Iterator[None]:
+    """Run a block that relies on another library's internals. If it fails, log that once, and go on."""
+    try:
+        yield
+    except Exception as error:
+        if name not in _process.unfit_hooks:
+            _process.unfit_hooks.add(name)
+            _log.warning("the hook for %s doesn't fit (%s): %s", name, repr(error), consequence)
 
 
 # ---------------------------------------------------------------- threads
@@ -94,23 +112,50 @@ def new_latch() -> Latch:
     return lock
 
 
-class _Resolver(ThreadPoolExecutor):
-    """Looks host names up for a loop. Python starts no work in executors while exit handlers run."""
-
-    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        try:
-            return super().submit(fn, *args, **kwargs)
-        except RuntimeError:
-            found = Future[T]()
-            found.set_result(fn(*args, **kwargs))
-            return found
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the loop that runs in the calling thread."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
 
 
 def new_loop() -> asyncio.AbstractEventLoop:
     """Return an event loop that can connect while the process exits."""
+
+    class Resolver(concurrent.futures.ThreadPoolExecutor):
+        """Looks host names up. Python starts no work in executors while exit handlers run."""
+
+        def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> concurrent.futures.Future[T]:
+            try:
+                return super().submit(fn, *args, **kwargs)
+            except RuntimeError:
+                found = concurrent.futures.Future[T]()
+                found.set_result(fn(*args, **kwargs))
+                return found
+
     loop = asyncio.new_event_loop()
-    loop.set_default_executor(_Resolver(thread_name_prefix="tallymark-resolver"))
+    loop.set_default_executor(Resolver(thread_name_prefix="tallymark-resolver"))
+    _repair_errors(loop)
     return loop
+
+
+def _repair_errors(loop: asyncio.AbstractEventLoop) -> None:
+    """Make asyncio's errors the classes that its futures raise, without which no timeout works.
+
+    Where gevent is installed, Datadog has asyncio loaded twice. In Python 3.11, futures then raise the errors
+    of the first copy.
+    """
+    future = loop.create_future()
+    for name in ("InvalidStateError", "CancelledError"):
+        try:
+            future.result()
+        except BaseException as error:
+            if type(error).__name__ != name:
+                raise
+            for module in (asyncio, asyncio.exceptions):
+                setattr(module, name, type(error))
+        future.cancel()
 
 
 # ---------------------------------------------------------------- cancellations
@@ -123,12 +168,13 @@ def after_task(notify: Callable[[bool], None]) -> Callable[[], None] | None:
     plain functions and generators, the task is the owner of the thread's cancel scope.
     """
     scope: Any = None
-    if asyncio._get_running_loop() is not None:
+    task = None
+    if running_loop() is not None:
         task = asyncio.current_task()
-    else:
-        of_thread = getattr(sys.modules.get("anyio._core._eventloop"), "threadlocals", None)
-        scope = getattr(of_thread, "current_cancel_scope", None)
-        task = getattr(scope, "_host_task", None)
+    elif "anyio.to_thread" in sys.modules:
+        with optional_hook("anyio", "the reservation of an abandoned stream waits for the garbage collector"):
+            scope = getattr(sys.modules["anyio._core._eventloop"].threadlocals, "current_cancel_scope", None)
+            task = None if scope is None else scope._host_task
     if not isinstance(task, asyncio.Task):
         return None
 
@@ -199,6 +245,7 @@ class _Process:
         self.at_exit: dict[object, Callable[[], None]] = {}
         self.hooked_pid = 0  # of the process whose hosts have `_finish`
         self.is_uvicorn_hooked = False
+        self.unfit_hooks: set[str] = set()  # that were logged
         self.next_collection_ns = 0
         self.noticing = new_lock()
 
@@ -270,15 +317,18 @@ def at_exit(owner: object, finish: Callable[[], None] | None) -> None:
     _process.hooked_pid = os.getpid()
     # These hosts end their workers by `os._exit`, which calls no `atexit` handlers.
     if (signals := sys.modules.get("celery.signals")) is not None:
-        signals.worker_process_shutdown.connect(_finish)
+        with optional_hook("Celery", _NOT_SENT):
+            signals.worker_process_shutdown.connect(_finish)
     if (util := sys.modules.get("multiprocessing.util")) is not None:
         _hook_multiprocessing(_process)
-        util.register_after_fork(_process, _hook_multiprocessing)  # a starting worker drops its finalizers
+        with optional_hook("multiprocessing", _NOT_SENT):  # a starting worker drops its finalizers
+            util.register_after_fork(_process, _hook_multiprocessing)
 
 
 def _hook_multiprocessing(_: _Process) -> None:
-    if sys.modules["multiprocessing.process"].parent_process() is not None:
-        sys.modules["multiprocessing.util"].Finalize(None, _finish, exitpriority=-100)
+    with optional_hook("multiprocessing", _NOT_SENT):
+        if sys.modules["multiprocessing"].parent_process() is not None:
+            sys.modules["multiprocessing.util"].Finalize(None, _finish, exitpriority=-100)
 
 
 def hook_uvicorn() -> None:
@@ -290,17 +340,25 @@ def hook_uvicorn() -> None:
     if server_type is None or _process.is_uvicorn_hooked:
         return
     _process.is_uvicorn_hooked = True
-    shutdown = server_type.shutdown
+    with optional_hook("uvicorn", _NOT_SENT):
+        server_type.shutdown = _finishing_after(server_type.shutdown)
 
-    async def shutdown_and_finish(server: object, *arguments: object, **options: object) -> None:
+
+def _finishing_after(shutdown: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(shutdown)
+    async def shutdown_and_finish(server: Any, *arguments: object, **options: object) -> None:
         try:
             await shutdown(server, *arguments, **options)
         finally:
-            if signal.SIGTERM in getattr(server, "_captured_signals", ()):
-                with ThreadPoolExecutor(1) as thread:  # an `AsyncClient` needs the running loop
+            is_killed = False
+            with optional_hook("uvicorn", _NOT_SENT):
+                # Before 0.29, uvicorn captures no signals, and exits normally.
+                is_killed = hasattr(server, "capture_signals") and signal.SIGTERM in server._captured_signals
+            if is_killed:
+                with concurrent.futures.ThreadPoolExecutor(1) as thread:  # an `AsyncClient` needs the loop
                     await asyncio.wrap_future(thread.submit(_finish))
 
-    server_type.shutdown = shutdown_and_finish
+    return shutdown_and_finish
 
 
 @atexit.register

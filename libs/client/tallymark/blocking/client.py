@@ -7,7 +7,6 @@ thread on its first call. In the uWSGI process that forks the workers, the threa
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import datetime as dt
 import os
@@ -304,7 +303,7 @@ class Client(BlockingCalls):
             if self._async._loop is None:
                 self._started()
                 self._on_thread(self._async._ready)
-            if self._async._tracker is None and asyncio._get_running_loop() is not None:
+            if self._async._tracker is None and hosts.running_loop() is not None:
                 self._on_thread(self._async._start_tracker)  # the caller's loop isn't the client's
             if (attempt := queue()) is not None:
                 self._wait(attempt)

@@ -121,7 +121,7 @@ class LoopThread:
 
         If the coroutine has already returned, `unheard` is called on the loop with its result.
         """
-        if asyncio._get_running_loop() is self.loop:
+        if hosts.running_loop() is self.loop:
             work.close()
             raise InvalidRequestError("a blocking call on the client's own thread would wait for itself")
         call = _Call(self.loop, work, unheard)

@@ -1,7 +1,7 @@
 """The context that says which account pays for model calls.
 
-Tasks and `asyncio.to_thread` copy context variables, and Python's threads and pools don't. So the first
-`billed_to` extends `ThreadPoolExecutor.submit` and `Thread.start` to pass this one variable on.
+Tasks and `asyncio.to_thread` copy context variables, and Python's threads and pools don't. So `billed_to`
+extends `ThreadPoolExecutor.submit` and `Thread.start` to pass this one variable on.
 """
 
 from __future__ import annotations
@@ -12,16 +12,20 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
+from importlib import import_module
 from typing import Any, Final, TypeVar
 
 import msgspec
 
+from tallymark import hosts
 from tallymark.connections.account_numbers import Account
 from tallymark.limits.reservations import usage_of
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.rules.model_calls import ESTIMATED, MODEL, PRICED_AS
 
 T = TypeVar("T")
+
+_NO_ACCOUNT: Final = "model calls in such threads have no account, unless they enter billed_to themselves"
 
 
 class Payer(msgspec.Struct):
@@ -100,23 +104,64 @@ def _call_with(value: tuple[Payer, bool] | None, work: Callable[..., T], /, *arg
         _current.reset(token)
 
 
-@functools.cache
 def _follow_threads() -> None:
-    submit: Callable[..., Any] = ThreadPoolExecutor.submit
-    start = threading.Thread.start
+    """Extend the methods that don't pass the payer on yet.
 
+    Each block looks again: Datadog loads these modules a second time, OpenTelemetry gives `Timer` a `start`
+    of its own, and a library that undoes its patch may undo ours.
+    """
+    for threads in {threading, import_module("threading")}:
+        _extend(threads.Thread, "start", _start_with_payer)
+        _extend(threads.Timer, "start", _start_with_payer)
+    for pool in {ThreadPoolExecutor, import_module("concurrent.futures").ThreadPoolExecutor}:
+        _extend(pool, "submit", _submit_with_payer)
+
+
+def _extend(owner: object, name: str, extended: Callable[[Any], Any]) -> None:
+    # Other libraries' wrappers have the attributes of what they wrap. Extending twice does no harm.
+    if isinstance(owner, type) and getattr(getattr(owner, name, None), "passes_on", None) is not _current:
+        with hosts.optional_hook(f"{owner.__name__}.{name}", _NO_ACCOUNT):
+            method = extended(getattr(owner, name))
+            method.passes_on = _current
+            setattr(owner, name, method)
+
+
+def _submit_with_payer(submit: Callable[..., T]) -> Callable[..., T]:
     @functools.wraps(submit)
-    def submit_with_payer(pool: Any, work: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if (value := _current.get()) is None or type(pool).__name__ == "InterpreterPoolExecutor":
-            return submit(pool, work, *args, **kwargs)
+    def submit_with_payer(pool: Any, /, *args: Any, **kwargs: Any) -> T:
+        if (value := _current.get()) is None or not args or type(pool).__name__ == "InterpreterPoolExecutor":
+            return submit(pool, *args, **kwargs)
+        work = functools.partial(_call_with, value, args[0])
         # A worker that this call starts must not keep the payer.
-        return _call_with(None, submit, pool, functools.partial(_call_with, value, work), *args, **kwargs)
+        return _call_with(None, submit, pool, work, *args[1:], **kwargs)
 
+    return submit_with_payer
+
+
+def _start_with_payer(start: Callable[..., T]) -> Callable[..., T]:
     @functools.wraps(start)
-    def start_with_payer(thread: Any) -> None:
+    def start_with_payer(thread: Any, /, *args: Any, **kwargs: Any) -> T:
         if (value := _current.get()) is not None:
-            thread.run = functools.partial(_call_with, (value[0], True), thread.run)
-        start(thread)
+            with hosts.optional_hook("Thread.run", _NO_ACCOUNT):
+                _give_payer(thread, value[0])
+        return start(thread, *args, **kwargs)
 
-    ThreadPoolExecutor.submit = submit_with_payer  # type: ignore[method-assign]
-    threading.Thread.start = start_with_payer  # type: ignore[method-assign,assignment]
+    return start_with_payer
+
+
+def _give_payer(thread: Any, payer: Payer) -> None:
+    """Set the payer in a thread's own context.
+
+    A note on the thread won't do: anyio's workers run other customers' requests, each in its own context.
+    """
+    run, is_assigned = thread.run, "run" in vars(thread)
+
+    @functools.wraps(run)
+    def run_with_payer(*_: object) -> Any:  # Sentry passes the thread, and Python doesn't
+        if is_assigned:
+            thread.run = run
+        else:
+            vars(thread).pop("run", None)  # breaks a reference cycle
+        return _call_with((payer, True), run)
+
+    thread.run = run_with_payer

@@ -11,6 +11,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from tallymark import hosts
 from tallymark.blocking.client import Client
 from tallymark.client import AsyncClient, _clients
 from tallymark.testing.processes import ServerProcess, return_process, take_process
@@ -145,7 +146,7 @@ class Server:
             InvalidRequestError: the time lies in the past, or the call would block an `AsyncClient` of this
                 server.
         """
-        running = asyncio._get_running_loop()
+        running = hosts.running_loop()
         if running is not None and any(one._loop is running for one in self._own_clients()):
             raise InvalidRequestError(
                 "`advance` would block the event loop of an AsyncClient: use `await "
@@ -173,7 +174,7 @@ class Server:
         """
         for one in self._own_clients():
             loop = one._loop
-            if loop is not None and loop.is_running() and loop is not asyncio._get_running_loop():
+            if loop is not None and loop.is_running() and loop is not hosts.running_loop():
                 with contextlib.suppress(TallymarkError, TimeoutError, RuntimeError):
                     asyncio.run_coroutine_threadsafe(_catch_up(one), loop).result(2 * _CONNECT_S)
 

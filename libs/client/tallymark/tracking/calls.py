@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import os
 import threading
@@ -87,7 +86,7 @@ class AsyncTrackCalls(AsyncErrandCalls):
         loop = self._loop
         if (tracker := self._tracker) is not None and not tracker.loop.is_closed():
             return tracker
-        is_on_loop = asyncio._get_running_loop() is not None
+        is_on_loop = hosts.running_loop() is not None
         if is_on_loop:
             self._connects_itself = True
             loop = self._ready()
