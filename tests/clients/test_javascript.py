@@ -161,6 +161,22 @@ async def test_a_page_of_a_named_site_reads_with_a_token_and_in_no_other_way(tmp
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("packages", [(), ("react",), ("react", "@types/react")], ids=len)
+async def test_the_components_tag_has_types_and_the_package_needs_no_react(tmp_path, packages):
+    for name in packages:
+        (tmp_path / "node_modules" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "node_modules" / name).symlink_to(INSTALLED / "node_modules" / name)
+    shutil.copytree(PACKAGE, tmp_path / "node_modules/tallymark")
+    tags = """<tallymark-usage key="k" className="wide" ontallymark-update={({ detail }) => detail.state} />;
+        // @ts-expect-error
+        <tallymark-usage theme="blue" />;"""
+    has_types = "@types/react" in packages
+    (tmp_path / "page.tsx").write_text('import type {} from "tallymark";' + (tags if has_types else ""))
+    options = "--strict", "--noEmit", "--module", "preserve", "--target", "es2022", "--jsx", "react-jsx"
+    await run(BIN / "tsc", *options, "--skipDefaultLibCheck", "page.tsx", cwd=tmp_path)
+
+
+@pytest.mark.long
 async def test_the_types_take_the_page_and_refuse_mistakes(beside_others):
     mistakes = [
         'client.ingest({ account: "acme" });',

@@ -73,7 +73,7 @@ const scenes = {
 
   async retried() {
     for (const api of APIS) await billedTo("acme", () => call(api, { statuses: [429, OWN.includes(api) ? "cut" : 500] }));
-    for (const api of APIS) await assert.rejects(billedTo("acme", () => call(api, { statuses: [400] }, { stream: true })));
+    for (const api of APIS) await assert.rejects(billedTo("acme", () => call(api, { statuses: [400, 400] }, { stream: true })));
   },
 
   async interrupted() {

@@ -21,8 +21,8 @@ function requestOf({ path, body }) {
 
 function responseOf({ body, events }) {
   const tally = new Tally(read("/v1/responses", { model: "m" }));
-  if (body) tally.readBody(JSON.stringify(body));
-  for (const character of (events ?? []).map((event) => `data: ${JSON.stringify(event)}\r\n\r\n`).join("")) tally.readStream(character, false);
+  if (body) tally.read(Buffer.from(JSON.stringify(body)), true);
+  for (const character of (events ?? []).map((event) => `data: ${JSON.stringify(event)}\r\n\r\n`).join("")) tally.read(Buffer.from(character), false);
   return tally.settled(quote);
 }
 

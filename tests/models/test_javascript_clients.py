@@ -40,6 +40,12 @@ def play(world, tmp_path, unused_tcp_port):
     )
 
 
+@pytest.mark.ci
+async def test_the_fetch_by_itself(world):
+    api = f"http://{world.node.api_address}"
+    await run("node", "transports.test.mjs", cwd=Path(__file__).parent, TALLYMARK_URL=api, MODEL=GPT)
+
+
 async def test_each_token_counts_once_and_the_bill_is_the_providers_invoice(world, play):
     await play("whole")
     assert await world.settled("acme") == (world.providers.sent, {})
@@ -55,8 +61,9 @@ async def test_a_refusal_is_thrown_at_once_and_before_the_model_is_called(world,
 
 
 async def test_failed_attempts_cost_nothing_and_their_retry_counts_once(world, play):
+    """The refused stream of completions is repeated without `stream_options`."""
     await play("retried")
-    assert (len(world.providers.requests), len(world.providers.answers)) == (24, 6)
+    assert (len(world.providers.requests), len(world.providers.answers)) == (25, 6)
     assert await world.settled("acme") == (world.providers.sent, {})
 
 

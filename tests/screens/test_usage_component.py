@@ -136,11 +136,11 @@ async def test_a_remainder_that_no_take_fits_shows_as_a_reached_limit(world):
 
 async def react_app(folder):
     """Return the bundle of the application, with React's development build, which reports misuse."""
-    (folder / "manual.jsx").write_text(snippet(REFERENCE, "jsx"))
+    (folder / "manual.tsx").write_text(snippet(REFERENCE, "tsx"))
     process = await asyncio.create_subprocess_exec(
         PACKAGES / ".bin/esbuild",
         Path(__file__).with_name("react_app.jsx"),
-        *("--bundle", "--jsx=automatic", f"--alias:manual={folder}/manual.jsx"),
+        *("--bundle", "--jsx=automatic", f"--alias:manual={folder}/manual.tsx"),
         env=os.environ | {"NODE_PATH": str(PACKAGES)},
         stdout=asyncio.subprocess.PIPE,
     )

@@ -4,9 +4,11 @@ import { entriesOf, exact, fromDocument, isObject, newId, sumOf, toDocument } fr
 import { errandText, eventText } from "./entries.js";
 import { checkNone, IngestError, invalid, LimitReachedError, UnavailableError } from "./errors.js";
 import { OPTION_FIELDS } from "./fields.js";
+import { newKeepAlive } from "./keep_alive.js";
 import { LocalTakes } from "./local_takes.js";
 import { MemoryBox } from "./memory_box.js";
 import { newMeteredFetch } from "./model_fetch.js";
+import { OpenCalls } from "./open_calls.js";
 import { Outbox } from "./outbox.js";
 import { Queue } from "./queue.js";
 import { REFUND, REFUNDABLE, REPORT } from "./refunds.js";
@@ -17,6 +19,8 @@ import { Tracker } from "./tracker.js";
 const POLL_MS = 1_000;
 const BRIEF_MS = 2_000; // for which the end of `reserve` waits if its settlement is in an outbox
 const UNANSWERED_ATTEMPTS_MAX = 10_000; // that a client remembers
+const CLOSE_MS = 10_000;
+const CLOSE_CALLS_MS = 600_000; // as the timeout of the providers' clients
 const OUTBOX_BYTES = 2 ** 28;
 
 const listOf = (events) => (typeof events?.[Symbol.iterator] === "function" && typeof events !== "string" ? [...events] : [events]);
@@ -77,6 +81,9 @@ export class Client {
   #localTakes;
   #takes;
   #report;
+  #keepAlive;
+  #isShortLived; // whether the platform may stop the process between requests
+  #modelCalls = new OpenCalls();
   #timeoutMs;
   #recordTimeoutMs;
   #onError;
@@ -85,7 +92,7 @@ export class Client {
   #isClosed = false;
   #hasFailed = false; // whether a recorded event has failed since the last flush
 
-  constructor(addresses, { key, fetch, timeoutMs = 30_000, recordTimeoutMs = 600_000, lingerMs = 5, pendingBytesMax = 64 * 2 ** 20, onError = console.error, outbox, outboxBytes, onRefused, ...others } = {}) {
+  constructor(addresses, { key, fetch, timeoutMs = 30_000, recordTimeoutMs = 600_000, lingerMs = 5, pendingBytesMax = 64 * 2 ** 20, onError = console.error, outbox, outboxBytes, onRefused, waitUntil, ...others } = {}) {
     checkNone(others);
     checkNumbers({ timeoutMs, recordTimeoutMs, lingerMs, pendingBytesMax, outboxBytes: outboxBytes ?? 0 });
     if (outboxBytes !== undefined && outbox === undefined) throw invalid("outboxBytes needs an outbox: pendingBytesMax limits the events in memory");
@@ -93,6 +100,8 @@ export class Client {
     this.#requests = new Requests(addresses, { key, fetch });
     this.#queue = new Queue(this.#requests, { lingerMs, pendingBytesMax });
     const report = guarded(onError, console.error);
+    this.#keepAlive = newKeepAlive(waitUntil, (ms) => this.#tracker.waitQueued(ms), report);
+    this.#isShortLived = waitUntil !== undefined;
     const box = outbox === undefined ? new MemoryBox(pendingBytesMax) : new Outbox(outbox, { bytesMax: outboxBytes ?? OUTBOX_BYTES, addresses: this.#requests.addresses, onError: report });
     this.#tracker = new Tracker(this.#requests, box, { lingerMs, onError: report, onRefused: guarded(onRefused ?? ((refusal) => report(refusalError(refusal))), report) });
     this.#localTakes = new LocalTakes(this.#requests, this.#tracker, report);
@@ -133,7 +142,7 @@ export class Client {
     checkNone(others);
     checkNumbers({ timeoutMs });
     if (this.#isClosed) throw new IngestError("the client is closed", { events: listOf(events), code: "closed" });
-    return this.#queue.add(listOf(events), timeoutMs);
+    return this.#keepAlive(this.#queue.add(listOf(events), timeoutMs));
   }
 
   record(events) {
@@ -149,6 +158,7 @@ export class Client {
     if (this.#isClosed) throw new IngestError("the client is closed", { events: [event], code: "closed" });
     const id = event?.id ?? newId();
     this.#tracker.add(eventText(event, id));
+    this.#keepAlive();
     return id;
   }
 
@@ -162,9 +172,10 @@ export class Client {
     return results.every(Boolean) && !hasFailed;
   }
 
-  async close({ timeoutMs = 10_000, ...others } = {}) {
+  async close(options = {}) {
+    const { timeoutMs = CLOSE_MS, callsTimeoutMs = options.timeoutMs ?? CLOSE_CALLS_MS, ...others } = options;
     checkNone(others);
-    checkNumbers({ timeoutMs });
+    checkNumbers({ timeoutMs, callsTimeoutMs });
     this.#isClosed = true;
     for (const end of this.#blocks) {
       try {
@@ -174,7 +185,8 @@ export class Client {
         this.#report(error);
       }
     }
-    const [isStored] = await Promise.all([this.flush({ timeoutMs }), this.#localTakes.close(timeoutMs)]);
+    const flushing = this.#modelCalls.close(callsTimeoutMs).then(() => Promise.all([this.flush({ timeoutMs }), this.#modelCalls.waitEnded(timeoutMs)]));
+    const [[isStored]] = await Promise.all([flushing, this.#localTakes.close(timeoutMs)]);
     this.#takes.close();
     this.#tracker.close();
     return isStored;
@@ -218,9 +230,9 @@ export class Client {
     if (typeof local !== "boolean") throw invalid("local is true or false");
     if (otherwise !== undefined && typeof otherwise !== "boolean") throw invalid("otherwise is true or false");
     const texts = textsOf(properties);
-    // Only the server knows whether an id is a repeat, and what was left at another time.
-    const taken = local && (id ?? time ?? null) === null && this.#takes.takeLocally(account, metric, value, texts, refundable?.id);
-    return taken || this.#takes.ask({ account, metric, value, id: id ?? undefined, time, properties: texts }, { local, otherwise, refundable, timeoutMs });
+    // Only the server knows whether an id is a repeat, and what was left at another time. A stopped process would give no share back.
+    const taken = local && !this.#isShortLived && (id ?? time ?? null) === null && this.#takes.takeLocally(account, metric, value, texts, refundable?.id);
+    return taken || this.#keepAlive(this.#takes.ask({ account, metric, value, id: id ?? undefined, time, properties: texts }, { local, otherwise, refundable, timeoutMs }));
   }
 
   get uncheckedTakes() {
@@ -229,6 +241,7 @@ export class Client {
 
   [REFUND](account, metric, { secret }) {
     this.#takes.refund(account, metric, secret);
+    this.#keepAlive();
   }
 
   [REPORT](error) {
@@ -281,7 +294,7 @@ export class Client {
   }
 
   async settle(account, feature, id, used, options = {}) {
-    await this.#settle({ ...options, account, feature, id, used, properties: textsOf(options.properties) }, this.#timeoutMs);
+    await this.#keepAlive(this.#settle({ ...options, account, feature, id, used, properties: textsOf(options.properties) }, this.#timeoutMs));
   }
 
   #settle = (document, timeoutMs) => this.#tracker.attempt(errandText("settlement", document), () => this.request("POST", "/v1/reservations/settle", { document, timeoutMs }));
@@ -292,6 +305,10 @@ export class Client {
 
   async reserve(account, feature, amount, work, options = {}) {
     if (typeof work !== "function") throw invalid("reserve takes a function that does the work; hold reserves without one");
+    return this.#keepAlive(this.#runBlock(account, feature, amount, work, options));
+  }
+
+  async #runBlock(account, feature, amount, work, options) {
     const properties = textsOf(options.properties); // a copy: the settlement must count where the reservation did
     const held = await this.#holdForAttempt(account, feature, amount, { ...options, properties });
     const used = new Map();
@@ -301,7 +318,7 @@ export class Client {
       if (!isObject(amounts)) throw invalid("use takes amounts by metric, such as { tokens: 812 }");
       const sums = this.#blocks.has(end) ? used : new Map();
       for (const [metric, one] of entriesOf(amounts)) sums.set(metric, sumOf(sums.get(metric) ?? 0, one));
-      if (sums !== used && sums.size) this.#tracker.add(errandText("settlement", settlementOf(newId(), sums))); // usage after the block counts too
+      if (sums !== used && sums.size) this.#keepAlive(this.#tracker.add(errandText("settlement", settlementOf(newId(), sums)))); // usage after the block counts too
     };
     this.#blocks.add(end);
     let cause;
@@ -320,27 +337,27 @@ export class Client {
   }
 
   meteredFetch(feature, options) {
-    return newMeteredFetch((call, usageOf) => this.#reserveModelCall(call, usageOf), feature, options);
+    const begin = (signal) => {
+      const call = this.#modelCalls.begin(signal);
+      this.#keepAlive(call.ended);
+      return call;
+    };
+    return newMeteredFetch({ begin, reserve: (call, usageOf) => this.#reserveModelCall(call, usageOf) }, feature, options);
   }
 
   async #reserveModelCall({ account, feature, request: { model, tier, most }, properties, seconds, timeoutMs }, usageOf) {
-    if (this.#isClosed) throw invalid("the client is closed");
     const quote = await this.request("POST", "/v1/model-calls/quote", { document: { feature, model, tier, most, properties }, timeoutMs });
     const { id } = await this.#holdOrRelease(account, feature, quote.amount, { seconds, properties }, timeoutMs).catch((error) => {
       const inUnit = (amount) => (quote.unit === "USD" ? `$${amount}` : `${amount} ${quote.unit ?? ""}`.trim());
       if (error instanceof LimitReachedError && !error.cap) error.message = `the account has ${inUnit(error.left)} of '${feature}' left, and this call can cost ${inUnit(quote.amount)}`;
       throw error;
     });
-    const end = () => {
-      if (!this.#blocks.delete(end)) return undefined;
+    const settle = async () => {
       const { used, estimated, properties: more } = usageOf(quote);
-      return { account, feature, id, used, estimated, properties: { ...properties, ...more } };
+      await this.#settle({ account, feature, id, used, estimated, properties: { ...properties, ...more } }, Math.min(BRIEF_MS, this.#timeoutMs));
     };
-    this.#blocks.add(end);
-    let settling;
     // An error would make the provider's client repeat a call that the model has answered.
-    const settle = async (settlement) => settlement && this.#settle(settlement, Math.min(BRIEF_MS, this.#timeoutMs));
-    return () => (settling ??= settle(end()).catch((error) => error.isQueued || this.#report(error)));
+    return () => settle().catch((error) => error.isQueued || this.#report(error));
   }
 
   caps = {

@@ -6,6 +6,7 @@ import type {
   Voided, WhatIf, WhatIfOptions,
 } from "./types.js";
 
+export * from "./component.js";
 export * from "./types.js";
 
 /** An account's name, such as "acme", or its number. */
@@ -44,6 +45,11 @@ export interface ClientOptions {
   outboxBytes?: number | undefined;
   /** Called with each tracked event that the server refuses. Default: it goes to `onError`. */
   onRefused?: ((refusal: Refusal) => void) | undefined;
+  /**
+   * For a platform that ends a request's work with its response: `(promise) => context.waitUntil(promise)`, or `after` of Next.js. The platform then
+   * waits for events, model calls and settlements, and the client needs no `close`. Such a client holds no shares: the server decides each take.
+   */
+  waitUntil?: ((promise: Promise<unknown>) => unknown) | undefined;
   /** Used instead of the global `fetch`. */
   fetch?: typeof fetch | undefined;
 }
@@ -324,8 +330,11 @@ export class Client {
    * recorded events are abandoned, and tracked events stay queued.
    */
   flush(options?: { timeoutMs?: number | undefined }): Promise<boolean>;
-  /** Flushes, by default for up to 10 seconds, gives shares back, and accepts no further events. `onError` is told what is left. */
-  close(options?: { timeoutMs?: number | undefined }): Promise<boolean>;
+  /**
+   * Accepts no further events or model calls. Waits for open model calls for up to `callsTimeoutMs`, and aborts those that are left. Then flushes for
+   * up to `timeoutMs`, and gives shares back. `onError` is told what is left. Defaults: 10 minutes and 10 seconds; `timeoutMs` alone sets both.
+   */
+  close(options?: { timeoutMs?: number | undefined; callsTimeoutMs?: number | undefined }): Promise<boolean>;
   /**
    * Stores the queued events, moves the server's test clock forward by a duration or to a time, and returns its time once everything that was due
    * has happened. `months` are calendar months in UTC, and a date in `to` stands for its start in UTC. Needs the `admin` right.

@@ -1,9 +1,10 @@
 // Reads the provider's count from a response, or from the events of a stream, and estimates what is missing. Without I/O.
 // The Python SDK's `models/counts.py` has the same rules, and their reasons.
 
-import { bytesIn, count, documentIn, fields, objects, tierOf, tokensIn, total } from "./model_requests.js";
+import { EventSplitter, joined } from "./model_events.js";
+import { bytesIn, count, fields, objects, tierOf, tokensIn, total } from "./model_requests.js";
 
-const EVENT_CHARACTERS_MAX = 32 * 2 ** 20; // a longer event passes unread
+const WITHHELD_MAX = 100; // events
 const TEXT_FIELDS = ["choices", "delta", "message", "output", "content", "tool_calls", "function", "text", "arguments", "partial_json", "thinking", "reasoning_content", "refusal"];
 const SEARCH_ITEMS = { webSearches: "web_search_call", fileSearches: "file_search_call" };
 const INPUT_KINDS = ["inputTokens", "cacheReadTokens", "cacheWriteTokens", "longCacheWriteTokens"];
@@ -35,6 +36,7 @@ function countsOf(usage) {
 /** What is known of one call's usage. */
 export class Tally {
   isBilled = true; // whether the provider may have worked on the request
+  hidesCount = false; // whether the client has asked for the count, and the caller hasn't
   #request;
   #tier;
   #usage; // the provider's; a later event replaces its fields
@@ -43,42 +45,25 @@ export class Tally {
   #pieces = 0; // events with text, each of at least one token
   #textBytes = 0;
   #finished = 0; // choices
-  #unread = ""; // the beginning of an event
-  #withheld = ""; // events that wait for the count
+  #splitter = new EventSplitter();
+  #withheld = []; // events that wait for the count
 
   constructor(request) {
     this.#request = request;
     this.#tier = request.tier;
   }
 
-  readBody(text) {
-    const document = documentIn(text);
-    this.#note(document, true);
-    this.#textBytes = textBytesOf(document);
-  }
-
   /**
-   * Reads the next text of a stream, and returns the events for the caller. They lack a count that the caller hasn't asked for.
+   * Reads the next bytes of a response, and returns those for the caller. They lack a count that the caller hasn't asked for.
    * The last piece of an answer waits for the count, because many callers stop there.
    */
-  readStream(text, isLast) {
-    const ends = /\r?\n\r?\n/g;
-    ends.lastIndex = Math.max(this.#unread.length - 3, 0);
-    const unread = this.#unread + text;
-    const positions = [...unread.matchAll(ends)].map((end) => end.index + end[0].length);
-    let start = 0;
-    for (const end of isLast || unread.length > EVENT_CHARACTERS_MAX ? [...positions, unread.length] : positions) {
-      const event = unread.slice(start, end);
-      const document = documentIn(event.split(/\r?\n/).filter((line) => line.startsWith("data:")).map((line) => line.slice(5)).join("\n"));
-      this.#readEvent(document);
-      if (!this.#request.countedBody || document.choices?.length || !document.usage) this.#withheld += event;
-      start = end;
+  read(piece, isLast) {
+    for (const { bytes, documents } of this.#splitter.read(piece, isLast)) {
+      for (const document of documents) this.#readEvent(document);
+      if (!this.hidesCount || documents.length !== 1 || documents[0].choices?.length || !documents[0].usage) this.#withheld.push(bytes);
     }
-    this.#unread = unread.slice(start);
-    const passed = this.#withheld;
-    if (this.#finished >= this.#request.choices && !this.#isFinal && !isLast && passed.length <= EVENT_CHARACTERS_MAX) return "";
-    this.#withheld = "";
-    return passed;
+    const isWaiting = this.#finished >= this.#request.choices && !this.#isFinal && !isLast && this.#withheld.length <= WITHHELD_MAX;
+    return joined(isWaiting ? [] : this.#withheld.splice(0));
   }
 
   #readEvent(event) {
@@ -93,7 +78,7 @@ export class Tally {
       const choices = objects(event.choices);
       this.#finished += choices.filter((one) => one.finish_reason).length;
       this.#note(event, !choices.length || this.#finished >= this.#request.choices); // some servers send a running count with each piece
-      const size = choices.length || "delta" in event ? textBytesOf(event) : 0;
+      const size = choices.length || ["delta", "output", "content"].some((name) => name in event) ? textBytesOf(event) : 0;
       this.#pieces += Number(size > 0);
       this.#textBytes += size;
     }

@@ -2,11 +2,13 @@
 
 import { checkNone, invalid, TallymarkError } from "./errors.js";
 import { Tally } from "./model_counts.js";
+import { documentIn } from "./model_events.js";
 import { isMetered, readRequest } from "./model_requests.js";
+import { readWhole, tapped } from "./model_responses.js";
 import { currentPayer } from "./payers.js";
+import { isStrict, noteStrict } from "./strict_servers.js";
 
-// A stream is read ahead of its caller. The AI SDK cancels nothing when a reader leaves, and the provider bills the whole answer then.
-const AHEAD_BYTES_MAX = 32 * 2 ** 20;
+const REFUSED_BODY = new Set([400, 422]); // statuses
 
 /** Returns a response whose first use throws an error. The providers' clients take a rejected `fetch` for a lost connection, and retry. */
 function throwing(error) {
@@ -16,35 +18,32 @@ function throwing(error) {
   return Object.defineProperties({}, Object.fromEntries(["ok", "status", "headers", "body"].map((name) => [name, { get }])));
 }
 
-/** Returns a response whose events pass through a tally. `end` settles, and may be called again. */
-function tapped(response, tally, end) {
-  const [reader, decoder, encoder] = [response.body.getReader(), new TextDecoder(), new TextEncoder()];
-  let isCancelled = false;
-  const pull = async (controller) => {
-    for (;;) {
-      const { done, value } = await reader.read().catch((error) => end().then(() => Promise.reject(error)));
-      const events = tally.readStream(decoder.decode(value, { stream: !done }), done);
-      if (events && !isCancelled) controller.enqueue(encoder.encode(events));
-      if (done) await end();
-      if (done && !isCancelled) controller.close();
-      if (done || events) return;
-    }
-  };
-  const cancel = (reason) => {
-    isCancelled = true;
-    return Promise.all([end(), reader.cancel(reason).catch(() => {})]);
-  };
-  const headers = new Headers(response.headers);
-  for (const name of ["content-encoding", "content-length"]) headers.delete(name);
-  const body = new ReadableStream({ pull, cancel }, new ByteLengthQueuingStrategy({ highWaterMark: AHEAD_BYTES_MAX }));
-  return Object.defineProperty(new Response(body, { status: response.status, statusText: response.statusText, headers }), "url", { value: response.url });
+/** Returns the `text` of a request's body, and a `body` that can be sent twice. A stream can be read only once, and the caller may change a buffer. */
+async function contentOf(input, { body }) {
+  if (typeof body === "string") return { text: body, body };
+  const bytes = new Uint8Array(await (!body && input.clone ? input.clone() : new Response(body)).arrayBuffer());
+  return { text: new TextDecoder().decode(bytes), body: body?.type ? body : bytes }; // a Blob brings its content type
+}
+
+/** Sends a request that asks for the count. If the server refuses that, sends the caller's own body. */
+async function sendCounted(send, { url, body, document, countedBody, tally }) {
+  const server = `${url.origin}${url.pathname} ${document.model}`; // a gateway has another server behind each model
+  if (!countedBody || isStrict(server)) return send(body);
+  const first = await send(countedBody);
+  tally.hidesCount = !REFUSED_BODY.has(first.status);
+  if (tally.hidesCount) return first;
+  first.body?.cancel?.().catch(() => {});
+  const second = await send(body);
+  // Any server may refuse the option beside an odd value, such as `stream: "false"`. Such a request must not switch the counts off for others.
+  if (second.ok && document.stream === true && !document.stream_options) noteStrict(server);
+  return second;
 }
 
 /**
- * Returns a metered `fetch`. `reserve(call, usageOf)` reserves what a call can cost, and returns a function that settles
- * `usageOf(quote)` once, waits briefly, and never fails.
+ * Returns a metered `fetch`. `begin(signal)` returns an `OpenCall`. `reserve(call, usageOf)` reserves what a call can cost, and returns a function
+ * that settles `usageOf(quote)`, waits briefly, and never fails.
  */
-export function newMeteredFetch(reserve, feature, { fetch, requireAccount = true, unmeasuredTokens = 10_000, outputTokens = 4_096, seconds = 900, timeoutMs = 5_000, ...others } = {}) {
+export function newMeteredFetch({ begin, reserve }, feature, { fetch, requireAccount = true, unmeasuredTokens = 10_000, outputTokens = 4_096, seconds = 900, timeoutMs = 5_000, ...others } = {}) {
   checkNone(others);
   if (typeof feature !== "string" || !feature) throw invalid("meteredFetch needs the code of a feature");
   if (fetch !== undefined && typeof fetch !== "function") throw invalid("fetch must be a function");
@@ -53,45 +52,65 @@ export function newMeteredFetch(reserve, feature, { fetch, requireAccount = true
     if (!Number.isSafeInteger(value) || value <= 0) throw invalid(`${name} must be a whole number above 0`);
   }
 
-  /** Returns the `request`, its `tally` and its `end`; undefined for a request that isn't metered. */
-  async function begin(input, init, headers) {
-    const [payer, path] = [currentPayer(), new URL(input.url ?? input).pathname];
-    if ((!payer && !requireAccount) || !isMetered((init.method ?? input.method ?? "GET").toUpperCase(), path)) return undefined;
+  /** Returns a reserved attempt; undefined for a request that isn't metered. */
+  async function prepare(input, init, headers) {
+    const [payer, url] = [currentPayer(), new URL(input.url ?? input)];
+    if ((!payer && !requireAccount) || !isMetered((init.method ?? input.method ?? "GET").toUpperCase(), url.pathname)) return undefined;
     if (!payer) throw invalid("this model call has no account: make it inside billedTo(account, …), or give meteredFetch requireAccount: false");
-    const content = typeof init.body === "string" ? init.body : init.body instanceof Uint8Array ? new TextDecoder().decode(init.body) : await input.clone?.().text();
-    const request = readRequest(path, content, { unmeasuredTokens, outputTokens });
-    if (headers.get("authorization")?.startsWith("AWS4")) request.countedBody = undefined; // the signature covers the body
-    const tally = new Tally(request);
-    const call = { account: payer.account, feature, request, properties: { ...payer.properties, model: request.model }, seconds, timeoutMs };
-    return { request, tally, end: await reserve(call, (quote) => tally.settled(quote)) };
+    const call = begin(init.signal ?? input.signal);
+    try {
+      const { text, body } = await contentOf(input, init);
+      const request = readRequest(url.pathname, text, { unmeasuredTokens, outputTokens });
+      const isSigned = headers.get("authorization")?.startsWith("AWS4"); // the signature covers the body
+      const tally = new Tally(request);
+      tally.isBilled = false;
+      call.settle = await reserve({ account: payer.account, feature, request, properties: { ...payer.properties, model: request.model }, seconds, timeoutMs }, (quote) => tally.settled(quote));
+      return { call, url, body, document: documentIn(text), countedBody: !isSigned && request.countedBody, tally };
+    } catch (error) {
+      call.end();
+      throw error;
+    }
   }
 
-  const metered = async (input, init = {}) => {
-    const [send, headers, signal] = [fetch ?? globalThis.fetch, new Headers(init.headers ?? input.headers), init.signal ?? input.signal];
-    let call;
+  const metered = async (input, given) => {
+    const [send, init] = [fetch ?? globalThis.fetch, given ?? {}];
+    const headers = new Headers(init.headers ?? input.headers);
+    let attempt;
     try {
-      call = await begin(input, init, headers);
+      attempt = await prepare(input, init, headers);
     } catch (error) {
       if (headers.has("x-stainless-lang")) return throwing(error);
       // The AI SDK would take a cause such as ECONNREFUSED for a lost connection to the provider, and retry.
       if (error instanceof TallymarkError) delete error.cause;
       throw error;
     }
-    if (!call) return send(input, init);
-    const { request: { countedBody }, tally, end } = call;
-    const wasAborted = Boolean(signal?.aborted);
+    if (!attempt) return send(input, init);
+    const { call, tally, document } = attempt;
     headers.delete("content-length");
-    // The provider goes on working if the caller has given up, and not if the connection has failed.
-    const response = await (async () => send(input, countedBody ? { ...init, headers, body: countedBody } : init))().catch(async (error) => {
-      tally.isBilled = (Boolean(signal?.aborted) && !wasAborted) || error?.cause?.code === "UND_ERR_HEADERS_TIMEOUT";
-      await end();
+    const sendBody = async (body) => {
+      call.signal.throwIfAborted();
+      tally.isBilled = true; // the provider goes on working if the caller gives up
+      try {
+        const response = await send(input, { ...init, ...(body !== attempt.body && { headers }), body, signal: call.signal });
+        tally.isBilled = response.ok;
+        return response;
+      } catch (error) {
+        tally.isBilled = error?.cause?.code === "UND_ERR_HEADERS_TIMEOUT"; // and not if the connection has failed
+        throw error;
+      }
+    };
+    try {
+      const response = await sendCounted(sendBody, attempt);
+      call.signal.throwIfAborted();
+      const isStream = document.stream || /stream[^/]*$/i.test(attempt.url.pathname) || /stream|ndjson/i.test(response.headers.get("content-type"));
+      if (response.ok && response.body && isStream) return tapped(response, tally, call);
+      if (response.ok) await readWhole(response, tally);
+      await call.end();
+      return response;
+    } catch (error) {
+      await call.end();
       throw error;
-    });
-    tally.isBilled = response.ok;
-    if (response.ok && response.body && response.headers.get("content-type")?.includes("text/event-stream")) return tapped(response, tally, end);
-    if (response.ok) tally.readBody(await response.clone().text().catch(() => "")); // the caller's own read fails too
-    await end();
-    return response;
+    }
   };
   if (fetch?.isMetered) throw invalid("this fetch is metered already, and its calls would count twice");
   return Object.assign(metered, { isMetered: true });

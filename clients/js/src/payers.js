@@ -16,8 +16,8 @@ export function billedTo(account, properties, work) {
     if (OWN.includes(name)) throw invalid(`each model call sets the property ${name} itself`);
     if (!["string", "number", "boolean", "bigint"].includes(typeof value)) throw invalid(`the property ${name} must be text or a number`);
   }
-  const Storage = optionalBuiltin("async_hooks")?.AsyncLocalStorage ?? globalThis.AsyncLocalStorage;
-  if (!Storage) throw invalid("billedTo needs AsyncLocalStorage, as in Node 20.16, 22.3 or newer");
+  const Storage = globalThis.AsyncLocalStorage ?? optionalBuiltin("async_hooks")?.AsyncLocalStorage;
+  if (!Storage) throw invalid("billedTo needs AsyncLocalStorage, as in Node 20.16, 22.3 or newer, or in a Cloudflare Worker with the flag nodejs_compat");
   globalThis[STORAGE] ??= new Storage();
   return globalThis[STORAGE].run({ account, properties: Object.fromEntries(given.map(([name, value]) => [name, String(value)])) }, work);
 }

@@ -3,7 +3,13 @@
 import { invalid } from "./errors.js";
 
 /** Returns a module of Node, or undefined. An `import` would keep the client from loading in browsers and edge workers. */
-export const optionalBuiltin = (name) => globalThis.process?.getBuiltinModule?.(`node:${name}`);
+export function optionalBuiltin(name) {
+  try {
+    return globalThis.process?.getBuiltinModule?.(`node:${name}`);
+  } catch {
+    return undefined; // the edge runtime of Next.js has a function that throws
+  }
+}
 
 /** Returns a module of Node that an outbox needs. */
 export function builtin(name) {
