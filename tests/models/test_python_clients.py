@@ -220,7 +220,7 @@ async def test_what_can_not_be_billed_is_refused(world, apis):
         await apis.create("messages")
     with billed_to("acme"):
         for options, text in [
-            ({"model": "gpt-9"}, "no rate of ai_input_tokens for 'gpt-9'.*tallymark rates gpt-9"),
+            ({"model": "gpt-4.1"}, "no rate of ai_input_tokens for 'gpt-4.1'.*tallymark rates gpt-4.1"),
             ({"service_tier": "scale"}, f"no rate .* for '{GPT} scale'"),
             ({"background": True}, "can't count a background response"),
             ({"prompt_cache_options": {"ttl": "12h"}}, "no rate of ai_long_cache_write_tokens"),

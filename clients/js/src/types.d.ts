@@ -339,6 +339,8 @@ export interface Feature {
     rates?: Record<string, number> | undefined;
     /** The rate for events with any other value, or without the dimension. */
     otherwise?: number | undefined;
+    /** A second dimension, whose value is looked up in `rates` if the value of `by` has no rate. */
+    elseBy?: string | undefined;
   }[] | undefined;
   /** The allowance of accounts that have the feature neither by a plan nor by a recurring grant. */
   default?: {
@@ -370,6 +372,10 @@ export interface Feature {
   } | undefined;
   /** Whether excess over a hard limit is a debt, which the next one-time grants pay. */
   carryDebt?: boolean | undefined;
+  /** In percent. A model call whose provider reports its cost draws that cost with this markup. */
+  markup?: number | null | undefined;
+  /** The markup that the rates include. Another `markup` is refused. */
+  markupInRates?: number | null | undefined;
 }
 
 /** An account's usage of a feature in one billing month: `included` and `over` add up to `used`. */

@@ -132,11 +132,11 @@ def report_progress(client: AsyncClient, on_progress: Callable[[AuditEntry], Non
 
 # ---------------------------------------------------------------- what the HTTP API does for its callers
 
-quote = AsyncClient._quote
 reserve_share = AsyncClient._share
 ended_shares = AsyncClient._ended_shares
 refund = AsyncClient._refund
 settlement_of = AsyncClient._settlement_of
+store_by_ids = AsyncClient._store_by_ids
 queue_errand = AsyncClient._queue
 set_customers = AsyncSenders._set_customers  # can also store the customers that the API learns from Stripe
 

@@ -31,7 +31,7 @@ from tallymark_protocol.messages import (
     SettleRequest,
     UsageLine,
 )
-from tallymark_protocol.metric_kinds import MetricKind, kind_of
+from tallymark_protocol.metric_kinds import UNRATED_CODE, MetricKind, kind_of
 from tallymark_protocol.periods.bill_periods import named_month
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.names import PeriodKind
@@ -108,9 +108,11 @@ async def _write(
 
 
 async def countable(client: AsyncClient) -> list[MetricSchema]:
-    """Return all metrics, without those of features and the ledgers of senders."""
+    """Return all metrics, without those of features, of senders and of usage without a rate."""
     usage = MetricKind.USAGE, MetricKind.RESERVED  # an earlier release let users take any reserved code
-    return [schema for schema in await client.metrics.list() if kind_of(schema.code) in usage]
+    return [
+        one for one in await client.metrics.list() if kind_of(one.code) in usage and one.code != UNRATED_CODE
+    ]
 
 
 async def settle_run(client: AsyncClient, codes: Sequence[str], invoice: str) -> Settlement:

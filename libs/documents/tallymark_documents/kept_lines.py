@@ -17,6 +17,7 @@ from tallymark.tracking import entries, kept_files
 from tallymark_documents import values
 from tallymark_documents.events import event_of
 from tallymark_documents.usage import Account, NewEvent
+from tallymark_protocol.messages import Outline
 from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.periods.instants import SECOND_NS, to_ns
 
@@ -43,6 +44,17 @@ class _Settlement(msgspec.Struct, tag="settlement"):
     time: str | None = None
 
 
+class _ModelSettlement(msgspec.Struct, tag="model_settlement"):
+    account: Account
+    feature: str
+    id: str
+    called_at: str
+    terms: str
+    response: Outline
+    is_whole: bool
+    properties: dict[str, str] = {}
+
+
 class _Refund(msgspec.Struct, tag="refund"):
     account: Account
     metric: str
@@ -51,7 +63,7 @@ class _Refund(msgspec.Struct, tag="refund"):
 
 
 _event: Final = msgspec.json.Decoder(_Event, float_hook=Decimal).decode
-_errand: Final = msgspec.json.Decoder(_Settlement | _Refund, float_hook=Decimal).decode
+_errand: Final = msgspec.json.Decoder(_Settlement | _ModelSettlement | _Refund, float_hook=Decimal).decode
 
 
 def entry_in(schemas: Mapping[str, MetricSchema], language: str, line: bytes) -> entries.Entry:
@@ -86,6 +98,17 @@ def entry_in(schemas: Mapping[str, MetricSchema], language: str, line: bytes) ->
     account = values.account(errand.account)
     if isinstance(errand, _Refund):
         return entries.Refund(errand.queued * SECOND_NS, account, errand.metric, errand.secret)
+    if isinstance(errand, _ModelSettlement):
+        return entries.ModelSettlement(
+            to_ns(errand.called_at),
+            account,
+            errand.feature,
+            errand.id,
+            errand.properties,
+            errand.terms,
+            errand.response,
+            errand.is_whole,
+        )
     amounts = {code: values.number_of(value, schema_of(code).places) for code, value in errand.used.items()}
     usage = with_estimates(amounts, errand.estimated, errand.properties)
     used = [entries.Used(code, value, dict(properties)) for code, properties, value in amounts_of(usage)]

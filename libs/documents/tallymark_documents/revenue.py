@@ -61,6 +61,19 @@ class UnpaidDocument(msgspec.Struct, frozen=True, kw_only=True):
     accounts: list[AccountAmount]  # The accounts with the largest amounts.
 
 
+class UnratedDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """The usage of model calls that had no rate of its own."""
+
+    feature: str
+    model: str  # With its tier, if that had no rate.
+    kind: str  # The provider's count or tool; `calls` if the model or the tier had no rates at all.
+    count: Units
+    billed_as: str | None  # The model or the kind whose rate it has got instead. Null if it was free.
+    advice: str  # What to do about it.
+    account_count: int
+    accounts: list[AccountAmount]  # The accounts with the largest counts.
+
+
 class RevenueDocument(msgspec.Struct, frozen=True, kw_only=True):
     """What was served that nobody pays for, and the definitions that allow it."""
 
@@ -69,5 +82,6 @@ class RevenueDocument(msgspec.Struct, frozen=True, kw_only=True):
     # Requests that were served while the server didn't answer. Their usage counted later, so it is covered,
     # invoiced, or in `unpaid` too.
     unchecked: list[UnpaidDocument]
+    unrated: list[UnratedDocument]
     leaks: list[Leak]
     unanswered: list[str]  # What couldn't be read, and why. The lists lack it.

@@ -72,6 +72,11 @@ RESERVING_EVENTS_MAX = 64  # that make or end reservations, in a chunk of a key 
 SHARES_CHECKED_MAX = 1_000  # in one call
 SHARE_RESERVED_SECONDS = 900  # for which a share stays reserved unless its client releases it
 
+OUTLINE_PATHS_MAX = 1_000  # of a model call's request or response
+OUTLINE_NAMES_MAX = 64  # at one path
+OUTLINE_CHARACTERS_MAX = 256  # of a path or a name
+OUTLINE_NUMBER_MAX = 2**53 - 1
+
 PROPERTIES_BYTES_MAX = 64 * 1024  # per event, encoded
 PROPERTY_KEY_BYTES_MAX = 128
 PROPERTY_VALUE_BYTES_MAX = 1_024

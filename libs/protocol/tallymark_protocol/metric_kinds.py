@@ -13,6 +13,7 @@ INTERNAL_PREFIX: Final = "tallymark."
 # settled.
 PLANS_CODE: Final = "tallymark.plans"
 PLANS_UID: Final = 0
+UNRATED_CODE: Final = "tallymark.unrated"  # counts the usage of model calls that had no rate
 
 
 class MetricKind(enum.Enum):

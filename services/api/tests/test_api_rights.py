@@ -38,7 +38,13 @@ from tallymark_protocol.messages import (
     ClusterStatus,
     CorrectionApply,
     CorrectionEffect,
+    ModelCallReserve,
+    ModelCallReserved,
+    ModelCallSettle,
+    ModelCallSettled,
+    ModelQuote,
     ModelQuoteGet,
+    Outline,
 )
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.permissions import Right
@@ -336,7 +342,25 @@ RULES = {
         "aAm",
         "",
         {"feature": "plan", "model": "m", "most": {}},
-        lambda c: c._quote(ModelQuoteGet("plan", "m", {}), None),
+        lambda c: c._call_new(ModelQuoteGet("plan", "m", {}), ModelQuote, None),
+    ),
+    "POST /v1/model-calls": Rule(
+        "i",
+        "am",
+        "",
+        OF_PLAN | {"path": "/", "request": {}},
+        lambda c: c._call_new(
+            ModelCallReserve("acme", "plan", "1", {}, "", "/", Outline(), 1, 1, 1), ModelCallReserved, None
+        ),
+    ),
+    "POST /v1/model-calls/settle": Rule(
+        "i",
+        "am",
+        "",
+        OF_PLAN | {"terms": "", "response": {}, "is_whole": True},
+        lambda c: c._call_new(
+            ModelCallSettle("acme", "plan", "1", {}, "", Outline(), True), ModelCallSettled, None
+        ),
     ),
     "GET /v1/webhooks": Rule("m", "", "", None, lambda c: c.webhooks.list()),
     "POST /v1/webhooks": Rule("m", "", "", {"url": NOWHERE}, lambda c: c.webhooks.create(NOWHERE)),

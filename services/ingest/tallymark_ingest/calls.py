@@ -33,6 +33,7 @@ from tallymark_ingest.history.single_changes import SingleChanges
 from tallymark_ingest.history_calls import CorrectionCalls, LoadCalls
 from tallymark_ingest.ingestion.gateway import Gateway
 from tallymark_ingest.leaders import ASK_S, Leaders
+from tallymark_ingest.models.calls import ModelCalls
 from tallymark_ingest.operations.calls import OperationCalls
 from tallymark_ingest.operations.moved_credits import MovedCredits
 from tallymark_ingest.operations.runner import Runner
@@ -162,7 +163,7 @@ class GatewayCalls:
             operations,
             subscriptions,
             definitions,
-            known,
+            ModelCalls(clock, known, connected),
             changes,
             EntitlementCalls(leaders, passed),
             FeatureUsageCalls(coordinator, clock, leaders, passed),

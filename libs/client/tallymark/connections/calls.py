@@ -186,8 +186,13 @@ class AsyncCalls:
         self, message: Message, kind: type[Result], timeout: float | None, role: Role = "ingest"
     ) -> Result:
         """Make a call that servers of older releases don't know."""
+        return await self._call_new_until(message, kind, self._deadline(timeout), role)
+
+    async def _call_new_until(
+        self, message: Message, kind: type[Result], deadline: float, role: Role = "ingest"
+    ) -> Result:
         try:
-            return await self._gateways.call(message, kind, self._deadline(timeout), role=role)
+            return await self._gateways.call(message, kind, deadline, role=role)
         except InvalidRequestError as error:
             if error.code != ErrorCode.MALFORMED:
                 raise

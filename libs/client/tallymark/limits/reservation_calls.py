@@ -37,6 +37,7 @@ from tallymark.limits.reservations import (
 from tallymark.limits.take_calls import AsyncTakeCalls
 from tallymark.tracking.entries import (
     Errand,
+    ModelSettlement,
     Refund,
     Release,
     Settlement,
@@ -50,8 +51,14 @@ from tallymark.tracking.refusals import is_refusal
 from tallymark.tracking.tracker import Tracker
 from tallymark_framing.shields import shield
 from tallymark_protocol.definitions.features import end_event, grants_metric, reserve_event, settlement_event
-from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, Reason, TallymarkError
-from tallymark_protocol.messages import ModelQuote, ModelQuoteGet, TakeWithdraw, Withdrawn
+from tallymark_protocol.errors import (
+    AlreadyExistsError,
+    InvalidRequestError,
+    NotAllowedError,
+    Reason,
+    TallymarkError,
+)
+from tallymark_protocol.messages import ModelCallSettle, ModelCallSettled, TakeWithdraw, Withdrawn
 from tallymark_protocol.model import Event, EventId
 from tallymark_protocol.periods.instants import SECOND_NS, to_ns
 
@@ -241,10 +248,6 @@ class AsyncReservationCalls(AsyncTakeCalls):
         self._ready()
         await self._queue(self._release_of(account, feature, id), timeout)
 
-    async def _quote(self, asked: ModelQuoteGet, timeout: float | None) -> ModelQuote:
-        """Return what a call of a language model can cost."""
-        return await self._call_new(asked, ModelQuote, timeout)
-
     # ------------------------------------------------------------ on any thread
 
     def _new_name(self) -> str:
@@ -356,6 +359,8 @@ class AsyncReservationCalls(AsyncTakeCalls):
         match errand:
             case Settlement():
                 await self._store_settlement(errand, timeout)
+            case ModelSettlement():
+                await self._settle_model_call(errand, timeout)
             case Release():
                 await self._store_release(errand, timeout)
             case ShareNote():
@@ -367,6 +372,32 @@ class AsyncReservationCalls(AsyncTakeCalls):
             case Withdrawal():
                 await self._call(TakeWithdraw(errand.chunk), Withdrawn, timeout)
 
+    def _has_waited(self, errand: Errand) -> bool:
+        """Return whether an errand's usage counts at the time when it was queued."""
+        return (
+            not self._is_node
+            and not self._gateways.has_test_clock
+            and self._track_options.wall_ns() - errand.tracked_ns > _LATE_NS
+        )
+
+    async def _settle_model_call(self, errand: ModelSettlement, timeout: float | None) -> None:
+        deadline = self._deadline(timeout)
+        await self._gateways.wait_up(deadline)  # an outage may span the end of a month
+        ended_ns = errand.tracked_ns if self._has_waited(errand) else None
+        call = ModelCallSettle(
+            errand.account,
+            errand.feature,
+            errand.name,
+            errand.properties,
+            errand.terms,
+            errand.response,
+            errand.is_whole,
+            ended_ns,
+        )
+        # No other call has this id, so an earlier attempt has settled it, by rates that have changed since.
+        with contextlib.suppress(AlreadyExistsError):
+            await self._call_new_until(call, ModelCallSettled, deadline)
+
     async def _store_settlement(self, settlement: Settlement, timeout: float | None) -> None:
         account, feature, name = settlement.account, settlement.feature, settlement.name
         time_ns = settlement.time_ns
@@ -376,12 +407,7 @@ class AsyncReservationCalls(AsyncTakeCalls):
         aggregations = (
             await self._aggregations.of([one.metric for one in settlement.used], timeout) if used else {}
         )
-        if (
-            time_ns is None
-            and not self._is_node
-            and not self._gateways.has_test_clock
-            and self._track_options.wall_ns() - settlement.tracked_ns > _LATE_NS
-        ):
+        if time_ns is None and self._has_waited(settlement):
             time_ns = settlement.tracked_ns
         events_at = partial(usage_events, account, used, aggregations, f"{feature}/{name}/settled")
         first = settlement_event(account, feature, digest_of(used), id=f"{name}/settled")

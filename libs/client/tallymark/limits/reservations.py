@@ -80,7 +80,6 @@ class AsyncReservation:
         self._monotonic_ns = monotonic_ns
         self._stop_following: Callable[[], None] | None = None
         self._used: Counter[str | tuple[str, Properties]] = Counter()
-        self._final_usage: Callable[[], Usage] = dict  # is asked at the end, for usage besides that of `use`
 
     def use(self, used: Mapping[str, int], properties: Mapping[str, str] | None = None) -> None:
         """Report usage, which is stored when the block exits. Several reports add up.
@@ -164,7 +163,6 @@ class AsyncReservation:
             if self._is_settled:
                 return None
             self._is_settled = True
-        self._used.update(self._final_usage())
         self._blocks.pop(self, None)
         if self._stop_following is not None:
             self._stop_following()

@@ -1,4 +1,4 @@
-"""The life of one model call: its quote, its reservation and its settlement."""
+"""The life of one model call: its reservation and its settlement. The server prices both."""
 
 from __future__ import annotations
 
@@ -6,15 +6,16 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, NamedTuple
 
+from tallymark.answers.entitlements import Taken
 from tallymark.limits.reservation_calls import AsyncReservationCalls
-from tallymark.limits.reservations import AsyncReservation, Usage, with_estimates
+from tallymark.limits.reservations import AsyncReservation, Usage
 from tallymark.models.counts import Tally
 from tallymark.models.payers import Payer, current_payer
 from tallymark.models.requests import Assumptions, ModelRequest
-from tallymark_protocol.errors import InvalidRequestError, LimitReachedError
-from tallymark_protocol.messages import ModelQuote, ModelQuoteGet
-from tallymark_protocol.rules.model_calls import MODEL
-from tallymark_protocol.values.units import amount_in_words
+from tallymark.tracking.entries import Errand, ModelSettlement, plain_account, plain_text
+from tallymark_protocol.errors import InvalidRequestError, LimitReachedError, NotFoundError
+from tallymark_protocol.messages import ModelCallReserve, ModelCallReserved
+from tallymark_protocol.model import EventId
 
 
 class MeterOptions(NamedTuple):
@@ -50,6 +51,7 @@ class ModelCall:
     """One attempt at a request to a model.
 
     Attributes:
+        counted_body: a body that also asks for the count; None if the request gets one as it is.
         is_read: whether the caller is waiting for the response's next bytes.
         reads: how often it has got some.
     """
@@ -58,35 +60,28 @@ class ModelCall:
         self, client: AsyncReservationCalls, options: MeterOptions, payer: Payer, request: ModelRequest
     ) -> None:
         self.request = request
-        self.tally = Tally(request)
+        self.tally = Tally()
+        self.counted_body: bytes | None = None
         self.is_read = True
         self.reads = 0
         self._client = client
         self._options = options
-        self._account = payer.account
-        self._properties = {**payer.properties, MODEL: request.model}
+        self._feature = plain_text(options.feature)
+        self._account = plain_account(payer.account)
+        self._properties = {plain_text(key): plain_text(text) for key, text in payer.properties.items()}
+        self._name = ""  # of the reservation
+        self._terms = ""
         self._block: AsyncReservation
 
     async def reserve(self) -> AsyncReservation:
         """Reserve what the call can cost, on the client's loop. Raises as `reserve`."""
-        client, request, (feature, _, _, seconds, timeout) = self._client, self.request, self._options
+        client = self._client
         client._start_tracker()  # which connects the client
-        asked = ModelQuoteGet(feature, request.model, request.most, request.tier, self._properties)
-        quote = await client._quote(asked, timeout)
-        block = self._block = client.reserve(
-            self._account, feature, quote.amount, seconds=seconds, properties=self._properties
+        self._name = client._new_name()
+        block = self._block = AsyncReservation(
+            self._name, self._hold, self._settle, client._blocks, client._track_options.monotonic_ns
         )
-        tally, properties = self.tally, self._properties
-
-        def final_usage() -> Usage:
-            used, estimated, more = tally.settled(quote)
-            return with_estimates(used, estimated, {**properties, **more})
-
-        try:
-            await block._enter(timeout)
-        except LimitReachedError as error:
-            raise error if error.cap else _too_little(error, feature, quote) from None
-        block._final_usage = final_usage
+        await block._enter(self._options.timeout)
         # A reader that just leaves its loop closes no stream, which is part of a cycle.
         block._collect_if_idle(lambda: None if self.is_read else self.reads)
         return block
@@ -98,8 +93,48 @@ class ModelCall:
         """
         return self._block._end(asyncio.CancelledError if can_wait else GeneratorExit)
 
+    async def _hold(self, timeout: float | None) -> Taken:
+        client, request, options = self._client, self.request, self._options
+        asked = ModelCallReserve(
+            self._account,
+            self._feature,
+            self._name,
+            self._properties,
+            request.host,
+            request.path,
+            request.outline,
+            options.assumed.unmeasured_tokens,
+            options.assumed.output_tokens,
+            options.seconds,
+        )
+        deadline = client._deadline(timeout)
+        await client._gateways.wait_up(deadline)  # a call that was never sent needs no release
+        try:
+            found = await client._call_new_until(asked, ModelCallReserved, deadline)
+        except BaseException as error:
+            if not isinstance(
+                error, InvalidRequestError | NotFoundError | LimitReachedError
+            ) or error.details.get("repeated"):
+                client._release_unanswered(client._release_of(self._account, self._feature, self._name), {})
+            raise
+        self._terms = found.terms
+        self.counted_body = request.body_with(found.additions)
+        self.tally.choices, self.tally.hides_count = found.choices, self.counted_body is not None
+        self.request = request._replace(body=None)  # a prompt can have megabytes
+        return Taken(allowed=True, left=found.left, resets_at=None, reason=None)
 
-def _too_little(error: LimitReachedError, feature: str, quote: ModelQuote) -> LimitReachedError:
-    left, cost = (amount_in_words(one, quote.decimals, quote.unit) for one in (error.left or 0, quote.amount))
-    text = f"the account has {left} of {feature!r:.80} left, and this call can cost {cost}"
-    return LimitReachedError(text, details=error.details)
+    def _settle(self, _: EventId | None, __: Usage, is_interrupted: bool) -> Coroutine[Any, Any, None]:
+        client, tally = self._client, self.tally
+        errand: Errand = client._release_of(self._account, self._feature, self._name)
+        if tally.is_billed:
+            errand = ModelSettlement(
+                errand.tracked_ns,
+                self._account,
+                self._feature,
+                self._name,
+                self._properties,
+                self._terms,
+                tally.outline(),
+                tally.is_whole,
+            )
+        return client._queue(errand, None, is_block=True, is_interrupted=is_interrupted)

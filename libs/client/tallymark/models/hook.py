@@ -111,21 +111,21 @@ class _Hook:
             return None
         if not is_metered(request.method, path) or (payer := options.payer()) is None:
             return None
-        found = read_request(path, getattr(request, "_content", b""), options.assumed)
+        found = read_request(request.url.host, path, getattr(request, "_content", b""))
         if request.headers.get("authorization", "").startswith("AWS4"):  # the signature covers the body
-            found = found._replace(counted_body=None)
+            found = found._replace(body=None)
         return ModelCall(self._meter, options, payer, found)
 
 
 def _asking_for_count(request: Any, call: ModelCall) -> Any:
-    if call.request.counted_body is None:
+    if call.counted_body is None:
         return request
     headers = [(name, value) for name, value in request.headers.raw if name.lower() != b"content-length"]
     return type(request)(
         request.method,
         request.url,
         headers=headers,
-        content=call.request.counted_body,
+        content=call.counted_body,
         extensions=request.extensions,
     )
 

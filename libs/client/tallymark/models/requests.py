@@ -1,57 +1,27 @@
-"""Reads a request to OpenAI's or Anthropic's API: which model it calls, and the most that it can use. Pure.
-
-No tokenizer makes more tokens of a text than it has bytes, and the JSON around a message has more bytes than
-the tokens that frame it. So the size of the body bounds the input, except for what the body only refers to.
-`clients/js/src/model_requests.js` has the same rules.
-"""
+"""Tells the requests that cost nothing from those that the server must see, and outlines the latter. Pure."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-import msgspec
+from tallymark.models.outlines import Outliner, encoded, parsed
+from tallymark_protocol.messages import Outline
 
-from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.rules.model_calls import FILE_SEARCHES, INPUT, LONG_CACHE_WRITE, OUTPUT, WEB_SEARCHES
-
-BYTES_PER_TOKEN: Final = 4  # in estimates
-_FRAME_TOKENS: Final = 100  # that a provider may add to any prompt
-_TOOL_FRAME_TOKENS: Final = 1_000  # the same for a prompt with tools or a schema
-_SEARCHES: Final = 5  # that are reserved for a tool without a maximum
-
+# These paths are a rule of the client, because they pass without an account, and in an outage. Any base URL
+# may precede them, but no part of a model's call: `/deployments/files/completions` calls the model "files".
+_OF_CALLS: Final = r"completions|embeddings|responses|messages|interactions|deployments|models?|\.\."
+_SEGMENT: Final = rf"/(?!(?:{_OF_CALLS})(?:/|$))[\w.@~=-]*"
 _FREE: Final = re.compile(
-    r"/(count_tokens|input_tokens|moderations|cancel|token)$"
-    r"|/(files|uploads|conversations|vector_stores)(/|$)"
+    rf"(?:{_SEGMENT})*/(?:"
+    rf"messages/count_tokens|responses/input_tokens|moderations|token|files|"
+    rf"(?:responses|interactions|(?:messages/)?batches|jobs|runs){_SEGMENT}/cancel|"
+    rf"uploads(?:{_SEGMENT}/(?:parts|complete|cancel))?|conversations(?:{_SEGMENT}(?:/items)?)?|"
+    rf"vector_stores(?:{_SEGMENT}(?:/search|/(?:files|file_batches)(?:{_SEGMENT}(?:/cancel)?)?)?)?|"
+    r"models/[\w.@-]+:(?:count|compute)Tokens|models/count-tokens:rawPredict|model/[\w.:%-]+/count-tokens)",
+    re.ASCII,
 )
-_METERED: Final = re.compile(r"/(completions|embeddings|responses|responses/compact|v1/messages)$")
-_STANDARD_TIERS: Final = frozenset(
-    {"auto", "default", "standard", "standard_only", "global", "not_available"}
-)
-_UNMEASURED_PARTS: Final = frozenset(
-    {
-        "image_url",
-        "input_image",
-        "image",
-        "input_file",
-        "file",
-        "document",
-        "item_reference",
-        "container_upload",
-        "computer_screenshot",
-    }
-)
-_UNMEASURED_FIELDS: Final = (
-    "previous_response_id",
-    "conversation",
-    "mcp_servers",
-    "context_management",
-    "container",
-    "thread",
-)
-_SCHEMA_FIELDS: Final = ("tools", "functions", "response_format", "text", "output_config", "output_format")
-_OUTPUT_FIELDS: Final = ("max_tokens", "max_completion_tokens", "max_output_tokens")
 
 
 class Assumptions(NamedTuple):
@@ -62,154 +32,32 @@ class Assumptions(NamedTuple):
 
 
 class ModelRequest(NamedTuple):
-    """A request that a model answers."""
+    """A request that may call a model."""
 
-    model: str
-    tier: str
-    most: dict[str, int]  # as in `ModelQuoteGet`
-    estimated_input: int  # tokens
-    choices: int  # the number of answers
-    counted_body: bytes | None  # that also asks for the count; None: the request gets one as it is
+    host: str
+    path: str
+    outline: Outline
+    body: dict[str, Any] | None  # None if nothing may be added to it
+
+    def body_with(self, additions: Mapping[str, Mapping[str, bool]]) -> bytes | None:
+        """Return the body with more options in some of its fields; None if it stays as it is."""
+        if self.body is None or not additions:
+            return None
+        body = dict(self.body)
+        for field, options in additions.items():
+            body[field] = {**own, **options} if isinstance(own := body.get(field), dict) else options
+        return encoded(body)
 
 
 def is_metered(method: str, path: str) -> bool:
-    """Return whether a request calls a model; False if it costs nothing.
-
-    Raises:
-        InvalidRequestError: it may cost something that can't be counted.
-    """
-    if method != "POST" or _FREE.search(path):
-        return False
-    if not _METERED.search(path):
-        raise _unsupported(f"POST {path:.120}")
-    return True
+    """Return whether a request may cost something."""
+    return method.upper() == "POST" and not _FREE.fullmatch(path)
 
 
-def read_request(path: str, content: bytes, assumed: Assumptions) -> ModelRequest:
-    """Return what a metered request can use.
-
-    Raises:
-        InvalidRequestError: it names no model, or may cost something that can't be counted.
-    """
-    try:
-        body = msgspec.json.decode(content)
-    except (ValueError, RecursionError):
-        body = None
-    if not isinstance(body, dict) or not isinstance(model := body.get("model"), str) or not model:
-        raise InvalidRequestError("a metered request needs a JSON body that names its model")
-    parts = [part for field in ("messages", "input", "system") for part in _parts(body.get(field))]
-    tools = [{"type": "web_search", "max_uses": 1}] * isinstance(
-        body.get("web_search_options"), dict
-    ) + objects(body.get("tools"))
-    _check_countable(body, parts, tools)
-    unmeasured = [part for part in parts if _is_unmeasured(part)]
-    text_bytes = max(len(content) - sum(len(msgspec.json.encode(part)) for part in unmeasured), 0)
-    searches = {
-        WEB_SEARCHES: _searches(body, tools, "web_search"),
-        FILE_SEARCHES: _searches(body, tools, "file_search"),
-    }
-    unknowns = (
-        len(unmeasured)
-        + sum(bool(body.get(field)) for field in _UNMEASURED_FIELDS)
-        + isinstance(body.get("prompt"), dict)
-        + sum(tool.get("type") not in (None, "function", "custom") for tool in tools)
-        + sum(searches.values())
-    )
-    frame = _TOOL_FRAME_TOKENS if any(map(body.get, _SCHEMA_FIELDS)) else _FRAME_TOKENS
-    input_tokens = text_bytes + frame + unknowns * assumed.unmeasured_tokens
-    prompts = body.get("prompt")
-    choices = max(count(body.get("n")), count(body.get("best_of")), 1)
-    choices *= (
-        len(prompts) if isinstance(prompts, list) and prompts and not isinstance(prompts[0], int) else 1
-    )
-    output = max(count(body.get(field)) for field in _OUTPUT_FIELDS) or assumed.output_tokens
-    output += len(msgspec.json.encode(body["prediction"])) if body.get("prediction") else 0
-    cached = [body, *parts, *tools]
-    ttls = [fields(one.get("cache_control")).get("ttl") for one in cached] + [
-        fields(body.get("prompt_cache_options")).get("ttl")
-    ]
-    most = {
-        INPUT: input_tokens,
-        OUTPUT: 0 if path.endswith("/embeddings") else choices * output,
-        LONG_CACHE_WRITE: input_tokens
-        if any(isinstance(ttl, str) and ttl.endswith("h") for ttl in ttls)
-        else 0,
-        **searches,
-    }
-    most = {kind: most[kind] for kind in most if most[kind]}
-    return ModelRequest(model, tier_of(body), most, tokens_in(text_bytes), choices, _counted_body(path, body))
-
-
-def tier_of(document: dict[str, Any]) -> str:
-    """Return the tier of service that a request asks for, or that a response names."""
-    named = (document.get(field) for field in ("service_tier", "speed", "inference_geo"))
-    return " ".join(one for one in named if isinstance(one, str) and one and one not in _STANDARD_TIERS)
-
-
-def tokens_in(text_bytes: int) -> int:
-    """Return an estimate of the tokens in a text."""
-    return -(-text_bytes // BYTES_PER_TOKEN)
-
-
-def count(value: Any) -> int:
-    """Return a JSON value if it is a count, and else 0."""
-    return value if type(value) is int and 0 <= value < 2**53 else 0
-
-
-def fields(value: Any) -> dict[str, Any]:
-    """Return a JSON value if it is an object, and else an empty one."""
-    return value if isinstance(value, dict) else {}
-
-
-def objects(value: Any) -> list[dict[str, Any]]:
-    """Return the objects in a JSON array, or a JSON object by itself."""
-    return [one for one in (value if isinstance(value, list) else [value]) if isinstance(one, dict)]
-
-
-def _parts(value: Any) -> Iterator[dict[str, Any]]:
-    """Yield the messages and the parts of their content.
-
-    The arguments of a tool call are the application's own JSON, and no parts.
-    """
-    for part in objects(value):
-        yield part
-        if not _is_unmeasured(part):
-            for field in ("content", "output", "source"):
-                yield from _parts(part.get(field))
-
-
-def _is_unmeasured(part: dict[str, Any]) -> bool:
-    is_text = fields(part.get("source")).get("type") in ("text", "content")
-    return str(part.get("type")) in _UNMEASURED_PARTS and not is_text
-
-
-def _searches(body: dict[str, Any], tools: list[dict[str, Any]], prefix: str) -> int:
-    searching = [tool for tool in tools if str(tool.get("type")).startswith(prefix)]
-    return sum(
-        count(tool.get("max_uses")) or count(body.get("max_tool_calls")) or _SEARCHES for tool in searching
-    )
-
-
-def _check_countable(body: dict[str, Any], parts: list[dict[str, Any]], tools: list[dict[str, Any]]) -> None:
-    if body.get("background"):
-        raise _unsupported("a background response")
-    if body.get("audio") or any(part.get("type") == "input_audio" or part.get("audio") for part in parts):
-        raise _unsupported("audio")
-    if body.get("fallbacks") or any(
-        str(tool.get("type")).startswith(("image_generation", "advisor")) for tool in tools
-    ):
-        raise _unsupported("a call that uses a second model")
-
-
-def _counted_body(path: str, body: dict[str, Any]) -> bytes | None:
-    """Return a body that asks for the count, which a streamed completion otherwise lacks."""
-    options = fields(body.get("stream_options"))
-    if not path.endswith("/completions") or not body.get("stream") or options.get("include_usage"):
-        return None
-    return msgspec.json.encode({**body, "stream_options": {**options, "include_usage": True}})
-
-
-def _unsupported(what: str) -> InvalidRequestError:
-    return InvalidRequestError(
-        f"Tallymark can't count {what}: send it with a client that isn't metered, and use `reserve`"
-    )
+def read_request(host: str, path: str, content: bytes) -> ModelRequest:
+    """Return a request with its outline, which is empty unless the body is a JSON object."""
+    outliner, body = Outliner(is_response=False), parsed(content)
+    if not isinstance(body, dict):
+        return ModelRequest(host, path, outliner.outline, None)
+    outliner.add(body)
+    return ModelRequest(host, path, outliner.outline, body)

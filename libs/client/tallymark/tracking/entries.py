@@ -16,6 +16,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.chunks.invalid_events import problem_of
 from tallymark_protocol.chunks.sections import GIVE_UP, check_code, property_set, whole
 from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.messages import Outline
 from tallymark_protocol.model import Event, OperationType
 from tallymark_protocol.periods.instants import to_ns
 from tallymark_protocol.values.account_names import account_of
@@ -75,6 +76,17 @@ class Settlement(_Errand, frozen=True):
     time_ns: int | None = None  # of the usage; None: when it is stored, unless the entry has waited
 
 
+class ModelSettlement(_Errand, frozen=True, tag="model_settlement"):
+    """The response to a model call, from which the server makes the settlement."""
+
+    feature: str
+    name: str
+    properties: dict[str, str]
+    terms: str  # these fields are those of `ModelCallSettle`
+    response: Outline
+    is_whole: bool
+
+
 class Release(_Errand, frozen=True):
     """The end of a reservation without usage."""
 
@@ -105,7 +117,7 @@ class Withdrawal(_Errand, frozen=True):
     chunk: bytes
 
 
-Errand = Settlement | Release | ShareNote | Refund | Withdrawal
+Errand = Settlement | ModelSettlement | Release | ShareNote | Refund | Withdrawal
 Entry = Tracked | Errand
 
 _encode: Final = msgspec.msgpack.encode

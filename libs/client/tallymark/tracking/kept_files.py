@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from tallymark.tracking.entries import Entry, Refund, Settlement, Tracked
+from tallymark.tracking.entries import Entry, ModelSettlement, Refund, Settlement, Tracked
 from tallymark_protocol.model import OperationType
 
 
@@ -50,7 +50,7 @@ class _Line(msgspec.Struct, array_like=True):
 def entry_in(line: bytes) -> Entry:
     """Return the entry of a line that Python has written. Raises ValueError."""
     if not line.startswith(b"["):
-        errand: Entry = msgspec.json.decode(line, type=Settlement | Refund)
+        errand: Entry = msgspec.json.decode(line, type=Settlement | ModelSettlement | Refund)
         return errand
     one = msgspec.json.decode(line, type=_Line)
     event_id: Any = one.id if isinstance(one.id, str) else bytes.fromhex(one.id.get("hex", "none"))

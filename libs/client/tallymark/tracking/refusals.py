@@ -9,12 +9,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from tallymark.tracking.entries import Entry, Refund, Settlement, Tracked
+from tallymark.tracking.entries import Entry, ModelSettlement, Refund, Settlement, Tracked
 from tallymark.tracking.kept_files import line_of
 from tallymark.tracking.outbox import Outbox
 from tallymark_protocol.errors import (
     CURABLE_REASONS,
     AlreadyExistsError,
+    ErrorCode,
     InvalidRequestError,
     NotAllowedError,
     NotFoundError,
@@ -68,6 +69,8 @@ def refusal_of(entry: Entry, error: TallymarkError) -> Refusal:
         return Refusal(entry, NOT_ALLOWED, error.message, is_curable=True)
     if isinstance(error, NotFoundError):
         return Refusal(entry, Reason.UNKNOWN_METRIC, error.message, is_curable=True)
+    if error.code == ErrorCode.UNSUPPORTED_VERSION:  # a gateway that isn't upgraded yet
+        return Refusal(entry, "unsupported_version", error.message, is_curable=True)
     reason = (
         Reason.CONFLICT
         if isinstance(error, AlreadyExistsError)
@@ -140,6 +143,11 @@ def _events_of(entry: Entry) -> list[Event]:
         return [
             Event(entry.account, one.metric, one.value, time_ns, one.properties, id=entry.name)
             for one in entry.used
+        ]
+    if isinstance(entry, ModelSettlement):  # only the server knows the call's metrics
+        counts = {path: str(value) for path, value in entry.response.counts.items() if value}
+        return [
+            Event(entry.account, entry.feature, 1, entry.tracked_ns, entry.properties | counts, id=entry.name)
         ]
     if isinstance(entry, Refund):
         return [Event(entry.account, entry.metric, -1, entry.tracked_ns, id=refundable_id(entry.secret))]

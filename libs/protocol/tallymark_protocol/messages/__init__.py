@@ -44,6 +44,7 @@ from tallymark_protocol.messages.handshake import *
 from tallymark_protocol.messages.joins import *
 from tallymark_protocol.messages.keys import *
 from tallymark_protocol.messages.metrics import *
+from tallymark_protocol.messages.model_calls import *
 from tallymark_protocol.messages.operations import *
 from tallymark_protocol.messages.plans import *
 from tallymark_protocol.messages.retention import *

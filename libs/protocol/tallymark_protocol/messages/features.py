@@ -211,33 +211,3 @@ class SharesEnded(Message, frozen=True):
     """The answer to SharesCheck. Shares whose leader doesn't answer in time haven't ended."""
 
     positions: list[int]  # in the call's list
-
-
-class ModelQuoteGet(Call, frozen=True, tag="model_quote_get"):
-    """Ask what a call of a language model can cost of a feature (ADR 54). The answer is a ModelQuote."""
-
-    feature: str
-    model: str
-    most: dict[str, int]  # by kind of usage, the most that the call can use; `input_tokens` is all its input
-    tier: str = ""  # of service, such as "priority"; "": the standard one
-    properties: dict[str, str] = {}  # of the usage, on which rates may depend
-
-    rule = Rule(Right.INGEST, accounts=Accounts.UNCHECKED, metrics=Metrics.FEATURE)
-
-
-class ModelVariant(Message, frozen=True):
-    """The calls of a model that have the same rates."""
-
-    name: str  # their property `priced_as`
-    tier: str
-    above: int  # they have more input tokens than this; -1: any number
-
-
-class ModelQuote(Message, frozen=True):
-    """The answer to ModelQuoteGet."""
-
-    amount: int  # of the feature
-    metrics: dict[str, str]  # by kind of usage, the metric that counts it
-    variants: list[ModelVariant]  # of the model, by rising `above`; empty if no rate depends on `priced_as`
-    decimals: int  # of the feature's amounts
-    unit: str  # the name of the feature's unit, or ""

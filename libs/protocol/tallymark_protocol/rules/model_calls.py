@@ -1,4 +1,4 @@
-"""What a call of a language model can cost by a feature's rates, and which metrics count its usage (ADR 54).
+"""The kinds of usage of language models, the metrics that count them, and the names of their rates (ADR 54).
 
 Pure. A metric counts a **kind** of usage if its code is the kind, or the feature's code, `_` and the kind. A
 rate may depend on the property `priced_as`, which names a **variant**: the model, then any tier of service,
@@ -12,10 +12,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from tallymark_protocol import limits
-from tallymark_protocol.definitions.features import amount_decimals
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.messages import ModelQuote, ModelQuoteGet, ModelVariant
-from tallymark_protocol.model import Draw, Feature, MetricSchema
+from tallymark_protocol.messages import ModelVariant
+from tallymark_protocol.model import Draw, Feature
 
 MODEL: Final = "model"  # properties of a call's usage
 PRICED_AS: Final = "priced_as"
@@ -29,7 +28,6 @@ LONG_CACHE_WRITE: Final = "long_cache_write_tokens"  # for an hour or more
 WEB_SEARCHES: Final = "web_searches"
 FILE_SEARCHES: Final = "file_searches"
 KINDS: Final = (INPUT, OUTPUT, CACHE_READ, CACHE_WRITE, LONG_CACHE_WRITE, WEB_SEARCHES, FILE_SEARCHES)
-INPUT_KINDS: Final = (INPUT, CACHE_READ, CACHE_WRITE, LONG_CACHE_WRITE)
 
 # A feature has metrics for these kinds only if one of its models has a price of its own for them.
 PREVIEW_SEARCHES: Final = "preview_searches"  # by OpenAI's tool `web_search_preview`
@@ -72,7 +70,6 @@ REPORTED: Final = "(reported)"  # the `priced_as` of the other usage of such a c
 US_ONLY: Final = "us"  # Anthropic's `inference_geo`
 REGIONAL: Final = "regional"  # Vertex's non-global endpoints, and OpenAI's regional hosts
 
-_FALLBACKS: Final = {kind: other for kind, other in COUNTS_AS.items() if kind in KINDS}
 _VARIANT: Final = re.compile(r"(?: ([^>]+?))?(?: >([0-9]{1,18}))?")  # behind the model
 
 
@@ -87,92 +84,35 @@ def variant_of(name: str, model: str) -> ModelVariant | None:
     return None if found is None else ModelVariant(name, found[1] or "", int(found[2] or -1))
 
 
-def draws_by_kind(feature: Feature) -> dict[str, Draw]:
-    """Return the draws of a feature whose metrics count a kind of usage."""
+def base_kind(kind: str) -> str:
+    """Return the most general kind as which a kind counts, such as `input_tokens` for cached audio."""
+    return base_kind(COUNTS_AS[kind]) if kind in COUNTS_AS else kind
+
+
+def metric_of_kind(feature: str, kind: str) -> str:
+    """Return the code of the metric that counts a kind for a feature."""
+    return f"{feature}_{kind}"[: limits.METRIC_CODE_BYTES_MAX]
+
+
+def draw_of_kind(feature: Feature, kind: str) -> Draw | None:
+    """Return the draw whose metric counts a kind. Only the metrics of `KINDS` may lack the feature's code."""
     by_metric = {draw.metric: draw for draw in feature.draws}
-    found = {kind: by_metric.get(f"{feature.code}_{kind}") or by_metric.get(kind) for kind in KINDS}
-    return {kind: draw for kind, draw in found.items() if draw is not None}
-
-
-def quote(call: ModelQuoteGet, feature: Feature, metrics: Mapping[str, MetricSchema]) -> ModelQuote:
-    """Return the most that a call can cost: all its input at the highest input rate, plus all the rest.
-
-    Raises:
-        InvalidRequestError: the feature can't count the call, or has no rate for it.
-    """
-    if not call.most.keys() <= set(KINDS) or not all(
-        0 <= one <= limits.VALUE_MAX for one in call.most.values()
-    ):
-        raise InvalidRequestError(f"most has whole numbers from 0, for some of: {', '.join(KINDS)}")
-    draws = _counting_draws(call, feature, metrics)
-    names = {name for draw in draws.values() if draw.by == PRICED_AS for name in draw.rates}
-    has_prices = any(draw.by == PRICED_AS for draw in draws.values())
-    variants = sorted(
-        filter(None, (variant_of(name, call.model) for name in names)), key=lambda one: (one.above, one.name)
-    )
-    input_tokens = call.most.get(INPUT, 0)
-    possible = {variant_name(call.model, call.tier)}
-    possible |= {one.name for one in variants if one.tier == call.tier and one.above < input_tokens}
-
-    def cost(name: str) -> int:
-        properties = {**call.properties, MODEL: call.model, PRICED_AS: name}
-
-        def rate(kind: str) -> int:
-            priced = {**properties, PRICED_AS: call.model} if kind in FEE_KINDS else properties
-            return _rate(draws[kind], priced, feature.code, has_prices=has_prices)
-
-        # A provider may read or write its cache unasked, but keeps an entry for long only on request.
-        of_input = [kind for kind in INPUT_KINDS if kind != LONG_CACHE_WRITE or call.most.get(kind)]
-        others = (
-            count * rate(kind) for kind, count in call.most.items() if count and kind not in INPUT_KINDS
-        )
-        return input_tokens * max(map(rate, of_input)) + sum(others)
-
-    return ModelQuote(
-        amount=min(max(map(cost, sorted(possible))), limits.VALUE_MAX),
-        metrics={kind: draw.metric for kind, draw in draws.items()},
-        variants=variants,
-        decimals=amount_decimals([metrics[draws[INPUT].metric]], feature.unit) or 0,
-        unit=feature.unit.name if feature.unit else "",
+    return by_metric.get(metric_of_kind(feature.code, kind)) or (
+        by_metric.get(kind) if kind in KINDS else None
     )
 
 
-def _counting_draws(
-    call: ModelQuoteGet, feature: Feature, metrics: Mapping[str, MetricSchema]
-) -> dict[str, Draw]:
-    """Return by kind the draw that counts it. Raises InvalidRequestError."""
-    draws = draws_by_kind(feature)
-    for kind in (INPUT, *(kind for kind, count in call.most.items() if count and kind not in _FALLBACKS)):
-        if kind not in draws:
-            raise InvalidRequestError(
-                f"no metric {kind} or {feature.code}_{kind} draws on the feature {feature.code!r}: "
-                f"{_advice(call.model, feature.code)}"
-            )
-    for draw in draws.values():
-        schema = metrics.get(draw.metric)
-        if schema is None or not schema.aggregation.has_values or schema.decimals:
-            raise InvalidRequestError(
-                f"the metric {draw.metric!r} must be a sum without decimals to count model calls"
-            )
-    for kind, fallback in _FALLBACKS.items():
-        draws.setdefault(kind, draws[fallback])
-    return draws
+def draws_by_kind(feature: Feature) -> dict[str, Draw]:
+    """Return the draws of a feature whose metrics count one of `KINDS`."""
+    return {kind: draw for kind in KINDS if (draw := draw_of_kind(feature, kind)) is not None}
 
 
-def _rate(draw: Draw, properties: Mapping[str, str], feature: str, *, has_prices: bool) -> int:
-    """Return a call's rate.
-
-    In a table of prices, `otherwise` is a guess; elsewhere it mustn't make a model free unseen.
-    """
-    is_listed = draw.by not in {MODEL, PRICED_AS} or properties[draw.by] in draw.rates
-    if not is_listed and (has_prices or not draw.otherwise):
-        raise InvalidRequestError(
-            f"the feature {feature!r} has no rate of {draw.metric} for {properties[draw.by or '']!r:.120}: "
-            f"{_advice(properties[MODEL], feature)}"
-        )
-    return draw.rate_of(properties)
+def is_listed(draw: Draw, properties: Mapping[str, str]) -> bool:
+    """Return whether a draw has a rate for exactly a call's model or variant, or doesn't depend on them."""
+    return draw.by not in {MODEL, PRICED_AS} or properties.get(draw.by or "") in draw.rates
 
 
-def _advice(model: str, feature: str) -> str:
-    command = f"tallymark rates {model:.80} --feature {feature}"
-    return f"add it to tallymark.toml, by hand or with `{command}`, and apply the file"
+def check_own_properties(properties: Mapping[str, str]) -> None:
+    """Refuse a caller's properties that would set a call's price. Raises InvalidRequestError."""
+    if own := properties.keys() & {MODEL, PRICED_AS, ESTIMATED}:
+        raise InvalidRequestError(f"each model call sets the property {min(own)!r} itself")

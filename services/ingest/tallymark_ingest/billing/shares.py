@@ -19,7 +19,7 @@ from tallymark.answers.entitlements import entitlement_of
 from tallymark.answers.failures import unknown_metric
 from tallymark.limits.reservations import name_of
 from tallymark_ingest.definitions.known_features import KnownFeatures
-from tallymark_ingest.leaders import Leaders
+from tallymark_ingest.leaders import Leaders, seconds_left
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import SHARE_PROPERTIES, grants_metric, hold_of
 from tallymark_protocol.errors import (
@@ -54,9 +54,7 @@ from tallymark_protocol.rules.shares import allows_shares, highest_rate, share_s
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.auth.delegation import with_right_to_read
 from tallymark_runtime.server.connection import with_deadline
-from tallymark_runtime.server.frame_server import call_deadline
 from tallymark_runtime.server.handlers import Origin, handles
-from tallymark_runtime.stores.requests import less_margin
 from tallymark_runtime.system.clock import Clock, TestClock
 
 # How long a check waits for a leader, so that a silent one delays no other share's end.
@@ -169,7 +167,7 @@ class ShareCalls:
                     id=name,
                     seconds=limits.SHARE_RESERVED_SECONDS,
                     properties=SHARE_PROPERTIES,
-                    timeout=_left_s(),
+                    timeout=seconds_left(),
                 )
                 left = held.left
             except LimitReachedError as error:  # others have taken it meanwhile
@@ -226,18 +224,14 @@ async def _earlier(
         account_ids=[account],
         values=0,
         ids=[event_id],
-        timeout=_left_s(),
+        timeout=seconds_left(),
     )
     if not known.conflicts and not known.duplicates:
         return None
     since_ns = now_ns - limits.SHARE_RESERVED_SECONDS * SECOND_NS
     async for event in client.list_events(
-        account, since_ns, TIME_END_NS, metric_code=metric, timeout=_left_s()
+        account, since_ns, TIME_END_NS, metric_code=metric, timeout=seconds_left()
     ):
         if event.id == event_id and (hold := hold_of(event.properties)) is not None:
             return hold.amount, event.timestamp_ns
     raise AlreadyExistsError("the share with this id has expired: use another id", code=ErrorCode.ID_USED)
-
-
-def _left_s() -> float:
-    return max(less_margin(call_deadline() - asyncio.get_running_loop().time()), 0.001)

@@ -3,18 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from typing import Final
 
-from tallymark.answers.failures import unknown_feature
 from tallymark_ingest.definitions.features import WHOLE_FEATURES, FeatureAdmin
 from tallymark_ingest.definitions.metrics import MetricsAdmin
-from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.messages import ModelQuote, ModelQuoteGet
 from tallymark_protocol.model import Draw, Feature, MetricSchema
-from tallymark_protocol.permissions import check_metrics
-from tallymark_protocol.rules.model_calls import quote
-from tallymark_runtime.server.handlers import Origin, handles
 
 _KNOWN_S: Final = 1.0  # for which definitions are believed that another gateway may have changed
 
@@ -23,6 +16,7 @@ class KnownFeatures:
     """A cache of definitions.
 
     Attributes:
+        features: by code.
         metrics: by code.
         draws: by the code of a metric, the code of its feature and its draw.
     """
@@ -30,7 +24,7 @@ class KnownFeatures:
     def __init__(self, metrics: MetricsAdmin, features: FeatureAdmin) -> None:
         self._metrics_admin = metrics
         self._feature_admin = features
-        self._features: dict[str, Feature] = {}
+        self.features: dict[str, Feature] = {}
         self.metrics: dict[str, MetricSchema] = {}
         self.draws: dict[str, tuple[str, Draw]] = {}
         self._known_until = 0.0  # on the loop's clock
@@ -47,27 +41,6 @@ class KnownFeatures:
         now, revision = asyncio.get_running_loop().time(), self._feature_admin.revision
         features = (await self._feature_admin.listed(WHOLE_FEATURES)).features
         self.metrics = {one.schema.code: one.schema for one in await self._metrics_admin.list()}
-        self._features = {feature.code: feature for feature in features}
+        self.features = {feature.code: feature for feature in features}
         self.draws = {draw.metric: (feature.code, draw) for feature in features for draw in feature.draws}
         self._known_until, self._known_revision = now + _KNOWN_S, revision
-
-    @handles
-    async def quote(self, call: ModelQuoteGet, origin: Origin) -> ModelQuote:
-        """Return what a model call can cost. Only present definitions refuse a call.
-
-        Raises:
-            NotFoundError: there is no such feature.
-            InvalidRequestError: the feature has no rate for the call.
-            NotAllowedError: the key couldn't store the call's usage.
-        """
-        permissions, found = origin.permissions, None
-        if self.is_fresh and call.feature in self._features:
-            with contextlib.suppress(InvalidRequestError):
-                found = quote(call, self._features[call.feature], self.metrics)
-        if found is None:
-            await self.read()
-            if call.feature not in self._features:
-                raise unknown_feature(call.feature)
-            found = quote(call, self._features[call.feature], self.metrics)
-        check_metrics(permissions, found.metrics.values())
-        return found

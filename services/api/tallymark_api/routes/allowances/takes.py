@@ -158,18 +158,23 @@ async def reserve(context: ApiContext, call: Call) -> Answer:
             attempt=wanted.attempt,
         )
     except LimitReachedError as error:
-        refusal = ReservationAnswer(
-            allowed=False,
-            left=values.shown(error.left or 0, decimals),
-            expires_at=None,
-            cap=error.cap,
-            cap_left=values.shown_amount(error.cap_left, decimals),
-            message=error.message if error.cap else "the account has too little left for this reservation",
-            retry_after=error.retry_after,
-        )
-        return Answer(200, refusal)
+        message = error.message if error.cap else "the account has too little left for this reservation"
+        return Answer(200, refused_reservation(error, message, decimals))
     left, expires_at = values.shown_amount(found.left, decimals), values.shown_instant(found.resets_at)
     return Answer(200, ReservationAnswer(allowed=True, left=left, expires_at=expires_at))
+
+
+def refused_reservation(error: LimitReachedError, message: str, decimals: int | None) -> ReservationAnswer:
+    """Return the document of a reservation for which too little is left."""
+    return ReservationAnswer(
+        allowed=False,
+        left=values.shown(error.left or 0, decimals),
+        expires_at=None,
+        cap=error.cap,
+        cap_left=values.shown_amount(error.cap_left, decimals),
+        message=message,
+        retry_after=error.retry_after,
+    )
 
 
 @ROUTES.add(

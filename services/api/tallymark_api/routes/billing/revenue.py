@@ -12,7 +12,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 from msgspec.structs import replace
 
-from tallymark import Feature, InvalidRequestError, Period, Plan, TallymarkError, internal
+from tallymark import Feature, InvalidRequestError, NotFoundError, Period, Plan, TallymarkError, internal
 from tallymark.answers.results import period_of_argument, wide
 from tallymark.cluster.senders import Sender
 from tallymark_api import limits
@@ -21,16 +21,25 @@ from tallymark_api.routes.allowances.features import decimals_of
 from tallymark_documents import values
 from tallymark_documents.fields.kinds import interval
 from tallymark_documents.periods import RangeParams, period_of
-from tallymark_documents.revenue import ADVICE, TITLES, AccountAmount, Cause, RevenueDocument, UnpaidDocument
+from tallymark_documents.revenue import (
+    ADVICE,
+    TITLES,
+    AccountAmount,
+    Cause,
+    RevenueDocument,
+    UnpaidDocument,
+    UnratedDocument,
+)
 from tallymark_protocol.definitions.senders import reported_metric
 from tallymark_protocol.messages import UnpaidList, UnpaidPage
-from tallymark_protocol.metric_kinds import MetricKind, kind_of
+from tallymark_protocol.metric_kinds import UNRATED_CODE, MetricKind, kind_of
 from tallymark_protocol.model import PeriodType
 from tallymark_protocol.periods.boundaries import PeriodSpec, month_of, resolve
 from tallymark_protocol.periods.names import OWN_KINDS
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC
 from tallymark_protocol.permissions import Right, check_right
 from tallymark_protocol.rules.leaks import definition_leaks, missing_senders, sender_leaks, version_leaks
+from tallymark_protocol.rules.missing_rates import MissingRate
 
 _LEDGER_CAUSES: Final[tuple[Cause, ...]] = ("trial_overage", "over_hard_limit", "open_debt", "unchecked")
 
@@ -70,7 +79,7 @@ class _Check:
         self._spec, self._accounts_max = spec, accounts_max
         self._period = resolve(spec, context.now_ns(), PeriodType.CALENDAR, 1, UTC)
         self._found = RevenueDocument(
-            period=interval(self._period), unpaid=[], unchecked=[], leaks=[], unanswered=[]
+            period=interval(self._period), unpaid=[], unchecked=[], unrated=[], leaks=[], unanswered=[]
         )
 
     async def run(self) -> RevenueDocument:
@@ -78,6 +87,8 @@ class _Check:
         for code in (one.code for one in features if one.draws):
             with self._reading(f"the feature {code}"):
                 await self._add_feature(code)
+        with self._reading("the usage without a rate"):
+            await self._add_unrated({one.code: one for one in features})
         with self._reading("the plans"):
             await self._add_leaks(features, plans)
         with self._reading("the senders"):
@@ -123,6 +134,27 @@ class _Check:
             self._found.unchecked.append(replace(unchecked, requests=requests))
         self._found.unpaid.extend(
             self._row(cause, code, one, decimals) for cause, one in amounts.items() if one
+        )
+
+    async def _add_unrated(self, features: Mapping[str, Feature]) -> None:
+        counts: dict[MissingRate, Counter[str]] = {}  # by account
+        with contextlib.suppress(NotFoundError):  # the first such usage creates the metric
+            keys = MissingRate._fields
+            async for one in self._client.list_totals(UNRATED_CODE, self._period, group_by=keys, alone=True):
+                counts.setdefault(MissingRate.of_group(one.group), Counter())[one.account] += one.value.sum
+        self._found.unrated.extend(
+            UnratedDocument(
+                feature=missing.feature,
+                model=missing.variant,
+                kind=missing.kind,
+                count=str(amounts.total()),
+                billed_as=missing.billed_as or None,
+                advice=missing.cure(features[missing.feature]) or "nothing: later calls have a rate",
+                account_count=len(amounts),
+                accounts=self._largest(amounts, None),
+            )
+            for missing, amounts in sorted(counts.items())
+            if missing.feature in features
         )
 
     async def _add_leaks(self, features: list[Feature], plans: list[Plan]) -> None:
@@ -180,7 +212,6 @@ class _Check:
     def _row(
         self, cause: Cause, feature: str | None, amounts: Mapping[str, int], decimals: int | None
     ) -> UnpaidDocument:
-        largest = heapq.nsmallest(self._accounts_max, amounts, key=lambda name: (-abs(amounts[name]), name))
         return UnpaidDocument(
             cause=cause,
             title=TITLES[cause],
@@ -189,5 +220,9 @@ class _Check:
             unit=feature and self._context.metrics.unit_name(feature),
             amount=values.shown(sum(amounts.values()), decimals),
             account_count=len(amounts),
-            accounts=[AccountAmount(name, values.shown(amounts[name], decimals)) for name in largest],
+            accounts=self._largest(amounts, decimals),
         )
+
+    def _largest(self, amounts: Mapping[str, int], decimals: int | None) -> list[AccountAmount]:
+        names = heapq.nsmallest(self._accounts_max, amounts, key=lambda name: (-abs(amounts[name]), name))
+        return [AccountAmount(name, values.shown(amounts[name], decimals)) for name in names]

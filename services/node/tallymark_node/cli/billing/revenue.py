@@ -13,7 +13,7 @@ from tallymark_node.cli.common import STATUS_REFUSED, Options, client_command
 from tallymark_node.cli.period import period_options
 
 if TYPE_CHECKING:
-    from tallymark_documents.revenue import RevenueDocument, UnpaidDocument
+    from tallymark_documents.revenue import RevenueDocument, UnpaidDocument, UnratedDocument
 
 
 @click.command(name="revenue", short_help="Show what was served that nobody pays for.")
@@ -52,7 +52,8 @@ async def check_revenue(
         output.document(document)
     else:
         _show(found)
-    return STATUS_REFUSED if found.unpaid or found.unchecked or found.leaks or found.unanswered else None
+    lists = found.unpaid, found.unchecked, found.unrated, found.leaks, found.unanswered
+    return STATUS_REFUSED if any(lists) else None
 
 
 def _show(found: RevenueDocument) -> None:
@@ -63,8 +64,10 @@ def _show(found: RevenueDocument) -> None:
     output.line(f"served and not paid for, {span}:")
     if found.unpaid:
         _table("cause", [(one.title, one) for one in found.unpaid])
-    else:
+    elif not found.unrated:
         output.line("nothing in what could be read" if found.unanswered else "nothing")
+    if found.unrated:
+        _show_unrated(found.unrated)
     if found.unchecked:
         output.line("\nserved unchecked while the server didn't answer, and counted later:")
         _table("requests", [(f"{one.requests:,}", one) for one in found.unchecked])
@@ -73,6 +76,28 @@ def _show(found: RevenueDocument) -> None:
         output.safe_line(text)
     for text in found.unanswered:
         output.safe_line(f"attention: can't read {text}")
+
+
+def _show_unrated(rows: list[UnratedDocument]) -> None:
+    output.line("\nmodel calls without a rate:")
+    output.table(
+        ("feature", "model", "kind", "count", "billed as", "accounts", "largest"),
+        [
+            (
+                one.feature,
+                one.model,
+                one.kind,
+                f"{int(one.count):,}",
+                one.billed_as or "free",
+                f"{one.account_count:,}",
+                ", ".join(f"{part.account} ({int(part.amount):,})" for part in one.accounts),
+            )
+            for one in rows
+        ],
+        numbers={3, 5},
+    )
+    for text in dict.fromkeys(f"{one.kind} of {one.model}: {one.advice}" for one in rows):
+        output.safe_line(text)
 
 
 def _table(heading: str, rows: list[tuple[str, UnpaidDocument]]) -> None:

@@ -2,15 +2,17 @@
 
 import pytest
 
+from tallymark_ingest.models.quotes import quote
+from tallymark_ingest.models.rates import Rates
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import ModelQuoteGet
 from tallymark_protocol.model import AggType, Draw, Feature, MetricSchema
-from tallymark_protocol.rules.model_calls import quote
 
 
 def quoted(draws, model="m", tier="", aggregation=AggType.SUM, **most):
     metrics = {draw.metric: MetricSchema(code=draw.metric, agg_type=aggregation) for draw in draws}
-    return quote(ModelQuoteGet("ai", model, most, tier, {"region": "eu"}), Feature("ai", draws), metrics)
+    rates = Rates(Feature("ai", draws), metrics, {"region": "eu"}, lambda _: None)
+    return quote(rates, ModelQuoteGet("ai", model, most, tier))
 
 
 def priced(kind, **rates):

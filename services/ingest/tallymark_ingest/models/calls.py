@@ -1,0 +1,233 @@
+"""Answers the calls that quote, reserve and settle calls of language models (ADR 54).
+
+The gateway reads and prices a call, and then reserves and settles as any client would.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime as dt
+import functools
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import msgspec
+
+from tallymark import AsyncClient, Event, internal
+from tallymark.answers.failures import unknown_feature
+from tallymark.limits.reservations import amounts_of, usage_of
+from tallymark_framing.shields import shield
+from tallymark_ingest.definitions.known_features import KnownFeatures
+from tallymark_ingest.leaders import seconds_left
+from tallymark_ingest.models.quotes import amount_to_reserve, quote
+from tallymark_ingest.models.rates import Rates
+from tallymark_ingest.models.requests import Terms, read_request
+from tallymark_ingest.models.responses import read_response
+from tallymark_ingest.models.settlements import PricedCall
+from tallymark_protocol.errors import (
+    AlreadyExistsError,
+    InvalidRequestError,
+    LimitReachedError,
+    NotFoundError,
+)
+from tallymark_protocol.limits import VALUE_MAX
+from tallymark_protocol.messages import (
+    ModelCallReserve,
+    ModelCallReserved,
+    ModelCallSettle,
+    ModelCallSettled,
+    ModelQuote,
+    ModelQuoteGet,
+)
+from tallymark_protocol.metric_kinds import UNRATED_CODE
+from tallymark_protocol.periods.instants import SECOND_NS, to_ns
+from tallymark_protocol.permissions import EVERYTHING, check_metrics
+from tallymark_protocol.rules.missing_rates import UNRATED_SCHEMA, MissingRate
+from tallymark_protocol.rules.model_calls import MODEL, REPORTED_COST, check_own_properties, draw_of_kind
+from tallymark_protocol.values.units import amount_in_words
+from tallymark_runtime.auth.delegation import on_behalf_of
+from tallymark_runtime.server.handlers import Origin, handles
+from tallymark_runtime.system.clock import Clock
+
+if TYPE_CHECKING:
+    from tallymark_ingest.models.price_table import Listing
+
+    _Table = Callable[[str, str, dt.datetime], Listing | None]
+
+_log = logging.getLogger(__name__)
+T = TypeVar("T")
+
+_LISTINGS_MAX: Final = 4_096  # that a process remembers
+_DAY_S: Final = 86_400
+
+
+class ModelCalls:
+    """Answers the calls. `connected` returns a client of this cluster."""
+
+    def __init__(
+        self, clock: Clock, known: KnownFeatures, connected: Callable[[], Awaitable[AsyncClient]]
+    ) -> None:
+        self._clock = clock
+        self._known = known
+        self._connected = connected
+        self._table: asyncio.Future[_Table] | None = None
+
+    @handles
+    async def quote(self, call: ModelQuoteGet, origin: Origin) -> ModelQuote:
+        """Return what a model call can cost. Raises as `reserve`."""
+        _, found = await self._priced(call, "", lambda rates: quote(rates, call))
+        check_metrics(origin.permissions, found.metrics.values())
+        return found
+
+    @handles
+    async def reserve(self, call: ModelCallReserve, origin: Origin) -> ModelCallReserved:
+        """Reserve the most that a request can cost.
+
+        Raises:
+            NotFoundError: there is no such feature.
+            InvalidRequestError: the call can't be counted, or the feature has no rate for it.
+            NotAllowedError: the key couldn't store the call's usage.
+            LimitReachedError: too little is left.
+        """
+        check_own_properties(call.properties)
+        request = read_request(call.host, call.path, call.request, call.unmeasured_tokens, call.output_tokens)
+        rates, amount = await self._priced(call, call.host, lambda rates: amount_to_reserve(rates, request))
+        draws = filter(None, [*rates.draws.values(), draw_of_kind(rates.feature, REPORTED_COST)])
+        _check_covered(call, origin, [draw.metric for draw in draws])
+        client, properties = await self._connected(), {**call.properties, MODEL: request.terms.models[0]}
+        try:
+            held = await client.hold(
+                call.account,
+                call.feature,
+                amount,
+                id=call.id,
+                seconds=call.seconds,
+                properties=properties,
+                timeout=seconds_left(),
+            )
+        except LimitReachedError as error:
+            raise error if error.cap else _too_little(error, rates, amount) from None
+        terms = msgspec.json.encode(request.terms).decode()
+        return ModelCallReserved(
+            held.left, to_ns(held.resets_at or 0), terms, request.additions, request.terms.choices
+        )
+
+    @handles
+    async def settle(self, call: ModelCallSettle, origin: Origin) -> ModelCallSettled:
+        """Store the usage of a response, and end its reservation.
+
+        Raises:
+            NotFoundError: the feature is gone, or no longer counts model calls.
+            InvalidRequestError: the terms aren't those of a reservation.
+            NotAllowedError: the key doesn't cover the usage's metrics.
+            AlreadyExistsError: the reservation was settled with other usage.
+        """
+        check_own_properties(call.properties)
+        usage_of({}, call.properties)
+        try:
+            terms = msgspec.json.decode(call.terms, type=Terms)
+        except (ValueError, RecursionError):
+            raise InvalidRequestError(
+                "terms must be the text that the call's reservation has returned"
+            ) from None
+        await shield(self._loading_table())
+        try:
+            rates, _ = await self._priced(call, terms.host, lambda rates: rates.check(terms.models[0]))
+        except InvalidRequestError as error:
+            raise NotFoundError(error.message) from None  # so an outbox keeps the settlement
+        priced = PricedCall(rates, terms, read_response(terms, call.response, is_whole=call.is_whole))
+        _check_covered(call, origin, [metric for metric, _, _ in amounts_of(priced.used)])
+        client = await self._connected()
+        settlement = internal.settlement_of(
+            client, call.account, call.feature, call.id, priced.used, call.ended_ns
+        )
+        if call.ended_ns is not None:  # the usage then counts on arrival if that time is refused
+            settlement = msgspec.structs.replace(settlement, tracked_ns=call.ended_ns)
+        await internal.queue_errand(client, settlement, seconds_left())
+        if priced.unrated:
+            with on_behalf_of(EVERYTHING):  # an API in this process passes its caller's rights on
+                await self._store_unrated(client, call, priced.unrated)
+        return ModelCallSettled()
+
+    async def _priced(
+        self, call: ModelQuoteGet | ModelCallReserve | ModelCallSettle, host: str, price: Callable[[Rates], T]
+    ) -> tuple[Rates, T]:
+        """Return a feature's rates, and the result of `price`. Only present definitions refuse a call."""
+        known, table = self._known, self._loading_table()
+        today = dt.datetime.fromtimestamp(self._clock.now_ns() // SECOND_NS // _DAY_S * _DAY_S, dt.UTC)
+
+        def listing(model: str) -> Listing | None:
+            return table.result()(model, host, today) if table.done() else None
+
+        def attempt() -> tuple[Rates, T]:
+            if call.feature not in known.features:
+                raise unknown_feature(call.feature)
+            rates = Rates(known.features[call.feature], known.metrics, call.properties, listing)
+            return rates, price(rates)
+
+        if not known.is_fresh:
+            await known.read()
+        with contextlib.suppress(InvalidRequestError, NotFoundError):
+            return attempt()
+        await shield(table)  # for snapshots, and for the advice
+        await known.read()
+        return attempt()
+
+    def _loading_table(self) -> asyncio.Future[_Table]:
+        """Load the price table, which takes a second and 40 MB, while the first model is answering."""
+        if self._table is None:
+            self._table = asyncio.get_running_loop().run_in_executor(None, _load_table)
+        return self._table
+
+    async def _store_unrated(
+        self, client: AsyncClient, call: ModelCallSettle, unrated: Mapping[MissingRate, int]
+    ) -> None:
+        """Store the counts without a rate, apart from the settlement: their refusal mustn't lose usage."""
+        events = [
+            Event(
+                call.account,
+                UNRATED_CODE,
+                min(count, VALUE_MAX),
+                properties={key: text for key, text in missing._asdict().items() if text},
+                id=f"{call.feature}/{call.id}/{number}",
+            )
+            for number, (missing, count) in enumerate(sorted(unrated.items()))
+        ]
+        try:
+            if UNRATED_CODE not in self._known.metrics:
+                with contextlib.suppress(AlreadyExistsError):
+                    await client.metrics.create(UNRATED_SCHEMA, timeout=seconds_left())
+            causes = [
+                one.message for one in (await internal.store_by_ids(client, events, seconds_left())).rejected
+            ]
+        except InvalidRequestError as error:
+            causes = [error.message]
+        if causes:
+            _log.error("usage without a rate isn't stored (%s): %s", causes[0], dict(unrated))
+
+
+@functools.cache
+def _load_table() -> _Table:
+    from tallymark_ingest.models import price_table
+
+    price_table.price_table(None)
+    return functools.lru_cache(_LISTINGS_MAX)(price_table.listing)
+
+
+def _check_covered(call: ModelCallReserve | ModelCallSettle, origin: Origin, metrics: Iterable[str]) -> None:
+    codes = list(metrics)
+    check_metrics(origin.permissions, codes)
+    if call.covered is not None:
+        check_metrics(EVERYTHING._replace(metrics=frozenset(call.covered)), codes)
+
+
+def _too_little(error: LimitReachedError, rates: Rates, amount: int) -> LimitReachedError:
+    feature = rates.feature
+    left, cost = (
+        amount_in_words(one, rates.decimals, feature.unit.name if feature.unit else "")
+        for one in (error.left or 0, amount)
+    )
+    text = f"the account has {left} of {feature.code!r} left, and this call can cost {cost}"
+    return LimitReachedError(text, details=error.details)

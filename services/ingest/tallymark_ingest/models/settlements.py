@@ -1,0 +1,147 @@
+"""Turns the usage of a model call into events, by the model, the tier and the cost that its response names.
+
+Pure. No usage is refused here, because the provider has done its work: usage without a rate gets the nearest
+one, and is listed.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import Counter
+from fractions import Fraction
+
+from tallymark.limits.reservations import Properties
+from tallymark_ingest.models.rates import Rate, Rates
+from tallymark_ingest.models.requests import Terms
+from tallymark_ingest.models.responses import ModelResponse, Step
+from tallymark_ingest.models.tiers import Tier
+from tallymark_protocol.limits import VALUE_MAX
+from tallymark_protocol.messages import ModelVariant
+from tallymark_protocol.rules.missing_rates import CALLS, MissingRate
+from tallymark_protocol.rules.model_calls import (
+    COUNTS_AS,
+    ESTIMATED,
+    INPUT,
+    KINDS,
+    MODEL,
+    OUTPUT,
+    REGIONAL,
+    REPORTED,
+    REPORTED_COST,
+    REQUEST_FEES,
+    base_kind,
+    variant_name,
+)
+
+
+class PricedCall:
+    """The events of a call.
+
+    Attributes:
+        used: the values, by metric and properties.
+        unrated: the counts that had no rate.
+    """
+
+    def __init__(self, rates: Rates, terms: Terms, response: ModelResponse) -> None:
+        self.used = Counter[str | tuple[str, Properties]]()
+        self.unrated = Counter[MissingRate]()
+        self._rates, self._terms, self._response = rates, terms, response
+        if not self._add_reported_cost():
+            for step in response.steps:
+                self._add_step(step)
+
+    def _add_reported_cost(self) -> bool:
+        """Draw the reported cost, and count the tokens for nothing. Return False if the rates decide."""
+        rates, (steps, _, _, cost) = self._rates, self._response
+        if cost is None or rates.feature.markup is None:
+            return False
+        name, model, _ = self._model_of(steps[-1])
+        if (rate := rates.unchecked(REPORTED_COST, model, steps[-1].model or model)) is None:
+            return False
+        factor = max(1 + Fraction(str(rates.feature.markup)) / 100, Fraction(0))
+        self._add(rate, name, math.ceil(cost * factor * 10**rates.decimals))
+        for step in steps:
+            for kind, count in (+step.counts).items():
+                is_special = kind not in KINDS and not rates.own(kind, model, model)
+                free = rates.nearest(COUNTS_AS.get(kind, kind) if is_special else kind, model, REPORTED)
+                if free is not None and not free.amount:
+                    self._add(free, name, count)
+        return True
+
+    def _add_step(self, step: Step) -> None:
+        rates = self._rates
+        name, model, is_own = self._model_of(step)
+        variant, tier = self._variant_of(model, step.prompt_tokens)
+        if not is_own:
+            self.unrated[
+                rates.missing(CALLS, step.model.removeprefix("models/") or model, "", variant.name)
+            ] = 1
+        elif tier != variant.tier:
+            self.unrated[rates.missing(CALLS, model, tier, variant.name)] = 1
+        for kind, count in (+step.counts).items():
+            rate = rates.nearest(kind, model, variant.name)
+            if rate is None:
+                # Tokens lack a rate only if it was removed during the call. They cost `otherwise`.
+                if base_kind(kind) in {INPUT, OUTPUT}:
+                    rate = rates.unchecked(base_kind(kind), model, variant.name)
+                listed = rate.kind if rate else base_kind(kind)
+                self.unrated[rates.missing(listed, model, variant.tier, "otherwise" if rate else "")] += count
+            elif rate.kind != kind:
+                missing = rates.missing(kind, model, variant.tier, rate.kind)
+                if missing.provider or (kind in KINDS and kind in rates.draws):  # it has a price of its own
+                    self.unrated[missing] += count
+            if rate is not None:
+                self._add(rate, name, count)
+        if step is self._response.steps[-1] and (fee := rates.own(REQUEST_FEES, model, variant.name)):
+            self._add(fee, name, 1)
+
+    def _add(self, rate: Rate, name: str, value: int) -> None:
+        """Add an event. Its `model` is the request's name, which caps know, if the rate allows that."""
+        properties = dict(rate.properties)
+        if rate.draw.rate_of({**properties, MODEL: name}) == rate.amount:
+            properties[MODEL] = name
+        if rate.kind in self._response.estimated:
+            properties[ESTIMATED] = "true"
+        if value:
+            key = rate.draw.metric, tuple(sorted(properties.items()))
+            self.used[key] = min(self.used[key] + value, VALUE_MAX)
+
+    def _model_of(self, step: Step) -> tuple[str, str, bool]:
+        """Return the request's name for a step's model, the model that prices it, and whether it is that."""
+        rates, terms = self._rates, self._terms
+
+        def rated(name: str) -> str:
+            return name if rates.own(INPUT, name, name) else rates.model_for(name) or name
+
+        if step.model and (name := rates.asked_as(step.model, terms.models)):
+            return name, rated(name), True
+        if step.model and (model := rates.model_for(step.model)):
+            return terms.models[0], model, True
+        is_deployed = terms.deployment and rates.lists(terms.deployment)
+        return terms.models[0], terms.deployment if is_deployed else rated(terms.models[0]), not step.model
+
+    def _variant_of(self, model: str, prompt_tokens: int) -> tuple[ModelVariant, str]:
+        """Return the variant that prices a step, and the tier that has served it."""
+        rates, asked, named = self._rates, self._terms.tier, self._response.tier
+        by_tier = {one.tier: one for one in rates.variants(model) if one.above < prompt_tokens}
+        if not by_tier:
+            return ModelVariant(variant_name(model), "", -1), ""
+        if asked.region == REGIONAL:
+            has_premium = REGIONAL in by_tier or rates.missing(CALLS, model, REGIONAL).provider
+            named = named._replace(region=REGIONAL if has_premium else "")
+
+        def price(tier: Tier) -> int:
+            variant = by_tier.get(str(tier))
+            found = (variant and rates.own(kind, model, variant.name) for kind in (INPUT, OUTPUT))
+            return sum(one.amount if one else -1 for one in found)
+
+        # A server that names no tier may have ignored the request's, so a cheaper tier needs its word.
+        options = (
+            [wanted, ""] if word is None else [word] for wanted, word in zip(asked, named, strict=True)
+        )
+        served = max(itertools.starmap(Tier, itertools.product(*options)), key=price)
+        # Without rates for that tier: as many of its words as have rates, else the request's, else none.
+        nearest = itertools.product(*([word, wanted, ""] for wanted, word in zip(asked, served, strict=True)))
+        tier = next((text for words in nearest if (text := str(Tier(*words))) in by_tier), min(by_tier))
+        return by_tier[tier], str(served)

@@ -1,0 +1,29 @@
+"""The tier of a model call, in the words that `priced_as` has for it. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+_STANDARD: Final = frozenset({"default", "standard", "standard_only", "on_demand", "global", "not_available"})
+_UNSTATED: Final = frozenset({"auto", "unspecified"})
+_PREFIX: Final = re.compile(r"^(service_tier|traffic_type|on_demand)_")  # of Google's names
+
+
+class Tier(NamedTuple):
+    """The conditions besides the model on which a price depends. "": standard; None: not stated."""
+
+    service: str | None = None
+    speed: str | None = None
+    region: str | None = None
+
+    def __str__(self) -> str:
+        return " ".join(filter(None, self))
+
+
+def tier_word(names: Sequence[str]) -> str | None:
+    """Return the word for the last of a provider's names that states a tier."""
+    words = [re.sub(r"[^\w.-]", "?", _PREFIX.sub("", name.lower()))[:40] for name in names]
+    stated = [word for word in words if word and word not in _UNSTATED]
+    return None if not stated else "" if stated[-1] in _STANDARD else stated[-1]
