@@ -96,6 +96,21 @@ const scenes = {
     while ((await client.entitlement("initech", "ai")).held !== "0");
   },
 
+  // The settlement finds no server, or with KEPT no feature, and stays in the outbox of a client that closes.
+  async unsettled() {
+    const missing = () => Response.json({ code: "not_found", detail: "there is no such feature" }, { status: process.env.KEPT ? 404 : 503 });
+    const failing = async (to, init) => (to.endsWith("/settle") ? missing() : globalThis.fetch(to, init));
+    const first = new Client(address, { outbox: "outbox", fetch: failing, timeoutMs: 100, onError() {} });
+    await billedTo("acme", () => generateText({ model: createOpenAI({ ...options, fetch: first.meteredFetch("ai") })(GPT), prompt: PROMPT, headers: headersOf() }));
+    assert.notEqual((await client.entitlement("acme", "ai")).held, "0");
+    await client.close();
+    await first.close({ timeoutMs: 0 });
+  },
+
+  async idle() {
+    assert.equal(await client.flush(), true);
+  },
+
   async crowd() {
     const outcomes = { answered: 0, hungUp: 0 };
     await Promise.all(Array.from({ length: 64 }, async (_, number) => {

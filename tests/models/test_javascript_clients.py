@@ -5,13 +5,14 @@
 
 import json
 import shutil
+import tarfile
 from pathlib import Path
 
 import pytest
 
-from tests.clients.javascript import INSTALLED, PACKAGE, run
+from tests.clients.javascript import INSTALLED, PACKAGE, ROOT, run
 
-from .conftest import CLAUDE, DOLLAR, GPT
+from .conftest import CLAUDE, DOLLAR, GPT, command
 
 pytestmark = pytest.mark.long
 
@@ -51,6 +52,42 @@ async def test_each_token_counts_once_and_the_bill_is_the_providers_invoice(worl
     assert await world.settled("acme") == (world.providers.sent, {})
     assert world.providers.sent["acme", CLAUDE, "input"] == 8 * 45
     assert await world.spent("acme") == world.invoice()
+
+
+def link_client(folder, package):
+    (folder / "node_modules/tallymark").unlink()
+    (folder / "node_modules/tallymark").symlink_to(package)
+
+
+@pytest.fixture
+def released(tmp_path):
+    with tarfile.open(ROOT / "tests/clients/released/d807c8b.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(tmp_path / "release")
+    return tmp_path / "release/clients/js"
+
+
+async def test_the_released_client_bills_the_same(world, play, tmp_path, released):
+    link_client(tmp_path, released)
+    await play("whole")
+    assert await world.settled("acme") == (world.providers.sent, {})
+    assert await world.spent("acme") == world.invoice()
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+async def test_a_settlement_outlasts_its_client_in_the_outbox(
+    world, play, tmp_path, monkeypatch, released, is_kept
+):
+    """A released client that shares the outbox leaves the settlement alone."""
+    monkeypatch.setenv("KEPT", "1" * is_kept)
+    await play("unsettled")
+    for package in (released, PACKAGE):
+        link_client(tmp_path, package)
+        await play("idle")
+    if is_kept:
+        await command("outbox", "resend", str(tmp_path / "outbox"), server=world.node.address)
+    assert await world.settled("acme") == (world.providers.sent, {})
+    assert await world.spent("acme") == world.invoice() > 0
 
 
 async def test_a_refusal_is_thrown_at_once_and_before_the_model_is_called(world, play):

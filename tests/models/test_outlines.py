@@ -4,7 +4,6 @@ import json
 from pathlib import Path
 
 import msgspec
-import pytest
 
 from tallymark.models.counts import Tally
 from tallymark.models.requests import is_metered, read_request
@@ -31,9 +30,9 @@ def in_python():
     )
 
 
-@pytest.mark.parametrize("results_of", [in_python])
-def test_cases(results_of):
-    results = results_of()
+def test_cases():
+    """`test_javascript_outlines.py` holds JavaScript to these cases too."""
+    results = in_python()
     assert results["metered"] == CASES["metered"]
     for case, found in zip(CASES["requests"], results["requests"], strict=True):
         assert found == {"fields": case["fields"], "size": len(msgspec.json.encode(case["body"]))}, case[

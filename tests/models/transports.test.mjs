@@ -69,6 +69,33 @@ test("each format of a stream is counted, whatever its content type, and passes 
   }
 });
 
+test("one request precedes the model, and no text reaches Tallymark", async () => {
+  const sent = [];
+  const watching = (url, init) => sent.push(init.body) && fetch(url, init);
+  const { ask, output } = callsTo(() => new Response(sent.length === 1 ? WHOLE : ""), new Client(address, { fetch: watching }));
+  await (await ask()).text();
+  assert.deepEqual([await output(), sent.length], [300, 2]);
+  assert.doesNotMatch(sent.join(), /[äü]/);
+});
+
+test("a response whose outline is too large for the queue is billed", async () => {
+  const notes = Array(900).fill("n".repeat(250));
+  const { ask, output } = callsTo(() => new Response(eventOf({ ...LAST, usage: { ...LAST.usage, ["a".repeat(64)]: { ["b".repeat(64)]: notes } } })));
+  await (await ask()).text();
+  assert.equal(await output(), 300);
+});
+
+test("a settlement that an earlier attempt has stored with other usage is done", async () => {
+  const twice = async (url, init) => {
+    if (url.endsWith("/settle")) await fetch(url, { ...init, headers: { "Content-Type": "application/json" }, body: init.body.replace('completion_tokens":300', 'completion_tokens":200') });
+    return fetch(url, init);
+  };
+  const errors = [];
+  const { ask, output } = callsTo(() => new Response(WHOLE), new Client(address, { fetch: twice, onError: (error) => errors.push(error) }));
+  await (await ask()).text();
+  assert.deepEqual([await output(), errors], [200, []]);
+});
+
 test("a server that refuses stream_options is asked again without it, and remembered", async () => {
   const added = [];
   const answer = eventOf(PIECE) + eventOf({ ...LAST, choices: [] }); // the caller would get this count without metering too

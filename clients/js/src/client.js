@@ -2,6 +2,7 @@
 
 import { entriesOf, exact, fromDocument, isObject, newId, sumOf, toDocument } from "./documents.js";
 import { errandText, eventText } from "./entries.js";
+import { postSettlement } from "./errands.js";
 import { checkNone, IngestError, invalid, LimitReachedError, UnavailableError } from "./errors.js";
 import { OPTION_FIELDS } from "./fields.js";
 import { newKeepAlive } from "./keep_alive.js";
@@ -264,24 +265,24 @@ export class Client {
     return this.#hold(account, feature, amount, options);
   }
 
-  async #hold(account, feature, amount, options, timeoutMs) {
+  async #hold(account, feature, amount, options) {
     const id = options.id ?? newId();
-    const { allowed, left, expiresAt, cap, capLeft, message, retryAfter } = await this.#postWithId("/v1/reservations", { ...options, id, account, feature, amount, properties: textsOf(options.properties) }, timeoutMs);
+    const { allowed, left, expiresAt, cap, capLeft, message, retryAfter } = await this.#postWithId("/v1/reservations", { ...options, id, account, feature, amount, properties: textsOf(options.properties) });
     await this.#tracker.learnCluster();
     if (!allowed) throw new LimitReachedError(cap ? message : `${account} has ${left} of ${feature} left, too little for ${amount}`, left, { cap, capLeft, retryAfter });
     return { id, left, expiresAt };
   }
 
-  /** Reserves for work that is given up if there is no answer. */
-  #holdOrRelease = (account, feature, amount, options, timeoutMs) => this.#hold(account, feature, amount, options, timeoutMs).catch((error) => {
-    // The server may have reserved the amount. A caller with its own id may ask again.
-    if (error instanceof UnavailableError && !error.isUnsent && (options.id ?? null) === null) this.#tracker.leave(errandText("settlement", { account, feature, id: error.id }));
+  /** Throws the error of a reservation whose work is given up. If there was no answer, the server may have reserved the amount. */
+  #giveUp(account, feature, error) {
+    if (error instanceof UnavailableError && !error.isUnsent) this.#tracker.leave(errandText("settlement", { account, feature, id: error.id }));
     throw error;
-  });
+  }
 
   /** Reserves for one attempt. An unanswered attempt may have its reservation, so the next call with that id takes the attempt over. */
   async #holdForAttempt(account, feature, amount, options) {
-    if ((options.id ?? null) === null || (options.attempt ?? null) !== null) return this.#holdOrRelease(account, feature, amount, options);
+    if ((options.id ?? null) === null) return this.#hold(account, feature, amount, options).catch((error) => this.#giveUp(account, feature, error));
+    if ((options.attempt ?? null) !== null) return this.#hold(account, feature, amount, options);
     const attempts = this.#unansweredAttempts;
     const key = JSON.stringify([account, feature, options.id].map(String));
     const attempt = attempts.get(key) ?? newId();
@@ -342,22 +343,28 @@ export class Client {
       this.#keepAlive(call.ended);
       return call;
     };
-    return newMeteredFetch({ begin, reserve: (call, usageOf) => this.#reserveModelCall(call, usageOf) }, feature, options);
+    // An error would make the provider's client repeat a call that the model has answered.
+    const settle = (type, document) => this.#settleModelCall(type, document).catch((error) => error.isQueued || this.#report(error));
+    return newMeteredFetch({ begin, reserve: (document, timeoutMs) => this.#reserveModelCall(document, timeoutMs), settle }, feature, options);
   }
 
-  async #reserveModelCall({ account, feature, request: { model, tier, most }, properties, seconds, timeoutMs }, usageOf) {
-    const quote = await this.request("POST", "/v1/model-calls/quote", { document: { feature, model, tier, most, properties }, timeoutMs });
-    const { id } = await this.#holdOrRelease(account, feature, quote.amount, { seconds, properties }, timeoutMs).catch((error) => {
-      const inUnit = (amount) => (quote.unit === "USD" ? `$${amount}` : `${amount} ${quote.unit ?? ""}`.trim());
-      if (error instanceof LimitReachedError && !error.cap) error.message = `the account has ${inUnit(error.left)} of '${feature}' left, and this call can cost ${inUnit(quote.amount)}`;
-      throw error;
-    });
-    const settle = async () => {
-      const { used, estimated, properties: more } = usageOf(quote);
-      await this.#settle({ account, feature, id, used, estimated, properties: { ...properties, ...more } }, Math.min(BRIEF_MS, this.#timeoutMs));
-    };
-    // An error would make the provider's client repeat a call that the model has answered.
-    return () => settle().catch((error) => error.isQueued || this.#report(error));
+  async #reserveModelCall(document, timeoutMs) {
+    const id = newId();
+    const answer = await this.#postWithId("/v1/model-calls", { ...document, id }, timeoutMs).catch((error) => this.#giveUp(document.account, document.feature, error));
+    if (!answer.allowed) throw new LimitReachedError(answer.message, answer.left, answer);
+    this.#tracker.learnCluster(); // while the model answers
+    return { ...answer, id };
+  }
+
+  async #settleModelCall(type, document) {
+    const post = (timeoutMs) => postSettlement(type, document, (method, path) => this.request(method, path, { document, timeoutMs }));
+    let text;
+    try {
+      text = errandText(type, document);
+    } catch {
+      return post(this.#timeoutMs); // the outline is too large for the queue
+    }
+    return this.#tracker.attempt(text, () => post(Math.min(BRIEF_MS, this.#timeoutMs)));
   }
 
   caps = {

@@ -9,11 +9,14 @@ export const isObject = (value) => value !== null && typeof value === "object" &
 /** Returns the entries of an object or a Map. */
 export const entriesOf = (value) => (value instanceof Map ? [...value] : Object.entries(value));
 
+const VERBATIM = new Set(["request", "response", "additions"]); // the fields of a model call whose keys are the provider's
+
 function renamed(value, rename, leaf) {
   if (Array.isArray(value)) return value.map((one) => renamed(one, rename, leaf));
   if (value === null || typeof value !== "object" || value instanceof Date) return leaf(value);
   const nested = (inner) => renamed(inner, rename, leaf);
   const field = (name, inner) => {
+    if (VERBATIM.has(name)) return inner;
     if (isObject(inner) && MAPS_OF_VALUES.has(name)) return withSameKeys(inner, leaf);
     return isObject(inner) && MAPS_OF_DOCUMENTS.has(name) ? withSameKeys(inner, nested) : nested(inner);
   };

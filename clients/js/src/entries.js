@@ -7,6 +7,9 @@ import { EVENT_BYTES_MAX } from "./records.js";
 
 const FIELDS = new Set(["account", "metric", "value", "time", "id", "properties", "operation"]);
 
+/** By the type of a settlement, the route that stores it. The server makes a model call's settlement from the outline of its response. */
+export const SETTLEMENT_PATHS = { settlement: "/v1/reservations/settle", model_settlement: "/v1/model-calls/settle" };
+
 const isAmount = (value) => typeof value === "string" || typeof value === "number" || typeof value === "bigint";
 
 let [lastMs, lastTime] = [NaN, ""];
@@ -51,7 +54,7 @@ export function eventText(event, id, isTimed = true) {
 
 /** Returns an errand as JSON. A settlement notes `called_at`: a file's whole seconds would date it before a plan that began in that second. */
 export function errandText(type, document) {
-  const text = JSON.stringify({ type, ...toDocument(document), called_at: type === "settlement" ? ownTimeText(Date.now()) : undefined });
+  const text = JSON.stringify({ type, ...toDocument(document), called_at: type in SETTLEMENT_PATHS ? ownTimeText(Date.now()) : undefined });
   if (3 * text.length > EVENT_BYTES_MAX) throw invalid(`the ${type} has ${text.length} characters, far more than the server takes`);
   return text;
 }
@@ -63,12 +66,17 @@ export function requestOf(text, isLate) {
 }
 
 export const isErrand = ({ text }) => text.startsWith('{"type":');
+export const isModelSettlement = ({ text }) => text.startsWith('{"type":"model_settlement"');
 
 /** Returns the usage that an entry is about. */
 export function eventsOf({ text }) {
   const entry = JSON.parse(text);
   const { type, account, metric, id, used = {}, properties } = entry;
   if (type === "settlement") return Object.entries(used).map(([code, value]) => ({ account, metric: code, value, id, properties }));
+  if (type === "model_settlement") { // only the server knows the call's metrics
+    const counts = Object.entries(entry.response.counts).filter(([, value]) => value).map(([path, value]) => [path, String(value)]);
+    return [{ account, metric: entry.feature, value: 1, id, properties: { ...properties, ...Object.fromEntries(counts) } }];
+  }
   if (type === "refund") return [{ account, metric, value: -1 }];
   return type ? [] : [entry];
 }

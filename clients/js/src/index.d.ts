@@ -365,8 +365,8 @@ export class Client {
   reserve<T>(account: Account, feature: string, amount: Amount, work: (reservation: Reservation) => T | Promise<T>,
     options?: HoldOptions): Promise<T>;
   /**
-   * Returns a `fetch` for the clients of OpenAI and Anthropic, and for these providers of Vercel's AI SDK. Each call reserves what it can cost for the account
-   * of `billedTo`, and then settles the provider's count. If too little is left, the call throws LimitReachedError before the model is called.
+   * Returns a `fetch` for the clients of OpenAI and Anthropic, and for their and Google's providers of Vercel's AI SDK. Each call reserves what it can cost
+   * for the account of `billedTo`, and then settles the provider's count. If too little is left, the call throws LimitReachedError before the model is called.
    */
   meteredFetch(feature: string, options?: MeteredFetchOptions): typeof fetch;
   /** Reserves an amount until `settle`, `release` or expiry. Throws LimitReachedError if too little is left. */

@@ -10,7 +10,7 @@ import { isObject } from "./documents.js";
 
 const EVENT_BYTES_MAX = 2 ** 28; // a longer event passes unread; a large batch of embeddings has half as many
 const [LINE_FEED, RETURN, QUOTE, BACKSLASH, OPENING_BRACE, CLOSING_BRACE, OPENING_BRACKET] = [...'\n\r"\\{}['].map((one) => one.charCodeAt(0));
-const LEADING = new Set([LINE_FEED, RETURN, 0x09, 0x20, 0xef, 0xbb, 0xbf]); // white space, and the byte order mark
+const LEADING = new Set([LINE_FEED, RETURN, 0x09, 0x20, 0x1e, 0xef, 0xbb, 0xbf]); // white space, the record separator, and the byte order mark
 const [LENGTH_BYTES, PRELUDE_BYTES, CRC_BYTES] = [4, 12, 4];
 
 /** @typedef {Record<string, any>} Document */
@@ -32,6 +32,12 @@ export function documentIn(text) {
     return undefined;
   }
 }
+
+/**
+ * Returns whether an event ends its stream. The providers' clients read no further.
+ * @param {ResponseEvent} event
+ */
+export const isLastEvent = ({ bytes, documents }) => !documents.length && /^data: ?\[DONE\]/m.test(textOf(bytes));
 
 /** @param {Uint8Array[]} pieces */
 export function joined(pieces) {
@@ -58,8 +64,9 @@ class ServerSentEvents {
 
   /** @param {Uint8Array} bytes */
   documentsIn(bytes) {
-    const lines = textOf(bytes).trimStart().split(/[\r\n]/).filter((line) => line.startsWith("data:")).map((line) => line.slice(5));
-    const whole = documentIn(lines.join("\n"));
+    const text = textOf(bytes).trimStart();
+    const lines = text.split(/[\r\n]/).filter((line) => line.startsWith("data:")).map((line) => line.slice(5));
+    const whole = documentIn(lines.length ? lines.join("\n") : text); // Gemini sends an error as bare JSON
     return whole ? [whole] : lines.map(documentIn); // some servers leave the empty lines out
   }
 }
@@ -87,6 +94,16 @@ class JsonObjects {
   }
 }
 
+/**
+ * Returns a short text from the headers of an AWS message, or "". A header is: length (1 byte) | name | 7 for a text | length (2) | value.
+ * @param {string} headers
+ * @param {string} name
+ */
+function headerIn(headers, name) {
+  const [, rest = ""] = headers.split(`${String.fromCharCode(name.length)}${name}\x07\0`, 2);
+  return rest.slice(1, 1 + rest.charCodeAt(0));
+}
+
 class AwsMessages {
   #length = 0;
   #position = 0;
@@ -103,9 +120,12 @@ class AwsMessages {
   documentsIn(bytes) {
     if (bytes.length < PRELUDE_BYTES + CRC_BYTES) return [];
     const start = PRELUDE_BYTES + new DataView(bytes.buffer, bytes.byteOffset).getUint32(LENGTH_BYTES);
-    if (/:(exception-type|error-code)/.test(textOf(bytes.subarray(PRELUDE_BYTES, start)))) return [{ type: "error" }];
+    const headers = textOf(bytes.subarray(PRELUDE_BYTES, start));
+    if (["exception", "error"].includes(headerIn(headers, ":message-type"))) return [{ type: "error", error: { type: "exception" } }];
     const payload = documentIn(textOf(bytes.subarray(start, -CRC_BYTES)));
-    if (typeof payload?.bytes !== "string") return [payload];
+    const kind = headerIn(headers, ":event-type");
+    if (!payload) return [];
+    if (kind !== "chunk") return [{ [kind]: payload }]; // of the Converse API
     try {
       return [documentIn(textOf(Uint8Array.from(atob(payload.bytes), (one) => one.charCodeAt(0))))];
     } catch {
@@ -127,6 +147,11 @@ export class EventSplitter {
   /** @type {Uint8Array[]} the beginning of an event */
   #pieces = [];
   #size = 0; // of the pieces
+
+  /** Whether the response stays valid without one of its events. */
+  get canOmit() {
+    return this.#format instanceof ServerSentEvents;
+  }
 
   /**
    * Returns the events that end in the next bytes of a response.

@@ -2,8 +2,7 @@
 
 import { checkNone, invalid, TallymarkError } from "./errors.js";
 import { Tally } from "./model_counts.js";
-import { documentIn } from "./model_events.js";
-import { isMetered, readRequest } from "./model_requests.js";
+import { bodyWith, isMetered, readRequest } from "./model_requests.js";
 import { readWhole, tapped } from "./model_responses.js";
 import { currentPayer } from "./payers.js";
 import { isStrict, noteStrict } from "./strict_servers.js";
@@ -27,7 +26,7 @@ async function contentOf(input, { body }) {
 
 /** Sends a request that asks for the count. If the server refuses that, sends the caller's own body. */
 async function sendCounted(send, { url, body, document, countedBody, tally }) {
-  const server = `${url.origin}${url.pathname} ${document.model}`; // a gateway has another server behind each model
+  const server = `${url.origin}${url.pathname} ${JSON.stringify(document.model)}`; // a gateway has another server behind each model
   if (!countedBody || isStrict(server)) return send(body);
   const first = await send(countedBody);
   tally.hidesCount = !REFUSED_BODY.has(first.status);
@@ -40,10 +39,10 @@ async function sendCounted(send, { url, body, document, countedBody, tally }) {
 }
 
 /**
- * Returns a metered `fetch`. `begin(signal)` returns an `OpenCall`. `reserve(call, usageOf)` reserves what a call can cost, and returns a function
- * that settles `usageOf(quote)`, waits briefly, and never fails.
+ * Returns a metered `fetch`. `begin(signal)` returns an `OpenCall`. `reserve(document, timeoutMs)` returns the answer of `/v1/model-calls` with
+ * the reservation's `id`. `settle(type, document)` queues an errand, waits briefly, and never fails.
  */
-export function newMeteredFetch({ begin, reserve }, feature, { fetch, requireAccount = true, unmeasuredTokens = 10_000, outputTokens = 4_096, seconds = 900, timeoutMs = 5_000, ...others } = {}) {
+export function newMeteredFetch({ begin, reserve, settle }, feature, { fetch, requireAccount = true, unmeasuredTokens = 10_000, outputTokens = 4_096, seconds = 900, timeoutMs = 5_000, ...others } = {}) {
   checkNone(others);
   if (typeof feature !== "string" || !feature) throw invalid("meteredFetch needs the code of a feature");
   if (fetch !== undefined && typeof fetch !== "function") throw invalid("fetch must be a function");
@@ -55,17 +54,20 @@ export function newMeteredFetch({ begin, reserve }, feature, { fetch, requireAcc
   /** Returns a reserved attempt; undefined for a request that isn't metered. */
   async function prepare(input, init, headers) {
     const [payer, url] = [currentPayer(), new URL(input.url ?? input)];
-    if ((!payer && !requireAccount) || !isMetered((init.method ?? input.method ?? "GET").toUpperCase(), url.pathname)) return undefined;
+    if ((!payer && !requireAccount) || !isMetered(init.method ?? input.method ?? "GET", url.pathname)) return undefined;
     if (!payer) throw invalid("this model call has no account: make it inside billedTo(account, …), or give meteredFetch requireAccount: false");
     const call = begin(init.signal ?? input.signal);
     try {
       const { text, body } = await contentOf(input, init);
-      const request = readRequest(url.pathname, text, { unmeasuredTokens, outputTokens });
+      const [{ document, outline }, { account, properties }, tally] = [readRequest(text), payer, new Tally()];
+      const asked = { account, feature, properties, host: url.hostname, path: url.pathname, request: outline, unmeasuredTokens, outputTokens, seconds };
+      const { id, terms, additions, choices } = await reserve(asked, timeoutMs);
+      tally.choices = choices;
+      call.settle = () => (tally.isBilled
+        ? settle("model_settlement", { account, feature, id, properties, terms, response: tally.outline(), isWhole: tally.isWhole })
+        : settle("settlement", { account, feature, id }));
       const isSigned = headers.get("authorization")?.startsWith("AWS4"); // the signature covers the body
-      const tally = new Tally(request);
-      tally.isBilled = false;
-      call.settle = await reserve({ account: payer.account, feature, request, properties: { ...payer.properties, model: request.model }, seconds, timeoutMs }, (quote) => tally.settled(quote));
-      return { call, url, body, document: documentIn(text), countedBody: !isSigned && request.countedBody, tally };
+      return { call, url, body, document, countedBody: !isSigned && bodyWith(document, additions), tally };
     } catch (error) {
       call.end();
       throw error;

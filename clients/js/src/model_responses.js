@@ -3,7 +3,7 @@
 // A stream is read ahead of its caller. The AI SDK cancels nothing when a reader leaves, and the provider bills the whole answer then.
 const AHEAD_BYTES_MAX = 32 * 2 ** 20;
 
-/** @typedef {{ read(bytes: Uint8Array, isLast: boolean): Uint8Array }} Tally */
+/** @typedef {import("./model_counts.js").Tally} Tally */
 
 /**
  * Reads a copy of a response that isn't a stream.
@@ -11,8 +11,8 @@ const AHEAD_BYTES_MAX = 32 * 2 ** 20;
  * @param {Tally} tally
  */
 export async function readWhole(response, tally) {
-  const content = await response.clone().arrayBuffer().catch(() => new ArrayBuffer(0)); // the caller's own read fails too
-  tally.read(new Uint8Array(content), true);
+  const content = await response.clone().arrayBuffer().catch(() => {}); // the caller's own read fails too
+  if (content) tally.read(new Uint8Array(content), true);
 }
 
 /**

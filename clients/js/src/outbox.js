@@ -10,6 +10,7 @@
 // Files of kept entries and damaged files are spare: they count towards the folder's limit, and give way to new events.
 
 import { newId } from "./documents.js";
+import { isModelSettlement } from "./entries.js";
 import { IngestError, invalid, OutboxFullError, TallymarkError } from "./errors.js";
 import { addressLabel, causeIn, clusterLabel, DAMAGED, isSpare, nameOf, partsOf } from "./file_names.js";
 import { HEADER_BYTES, RECORD_BYTES_MAX, Records } from "./records.js";
@@ -41,6 +42,7 @@ export class Outbox {
   #addresses; // their labels
   #label; // of this client's files
   #hasContact = false; // whether a server has told its cluster
+  #hasModelCalls = false; // whether this client has queued the settlement of a model call
   #needsContact = false; // whether abandoned files wait for that
   #strangers = new Set(); // the labels of other clusters' files that are reported
   #createdMs = 0; // of this client's last file
@@ -115,6 +117,10 @@ export class Outbox {
   append(text, nowMs) {
     const record = this.#records.encode(text, nowMs);
     try {
+      if (!this.#hasModelCalls && isModelSettlement({ text })) {
+        this.#seal();
+        this.#hasModelCalls = true;
+      }
       if (!this.#hasRoom(record.length, nowMs)) throw this.#full(`it has reached outboxBytes, ${this.#bytesMax}`, text);
       for (let attempt = 0; attempt < WRITE_ATTEMPTS; attempt++) if (this.#write(record)) return;
       throw new Error("its files vanish as they are written");
@@ -342,7 +348,7 @@ export class Outbox {
 
   #newPath(kind) {
     this.#createdMs = Math.max(this.#createdMs + 1, Date.now()); // so that the names sort in the order of the files
-    return this.#pathOf({ created: this.#createdMs, writer: this.#writer, label: this.#label, kind });
+    return this.#pathOf({ created: this.#createdMs, writer: this.#writer, hasModelCalls: this.#hasModelCalls, label: this.#label, kind });
   }
 
   #report = (message, code) => this.#onError(new IngestError(message, { events: [], code }));

@@ -23,7 +23,7 @@ const OF_SOME_EVENT = new Set([400, 413]); // statuses that one event can earn a
 /** Returns the refusal that the error of an errand's request stands for; undefined if the errand has to be sent again. */
 function refusalOf({ status, code, message, problem }) {
   if (problem === undefined || code === "other_cluster" || ![400, 403, 404, 409, 413].includes(status)) return undefined;
-  return { code: status === 404 ? "unknown_metric" : code, message, curable: status === 403 || status === 404 || code === "memory_full" };
+  return { code: status === 404 ? "unknown_metric" : code, message, curable: status === 403 || status === 404 || code === "memory_full" || code === "unsupported_version" };
 }
 
 const tooOld = (windowMs) => ({
