@@ -10,6 +10,7 @@ from tallymark import AsyncClient, Period
 
 ACCOUNTS = range(1, 9)
 CODES = ("seconds", "calls", "peak", "level", "seats")
+HAS_MARKUPS = hasattr(getattr(tallymark, "Feature", None), "markup")
 
 
 def _ns(time: dt.datetime) -> int:
@@ -40,6 +41,8 @@ def questions(first: dt.datetime, hours: int) -> Iterator[tuple[Any, ...]]:
         yield "alerts", 9, "", 0, 0
     if hasattr(AsyncClient, "customers"):
         yield "refusals", 13, "exports", 0, 0
+    if HAS_MARKUPS:
+        yield "entitlement", 13, "ai", 0, 0
     if hasattr(tallymark, "Correction"):
         for code in ("peak", "seconds", "invoiced"):
             yield "corrections", 0, code, 0, 0

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import msgspec
 from moves import move
-from released_questions import ask, questions
+from released_questions import HAS_MARKUPS, ask, questions
 
 from tallymark import (
     AggType,
@@ -103,6 +103,21 @@ async def grant(client: AsyncClient) -> None:
     if hasattr(Draw, "by"):
         draw = Draw("seconds", by="region", rates={"eu": 1, "us": 3}, otherwise=2)
         await client.features.update(Feature("credits", draws=[draw]))
+
+
+async def resell(client: AsyncClient) -> None:
+    """Sell tokens with a markup, at rates by two dimensions."""
+    from tallymark import Draw, Feature, Unit
+
+    keys = [DimensionFilter(key="model"), DimensionFilter(key="priced_as")]
+    for code in ("ai_input_tokens", "ai_reported_cost"):
+        await client.metrics.create(MetricSchema(code=code, agg_type=AggType.SUM, filters=keys))
+    rates = {"(reported)": 0, "small": 2, "small priority": 3}
+    draws = [Draw("ai_input_tokens", 1, "priced_as", rates, 50, "model"), Draw("ai_reported_cost")]
+    await client.features.create(Feature("ai", draws, unit=Unit("USD", 9), markup=12.5, markup_in_rates=12.5))
+    await client.grant(13, "ai", 1_000, id="dollars")
+    for properties in ({"model": "small"}, {"model": "small", "priced_as": "small priority"}):
+        assert await client.take(13, "ai_input_tokens", 10, properties=properties)
 
 
 async def correct(client: AsyncClient) -> None:
@@ -282,6 +297,8 @@ async def main(name: str) -> None:
                     await sell(client)
                 if how is signal.SIGTERM and hasattr(client, "plans"):
                     await subscribe(client)
+                if how is signal.SIGKILL and HAS_MARKUPS:
+                    await resell(client)
                 if how is signal.SIGTERM and hasattr(client, "corrections"):
                     await change_accounts(client)
                 if how is signal.SIGTERM and name.endswith("-erased"):

@@ -85,3 +85,19 @@ async def test_amounts_read_as_dollars_and_the_form_keeps_the_unit(world):
         "art", [Draw("images", 50)], Allowance(1_200), unit=Unit("<b>gems</b>", 2), carry_debt=True
     )
     assert await client.features.get("art") == made
+
+
+@pytest.mark.long
+async def test_the_form_keeps_the_markup_and_a_second_dimension(world):
+    client, page, base = world
+    draws = [Draw("ai_input_tokens", 1, "priced_as", {"(reported)": 0}, 9, "model"), Draw("ai_reported_cost")]
+    keys = [DimensionFilter(key="model"), DimensionFilter(key="priced_as")]
+    for draw in draws:
+        await client.metrics.create(MetricSchema(code=draw.metric, agg_type=AggType.SUM, filters=keys))
+    feature = await client.features.create(
+        msgspec.structs.replace(AI, draws=draws, markup=12.5, markup_in_rates=12.5)
+    )
+    await page.go(f"{base}#/plans")
+    await submit(page, "feature ai", "Change the feature", {"amount": "6"})
+    await confirm(page, "Change the feature")
+    assert await client.features.get("ai") == msgspec.structs.replace(feature, default=Allowance(6 * DOLLAR))

@@ -49,6 +49,8 @@ VALUES = {
     "late": "next_invoice",
     "limit": "soft",
     "load": "shared",
+    "markup": 20,
+    "markup_in_rates": 20,
     "metrics": ["secrets"],
     "on_upgrade": "prorated",
     "period": "all",

@@ -1,5 +1,6 @@
 """`tallymark rates`. The expected prices are those that the providers publish."""
 
+import datetime as dt
 import http.server
 import json
 import threading
@@ -8,9 +9,13 @@ import tomllib
 import pytest
 from click.testing import CliRunner
 
+from tallymark_ingest.models.price_table import listing
 from tallymark_node.main import cli
+from tallymark_protocol.rules.model_calls import KINDS
 
 pytestmark = pytest.mark.ci
+
+NOW = dt.datetime(2027, 1, 1, tzinfo=dt.UTC)
 
 
 @pytest.fixture
@@ -134,3 +139,125 @@ def test_apply_names_the_rate_that_changes(run, server):
     output = run(f"apply --check --server {server}", 1)
     assert "draws[ai_input_tokens].rates.claude-haiku-4-5: 1000 -> 3000" in output
     assert "gpt-4o-mini" not in output
+
+
+def edit(folder, old, new):
+    file = folder / "tallymark.toml"
+    assert old in file.read_text()
+    file.write_text(file.read_text().replace(old, new, 1))
+
+
+def test_regions_media_and_fees(run, tmp_path):
+    run("rates claude-haiku-4-5 claude-opus-5 gpt-5.4 gemini-3.5-flash --dimension member")
+    assert len(rates_in(tmp_path)[1]) == 8
+    run("rates gpt-4.1 gpt-4o-mini-search-preview gemini-2.5-flash-image gemini-embedding-2")
+    run("rates sonar sonar-deep-research --provider perplexity")
+    rates = rates_in(tmp_path)[1]
+    of_input = {
+        "claude-opus-5 us": 5_500,
+        "claude-opus-5 fast us": 11_000,
+        "claude-haiku-4-5 us": None,
+        "claude-haiku-4-5 regional": 1_100,
+        "gpt-5.4 regional": 2_750,
+        "gemini-3.5-flash flex": 750,
+        "gemini-3.5-flash priority regional": 2_970,
+        "gpt-4.1 regional": None,
+    }
+    assert {name: rates["input_tokens"].get(name) for name in of_input} == of_input
+    assert rates["web_searches"]["gpt-4o-mini-search-preview"] == 25_000_000
+    for kind, model, rate in (
+        ("preview_searches", "gpt-4.1", 25_000_000),
+        ("image_output_tokens", "gemini-2.5-flash-image", 30_000),
+        ("video_input_tokens", "gemini-embedding-2", 12_000),
+        ("reasoning_tokens", "sonar-deep-research", 3_000),
+        ("request_fees", "sonar", 12_000_000),
+    ):
+        assert rates[kind] == {model: rate, "(reported)": 0}
+    metrics = tomllib.loads((tmp_path / "tallymark.toml").read_text())["metrics"]
+    assert all("member" in one["dimensions"] for one in metrics.values())
+
+
+def test_a_new_markup_applies_to_all_rates_without_drift(run, tmp_path):
+    run("rates claude-sonnet-4-6 prod=gpt-4o-mini --markup 30")
+    edit(tmp_path, "prod = 195", '"prod scale" = 1000 # by contract\nprod = 195')
+    with (tmp_path / "tallymark.toml").open("a") as file:
+        file.writelines(
+            f'[[features.ai.draws]]\nmetric = "{code}"\nrate = 130\n' for code in ("ai_maps", "gb")
+        )
+    assert "stay: 'prod scale' of ai_input_tokens" in run("rates prod=gpt-4o-mini")
+    before = (tmp_path / "tallymark.toml").read_text()
+    assert "# by contract" in before
+    for markup in ("12.5", "-33.3", "100"):
+        assert "gb: these metrics count no model calls" in run(f"rates --markup {markup}")
+    table, rates = rates_in(tmp_path)
+    assert (table["markup"], rates["output_tokens"]["claude-sonnet-4-6"]) == (100, 30_000)
+    assert (rates["cache_read_tokens"]["prod"], rates["input_tokens"]["prod scale"]) == (150, 1_539)
+    plain = {draw["metric"]: draw["rate"] for draw in table["draws"] if "rate" in draw}
+    assert plain == {"gb": 130, "ai_maps": 200, "ai_reported_cost": 1}
+    run("rates --markup 30")
+    assert (tmp_path / "tallymark.toml").read_text() == before
+
+
+def test_an_alias_loses_the_rates_of_its_former_model(run, tmp_path):
+    run("rates prod=gpt-5.4")
+    run("rates prod=gpt-4")
+    rates = rates_in(tmp_path)[1]
+    assert ([*rates["input_tokens"]], [*rates["web_searches"]]) == (["(reported)", "prod"], ["(reported)"])
+
+
+@pytest.mark.long
+def test_a_markup_that_is_edited_in_a_pulled_file(run, tmp_path, server):
+    apply = f"apply --yes --server {server}"
+    run("rates gpt-4o-mini --feature edited --markup 12.5")
+    run(apply)
+    (tmp_path / "tallymark.toml").write_text(run(f"definitions pull - --server {server}"))
+    run(f"apply --check --server {server}")
+    edit(tmp_path, "markup = 12.5", "markup = 100")
+    assert "its rates include 12.5%: run `tallymark rates --feature edited`" in run(apply, 2)
+    run("rates --feature edited")
+    assert rates_in(tmp_path, "edited")[1]["cache_read_tokens"]["gpt-4o-mini"] == 150
+    run(apply)
+    edit(tmp_path, "markup = 100", "")
+    run("rates gpt-4o --feature edited")
+    table, rates = rates_in(tmp_path, "edited")
+    assert ("markup" in table, rates["input_tokens"]["gpt-4o"]) == (False, 5_000)
+
+
+def test_a_file_of_the_first_release_is_warned_about_and_mended(run, tmp_path, server):
+    text = '[features.old]\nunit = { name = "USD", decimals = 9 } # `tallymark rates` adds a markup of 20%\n'
+    for kind in KINDS:
+        by = "model" if "searches" in kind else "priced_as"
+        text += f'[[features.old.draws]]\nmetric = "old_{kind}"\nby = "{by}"\notherwise = 3000\n'
+        text += "rates = { gpt-4o = 3000, gpt-4o-mini = 150 }\n" * (kind == "input_tokens")
+    for kind in KINDS:
+        text += (
+            f'[metrics.old_{kind}]\naggregation = "sum"\ndimensions = ["model", {{ key = "priced_as" }}]\n'
+        )
+    (tmp_path / "tallymark.toml").write_text(text)
+    assert "run `tallymark rates --feature old`" in run(f"apply --yes --server {server}")
+    assert run("rates --feature old").startswith("gpt-4o-mini: the price table doesn't confirm")
+    assert "tallymark rates" not in run(f"apply --yes --server {server}")
+    table, rates = rates_in(tmp_path, "old")
+    assert (table["markup"], rates["input_tokens"]["gpt-4o"]) == (20, 3_000)
+
+
+@pytest.mark.parametrize(
+    ("model", "host", "provider"),
+    [
+        ("gpt-4o", "api.openai.com", ""),
+        ("gpt-4o", "acme.openai.azure.com", "azure"),
+        ("openai/gpt-4o", "localhost", "openrouter"),
+        ("us.anthropic.claude-sonnet-4-6", "", "aws"),
+        ("sonar", "", "perplexity"),
+    ],
+)
+def test_a_listing_is_what_the_command_writes(run, tmp_path, model, host, provider):
+    found = listing(model, host, NOW)
+    assert found.provider == provider
+    run(f"rates {model}" + f" --provider {provider}" * bool(provider))
+    assert rates_in(tmp_path)[1]["input_tokens"][model] == found.dollars["input_tokens"][""] * 10**9
+
+
+def test_models_without_a_listing():
+    for model in ("", "own", "whisper-1", "gpt-4o x", "a=gpt-4o", "\ud800", "claude-opus-4-6" + "-" * 240):
+        assert listing(model, "", NOW) is None

@@ -9,7 +9,17 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from click.testing import CliRunner
 
-from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema, Plan
+from tallymark import (
+    AggType,
+    Allowance,
+    AsyncClient,
+    DimensionFilter,
+    Draw,
+    Event,
+    Feature,
+    MetricSchema,
+    Plan,
+)
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
@@ -127,3 +137,18 @@ async def test_the_leader_raises_alerts_by_itself_once_the_feature_asks_for_them
         await client.features.update(Feature("api", [Draw("calls")], alert_on_pace=True))
         await client.entitlement("acme", "api")
         assert (await alerts.next(timeout=30)).threshold_code == "pace"
+
+
+@pytest.mark.long
+async def test_the_pace_has_the_rates_of_a_second_dimension(tmp_path):
+    async with site(tmp_path) as client:
+        keys = [DimensionFilter(key="model"), DimensionFilter(key="priced_as")]
+        await client.metrics.create(MetricSchema(code="tokens", agg_type=AggType.SUM, filters=keys))
+        draw = Draw("tokens", by="priced_as", else_by="model", rates={"large": 10}, otherwise=1)
+        await client.features.create(Feature("ai", [draw], alert_on_pace=True))
+        await client.grant("acme", "ai", 2_250)
+        for day in range(1, 11):
+            await client.advance_clock(to=march(day, 12))
+            await client.ingest([Event("acme", "tokens", 10, properties={"model": "large"})])
+        assert await raised(client) == [("acme", march(9).date())]
+        assert round((await client.entitlement("acme", "ai")).estimate.per_day) == 100

@@ -126,7 +126,7 @@ def test_a_thousand_rates(client, code):
         ({"by": "model", "otherwise": 5, "rates": [1]}, "wrong type"),
         ({"by": "model", "otherwise": 5, "rates": {"a" * 257: 1}}, "257 bytes"),
         ({"by": "model", "otherwise": 5, "rates": {"\ud800": 1}}, "surrogate"),
-        ({"by": "model", "otherwise": 5, "rates": dict.fromkeys(map(str, range(1_001)), 1)}, "at most 1000"),
+        ({"by": "model", "otherwise": 5, "rates": dict.fromkeys(map(str, range(2_501)), 1)}, "at most 2500"),
     ],
 )
 def test_wrong_rates_are_refused_with_their_cause(client, code, terms, cause):

@@ -64,6 +64,8 @@ FORWARD_PREFIX: Final = "forward/"  # of the ids of the events that repeat a cha
 _MOVE: Final = re.compile(rf"(?:{FORWARD_PREFIX})?{JOIN_PREFIX}\d+/\d+/\d+".encode())
 SHARE_PROPERTIES: Final = {"tallymark.share": "true"}  # of the reservation of a share
 _OF_USAGE: Final = "usage."  # begins the keys of a reservation's properties that are those of its usage
+_FIRST_DRAWS_MAX: Final = 16  # the limits of release 0.1.0
+_FIRST_PRICES_MAX: Final = 1_000
 _CODE: Final = re.compile(rf"[a-zA-Z0-9_.:-]{{1,{limits.FEATURE_CODE_BYTES_MAX}}}")
 
 
@@ -328,6 +330,22 @@ def _check_rates(draw: Draw) -> None:
                 f"{text[:40]!r}… in the rates of {metric} has {size} bytes, more than "
                 f"{limits.PRICED_VALUE_BYTES_MAX}"
             )
+
+
+def has_newer_rates(feature: Feature) -> bool:
+    """Return whether release 0.1.0 can't read a feature's markup or rates."""
+    return (
+        (feature.markup, feature.markup_in_rates) != (None, None)
+        or any(draw.else_by is not None for draw in feature.draws)
+        or len(feature.draws) > _FIRST_DRAWS_MAX
+        or sum(len(draw.rates) for draw in feature.draws) > _FIRST_PRICES_MAX
+    )
+
+
+def with_else_by_of(draws: Iterable[Draw], others: Iterable[Draw]) -> list[Draw]:
+    """Return draws with the `else_by` of the other draws that have the same metric and dimension."""
+    else_by = {(draw.metric, draw.by): draw.else_by for draw in others}
+    return [msgspec.structs.replace(draw, else_by=else_by.get((draw.metric, draw.by))) for draw in draws]
 
 
 def without_prices(feature: Feature) -> Feature:

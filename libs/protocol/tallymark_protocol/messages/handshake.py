@@ -9,7 +9,8 @@ from tallymark_protocol.messages.base import Message
 from tallymark_protocol.messages.calls import Call, Callers
 
 DISPLAY_NAMES: Final = "display_names"  # in `Hello.features`: the client reads them, and `alert_on_pace`
-REVENUE_SETTINGS: Final = "revenue_settings"  # it also reads `trial_overage`, `on_upgrade` and `carry_debt`
+# The client also reads `trial_overage`, `on_upgrade`, `carry_debt`, `else_by` and a feature's markups.
+REVENUE_SETTINGS: Final = "revenue_settings"
 
 
 class Hello(Message, frozen=True):

@@ -17,7 +17,10 @@ from tallymark_protocol.messages import (
     Settlement,
 )
 from tallymark_protocol.metric_kinds import INTERNAL_PREFIX, is_internal
+from tallymark_protocol.model import Draw
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.rules.model_calls import MODEL, PRICED_AS
+from tallymark_protocol.rules.model_rates import corrected_variant
 from tallymark_protocol.values.identifiers import check_account_id
 
 WAYS: Final = ("credit_note", "invoice")  # to settle an adjustment
@@ -148,8 +151,16 @@ def amended_time(amendment: Amendment, time_ns: int) -> int:
     return time_ns if amendment.time_ns is None else amendment.time_ns
 
 
-def amended_properties(amendment: Amendment, properties: Mapping[str, str]) -> dict[str, str]:
-    """Return the properties that replace an event's properties."""
+def amended_properties(
+    amendment: Amendment, properties: Mapping[str, str], draw: Draw | None = None
+) -> dict[str, str]:
+    """Return the properties that replace an event's properties.
+
+    By the rates of the event's `draw`, a new `model` brings a new `priced_as`, unless the amendment has one.
+    """
+    model = amendment.properties.get(MODEL)
+    if model and draw and (variant := corrected_variant(properties, model, draw)):
+        properties = {**properties, PRICED_AS: variant}
     return {key: text for key, text in {**properties, **amendment.properties}.items() if text is not None}
 
 

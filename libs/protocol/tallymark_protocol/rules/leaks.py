@@ -13,6 +13,7 @@ import msgspec
 
 from tallymark_protocol.definitions.features import overage_metric
 from tallymark_protocol.model import Feature, Plan
+from tallymark_protocol.rules.model_calls import KINDS, MODEL, PRICED_AS, draws_by_kind
 
 
 class Leak(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,6 +41,15 @@ def definition_leaks(features: Collection[Feature], plans: Iterable[Plan]) -> It
         if feature.draws and feature.carry_debt is None:
             detail = "usage beyond a hard limit is forgiven"
             yield Leak(kind="feature", code=feature.code, line="carry_debt = true", detail=detail)
+        draws = draws_by_kind(feature)  # `tallymark rates` writes a draw for each of KINDS
+        if draws.keys() >= set(KINDS) and any(draws[kind].dimensions == (PRICED_AS,) for kind in KINDS):
+            yield Leak(
+                kind="feature",
+                code=feature.code,
+                line=f'else_by = "{MODEL}"',
+                detail=f"tokens without {PRICED_AS} cost the highest rate, and not their model's",
+                command=f"tallymark rates --feature {feature.code}",
+            )
     for plan in plans:
         yield from plan_leaks(plan, features)
 

@@ -44,6 +44,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.model import Feature, MetricSchema
 from tallymark_protocol.periods.zones import transitions
+from tallymark_protocol.rules.model_rates import check_markup
 from tallymark_runtime.catalogs.plans import read_plans
 from tallymark_runtime.cluster.epochs import read_base
 from tallymark_runtime.cluster.late_changes import check_found, created_anew
@@ -348,6 +349,7 @@ class FeatureAdmin:
             found.append(items[0])
             decimals = decimals_of(items[0], next(iter(units), None))
             schemas.append(msgspec.structs.replace(metric_of(items[0]).schema, decimals=decimals))
+        check_markup(feature, schemas)
         return found, check_draws(feature, schemas)
 
 

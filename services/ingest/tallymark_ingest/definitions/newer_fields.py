@@ -17,6 +17,7 @@ from tallymark_ingest.definitions.features import WHOLE_FEATURES
 from tallymark_protocol import messages as m
 from tallymark_protocol.definitions.caps import has_budget_alerts
 from tallymark_protocol.definitions.display_names import caps_named_as
+from tallymark_protocol.definitions.features import has_newer_rates, with_else_by_of
 from tallymark_protocol.messages.handshake import DISPLAY_NAMES, REVENUE_SETTINGS
 from tallymark_protocol.model import AggType, Allowance, Cap, Feature, Plan
 from tallymark_protocol.release import FIRST_VERSION
@@ -38,7 +39,15 @@ class _Fields(NamedTuple):
         if self.names:
             caps = caps_named_as(feature.caps, other.caps)
             feature = replace(feature, name=other.name, alert_on_pace=other.alert_on_pace, caps=caps)
-        return replace(feature, carry_debt=other.carry_debt) if self.settings else feature
+        if not self.settings:
+            return feature
+        return replace(
+            feature,
+            draws=with_else_by_of(feature.draws, other.draws),
+            carry_debt=other.carry_debt,
+            markup=other.markup,
+            markup_in_rates=other.markup_in_rates,
+        )
 
     def plan(self, plan: Plan, other: Plan = _BARE_PLAN) -> Plan:
         plan = replace(plan, features=self.allowances(plan.features, other.features))
@@ -72,6 +81,9 @@ async def answer_with_known_fields(
     if _has_fields(call, _NAMES):
         lacks = "doesn't support display names or alerts on pace"
         await check_nodes(coordinator, lambda node: node.knows_terms, lacks, ALL_ROLES)
+    if isinstance(call, m.FeatureCreate | m.FeatureUpdate) and has_newer_rates(call.feature):
+        lacks = "doesn't support markup, else_by, or so many draws and rates"
+        await check_nodes(coordinator, lambda node: node.version != FIRST_VERSION, lacks, ALL_ROLES)
     if _has_fields(call, _SETTINGS):
         lacks = "doesn't support trial_overage, on_upgrade or carry_debt"
         await check_nodes(coordinator, lambda node: node.version != FIRST_VERSION, lacks, ALL_ROLES)

@@ -14,7 +14,7 @@ import genai_prices
 from genai_prices.data_snapshot import DataSnapshot, find_provider_by_id, get_snapshot
 from genai_prices.types import ModelInfo, ModelPrice, Provider, TieredPrices
 
-from tallymark_ingest.models.unlisted_prices import REGION_FACTOR, fees_of, regions_of
+from tallymark_ingest.models.unlisted_prices import REGION_FACTOR, fees_of, regions_of, tiers_of
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.rules import model_calls as kinds
@@ -185,21 +185,31 @@ def _dollars(entry: Entry, moment: dt.datetime) -> Dollars:
             by_tier[tier] = model.get_prices(moment, variant.when)
     regions = dict.fromkeys(regions_of(seller.id, model.id, name.lower()), REGION_FACTOR)
     found = defaultdict[str, dict[str, Fraction]](dict)
-    for tier, prices in by_tier.items():
-        tiered = [one for one in vars(prices).values() if isinstance(one, TieredPrices)]
-        for above in sorted({-1, *(step.start for one in tiered for step in one.tiers)}):
-            for kind, keys in _TOKEN_PRICES.items():
-                price = next((one for key in keys if (one := _price(prices, key, above)) is not None), None)
-                if price is not None or kind == kinds.OUTPUT:
-                    for region, factor in {"": Fraction(1), **regions}.items():
-                        suffix = variant_name(name, f"{tier} {region}".strip(), above).removeprefix(name)
-                        found[kind][suffix] = Fraction(price or 0) * factor / 10**6
+    for kind in _TOKEN_PRICES:
+        tiers = {tier: (prices, Fraction(1)) for tier, prices in by_tier.items()}
+        for tier, factor in tiers_of(seller.id, model.id, kind).items():
+            tiers.setdefault(tier, (standard, factor))
+        for tier, (prices, factor) in tiers.items():
+            for above, dollars in _by_threshold(prices, kind).items():
+                for region, premium in {"": Fraction(1), **regions}.items():
+                    suffix = variant_name(name, f"{tier} {region}".strip(), above).removeprefix(name)
+                    found[kind][suffix] = dollars * factor * premium
     for kind, key in _FEES.items():
         if (price := _price(standard, key, -1)) is not None:
             found[kind][""] = Fraction(price) / 1_000
     for kind, fee in fees_of(seller.id, name.lower()).items():
         found[kind][""] = max(fee, found[kind].get("", fee))
     return dict(found)
+
+
+def _by_threshold(prices: ModelPrice, kind: str) -> dict[int, Fraction]:
+    """Return the price of one token for each threshold of long input, and for -1."""
+    found, tiered = {}, [one for one in vars(prices).values() if isinstance(one, TieredPrices)]
+    for above in sorted({-1, *(step.start for one in tiered for step in one.tiers)}):
+        listed = [one for key in _TOKEN_PRICES[kind] if (one := _price(prices, key, above)) is not None]
+        if listed or kind == kinds.OUTPUT:
+            found[above] = Fraction(listed[0] if listed else 0) / 10**6
+    return found
 
 
 def _price(prices: ModelPrice, key: str, above: int) -> Decimal | None:

@@ -9,7 +9,7 @@ import re
 from fractions import Fraction
 from typing import Final
 
-from tallymark_protocol.rules.model_calls import PREVIEW_SEARCHES, REGIONAL, US_ONLY, WEB_SEARCHES
+from tallymark_protocol.rules.model_calls import CACHE_READ, PREVIEW_SEARCHES, REGIONAL, US_ONLY, WEB_SEARCHES
 
 REGION_FACTOR: Final = Fraction(11, 10)  # on the prices of tokens, and not on fees
 _REGIONS: Final = (
@@ -21,6 +21,13 @@ _REGIONS: Final = (
     (("google",), r"gemini-[3-9](?!.*preview)", REGIONAL),
     # Models released from 5 March 2026 on: developers.openai.com/api/docs/guides/data-residency
     (("openai",), r"gpt-(5\.[4-9]|[6-9])", REGIONAL),
+)
+# The factors on cached tokens and on other tokens. The first row of a tier holds. The older models have no
+# flex price for cached tokens: cloud.google.com/vertex-ai/generative-ai/pricing
+_TIERS: Final = (
+    (("google",), r"gemini-(2\.5|3)(?!.*(image|live|tts))", "priority", ("1.8", "1.8")),
+    (("google",), r"gemini-(2\.5|3.*(flash|pro)-preview)(?!.*(live|tts))", "flex", ("1", "0.5")),
+    (("google",), r"gemini-3(?!.*(live|tts))", "flex", ("0.5", "0.5")),
 )
 # In dollars for a thousand.
 _FEES: Final = (
@@ -39,6 +46,15 @@ def regions_of(provider: str, *names: str) -> list[str]:
         for providers, pattern, region in _REGIONS
         if provider in providers and any(re.match(pattern, name) for name in names)
     ]
+
+
+def tiers_of(provider: str, model_id: str, kind: str) -> dict[str, Fraction]:
+    """Return by service tier the factor on a model's standard price for a kind of token."""
+    return {
+        tier: Fraction(cached if kind.endswith(CACHE_READ) else other)
+        for providers, pattern, tier, (cached, other) in reversed(_TIERS)
+        if provider in providers and re.match(pattern, model_id)
+    }
 
 
 def fees_of(provider: str, name: str) -> dict[str, Fraction]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import compress
 from typing import Final, NamedTuple
 
@@ -15,7 +15,7 @@ from tallymark_protocol.chunks.events import encode_events
 from tallymark_protocol.definitions.voids import id_of_amended
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import Amendment, CorrectionTerms, EventRecord
-from tallymark_protocol.model import Event, OperationType
+from tallymark_protocol.model import Draw, Event, OperationType
 from tallymark_protocol.rules.corrections import amended_properties, amended_time, amended_value, sealed_error
 from tallymark_store.corrections.legacy_caps import skipped_by_caps
 from tallymark_store.corrections.legacy_grants import LegacyUses
@@ -132,7 +132,11 @@ class Planner:
         return kept_out - self._values.keys()
 
     def events_to_amend(
-        self, chosen: Sequence[SlotEvent], excluded: Container[int], voided: Container[int]
+        self,
+        chosen: Sequence[SlotEvent],
+        excluded: Container[int],
+        voided: Container[int],
+        draw_at: Callable[[int], Draw | None],
     ) -> list[SlotEvent]:
         """Return the selected events that get a replacement: those that no other correction excludes.
 
@@ -140,7 +144,8 @@ class Planner:
         """
         self._check_selected(chosen, voided)
         events = [item for item in chosen if item.event.offset not in excluded]
-        for bad in encode_events([replacement_event(self._terms, one.event) for one in events], 0, 0, 0).bad:
+        replacements = [replacement_event(self._terms, one.event, draw_at) for one in events]
+        for bad in encode_events(replacements, 0, 0, 0).bad:
             raise InvalidRequestError(f"an amended event can't be stored: {bad.message}")
         return events
 
@@ -363,9 +368,15 @@ def offsets_to_revert(correction: Correction) -> set[int]:
     }
 
 
-def replacement_event(terms: CorrectionTerms, event: EventRecord) -> Event:
-    """Return the replacement event that an amendment stores for an event."""
+def replacement_event(
+    terms: CorrectionTerms, event: EventRecord, draw_at: Callable[[int], Draw | None]
+) -> Event:
+    """Return the replacement event that an amendment stores for an event.
+
+    `draw_at` returns the metric's rates at an event time.
+    """
     amendment = terms.amendment or Amendment()
+    time_ns = amended_time(amendment, event.event_time_ns)
     changes_value = amendment.value is not None or amendment.factor is not None
     return Event(
         event.account_id,
@@ -373,8 +384,8 @@ def replacement_event(terms: CorrectionTerms, event: EventRecord) -> Event:
         amended_value(amendment, event.value)
         if changes_value and isinstance(event.value, int)
         else event.value,
-        amended_time(amendment, event.event_time_ns),
-        amended_properties(amendment, event.properties),
+        time_ns,
+        amended_properties(amendment, event.properties, draw_at(time_ns)),
         OperationType(event.operation),
         id=id_of_amended(event.partition, event.offset, terms.name or "preview"),
     )

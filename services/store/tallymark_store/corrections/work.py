@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import random
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -31,6 +31,7 @@ from tallymark_protocol.messages import (
     EventRecord,
     TotalChange,
 )
+from tallymark_protocol.model import Draw
 from tallymark_protocol.periods.bill_periods import bill_at
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.rules.corrections import check_same, reverted_error
@@ -217,7 +218,9 @@ class CorrectionRun:
             item for item in selector.chosen if known is None or item.event.account_id not in known.accounts
         ]
         if terms.amendment is not None:
-            chosen = await reader.offload(planner.events_to_amend, chosen, excluded, voided)
+            chosen = await reader.offload(
+                planner.events_to_amend, chosen, excluded, voided, self._draws(reader)
+            )
         copies = await reader.find_derived_copies(chosen)
         plan = await reader.offload(planner.plan_apply, chosen, copies, voided)
         self._check_limits(plan, len(excluded))
@@ -516,6 +519,12 @@ class CorrectionRun:
             )
         await self._store_replacements(reader, step, events)
 
+    def _draws(self, reader: EventReader) -> Callable[[int], Draw | None]:
+        """Return a function for the corrected metric's rates at an event time."""
+        uid = reader.metrics.schemas.record(reader.metrics.slots[0]).uid
+        versions = self._partition.judged.ledger.versions
+        return lambda time_ns: versions.rate_at(uid, time_ns).draw
+
     async def _store_replacements(self, reader: EventReader, step: Step, events: list[SlotEvent]) -> None:
         """Store the replacements for a step's amended events, and write a step that records their offsets.
 
@@ -527,7 +536,8 @@ class CorrectionRun:
         if not events:
             return
         store, number, name = self._store, self._call.partition, step.terms.name
-        new = [replacement_event(step.terms, item.event) for item in events]
+        draw_at = self._draws(reader)
+        new = [replacement_event(step.terms, item.event, draw_at) for item in events]
         producer, refusals = self._tools.rng.getrandbits(64), set()
         for chunk in encode_events(new, producer, 1, store.clock.now_ns()).chunks:
             self._check_leading()

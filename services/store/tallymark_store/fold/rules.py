@@ -64,7 +64,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol.definitions.caps import has_budget_alerts
-from tallymark_protocol.definitions.features import FeatureRecord
+from tallymark_protocol.definitions.features import FeatureRecord, has_newer_rates
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.horizons import NO_HORIZONS, Horizons
 from tallymark_protocol.release import DATA_FORMAT
@@ -99,6 +99,7 @@ V14_REARMING_RECOUNTS: Final = 14
 V14_PRORATED_WINDOWS: Final = 14  # also `on_upgrade` and `trial_overage`
 V14_BUDGETS: Final = 14  # budgets follow the invoiced subscription; budgets and refusals raise alerts
 V14_DEBT: Final = 14
+V14_MARKUPS: Final = 14  # also `else_by`, and more draws and rates
 VERSION: Final = DATA_FORMAT  # the newest version that this release supports
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 
@@ -109,6 +110,8 @@ def version_for(record: FeatureRecord) -> int:
         return V14_BUDGETS
     if record.feature.carry_debt is not None:
         return V14_DEBT
+    if has_newer_rates(record.feature):
+        return V14_MARKUPS
     if record.plan is not None or record.feature.caps:
         return V12_PLANS_AND_BILLS
     if record.tracking_uids is not None:

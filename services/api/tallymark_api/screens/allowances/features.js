@@ -46,7 +46,7 @@ function rateLines(draw, unit) {
   const summary = `${titleOf("metric", draw.metric)}: ${lowest < highest ? `${priceOf(lowest)} to ` : ""}${priceOf(highest)} ${per}`;
   if (!draw.by) return h("div", {}, `${rates[0][0]}: ${rateInWords(highest, unit)}`);
   return h("details", { class: "rates", "data-key": draw.metric }, h("summary", {}, summary),
-    [...Object.entries(draw.rates ?? {}), [`any other ${draw.by}`, draw.otherwise]].map(([value, rate]) => h("small", {}, `${value}: ${priceOf(rate)}`)));
+    [...Object.entries(draw.rates ?? {}), [`any other ${draw.else_by ?? draw.by}`, draw.otherwise]].map(([value, rate]) => h("small", {}, `${value}: ${priceOf(rate)}`)));
 }
 
 const alertsOf = ({ alert_at_percent: percents = [], alert_below: amounts = [], alert_on_pace: isOnPace, unit }) =>
@@ -80,7 +80,8 @@ function drawEditor(metric, dimensions, known) {
     const pairs = rates.read(values);
     if (pairs.some(([value, rate]) => !value || !rate)) throw new Error(`a row of ${metric} lacks its value or its rate: fill in both, or empty both`);
     if (new Set(pairs.map(([value]) => value)).size < pairs.length) throw new Error(`a value of ${metric} has two rates: empty one of the rows`);
-    return { metric, by: how.slice(BY.length), rates: Object.fromEntries(pairs.map(([value, rate]) => [value, Number(rate)])), otherwise: Number(values[name("otherwise")]) };
+    const by = how.slice(BY.length);
+    return { metric, by, else_by: by === known?.by ? known.else_by : undefined, rates: Object.fromEntries(pairs.map(([value, rate]) => [value, Number(rate)])), otherwise: Number(values[name("otherwise")]) };
   };
   return { fields, read };
 }
@@ -109,6 +110,7 @@ function featureForm(metrics, known) {
     const feature = {
       code, name, time_zone: zone, description, draws: draws.map(({ read }) => read(values)).filter(Boolean), default: allowance.read(values), alert_at_percent: listOf(percents).map(Number), alert_below: listOf(below),
       alert_on_pace: Boolean(values.alert_on_pace), caps: [...edited, ...unseen], unit: unitName ? { name: unitName, decimals: Number(decimals) } : undefined,
+      markup: known?.markup, markup_in_rates: known?.markup_in_rates, // they belong to the rates that the form shows
     };
     const carriesDebt = Boolean(values.carry_debt) && feature.draws.length > 0;
     const isUnstated = !carriesDebt && (known ? known.carry_debt === undefined : !feature.draws.length);

@@ -21,7 +21,7 @@ from tallymark_node.cli.results import report, report_table
 from tallymark_node.cli.text import cap_text, rate_text
 from tallymark_node.cli.text.allowances import EVERY, allowance_text, feature_measures, limit_terms
 from tallymark_node.cli.text.amounts import Measure, amount_text, measure_of, parse_amount
-from tallymark_protocol.definitions.features import amount_decimals
+from tallymark_protocol.definitions.features import amount_decimals, with_else_by_of
 from tallymark_protocol.errors import AlreadyExistsError, InvalidRequestError
 from tallymark_protocol.limits import DECIMALS_MAX
 
@@ -121,11 +121,11 @@ async def _defined(
 ) -> Feature:
     """Return the feature that the arguments define.
 
-    By default it has the name, the unit, the caps and the `carry_debt` of `before`.
+    By default it has the name, the unit, the caps, the markup, `else_by` and `carry_debt` of `before`.
     """
     from tallymark import Allowance, Feature
 
-    drawn = _draws(draws, prices)
+    drawn = with_else_by_of(_draws(draws, prices), before.draws if before else [])
     named = {draw.metric for draw in drawn}
     schemas = [schema for schema in await client.metrics.list() if schema.code in named]
     new_unit = _unit(unit, before.unit if before else None)
@@ -159,6 +159,8 @@ async def _defined(
         name=(before.name if before else "") if name is None else name,
         alert_on_pace=_PACE in alerts,
         carry_debt=before.carry_debt if before and carry_debt is None else carry_debt,
+        markup=before.markup if before else None,
+        markup_in_rates=before.markup_in_rates if before else None,
     )
 
 
@@ -209,7 +211,8 @@ async def update(options: Options, **definition: Any) -> None:
     The change applies to new events, and existing grants stay. The feature keeps its caps, unless --cap
     replaces one with the same code or --remove-cap names it. It keeps its unit, unless --unit renames it, or
     --unit '' removes a unit without decimals. The feature and its caps keep their names, unless --name or the
-    term name= sets another. Only --carry-debt and --no-carry-debt change whether it carries debt.
+    term name= sets another. Only --carry-debt and --no-carry-debt change whether it carries debt. Its markup
+    and the else_by of its draws stay: change them in the definitions file.
     """
     async with connected(options) as client:
         before = await client.features.get(definition["code"])
@@ -245,6 +248,10 @@ async def list_(options: Options, shows_rates: bool) -> None:
     report_table(options, found, columns, rows, empty=empty, optional={1})
     if not options.as_json:
         for feature in found:
+            if feature.markup is not None:
+                output.safe_line(
+                    f"{feature.code}: a markup of {feature.markup:.15g}% on the costs of model calls"
+                )
             for cap in feature.caps:
                 terms = cap_text.cap_text(cap, measures.get(feature.code))
                 output.safe_line(f"{feature.code}, cap {cap.code}: {terms}")

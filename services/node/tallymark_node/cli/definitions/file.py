@@ -40,6 +40,7 @@ from tallymark_protocol.definitions.metrics import validate
 from tallymark_protocol.definitions.plans import check_plan
 from tallymark_protocol.metric_kinds import is_internal
 from tallymark_protocol.periods.zones import transitions
+from tallymark_protocol.rules.model_rates import check_markup
 
 T = TypeVar("T")
 
@@ -161,6 +162,7 @@ def _add_feature(document: FeatureDocument, metrics: Mapping[str, MetricSchema],
     feature = to.features[code] = feature_of(document, to.decimals.setdefault(code, decimals))
     check_feature(feature)
     check_draws(feature, drawn)
+    check_markup(feature, drawn)
     transitions(feature.time_zone)
 
 

@@ -228,7 +228,7 @@ class RatesFile:
 
     def _dimensions(self, metric: str, if_absent: Sequence[str] = ()) -> list[str]:
         found = self._document["metrics"].get(metric, {"dimensions": if_absent})
-        return [str(key) for key in found.get("dimensions", ())]
+        return [str(one["key"] if isinstance(one, dict) else one) for one in found.get("dimensions", ())]
 
     def _add_metrics(self, dimensions: Sequence[str]) -> None:
         metrics, drawing = self._document["metrics"], {draw.metric for draw in self._before.draws}

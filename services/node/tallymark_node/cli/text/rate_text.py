@@ -24,7 +24,7 @@ def _factors_text(draw: Draw) -> str:
     if draw.by is None:
         return draw.metric if draw.rate == 1 else f"{draw.metric} x {draw.rate}"
     rates = "".join(f"{value} x {rate}, " for value, rate in draw.rates.items())
-    return f"{draw.metric} by {draw.by} ({rates}others x {draw.otherwise})"
+    return f"{draw.metric} by {_by(draw)} ({rates}others x {draw.otherwise})"
 
 
 def prices_text(draw: Draw, unit: Unit) -> str:
@@ -36,9 +36,9 @@ def prices_text(draw: Draw, unit: Unit) -> str:
         return f"{draw.metric}: {highest} {per}"
     if len(draw.rates) > _LISTED_MAX:
         span = highest if lowest == highest else f"{lowest} to {highest}"
-        return f"{draw.metric} by {draw.by}: {span} {per} ({len(rates):,} rates: see --rates)"
+        return f"{draw.metric} by {_by(draw)}: {span} {per} ({len(rates):,} rates: see --rates)"
     listed = ", ".join(f"{value} {_price(rate * count, unit)}" for value, rate in rates)
-    return f"{draw.metric} by {draw.by}: {listed} {per}"
+    return f"{draw.metric} by {_by(draw)}: {listed} {per}"
 
 
 def rate_rows(draw: Draw, unit: Unit | None) -> list[tuple[str, str, str]]:
@@ -46,12 +46,16 @@ def rate_rows(draw: Draw, unit: Unit | None) -> list[tuple[str, str, str]]:
     count, per = _quantity(draw, unit) if unit else (1, "")
     return [
         (
-            f"{draw.by}: {value}" if draw.by else value,
+            f"{_by(draw)}: {value}" if draw.by else value,
             str(rate),
             f"{_price(rate * count, unit)} {per}" if unit else "",
         )
         for value, rate in _rates(draw)
     ]
+
+
+def _by(draw: Draw) -> str:
+    return " or ".join(draw.dimensions)
 
 
 def _rates(draw: Draw) -> list[tuple[str, int]]:

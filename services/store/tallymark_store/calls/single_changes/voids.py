@@ -148,9 +148,9 @@ class Void:
         while (copy := await self._find_voiding_copy(event)) is not None:
             after = await self._find_id_reuse(event) if self._is_by_id else None
             if after is None:
-                return await self._already_amended_result(event, copy, _amended_event(event, amendment))
+                return await self._already_amended_result(event, copy, self._amended_event(event, amendment))
             event = after
-        amended = _amended_event(event, amendment)
+        amended = self._amended_event(event, amendment)
         if event.correction:
             raise InvalidRequestError(
                 f"the correction {event.correction!r} removed the event at {place_of(event)}: amend the "
@@ -162,6 +162,19 @@ class Void:
         if _has_same_content(amended, event):  # a retry finds the replacement that the first attempt stored
             return VoidResult(event, self._call.reason)
         return self._request_correction(event, _minimal_amendment(event, amended))
+
+    def _amended_event(self, event: EventRecord, amendment: Amendment) -> Event:
+        time_ns = amended_time(amendment, event.event_time_ns)
+        draw = self._partition.judged.ledger.versions.rate_at(self._metric.uid, time_ns).draw
+        return Event(
+            event.account_id,
+            event.metric_code,
+            event.value if amendment.value is None else amendment.value,
+            time_ns,
+            amended_properties(amendment, event.properties, draw),
+            OperationType(event.operation),
+            id=id_of_amended(event.partition, event.offset),
+        )
 
     # ------------------------------------------------------------ the results of earlier calls
 
@@ -404,18 +417,6 @@ class Void:
         months = self._partition.judged.ledger.billings.months_of(account)
         if metric.schema.carries_over and time_ns < months.open_since(metric.schema, metric.zone, sealing_ns):
             raise sealed_change_error()
-
-
-def _amended_event(event: EventRecord, amendment: Amendment) -> Event:
-    return Event(
-        event.account_id,
-        event.metric_code,
-        event.value if amendment.value is None else amendment.value,
-        amended_time(amendment, event.event_time_ns),
-        amended_properties(amendment, event.properties),
-        OperationType(event.operation),
-        id=id_of_amended(event.partition, event.offset),
-    )
 
 
 def _has_same_content(amended: Event, stored: EventRecord) -> bool:
