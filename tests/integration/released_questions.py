@@ -42,7 +42,7 @@ def questions(first: dt.datetime, hours: int) -> Iterator[tuple[Any, ...]]:
     if hasattr(AsyncClient, "customers"):
         yield "refusals", 13, "exports", 0, 0
     if HAS_MARKUPS:
-        yield "entitlement", 13, "ai", 0, 0
+        yield "entitlement", 13, "llm", 0, 0
     if hasattr(tallymark, "Correction"):
         for code in ("peak", "seconds", "invoiced"):
             yield "corrections", 0, code, 0, 0

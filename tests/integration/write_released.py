@@ -110,14 +110,16 @@ async def resell(client: AsyncClient) -> None:
     from tallymark import Draw, Feature, Unit
 
     keys = [DimensionFilter(key="model"), DimensionFilter(key="priced_as")]
-    for code in ("ai_input_tokens", "ai_reported_cost"):
+    for code in ("llm_input_tokens", "llm_reported_cost"):
         await client.metrics.create(MetricSchema(code=code, agg_type=AggType.SUM, filters=keys))
     rates = {"(reported)": 0, "small": 2, "small priority": 3}
-    draws = [Draw("ai_input_tokens", 1, "priced_as", rates, 50, "model"), Draw("ai_reported_cost")]
-    await client.features.create(Feature("ai", draws, unit=Unit("USD", 9), markup=12.5, markup_in_rates=12.5))
-    await client.grant(13, "ai", 1_000, id="dollars")
+    draws = [Draw("llm_input_tokens", 1, "priced_as", rates, 50, "model"), Draw("llm_reported_cost")]
+    await client.features.create(
+        Feature("llm", draws, unit=Unit("USD", 9), markup=12.5, markup_in_rates=12.5)
+    )
+    await client.grant(13, "llm", 1_000, id="dollars")
     for properties in ({"model": "small"}, {"model": "small", "priced_as": "small priority"}):
-        assert await client.take(13, "ai_input_tokens", 10, properties=properties)
+        assert await client.take(13, "llm_input_tokens", 10, properties=properties)
 
 
 async def correct(client: AsyncClient) -> None:

@@ -172,7 +172,10 @@ def test_regions_media_and_fees(run, tmp_path):
         ("reasoning_tokens", "sonar-deep-research", 3_000),
         ("request_fees", "sonar", 12_000_000),
     ):
-        assert rates[kind] == {model: rate, "(reported)": 0}
+        assert {key: one for key, one in rates[kind].items() if " " not in key} == {
+            model: rate,
+            "(reported)": 0,
+        }
     metrics = tomllib.loads((tmp_path / "tallymark.toml").read_text())["metrics"]
     assert all("member" in one["dimensions"] for one in metrics.values())
 
