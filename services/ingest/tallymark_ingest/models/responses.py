@@ -183,7 +183,10 @@ def _prompt_tokens(
 def _steps(fields: Fields, counts: Counts, whole: Step) -> list[Step]:
     """Return the runs that the provider bills. Anthropic's totals lack compactions, advisors and refusals."""
     is_free = _BILLED_REFUSALS.isdisjoint(fields.names(".*(stop_details|trigger)/category"))
-    listed = counts.items("iterations|usage_breakdown/models")[:_STEPS_MAX]
+    listed = counts.items("usage_breakdown/models")[:_STEPS_MAX]
+    if sum(one.tokens().total() for one in listed) != whole.counts.total() or not listed:
+        # A stream of Groq repeats the whole count for each of its models.
+        listed = counts.items("iterations")[:_STEPS_MAX]
     kinds = ["".join(one.names("type")) or "message" for one in listed]
     answering = "fallback_message" if "fallback_message" in kinds else "message"
     beside, within = [], []
