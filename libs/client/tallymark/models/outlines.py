@@ -7,12 +7,11 @@ JSON, such as a tool's arguments. `tests/models/outlines.json` holds JavaScript 
 
 from __future__ import annotations
 
-import enum
 import json
 import math
 import re
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -50,11 +49,12 @@ _NAME: Final = re.compile(rf"[^\x00-\x1f\ud800-\udfff]{{1,{OUTLINE_CHARACTERS_MA
 _DEPTH_MAX: Final = 16
 
 
-class _Role(enum.Flag):
-    NONE = 0
-    OPEN = enum.auto()
-    SETTING = enum.auto()
-    USAGE = enum.auto()
+class _Role(NamedTuple):
+    """How the value of a key is outlined."""
+
+    is_open: bool = False
+    is_setting: bool = False
+    is_usage: bool = False
 
 
 def parsed(text: bytes) -> Any:
@@ -85,7 +85,7 @@ class Outliner:
     def add(self, document: Any) -> None:
         """Add a JSON value. An array stands for its items."""
         try:
-            self._add("", document, _Role.OPEN, 0)
+            self._add("", document, _Role(is_open=True), 0)
             if not self._is_response:
                 self.outline.size += len(encoded(document))
         except RecursionError:
@@ -98,19 +98,19 @@ class Outliner:
         if isinstance(value, list) and not set(map(type, value)) <= {int, float} and depth < _DEPTH_MAX:
             for item in value:
                 self._add(path, item, role, depth + 1)
-        elif isinstance(value, dict) and _Role.OPEN in role and depth < _DEPTH_MAX:
+        elif isinstance(value, dict) and role.is_open and depth < _DEPTH_MAX:
             self._add_object(path, value, depth)
         elif (field := self._counted(path)) is None:
             return
         elif isinstance(value, str):
             field.size += len(value.encode(errors="surrogatepass"))
-            if _Role.SETTING in role and field.names[-1:] != [value] and _NAME.fullmatch(value):
+            if role.is_setting and field.names[-1:] != [value] and _NAME.fullmatch(value):
                 names = [*(name for name in field.names if name != value), value]
                 self.outline.is_cut |= len(names) > OUTLINE_NAMES_MAX
                 field.names = names[-OUTLINE_NAMES_MAX:]
         elif isinstance(value, dict):
             field.size += len(encoded(value))
-        elif value is True or (_Role.SETTING in role and not isinstance(value, list) and value > 0):
+        elif value is True or (role.is_setting and not isinstance(value, list) and value > 0):
             field.sum = min(field.sum + math.ceil(min(value, OUTLINE_NUMBER_MAX)), OUTLINE_NUMBER_MAX)
 
     def _add_object(self, path: str, document: dict[str, Any], depth: int) -> None:
@@ -127,10 +127,10 @@ class Outliner:
                 (key == "metadata" and is_top and self._is_response and len(document) == 1)  # Bedrock's event
                 or (key == "parameters" and path.startswith("/tools[openrouter:"))  # elsewhere a schema
             ):
-                role = _Role.OPEN
+                role = _Role(is_open=True)
             elif key == "id" and path == "/plugins":
-                role = _Role.SETTING
-            if _Role.USAGE in role and self._is_response:
+                role = _Role(is_setting=True)
+            if role.is_usage and self._is_response:
                 self._add_counts(path + segment, value)
             else:
                 self._add(path + segment, value, role, depth + 1)
@@ -167,14 +167,9 @@ class Outliner:
 @lru_cache(maxsize=4_096)
 def _segment(key: str, is_top: bool) -> tuple[str, _Role]:
     """Return a key's part of a path, and how its value is outlined."""
-    word, role = _word(key), _Role.NONE
-    if _OPEN.fullmatch(word) or (is_top and _OPEN_AT_TOP.fullmatch(word)):
-        role |= _Role.OPEN
-    if _SETTING.fullmatch(word):
-        role |= _Role.SETTING
-    if _USAGE.fullmatch(word):
-        role |= _Role.USAGE
-    return f"/{word}", role
+    word = _word(key)
+    is_open = _OPEN.fullmatch(word) or (is_top and _OPEN_AT_TOP.fullmatch(word))
+    return f"/{word}", _Role(bool(is_open), bool(_SETTING.fullmatch(word)), bool(_USAGE.fullmatch(word)))
 
 
 def _word(text: str) -> str:

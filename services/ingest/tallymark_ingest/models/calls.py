@@ -40,6 +40,7 @@ from tallymark_protocol.messages import (
     ModelCallSettled,
     ModelQuote,
     ModelQuoteGet,
+    Outline,
 )
 from tallymark_protocol.metric_kinds import UNRATED_CODE
 from tallymark_protocol.periods.instants import SECOND_NS, to_ns
@@ -60,6 +61,8 @@ _log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _LISTINGS_MAX: Final = 4_096  # that a process remembers
+_USUAL_FIELDS: Final = 250  # of an outline; each takes up to 25 µs
+_USUAL_COUNTS: Final = 40  # each may name a model, whose search in the price table takes 4 ms
 _DAY_S: Final = 86_400
 
 
@@ -73,6 +76,7 @@ class ModelCalls:
         self._known = known
         self._connected = connected
         self._table: asyncio.Future[_Table] | None = None
+        self._reading_large = asyncio.Lock()
 
     @handles
     async def quote(self, call: ModelQuoteGet, origin: Origin) -> ModelQuote:
@@ -92,7 +96,10 @@ class ModelCalls:
             LimitReachedError: too little is left.
         """
         check_own_properties(call.properties)
-        request = read_request(call.host, call.path, call.request, call.unmeasured_tokens, call.output_tokens)
+        assumed = call.unmeasured_tokens, call.output_tokens
+        request = await self._read(
+            call.request, lambda: read_request(call.host, call.path, call.request, *assumed)
+        )
         rates, amount = await self._priced(call, call.host, lambda rates: amount_to_reserve(rates, request))
         draws = filter(None, [*rates.draws.values(), draw_of_kind(rates.feature, REPORTED_COST)])
         _check_covered(call, origin, [draw.metric for draw in draws])
@@ -137,7 +144,10 @@ class ModelCalls:
             rates, _ = await self._priced(call, terms.host, lambda rates: rates.check(terms.models[0]))
         except InvalidRequestError as error:
             raise NotFoundError(error.message) from None  # so an outbox keeps the settlement
-        priced = PricedCall(rates, terms, read_response(terms, call.response, is_whole=call.is_whole))
+        priced = await self._read(
+            call.response,
+            lambda: PricedCall(rates, terms, read_response(terms, call.response, is_whole=call.is_whole)),
+        )
         _check_covered(call, origin, [metric for metric, _, _ in amounts_of(priced.used)])
         client = await self._connected()
         settlement = internal.settlement_of(
@@ -150,6 +160,13 @@ class ModelCalls:
             with on_behalf_of(EVERYTHING):  # an API in this process passes its caller's rights on
                 await self._store_unrated(client, call, priced.unrated)
         return ModelCallSettled()
+
+    async def _read(self, outline: Outline, read: Callable[[], T]) -> T:
+        """Return the result of `read`. Large outlines take turns in a thread, so the loop goes on."""
+        if len(outline.fields) <= _USUAL_FIELDS and len(outline.counts) <= _USUAL_COUNTS:
+            return read()
+        async with self._reading_large:
+            return await asyncio.to_thread(read)
 
     async def _priced(
         self, call: ModelQuoteGet | ModelCallReserve | ModelCallSettle, host: str, price: Callable[[Rates], T]
