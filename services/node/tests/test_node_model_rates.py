@@ -81,6 +81,7 @@ def test_the_rest_of_a_file_stays(run, tmp_path):
         ("whisper-1", "isn't priced by its tokens alone"),
         ("tts-1", "isn't priced by its tokens alone"),
         ("--markup 5", "has no rates yet: name its models"),
+        ("qwen-3-coder-480b --provider cerebras", "the table has no price"),
         ("--latest", "name the models"),
         ("gpt-4o --markup much", "--markup takes a number"),
         ("gpt-4o --markup -100", "must be above -100"),
@@ -199,6 +200,12 @@ def test_a_new_markup_applies_to_all_rates_without_drift(run, tmp_path):
     assert plain == {"gb": 130, "ai_maps": 200, "ai_reported_cost": 1}
     run("rates --markup 30")
     assert (tmp_path / "tallymark.toml").read_text() == before
+
+
+def test_a_free_model_and_prices_that_differ_at_vertex(run, tmp_path):
+    run("rates deepseek/deepseek-r1:free --provider openrouter")
+    assert "Vertex charges $0.15" in run("rates gemini-2.0-flash")
+    assert rates_in(tmp_path)[1]["output_tokens"]["deepseek/deepseek-r1:free"] == 0
 
 
 def test_an_alias_loses_the_rates_of_its_former_model(run, tmp_path):

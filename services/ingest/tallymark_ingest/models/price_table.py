@@ -172,8 +172,17 @@ def _first(table: DataSnapshot, name: str, sellers: list[Provider]) -> Entry | N
 
 def _dollars(entry: Entry, moment: dt.datetime) -> Dollars:
     name, seller, model = entry
+    if seller.id == "openrouter" and name.endswith(":free"):
+        return {
+            kind: {"": Fraction(0)}
+            for kind in (kinds.INPUT, kinds.OUTPUT, kinds.CACHE_READ, kinds.CACHE_WRITE)
+        }
     standard = model.get_prices(moment)
     priced = [key for key, price in vars(standard).items() if price is not None and not key.startswith("_")]
+    if not priced:
+        raise InvalidRequestError(
+            f"the table has no price for {name!r:.100}: write its rates into the file by hand"
+        )
     # A price by the hour of audio is that of transcriptions, which metered clients refuse.
     others = [key for key in priced if key not in _KNOWN and "audio" not in key and "video" not in key]
     if others or "input_mtok" not in priced:

@@ -37,6 +37,11 @@ _FEES: Final = (
     (("openai",), r"gpt-5-search", WEB_SEARCHES, 10),
     (("openai",), r"gpt-(4o|4\.1)(-mini)?(-[0-9-]+)?$", PREVIEW_SEARCHES, 25),  # models without reasoning
 )
+# By entry, the prices that are higher at Vertex than at the Gemini API, whose prices the table has.
+VERTEX_PRICES: Final = {
+    "google gemini-2.0-flash": "$0.15 per million tokens of input, and $0.60 for output",
+    "google gemini-2.5-flash": "$1.00 per million tokens of audio input",
+}
 
 
 def regions_of(provider: str, *names: str) -> list[str]:
