@@ -298,6 +298,7 @@ def test_only_a_final_count_is_believed():
     call = gpt().answered(piece("word" * 5, usage=counts(9, 3, cost=0)), is_whole=False)
     assert (call.used, call.estimated) == (tokens(9, 5), {"output_tokens"})
     assert gpt().answered(piece("word" * 5, usage=counts(0, 0))).used == tokens(5, 5)
+    assert claude().answered({"type": "message_start", "message": {"usage": tokens(0, 0)}}).used == {}
     assert gpt().answered({"error": {"message": "overloaded"}}).used == {}
     call = gpt(messages=[{"content": [{"type": "file", "file": {"file_id": "f"}}]}]).answered(
         piece("a"), is_whole=False

@@ -103,11 +103,15 @@ def read_response(terms: Terms, outline: Outline, *, is_whole: bool) -> ModelRes
     last, estimated = steps[-1].counts, set()
     if not is_final:
         cost = None
-    # A reported cost of 0 without tokens is an answer from the router's cache.
-    if cost is None and not _sum_of(INPUT, tokens) and len(steps) == 1:
+    # A count of 0 is true of an answer from a router's cache, or of a step in which only a tool has run.
+    # But servers of chat completions that count nothing send it too.
+    is_zero_true = cost is not None or (
+        counts.has("output_tokens") and (is_final or (is_whole and not texts))
+    )
+    if not (is_zero_true or _sum_of(INPUT, tokens)) and len(steps) == 1:
         last.update({INPUT: terms.estimated_input, UNMEASURED: terms.unmeasured})
         estimated.add(INPUT)
-    if cost is None and not (is_final and _sum_of(OUTPUT, tokens)):
+    if not (is_final and (is_zero_true or _sum_of(OUTPUT, tokens))):
         pieces = sum(one.count for one in texts)  # each has at least one token
         seen = max(pieces, tokens_in(sum(one.size for one in texts)))
         if terms.output_max is not None and pieces <= terms.output_max:  # or the server ignores the maximum
