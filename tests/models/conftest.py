@@ -21,6 +21,7 @@ from tallymark_protocol.periods.boundaries import ALL_TIME
 from .stand_in import StandIn
 
 GPT, CLAUDE, EMBEDDING = "gpt-6-sol", "claude-sonnet-4-6", "text-embedding-3-small"
+GEMINI = "gemini-2.5-flash"
 DOLLAR = 10**9
 
 
@@ -90,7 +91,9 @@ async def providers():
 def definitions(tmp_path_factory):
     """Return a file by which each account has five dollars a month."""
     file = str(tmp_path_factory.mktemp("rates") / "tallymark.toml")
-    result = CliRunner().invoke(cli, ["rates", GPT, CLAUDE, EMBEDDING, "--budget", "5", "--file", file])
+    result = CliRunner().invoke(
+        cli, ["rates", GPT, CLAUDE, GEMINI, EMBEDDING, "--budget", "5", "--file", file]
+    )
     assert result.exit_code == 0, result.output
     return file
 

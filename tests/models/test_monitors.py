@@ -14,6 +14,7 @@ from aiohttp.test_utils import RawTestServer
 
 from tallymark_protocol.periods.boundaries import ALL_TIME
 
+from .clouds import INPUT, OUTPUT, Clouds
 from .conftest import GPT
 
 pytestmark = pytest.mark.long
@@ -42,8 +43,14 @@ async def collector():
         yield f"http://127.0.0.1:{server.port}", received
 
 
+@pytest.fixture
+async def gemini():
+    async with RawTestServer(Clouds().answer) as server:
+        yield f"http://127.0.0.1:{server.port}"
+
+
 @pytest.mark.parametrize("order", ORDERS)
-async def test_each_call_is_billed_to_its_account_and_the_monitor_sees_it(world, collector, order):
+async def test_each_call_is_billed_to_its_account_and_the_monitor_sees_it(world, collector, gemini, order):
     (url, received), libraries = collector, order.split()
     await world.client.grant("broke", "ai", 0, every="month")
     process = await asyncio.create_subprocess_exec(
@@ -55,6 +62,7 @@ async def test_each_call_is_billed_to_its_account_and_the_monitor_sees_it(world,
             "PYTHONPATH": ":".join(str(ROOT / "libs" / one) for one in ("client", "protocol", "framing")),
             "SERVER": world.node.address,
             "PROVIDERS": world.url,
+            "GEMINI": gemini,
             "COLLECTOR": url,
             "DD_TRACE_AGENT_URL": url,
             "DD_DOGSTATSD_URL": url.replace("http", "udp"),
@@ -76,5 +84,7 @@ async def test_each_call_is_billed_to_its_account_and_the_monitor_sees_it(world,
     assert {account for account, _, _ in world.providers.sent} == {*accounts}, errors
     assert len(world.providers.answers) == 4 * len(accounts)
     assert await world.settled(*accounts) == (world.providers.sent, {})
+    counted, estimated = await world.settled("gemini")
+    assert (counted.total(), estimated) == ((2 if "gevent" in libraries else 3) * (INPUT + OUTPUT), {})
     assert (await world.client.query("exit", "ai_input_tokens", ALL_TIME)).value.sum == 7
     assert [one for one in libraries if one in REPORTS and GPT.encode() not in received[REPORTS[one]]] == []

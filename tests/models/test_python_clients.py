@@ -278,7 +278,7 @@ async def test_failed_attempts_cost_nothing_and_their_retry_counts_once(world, a
         with billed_to("acme"):
             await apis.create(api, {"statuses": [429, 500, "cut"]})
             with pytest.raises(FAILURES):
-                await apis.create(api, {"statuses": [400]}, stream=True)
+                await apis.create(api, {"statuses": [400, 400]}, stream=True)
             with contextlib.suppress(*FAILURES):  # the Responses API yields its error as an event
                 assert await read(await apis.create(api, {"error": 0}, stream=True)) == 0
     assert len(world.providers.answers) == 1

@@ -43,8 +43,10 @@ from tallymark.limits.reservations import Aggregations
 from tallymark.limits.subscriptions import AsyncSubscriptionCalls
 from tallymark.limits.unanswered_takes import UnansweredTakes
 from tallymark.models.calls import MeterOptions
-from tallymark.models.hook import Waiter, metered
+from tallymark.models.hook import Meter, Waiter
+from tallymark.models.providers import metered
 from tallymark.models.requests import Assumptions
+from tallymark.models.strict_servers import StrictServers
 from tallymark.reading.alerts import AsyncAlerts
 from tallymark.tracking.calls import track_options
 from tallymark.tracking.queues import MemoryQueue
@@ -59,6 +61,7 @@ T = TypeVar("T")
 
 TIMEOUT_SECONDS: Final = 30.0
 CLOSE_SECONDS: Final = 10.0
+_OPEN_CALLS_S: Final = 0.02  # how often `close` looks whether the model calls have ended
 _REACH_S: Final = 1.0  # for which an ending client waits for a connection, if its events are safe without one
 _clients: weakref.WeakSet[AsyncClient] = weakref.WeakSet()
 
@@ -122,7 +125,7 @@ class AsyncClient(
         self._rng = _rng if _rng is not None else random.SystemRandom()
         self._loop = None
         self._unresolved = UnresolvedEvents()
-        self._closed = False
+        self._closed = self._is_closing = False
         self._connects_itself = False
         self._inherited: list[object] = []  # the parent's objects, so that the child doesn't finalise them
         self._readers = set()
@@ -138,6 +141,7 @@ class AsyncClient(
         self._watcher: asyncio.Task[None] | None = None  # waits for the end of the tracker's loop
         self._at_exit: Callable[[], None] | None = None  # of a blocking client, in place of `_finish_at_exit`
         self._waiter: Waiter | None = None  # the blocking client that runs this one
+        self._strict_servers = StrictServers()
         self._names = NameCache(self._call_until)
         self.operations = AsyncOperations(self)
         self.accounts = AsyncAccounts(self, self.operations)
@@ -189,7 +193,7 @@ class AsyncClient(
         seconds: float = 900.0,
         timeout: float = 5.0,
     ) -> T:
-        """Return a copy of a client of OpenAI or Anthropic whose calls are limited and billed.
+        """Return a copy of a client of OpenAI, Anthropic or Google whose calls are limited and billed.
 
         For example: `client.meter(OpenAI(), "ai")`.
 
@@ -199,7 +203,7 @@ class AsyncClient(
         meters blocking clients, and an `AsyncClient` asynchronous ones. Neither needs `connect`.
 
         Args:
-            provider: such as `OpenAI()` or `AsyncAnthropic()`. It stays unmetered itself.
+            provider: such as `OpenAI()`, `AsyncAnthropicBedrock()` or `genai.Client()`. It stays unmetered.
             feature: the feature's code. `tallymark rates` writes its definition.
             require_account: False lets a call without an account through, unmetered.
             unmeasured_tokens: what is reserved for each image, file, stored conversation or search.
@@ -208,11 +212,11 @@ class AsyncClient(
             timeout: in seconds, for each of the two requests to the server that precede a call.
 
         Raises:
-            InvalidRequestError: `provider` is no such client, or an option is invalid.
+            InvalidRequestError: `provider` can't be metered, or an option is invalid.
         """
         assumed = Assumptions(unmeasured_tokens, output_tokens)
         options = MeterOptions(feature, require_account, assumed, seconds, timeout).checked()
-        return metered(provider, self, self._waiter, options)
+        return metered(provider, Meter(self, self._waiter, options, self._strict_servers))
 
     def _open(self) -> None:
         """Start connecting, on the running loop."""
@@ -259,7 +263,15 @@ class AsyncClient(
         may be lost. The blocks of `reserve` that still run are settled with the usage that they have
         reported. Calls that are still in flight raise `UnavailableError`. Alert subscriptions raise it
         immediately. A closed client can't be reused.
+
+        Before that, it refuses new model calls, and waits up to `timeout` seconds for open ones. It doesn't
+        wait for a stream that nobody has read for two seconds.
         """
+        hosts.notice_fork()
+        self._is_closing, loop = True, asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        while loop.time() < deadline and any(block._is_active() for block in [*self._blocks]):  # noqa: ASYNC110
+            await asyncio.sleep(_OPEN_CALLS_S)
         return await self._disconnect(timeout, is_closing=True, is_last=True)
 
     async def _drain(self, timeout: float, *, is_patient: bool) -> float:

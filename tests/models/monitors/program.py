@@ -8,6 +8,7 @@ import os
 import sys
 
 SERVER, PROVIDERS, COLLECTOR = (os.environ[name] for name in ("SERVER", "PROVIDERS", "COLLECTOR"))
+ASKED_OF_GEMINI = {"model": "gemini-2.5-flash", "contents": "Hello"}
 flushes = []
 
 
@@ -96,6 +97,12 @@ def blocking_caller(client):
     return call
 
 
+def gemini(client):
+    from google import genai
+
+    return client.meter(genai.Client(api_key="k", http_options={"base_url": os.environ["GEMINI"]}), "ai")
+
+
 def call_in_threads(call):
     import threading
     from concurrent.futures import ThreadPoolExecutor
@@ -172,6 +179,10 @@ async def serve_until_terminated(client, call):
     async def to_thread(customer: str):
         await asyncio.to_thread(call, customer)
 
+    with billed_to("gemini"):
+        assert [
+            one async for one in await gemini(other).aio.models.generate_content_stream(**ASKED_OF_GEMINI)
+        ]
     listener = socket.create_server(("127.0.0.1", 0))
     serving = asyncio.create_task(uvicorn.Server(uvicorn.Config(app, log_level="warning")).serve([listener]))
     async with httpx.AsyncClient(
@@ -203,6 +214,9 @@ def main():
     client = tallymark.Client(SERVER)
     call = blocking_caller(client)
     call_in_threads(call)
+    with tallymark.billed_to("gemini"):
+        assert gemini(client).models.generate_content(**ASKED_OF_GEMINI).text
+        assert list(gemini(client).models.generate_content_stream(**ASKED_OF_GEMINI))
     if "gevent" in sys.argv:
         call_in_greenlets(call)
         prepare_exit(client)

@@ -78,6 +78,7 @@ class AsyncReservationCalls(AsyncTakeCalls):
     _aggregations: Aggregations
     # A node queues nothing: its calls are held to their callers' rights, and its callers retry.
     _is_node: bool
+    _is_closing: bool  # whether `close` was called
     _blocks: dict[AsyncReservation, None]  # the reservations whose blocks are running
     # By account, feature and id, the attempts whose blocks never began for lack of an answer. Each may have
     # its reservation, so the next block with that id takes the attempt over.

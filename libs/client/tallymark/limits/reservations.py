@@ -80,6 +80,7 @@ class AsyncReservation:
         self._monotonic_ns = monotonic_ns
         self._stop_following: Callable[[], None] | None = None
         self._used: Counter[str | tuple[str, Properties]] = Counter()
+        self._is_active: Callable[[], bool] = bool  # whether this is a model call for which `close` waits
 
     def use(self, used: Mapping[str, int], properties: Mapping[str, str] | None = None) -> None:
         """Report usage, which is stored when the block exits. Several reports add up.
@@ -163,11 +164,13 @@ class AsyncReservation:
             if self._is_settled:
                 return None
             self._is_settled = True
-        self._blocks.pop(self, None)
         if self._stop_following is not None:
             self._stop_following()
             self._stop_following = None  # it refers to the block
-        settling = self._settle(self.id, self._used, kind is not None and not issubclass(kind, Exception))
+        try:
+            settling = self._settle(self.id, self._used, kind is not None and not issubclass(kind, Exception))
+        finally:
+            self._blocks.pop(self, None)  # only now: `close` then stops waiting, and closes the queue
         if kind is GeneratorExit:  # the garbage collector may be closing a generator or a coroutine
             settling.close()
             return None

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tallymark.answers.entitlements import Taken
+from tallymark.connections.calls import closed
 from tallymark.limits.reservation_calls import AsyncReservationCalls
 from tallymark.limits.reservations import AsyncReservation, Usage
 from tallymark.models.counts import Tally
@@ -16,6 +17,9 @@ from tallymark.tracking.entries import Errand, ModelSettlement, plain_account, p
 from tallymark_protocol.errors import InvalidRequestError, LimitReachedError, NotFoundError
 from tallymark_protocol.messages import ModelCallReserve, ModelCallReserved
 from tallymark_protocol.model import EventId
+from tallymark_protocol.periods.instants import SECOND_NS
+
+_ABANDONED_NS: Final = 2 * SECOND_NS  # `close` doesn't wait for a stream that nobody has read for so long
 
 
 class MeterOptions(NamedTuple):
@@ -52,8 +56,12 @@ class ModelCall:
 
     Attributes:
         counted_body: a body that also asks for the count; None if the request gets one as it is.
-        is_read: whether the caller is waiting for the response's next bytes.
-        reads: how often it has got some.
+        model: as the body names it.
+        asks_for_stream: whether the request does.
+        is_plain_stream: whether only a strict server would refuse the additions. Any server may refuse them
+            beside an odd value, such as `"stream": "false"`, which must not switch the counts off for others.
+        idle_since_ns: when the caller last got bytes of the response; None while it waits for some.
+        is_cut_off: whether the closing client has settled the call, so that its rest would be free.
     """
 
     def __init__(
@@ -62,8 +70,13 @@ class ModelCall:
         self.request = request
         self.tally = Tally()
         self.counted_body: bytes | None = None
-        self.is_read = True
-        self.reads = 0
+        body = request.body or {}
+        self.model = model if isinstance(model := body.get("model"), str) else ""
+        self.asks_for_stream = bool(body.get("stream")) or "stream" in request.path.rpartition("/")[2]
+        self.is_plain_stream = body.get("stream") is True and not body.get("stream_options")
+        self.idle_since_ns: int | None = None
+        self.is_cut_off = False
+        self.now_ns = client._track_options.monotonic_ns
         self._client = client
         self._options = options
         self._feature = plain_text(options.feature)
@@ -71,19 +84,28 @@ class ModelCall:
         self._properties = {plain_text(key): plain_text(text) for key, text in payer.properties.items()}
         self._name = ""  # of the reservation
         self._terms = ""
+        self._has_ended = False  # for its caller
         self._block: AsyncReservation
 
     async def reserve(self) -> AsyncReservation:
         """Reserve what the call can cost, on the client's loop. Raises as `reserve`."""
         client = self._client
+        if client._is_closing:
+            raise closed()
         client._start_tracker()  # which connects the client
         self._name = client._new_name()
         block = self._block = AsyncReservation(
-            self._name, self._hold, self._settle, client._blocks, client._track_options.monotonic_ns
+            self._name, self._hold, self._settle, client._blocks, self.now_ns
         )
-        await block._enter(self._options.timeout)
+        block._is_active = self._is_active
+        client._blocks[block] = None  # `close` also waits for a call that is still reserving
+        try:
+            await block._enter(self._options.timeout)
+        except BaseException:
+            client._blocks.pop(block, None)
+            raise
         # A reader that just leaves its loop closes no stream, which is part of a cycle.
-        block._collect_if_idle(lambda: None if self.is_read else self.reads)
+        block._collect_if_idle(lambda: self.idle_since_ns)
         return block
 
     def end(self, *, can_wait: bool) -> Coroutine[Any, Any, None] | None:
@@ -91,7 +113,12 @@ class ModelCall:
 
         That raises nothing: a provider's client would repeat the call.
         """
+        self._has_ended = True
         return self._block._end(asyncio.CancelledError if can_wait else GeneratorExit)
+
+    def _is_active(self) -> bool:
+        since_ns = self.idle_since_ns
+        return since_ns is None or self.now_ns() - since_ns < _ABANDONED_NS
 
     async def _hold(self, timeout: float | None) -> Taken:
         client, request, options = self._client, self.request, self._options
@@ -117,16 +144,19 @@ class ModelCall:
             ) or error.details.get("repeated"):
                 client._release_unanswered(client._release_of(self._account, self._feature, self._name), {})
             raise
+        if self.is_cut_off:
+            raise closed()
         self._terms = found.terms
         self.counted_body = request.body_with(found.additions)
-        self.tally.choices, self.tally.hides_count = found.choices, self.counted_body is not None
+        self.tally.choices = found.choices
         self.request = request._replace(body=None)  # a prompt can have megabytes
         return Taken(allowed=True, left=found.left, resets_at=None, reason=None)
 
     def _settle(self, _: EventId | None, __: Usage, is_interrupted: bool) -> Coroutine[Any, Any, None]:
         client, tally = self._client, self.tally
         errand: Errand = client._release_of(self._account, self._feature, self._name)
-        if tally.is_billed:
+        self.is_cut_off = not tally.is_whole and not self._has_ended
+        if self._terms and tally.is_billed:
             errand = ModelSettlement(
                 errand.tracked_ns,
                 self._account,

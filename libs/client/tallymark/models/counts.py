@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import copy
-import re
-from typing import Any, Final
+from typing import Any
 
+from tallymark.models.frames import DONE, FRAME_BYTES_MAX, Frames
 from tallymark.models.outlines import Outliner, parsed
 from tallymark_protocol.messages import Outline
-
-_EVENT_BYTES_MAX: Final = 32 * 2**20  # a longer event passes unread
-_EVENT_END: Final = re.compile(rb"\r?\n\r?\n")
 
 
 class Tally:
@@ -31,7 +28,7 @@ class Tally:
         self._outliner = Outliner(is_response=True)
         self._finished = 0  # choices
         self._awaits_count = False
-        self._unread = bytearray()  # the beginning of an event
+        self._frames = Frames()
         self._withheld = bytearray()  # events that wait for the count
 
     def outline(self) -> Outline:
@@ -42,7 +39,11 @@ class Tally:
 
     def read_body(self, content: bytes) -> None:
         """Read a whole response."""
-        self._outliner.add(parsed(content))
+        if (document := parsed(content)) is not None:
+            self._outliner.add(document)
+        else:  # a stream that nobody has asked for
+            self.read_stream(content)
+            self.read_stream(b"")
         self.is_whole = True
 
     def read_stream(self, data: bytes) -> bytes:
@@ -51,19 +52,13 @@ class Tally:
         They lack a count that the caller hasn't asked for. The last piece of a completion waits for the
         count, because many callers stop there.
         """
-        unread, passed, start = self._unread, self._withheld, 0
-        searched = max(len(unread) - 3, 0)
-        unread += data
-        ends = [end.end() for end in _EVENT_END.finditer(unread, searched)]
-        for end in ends if data and len(unread) <= _EVENT_BYTES_MAX else [*ends, len(unread)]:
-            event, start = bytes(unread[start:end]), end
-            text = b"\n".join(line[5:] for line in event.splitlines() if line.startswith(b"data:"))
-            self.is_whole |= text.strip() == b"[DONE]"  # the providers' clients read no further
-            if self.read_event(parsed(text)):
-                passed += event
-        del unread[:start]
+        passed = self._withheld
+        for frame in self._frames.read(data):
+            self.is_whole |= DONE in frame.values
+            if [self.read_event(value) for value in frame.values] != [False] or not self._frames.can_omit:
+                passed += frame.data
         self.is_whole |= not data
-        if self._awaits_count and not self.is_whole and len(passed) <= _EVENT_BYTES_MAX:
+        if self._awaits_count and not self.is_whole and len(passed) <= FRAME_BYTES_MAX:
             return b""
         self._withheld = bytearray()
         return bytes(passed)

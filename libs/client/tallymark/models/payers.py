@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import threading
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
@@ -21,7 +21,7 @@ from tallymark import hosts
 from tallymark.connections.account_numbers import Account
 from tallymark.limits.reservations import usage_of
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.rules.model_calls import ESTIMATED, MODEL, PRICED_AS
+from tallymark_protocol.rules.model_calls import check_own_properties
 
 T = TypeVar("T")
 
@@ -57,8 +57,7 @@ def billed_to(account: Account, /, **properties: str) -> AbstractContextManager[
     """
     if isinstance(account, bool) or not isinstance(account, str | int) or account == "":
         raise InvalidRequestError(f"billed_to needs an account's name or number, not {account!r:.40}")
-    if own := properties.keys() & {MODEL, PRICED_AS, ESTIMATED}:
-        raise InvalidRequestError(f"each model call sets the property {min(own)!r} itself")
+    check_own_properties(properties)
     usage_of({}, properties)
     _follow_threads()
     return _Block(account, properties)
@@ -94,6 +93,43 @@ def current_payer() -> Payer | None:
         return None
     payer, needs_block = found
     return None if payer.is_stranded or (needs_block and not payer.is_open) else payer
+
+
+def keeping_payer(stream: Any) -> Any:
+    """Return a stream whose requests have the caller's payer, whoever reads it.
+
+    `stream` is an iterator, or an awaitable of an asynchronous iterator.
+    """
+    if (payer := current_payer()) is None:
+        return stream
+    return (_async_steps if isinstance(stream, Awaitable) else _steps)(stream, payer)
+
+
+def _steps(stream: Any, payer: Payer) -> Iterator[Any]:
+    items = iter(stream)
+    while True:
+        with _Block(payer.account, payer.properties):
+            if (item := next(items, None)) is None:
+                return
+        yield item
+
+
+async def _async_steps(stream: Any, payer: Payer) -> AsyncIterator[Any]:
+    with _Block(payer.account, payer.properties):
+        items = aiter(await stream)
+
+    async def steps() -> AsyncIterator[Any]:
+        try:
+            while True:
+                with _Block(payer.account, payer.properties):
+                    if (item := await anext(items, None)) is None:
+                        return
+                yield item
+        finally:
+            if hasattr(items, "aclose"):
+                await items.aclose()
+
+    return steps()
 
 
 def _call_with(value: tuple[Payer, bool] | None, work: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
