@@ -182,6 +182,20 @@ def test_a_region_costs_a_tenth_more():
         assert (call.dollars, call.unrated) == (Decimal(dollars), {})
 
 
+@pytest.mark.parametrize(
+    ("base", "dollars"),
+    [
+        ("/v1beta", "0.0005"),
+        *((f"/locations/{one}/publishers/google", "0.00075") for one in ("global", "us-east5")),
+    ],
+)
+def test_a_model_can_cost_more_at_vertex(base, dollars):
+    call = Call(rated("gemini-2.0-flash"), f"{base}/models/gemini-2.0-flash:generateContent", contents="a")
+    call.answered({"usageMetadata": {"promptTokenCount": 1_000, "candidatesTokenCount": 1_000}})
+    assert (call.dollars, call.unrated) == (Decimal(dollars), {})
+    assert call.reserved > Decimal(dollars) * Decimal("3.2768")  # for 4,096 tokens of output
+
+
 def test_the_profile_in_the_path_prices_a_call_of_bedrock():
     call = claude(None, f"/model/{ON_BEDROCK}/invoke").answered({"model": SONNET, "usage": tokens(9, 9)})
     assert (call.names, call.unrated) == ({(ON_BEDROCK, ON_BEDROCK)}, {})
@@ -264,6 +278,24 @@ def test_gemini_bills_thoughts_audio_and_searches():
     }
     assert gemini().answered(grounded).used == tokens(3_000, 1_000, web_searches=2)
     assert gemini("gemini-2.5-pro").answered(grounded).used == tokens(3_050, 1_000, web_searches=1)
+
+
+def test_grounding_at_vertex():
+    def answered(tool, **grounding):
+        call = Call(
+            gemini().rates.feature,
+            "/publishers/google/models/gemini-2.5-pro:generateContent",
+            tools=[{tool: {}}],
+        )
+        return call.answered(
+            {"candidates": [{"groundingMetadata": grounding}], "usageMetadata": {"promptTokenCount": 1}}
+        )
+
+    assert answered("googleSearch", webSearchQueries=["a"]).used["web_searches"] == 0
+    assert answered("googleSearch", webSearchQueries=["a"], groundingChunks=[{}]).used["web_searches"] == 1
+    assert answered("retrieval", groundingChunks=[{}]).unrated == {
+        ("retrieval_calls", "gemini-2.5-pro", ""): 1
+    }
 
 
 def test_unknown_counts_and_tools_are_listed():

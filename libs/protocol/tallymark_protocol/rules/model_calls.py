@@ -69,6 +69,7 @@ REPORTED: Final = "(reported)"  # the `priced_as` of the other usage of such a c
 # The last word of a tier, after the service tier and the speed.
 US_ONLY: Final = "us"  # Anthropic's `inference_geo`
 REGIONAL: Final = "regional"  # Vertex's non-global endpoints, and OpenAI's regional hosts
+VERTEX: Final = "vertex"  # all its endpoints, for the models that cost more there than at the Gemini API
 
 _VARIANT: Final = re.compile(r"(?: ([^>]+?))?(?: >([0-9]{1,18}))?")  # behind the model
 

@@ -14,7 +14,7 @@ import genai_prices
 from genai_prices.data_snapshot import DataSnapshot, find_provider_by_id, get_snapshot
 from genai_prices.types import ModelInfo, ModelPrice, Provider, TieredPrices
 
-from tallymark_ingest.models.unlisted_prices import REGION_FACTOR, fees_of, regions_of, tiers_of
+from tallymark_ingest.models.unlisted_prices import fees_of, regions_of, tiers_of
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.rules import model_calls as kinds
@@ -129,7 +129,7 @@ def tier_words(table: DataSnapshot) -> set[str]:
         one for seller in table.providers for model in seller.models for one in model.price_variants or ()
     )
     words = {one.when[field] for one in variants for field in _TIER_FIELDS if field in one.when}
-    return words | {kinds.US_ONLY, kinds.REGIONAL}
+    return words | {kinds.US_ONLY, kinds.REGIONAL, kinds.VERTEX}
 
 
 def find(table: DataSnapshot, name: str, provider: str | None) -> Entry:
@@ -192,9 +192,10 @@ def _dollars(entry: Entry, moment: dt.datetime) -> Dollars:
         tier = " ".join(variant.when[field] for field in _TIER_FIELDS if field in variant.when)
         if variant.when.keys() <= set(_TIER_FIELDS) and tier != "default":
             by_tier[tier] = model.get_prices(moment, variant.when)
-    regions = dict.fromkeys(regions_of(seller.id, model.id, name.lower()), REGION_FACTOR)
     found = defaultdict[str, dict[str, Fraction]](dict)
     for kind in _TOKEN_PRICES:
+        usual = _by_threshold(standard, kind).get(-1, Fraction(0))
+        regions = regions_of(seller.id, model.id, name.lower(), kind, usual * 10**6)
         tiers = {tier: (prices, Fraction(1)) for tier, prices in by_tier.items()}
         for tier, factor in tiers_of(seller.id, model.id, kind).items():
             tiers.setdefault(tier, (standard, factor))

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 
 from tallymark_ingest.models.rates import Rates
 from tallymark_ingest.models.requests import ANY_MODEL, ModelRequest
-from tallymark_ingest.models.tiers import Tier
+from tallymark_ingest.models.tiers import ENDPOINT_REGIONS, Tier
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import ModelQuote, ModelQuoteGet
@@ -23,7 +23,6 @@ from tallymark_protocol.rules.model_calls import (
     KINDS,
     LONG_CACHE_WRITE,
     OUTPUT,
-    REGIONAL,
     REQUEST_FEES,
     base_kind,
     variant_name,
@@ -39,10 +38,12 @@ def amount_to_reserve(rates: Rates, request: ModelRequest) -> int:
     terms, most = request.terms, request.most
     rates.check(terms.models[0])
     # The provider may serve the call in the standard tier instead.
-    tiers = {str(Tier(*words)) for words in itertools.product(*({word, ""} for word in terms.tier))}
+    service, speed, region = terms.tier
+    regions = ENDPOINT_REGIONS.get(region, [region])
+    tiers = {str(Tier(*words)) for words in itertools.product([service, ""], [speed, ""], [*regions, ""])}
     # A reported cost covers the tiers and tools that have no rate.
     is_reported = request.may_report_cost and rates.feature.markup is not None
-    required = str(terms.tier._replace(region="") if terms.tier.region == REGIONAL else terms.tier)
+    required = str(terms.tier._replace(region="") if region in ENDPOINT_REGIONS else terms.tier)
 
     def cost(name: str, most: Mapping[str, int], *, is_strict: bool) -> int:
         if name == ANY_MODEL:

@@ -27,6 +27,7 @@ from tallymark_protocol.rules.model_calls import (
     OUTPUT,
     PREVIEW_SEARCHES,
     REGIONAL,
+    VERTEX,
     WEB_SEARCHES,
 )
 
@@ -112,6 +113,7 @@ _SCHEMA_FIELDS: Final = (
     r"tools|tool_config|functions|response_format|text|output_(config|format)|generation_config/\w*schema"
 )
 _GOOGLE_TOOLS: Final = r"tools/(google_\w+|\w+_search|url_context|code_execution|retrieval|computer_use)"
+_OTHER_GROUNDING: Final = r"tools/((?!google_search|file_search)\w+_search|retrieval)"
 _SEARCH_MODEL: Final = re.compile(r"-search-(api|preview)|:online")
 # OpenRouter, xAI and Perplexity: their hosts, and their models behind a proxy.
 _REPORTING_HOST: Final = re.compile(r"(^|\.)(openrouter|x|perplexity)\.ai$")
@@ -133,6 +135,7 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     caches_long: bool = False
     always_searches: bool = False  # once, and the response doesn't say so
     has_preview_search: bool = False
+    grounding: _Name = ""  # a tool of Gemini with a fee, whose name the response lacks
 
 
 class ModelRequest(NamedTuple):
@@ -223,6 +226,7 @@ def read_request(
         caches_long=caches_long,
         always_searches=always_searches,
         has_preview_search=has_preview_search,
+        grounding=next((one.key[:64] for one in fields.at(_OTHER_GROUNDING)), ""),
     )
     lacks_count = (
         api is _COMPLETIONS
@@ -305,10 +309,11 @@ def _uses(fields: Fields, tool: str) -> int:
 
 def _tier_of(host: str, path: str, fields: Fields) -> Tier:
     is_regional = re.search("/locations/(?!global/)", path) or re.fullmatch(r"\w\w\.api\.openai\.com", host)
+    region = VERTEX if "/publishers/google/" in path else tier_word(fields.names("inference_geo"))
     return Tier(
         tier_word([*fields.names("service_tier"), *(one.type for one in fields.at("service_tier"))]),
         tier_word(fields.names("speed|performance_config/latency")),
-        REGIONAL if is_regional else tier_word(fields.names("inference_geo")),
+        REGIONAL if is_regional else region,
     )
 
 

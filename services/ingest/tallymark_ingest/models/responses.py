@@ -254,7 +254,13 @@ def _tools(terms: Terms, fields: Fields, counts: Counts, model: str, *, is_final
     found[FILE_SEARCHES] = counts.number(".*/file_search_calls") or found[FILE_SEARCHES]
     found[WEB_SEARCHES] = max(found[WEB_SEARCHES], terms.always_searches)
     if _OLDER_GEMINI.search(model):
-        found[WEB_SEARCHES] = min(found[WEB_SEARCHES], 1)
+        # Vertex bills a prompt's searches only if they have found a source.
+        is_billed = not terms.tier.region or fields.count(
+            "candidates/grounding_metadata/grounding_chunks|steps?"
+        )
+        found[WEB_SEARCHES] = min(found[WEB_SEARCHES], bool(is_billed))
+    if terms.grounding and fields.count("candidates/grounding_metadata/.+"):
+        found[_kind_of(f"{terms.grounding}_calls")] = 1
     if terms.has_preview_search:
         found[PREVIEW_SEARCHES] = found.pop(WEB_SEARCHES)
     return Counter({kind: int(count) for kind, count in found.items() if count > 0})

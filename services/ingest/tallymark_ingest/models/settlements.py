@@ -15,7 +15,7 @@ from tallymark.limits.reservations import Properties
 from tallymark_ingest.models.rates import Rate, Rates
 from tallymark_ingest.models.requests import Terms
 from tallymark_ingest.models.responses import ModelResponse, Step
-from tallymark_ingest.models.tiers import Tier
+from tallymark_ingest.models.tiers import ENDPOINT_REGIONS, Tier
 from tallymark_protocol.limits import VALUE_MAX
 from tallymark_protocol.messages import ModelVariant
 from tallymark_protocol.rules.missing_rates import CALLS, MissingRate
@@ -26,7 +26,6 @@ from tallymark_protocol.rules.model_calls import (
     KINDS,
     MODEL,
     OUTPUT,
-    REGIONAL,
     REPORTED,
     REPORTED_COST,
     REQUEST_FEES,
@@ -127,9 +126,9 @@ class PricedCall:
         by_tier = {one.tier: one for one in rates.variants(model) if one.above < prompt_tokens}
         if not by_tier:
             return ModelVariant(variant_name(model), "", -1), ""
-        if asked.region == REGIONAL:
-            has_premium = REGIONAL in by_tier or rates.missing(CALLS, model, REGIONAL).provider
-            named = named._replace(region=REGIONAL if has_premium else "")
+        if not named.region and (words := ENDPOINT_REGIONS.get(asked.region)):
+            priced = (word for word in words if word in by_tier or rates.missing(CALLS, model, word).provider)
+            named = named._replace(region=next(priced, ""))
 
         def price(tier: Tier) -> int:
             variant = by_tier.get(str(tier))

@@ -6,6 +6,11 @@ import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from tallymark_protocol.rules.model_calls import REGIONAL, VERTEX
+
+# The regions that only a request's address tells, and in which most models have no price of their own. For
+# each, the first of these words holds that a model has a price for.
+ENDPOINT_REGIONS: Final[dict[str | None, tuple[str, ...]]] = {REGIONAL: (REGIONAL, VERTEX), VERTEX: (VERTEX,)}
 _STANDARD: Final = frozenset({"default", "standard", "standard_only", "on_demand", "global", "not_available"})
 _UNSTATED: Final = frozenset({"auto", "unspecified"})
 _PREFIX: Final = re.compile(r"^(service_tier|traffic_type|on_demand)_")  # of Google's names

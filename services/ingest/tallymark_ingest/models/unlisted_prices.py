@@ -9,9 +9,21 @@ import re
 from fractions import Fraction
 from typing import Final
 
-from tallymark_protocol.rules.model_calls import CACHE_READ, PREVIEW_SEARCHES, REGIONAL, US_ONLY, WEB_SEARCHES
+from tallymark_protocol.rules.model_calls import (
+    AUDIO_CACHE_READ,
+    AUDIO_INPUT,
+    CACHE_READ,
+    CACHE_WRITE,
+    INPUT,
+    OUTPUT,
+    PREVIEW_SEARCHES,
+    REGIONAL,
+    US_ONLY,
+    VERTEX,
+    WEB_SEARCHES,
+)
 
-REGION_FACTOR: Final = Fraction(11, 10)  # on the prices of tokens, and not on fees
+_REGION_FACTOR: Final = Fraction(11, 10)  # on the prices of tokens, and not on fees
 _REGIONS: Final = (
     # `inference_geo`, from Claude 4.6 on: platform.claude.com/docs/en/build-with-claude/data-residency
     (("anthropic",), r"claude-[a-z]+-(4-[6-9]|[5-9])", US_ONLY),
@@ -37,20 +49,24 @@ _FEES: Final = (
     (("openai",), r"gpt-5-search", WEB_SEARCHES, 10),
     (("openai",), r"gpt-(4o|4\.1)(-mini)?(-[0-9-]+)?$", PREVIEW_SEARCHES, 25),  # models without reasoning
 )
-# By entry, the prices that are higher at Vertex than at the Gemini API, whose prices the table has.
-VERTEX_PRICES: Final = {
-    "google gemini-2.0-flash": "$0.15 per million tokens of input, and $0.60 for output",
-    "google gemini-2.5-flash": "$1.00 per million tokens of audio input",
+# In dollars for a million, the standard prices that are higher at Vertex than at the Gemini API, whose prices
+# the table has: cloud.google.com/vertex-ai/generative-ai/pricing
+_AT_VERTEX: Final = {
+    ("google", "gemini-2.0-flash"): {INPUT: "0.15", CACHE_WRITE: "0.15", OUTPUT: "0.6", AUDIO_INPUT: "1"},
+    ("google", "gemini-2.5-flash"): {AUDIO_INPUT: "1", AUDIO_CACHE_READ: "0.1"},
 }
 
 
-def regions_of(provider: str, *names: str) -> list[str]:
-    """Return the words for the regions in which a model with these names costs `REGION_FACTOR` times more."""
-    return [
-        region
+def regions_of(provider: str, model_id: str, name: str, kind: str, standard: Fraction) -> dict[str, Fraction]:
+    """Return by region the factor on a model's prices for a kind of token. `standard` is for a million."""
+    found = {
+        region: _REGION_FACTOR
         for providers, pattern, region in _REGIONS
-        if provider in providers and any(re.match(pattern, name) for name in names)
-    ]
+        if provider in providers and (re.match(pattern, model_id) or re.match(pattern, name))
+    }
+    if prices := _AT_VERTEX.get((provider, model_id)):
+        found[VERTEX] = Fraction(prices.get(kind, standard)) / (standard or 1)
+    return found
 
 
 def tiers_of(provider: str, model_id: str, kind: str) -> dict[str, Fraction]:

@@ -12,7 +12,6 @@ from genai_prices.data_snapshot import DataSnapshot
 
 from tallymark import InvalidRequestError, Unit
 from tallymark_ingest.models.price_table import find, is_model_name
-from tallymark_ingest.models.unlisted_prices import VERTEX_PRICES
 
 DOLLARS: Final = Unit("USD", 9)
 _AHEAD: Final = dt.timedelta(days=366)  # for which the command looks for announced prices
@@ -58,6 +57,4 @@ def rates_of(
         notes.append("the table announces other prices: run this command again when they start")
     if any(one.denominator != 1 for rates in exact.values() for one in rates.values()):
         notes.append("some rates are rounded up to $0.001 per million tokens")
-    if at_vertex := VERTEX_PRICES.get(entry.source):
-        notes.append(f"Vertex charges {at_vertex}: if you use Vertex, edit these rates")
     return ModelRates(name, entry.source, exact, notes)
