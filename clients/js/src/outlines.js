@@ -49,6 +49,8 @@ export class Outliner {
   #fields = new Map();
   /** @type {Map<string, number | string>} the latest values in the provider's usage, by path */
   #counts = new Map();
+  /** @type {Set<string>} */
+  #queries = new Set();
   #size = 0; // of a request's JSON
   #isCut = false;
 
@@ -112,9 +114,17 @@ export class Outliner {
         || (key === "metadata" && isTop && this.#isResponse && entries.length === 1) // Bedrock's event
         || (key === "parameters" && path.startsWith("/tools[openrouter:")); // elsewhere a schema
       const isSetting = SETTING.test(word) || (key === "id" && path === "/plugins");
+      const isQueries = key === "webSearchQueries" && Array.isArray(value); // Google bills each query once
       if (this.#isResponse && USAGE.test(word)) this.#addCounts(`${path}/${word}`, value);
-      else this.#add(`${path}/${word}`, value, { isOpen, isSetting }, depth + 1);
+      else this.#add(`${path}/${word}`, isQueries ? value.filter((one) => this.#isNewQuery(one)) : value, { isOpen, isSetting }, depth + 1);
     }
+  }
+
+  /** @param {unknown} query */
+  #isNewQuery(query) {
+    if (typeof query !== "string" || this.#queries.has(query)) return false;
+    if (this.#queries.size < PATHS_MAX) this.#queries.add(query);
+    return true;
   }
 
   /** @type {(path: string, value: unknown) => void} */

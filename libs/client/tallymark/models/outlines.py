@@ -81,6 +81,7 @@ class Outliner:
     def __init__(self, *, is_response: bool) -> None:
         self.outline = Outline()
         self._is_response = is_response
+        self._queries: set[str] = set()
 
     def add(self, document: Any) -> None:
         """Add a JSON value. An array stands for its items."""
@@ -130,10 +131,20 @@ class Outliner:
                 role = _Role(is_open=True)
             elif key == "id" and path == "/plugins":
                 role = _Role(is_setting=True)
+            elif key == "webSearchQueries" and isinstance(value, list):  # Google bills each query once
+                self._add(path + segment, [*filter(self._is_new_query, value)], role, depth + 1)
+                continue
             if role.is_usage and self._is_response:
                 self._add_counts(path + segment, value)
             else:
                 self._add(path + segment, value, role, depth + 1)
+
+    def _is_new_query(self, query: Any) -> bool:
+        if not isinstance(query, str) or query in self._queries:
+            return False
+        if len(self._queries) < OUTLINE_PATHS_MAX:
+            self._queries.add(query)
+        return True
 
     def _add_counts(self, path: str, value: Any) -> None:
         counts = self.outline.counts
