@@ -110,7 +110,7 @@ async def test_tracked_events_count_once_and_the_limit_holds(tmp_path, has_death
         async with AsyncClient(server.address, outbox=tmp_path / "outbox") as client:
             await client.flush()
             async with asyncio.timeout(25):  # the shares of the last killed workers are still usable
-                while any((tmp_path / "outbox").glob("*-shares")):  # noqa: ASYNC110 - a folder has no event
+                while any((tmp_path / "outbox").glob("*-shares*")):  # noqa: ASYNC110 - a folder has no event
                     await asyncio.sleep(0.25)
             await asyncio.gather(*(take_the_rest(client, one) for one in notes.values()))
         async with AsyncClient(server.address) as client:

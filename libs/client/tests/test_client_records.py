@@ -149,3 +149,17 @@ def test_the_files_of_refused_events_are_bounded(tmp_path):
     outbox.close()
     kept = {path.name: path.read_bytes()[:: REFUSED_BYTES_MAX // 2] for path in tmp_path.iterdir()}
     assert kept == {"refused.old.jsonl": b"cd", "refused.jsonl": b"e"}
+
+
+def test_released_clients_leave_new_segments_alone_and_their_own_are_read(tmp_path):
+    released = (".python-outbox", ".python-outbox2")
+    dead = Outbox(tmp_path, 2**30, "dead", "at-here", threading.Lock())
+    dead.append(b"entry")
+    dead.abandon()
+    (path,) = tmp_path.iterdir()
+    assert path.suffix not in released
+    path.rename(path.with_suffix(released[1]))
+    heir = Outbox(tmp_path, 2**30, "heir", "at-here", threading.Lock())
+    with heir.adopted(*heir.others(file_names.SEGMENTS)) as orphan:
+        assert read_all(orphan) == [b"entry"]
+    heir.close()

@@ -365,7 +365,7 @@ class Scene:
 
     async def age_notes(self):
         """Make the files of shares as old as they are when their shares' usable time is over."""
-        paths = [*self._outbox.glob("*-shares")]
+        paths = [*self._outbox.glob("*-shares*")]
         assert paths
         for path in paths:
             os.utime(path, ns=(time.time_ns() - 13 * 10**9,) * 2)

@@ -2,13 +2,14 @@
 
 Pure. The JavaScript and Go clients make the same labels, and the same names of kept files.
 
-    WRITER-NUMBER.LABEL.python-outbox2             a segment
-    WRITER-NUMBER.LABEL.python-shares              the shares that a client has asked for
+    WRITER-NUMBER.LABEL.python-outbox3             a segment
+    WRITER-NUMBER.LABEL.python-shares2             the shares that a client has asked for
     refused-TIME-RANDOM.CAUSE.LANGUAGE.LABEL.jsonl kept entries
 
 A **label** says whom a file is for: `cluster-ID`, or before a client's first contact `at-ADDRESS`. A segment
 named `WRITER-NUMBER.python-outbox` has no label, and is for any cluster. Clients that write such segments
-can't read errands.
+can't read errands, and those that write `.python-outbox2` would drop the settlements of model calls. The
+shares' file changes its name with the segments: whoever doesn't see a share's takes mustn't release it.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ from __future__ import annotations
 import re
 from typing import Final
 
-SEGMENT: Final = ".python-outbox2"
-SEGMENTS: Final = (SEGMENT, ".python-outbox")
-SHARES: Final = ".python-shares"
+SEGMENT: Final = ".python-outbox3"
+SEGMENTS: Final = (SEGMENT, ".python-outbox2", ".python-outbox")
+SHARES: Final = ".python-shares2"
+ALL_SHARES: Final = (SHARES, ".python-shares")
 DAMAGED: Final = ".damaged"  # follows the whole name of a file that is set aside
 KEPT: Final = re.compile(
     r"(?P<stem>refused-[\w-]+)\.(?P<cause>\w+)\.(?P<language>python|node|go)\.(?P<label>[\w-]+)\.jsonl"

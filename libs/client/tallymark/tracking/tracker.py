@@ -340,7 +340,7 @@ class Tracker:
         return is_done
 
     async def _release_shares(self, outbox: Outbox) -> None:
-        for name in outbox.others(file_names.SHARES):
+        for name in outbox.others(file_names.ALL_SHARES):
             await self._send_orphan(
                 outbox, name, lambda notes: are_releasable(outbox, notes, self._wall_ns())
             )
