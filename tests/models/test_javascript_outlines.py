@@ -5,7 +5,6 @@ import itertools
 import json
 import random
 import re
-import struct
 import subprocess
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from tallymark.models import outlines, requests
 from tallymark_protocol.messages import Outline
 from tests.clients.javascript import PACKAGE
 
+from .clouds import aws_chunks, aws_message
 from .test_outlines import CASES
 
 pytestmark = pytest.mark.ci
@@ -47,18 +47,10 @@ def generated(rng, depth=4):
     return {rng.choice(rng.choice([KEYS, COMMON, COMMON, ODD])): value() for _ in range(rng.randrange(6))}
 
 
-def aws_message(text):
-    payload = json.dumps({"bytes": base64.b64encode(text).decode()}).encode()
-    headers = b"\x0b:event-type\x07\x00\x05chunk"
-    return struct.pack(">III", len(headers + payload) + 16, len(headers), 0) + headers + payload + bytes(4)
-
-
 def framed(rng, documents):
     texts, end = [*map(msgspec.json.encode, documents)], rng.choice([b"\n", b"\r\n", b"\r"])
     events = b"".join(b"data: " + text + 2 * end for text in texts)
-    return rng.choice(
-        [events, end.join(texts), b"[%b]" % b",".join(texts), b"".join(map(aws_message, texts))]
-    )
+    return rng.choice([events, end.join(texts), b"[%b]" % b",".join(texts), b"".join(aws_chunks(documents))])
 
 
 def in_javascript(**inputs):
@@ -122,6 +114,13 @@ def test_no_bytes_make_the_reader_crash_or_hang(seed):
         rb'{"model": "\ud800", "n": 1e999, "usage": {"a": -1e999, "b": "\udc00"}, "choices": [null]}',
     ]
     outlines_of(rng, [one.decode(errors="replace") for one in contents], contents)
+
+
+def test_converse_events_and_exceptions_of_bedrock():
+    usage = {"usage": {"inputTokens": 5}}
+    content = aws_message(usage, event="metadata", message="event") + aws_message({}, message="exception")
+    events = [{"metadata": usage}, {"type": "error", "error": {"type": "exception"}}]
+    assert outlines_of(random.Random(0), [], [content]) == [in_python(events, is_response=True)]
 
 
 def test_the_same_paths_are_free():

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
+import { createServer } from "node:http";
 import { test } from "node:test";
 
 import { billedTo, Client } from "../../clients/js/src/index.js";
@@ -59,6 +60,15 @@ test("each kind of body is read, and reaches the provider", async () => {
   assert.equal(await output(), 13 * 300);
 });
 
+test("a Request follows a redirect", async (context) => {
+  const server = createServer((request, response) => response.writeHead(request.url === "/moved" ? 200 : 307, { Location: "/moved", Connection: "close" }).end(JSON.stringify(LAST)));
+  await new Promise((listening) => server.listen(0, "127.0.0.1", listening));
+  context.after(() => server.close());
+  const { send, output } = callsTo(fetch);
+  await send(new Request(`http://127.0.0.1:${server.address().port}/v1/chat/completions`, { method: "POST", body: JSON.stringify({ ...ASKED, stream: false }) }));
+  assert.equal(await output(), 300);
+});
+
 test("each format of a stream is counted, whatever its content type, and passes unchanged", async () => {
   const lines = `${JSON.stringify(PIECE)}\n${JSON.stringify(LAST)}\n`;
   const events = [WHOLE.trim(), `\ufeff: hello\n\n${WHOLE}`, ...["\r\n", "\r"].map((end) => WHOLE.replaceAll("\n", end)), WHOLE.replaceAll("\n\n", "\n")];
@@ -99,11 +109,11 @@ test("a settlement that an earlier attempt has stored with other usage is done",
 test("a server that refuses stream_options is asked again without it, and remembered", async () => {
   const added = [];
   const answer = eventOf(PIECE) + eventOf({ ...LAST, choices: [] }); // the caller would get this count without metering too
-  const { ask, output } = callsTo(async (request) => {
+  const { url, send, output } = callsTo(async (request) => {
     added.push("stream_options" in await request.json());
     return added.at(-1) ? new Response("Extra inputs are not permitted", { status: 422 }) : new Response(answer);
   });
-  for (const _ of [1, 2]) assert.equal(await (await ask()).text(), answer);
+  for (const _ of [1, 2]) assert.equal(await (await send(new Request(url, { method: "POST", body: JSON.stringify(ASKED) }))).text(), answer);
   assert.deepEqual([added, await output()], [[true, false, false], 600]);
 });
 

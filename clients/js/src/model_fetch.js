@@ -20,8 +20,9 @@ function throwing(error) {
 /** Returns the `text` of a request's body, and a `body` that can be sent twice. A stream can be read only once, and the caller may change a buffer. */
 async function contentOf(input, { body }) {
   if (typeof body === "string") return { text: body, body };
-  const bytes = new Uint8Array(await (!body && input.clone ? input.clone() : new Response(body)).arrayBuffer());
-  return { text: new TextDecoder().decode(bytes), body: body?.type ? body : bytes }; // a Blob brings its content type
+  if (!body) return { text: await input.clone?.().text() ?? "" }; // a Request keeps its own body
+  const bytes = new Uint8Array(await new Response(body).arrayBuffer());
+  return { text: new TextDecoder().decode(bytes), body: body instanceof Blob ? body : bytes };
 }
 
 /** Sends a request that asks for the count. If the server refuses that, sends the caller's own body. */
