@@ -164,6 +164,15 @@ async def test_the_helpers_and_copies_of_a_client_are_metered(world, apis):
     assert len(world.providers.answers) == 4
 
 
+async def test_a_copy_with_another_http_client_stays_metered(world, apis):
+    async with openai.DefaultAsyncHttpxClient() as http:
+        copy = apis.gpt.copy().with_options(http_client=http, websocket_base_url=world.url)
+        with billed_to("acme"):
+            await copy.responses.create(model=GPT, input=PROMPT, extra_headers=script(customer="acme"))
+    assert await world.spent("acme") == world.invoice() > 0
+    assert copy.websocket_base_url == apis.gpt.websocket_base_url
+
+
 async def test_long_input_and_tiers_of_service_have_their_own_prices(world, apis):
     await world.client.grant("acme", "ai", 100 * DOLLAR)
     with billed_to("acme"):

@@ -73,6 +73,7 @@ SHARES_CHECKED_MAX = 1_000  # in one call
 SHARE_RESERVED_SECONDS = 900  # for which a share stays reserved unless its client releases it
 
 OUTLINE_PATHS_MAX = 1_000  # of a model call's request or response
+REQUEST_MODELS_MAX = 16  # that a model call may name
 OUTLINE_NAMES_MAX = 64  # at one path
 OUTLINE_CHARACTERS_MAX = 256  # of a path or a name
 OUTLINE_NUMBER_MAX = 2**53 - 1

@@ -197,7 +197,8 @@ def test_a_new_markup_applies_to_all_rates_without_drift(run, tmp_path):
     assert (table["markup"], rates["output_tokens"]["claude-sonnet-4-6"]) == (100, 30_000)
     assert (rates["cache_read_tokens"]["prod"], rates["input_tokens"]["prod scale"]) == (150, 1_539)
     plain = {draw["metric"]: draw["rate"] for draw in table["draws"] if "rate" in draw}
-    assert plain == {"gb": 130, "ai_maps": 200, "ai_reported_cost": 1}
+    assert plain == {"gb": 130, "ai_maps": 200}
+    assert {"metric": "ai_reported_cost", "by": "priced_as", "otherwise": 1} in table["draws"]
     run("rates --markup 30")
     assert (tmp_path / "tallymark.toml").read_text() == before
 

@@ -56,7 +56,7 @@ def hooked(http: Any, meter: Meter) -> Any:
     Raises:
         InvalidRequestError: the given client is metered itself.
     """
-    if isinstance(http, _Hook):
+    if is_hooked(http):
         raise InvalidRequestError("this client is metered already, and its calls would count twice")
     hook = _AsyncHook if is_asynchronous(http) else _BlockingHook
     found = object.__new__(extended(hook, cast("Any", type(http))))
@@ -64,6 +64,11 @@ def hooked(http: Any, meter: Meter) -> Any:
     state = {name: value for name, value in vars(http).items() if name not in _SENDING_METHODS}
     vars(found).update(state, _original=http, _meter=meter, _httpx=library_of(http))
     return found
+
+
+def is_hooked(http: Any) -> bool:
+    """Return whether an httpx client is metered."""
+    return isinstance(http, _Hook)
 
 
 def library_of(http: Any) -> Any:

@@ -10,7 +10,7 @@ import inspect
 import sys
 from typing import Any, Final, TypeVar, cast
 
-from tallymark.models.hook import Meter, extended, hooked, is_asynchronous, library_of
+from tallymark.models.hook import Meter, extended, hooked, is_asynchronous, is_hooked, library_of
 from tallymark.models.payers import keeping_payer
 from tallymark_protocol.errors import InvalidRequestError
 
@@ -57,11 +57,25 @@ def _copy_with_options(provider: Any, meter: Meter) -> Any:
     if (getattr(provider, "workload_identity", None) or {}).get("type") == "x509":
         raise _unfit(provider, "with an X.509 identity it bypasses its HTTP client, so use other credentials")
     own = hooked(http, meter)
-    closed = {"websocket_base_url": _NO_WEBSOCKETS} if hasattr(provider, "websocket_base_url") else {}
-    found = provider.with_options(http_client=own, **closed)
+    found = provider.with_options(http_client=own)
     if found._client is not own:
         raise _unfit(provider, "its `with_options` ignores `http_client`")
-    return found
+    return _with_metered_copies(found, meter)
+
+
+def _with_metered_copies(provider: Any, meter: Meter) -> Any:
+    """Keep a client's copies metered and without WebSockets, whichever options they get."""
+    copy = provider.with_options
+
+    def with_options(**options: Any) -> Any:
+        if (http := options.get("http_client")) is not None and not is_hooked(http):
+            options["http_client"] = hooked(http, meter)
+        return _with_metered_copies(copy(**options), meter)
+
+    provider.copy = provider.with_options = with_options
+    if hasattr(provider, "websocket_base_url"):
+        provider.websocket_base_url = _NO_WEBSOCKETS
+    return provider
 
 
 # ---------------------------------------------------------------- Google

@@ -35,7 +35,7 @@ def _markup_problem(feature: Feature, metrics: Sequence[MetricSchema]) -> str:
     if feature.markup_in_rates not in {None, feature.markup}:
         return f"its rates include {feature.markup_in_rates:.15g}%: {cure}"
     code = f"{feature.code}_{REPORTED_COST}"
-    if Draw(code) not in feature.draws:
+    if not any(one.metric == code and {one.rate_of({}), *one.rates.values()} == {1} for one in feature.draws):
         return f"no metric {code} draws on it at the rate 1: {cure}"
     if any(one.code == code and (one.places or not one.aggregation.has_values) for one in metrics):
         return f"the metric {code} can't hold costs: make it a sum without decimals"
@@ -43,7 +43,7 @@ def _markup_problem(feature: Feature, metrics: Sequence[MetricSchema]) -> str:
     for draw in feature.draws:
         is_added_kind = draw.by == PRICED_AS and draw.metric.startswith(f"{feature.code}_")
         is_free = draw.by == PRICED_AS and draw.rates.get(REPORTED) == 0
-        if (is_added_kind or draw.metric in counting) and not is_free:
+        if (is_added_kind or draw.metric in counting) and not is_free and draw.metric != code:
             return f'the draw of {draw.metric} lacks the rate "{REPORTED}" = 0 by {PRICED_AS}: {cure}'
     return ""
 

@@ -35,7 +35,6 @@ ANY_MODEL: Final = ""  # stands for a model that the provider chooses
 _FRAME_TOKENS: Final = 100  # that a provider may add to any prompt
 _TOOL_FRAME_TOKENS: Final = 1_000  # the same for a prompt with tools or a schema
 _SEARCHES: Final = 5  # that are reserved for a tool without a maximum
-_MODELS_MAX: Final = 16
 _PATH_CHARACTERS_MAX: Final = 1_024
 
 _Count = Annotated[int, Meta(ge=0, le=limits.OUTLINE_NUMBER_MAX)]
@@ -124,13 +123,13 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The facts of a request that its settlement needs. Outboxes keep them, so fields are only added."""
 
     # That the request names. The first one is the property `model`, unless another one answers.
-    models: Annotated[list[_Name], Meta(min_length=1, max_length=_MODELS_MAX)]
+    models: Annotated[list[_Name], Meta(min_length=1, max_length=limits.REQUEST_MODELS_MAX)]
     deployment: _Name = ""  # of Azure, which ignores the body's model
     host: _Name = ""
     tier: Tier = Tier()
     choices: _Count = 1  # the number of answers
     estimated_input: _Count = 0  # tokens
-    unmeasured: _Count = 0  # the inputs that this estimate lacks
+    unmeasured: _Count = 0  # the inputs and the provider's tools that this estimate lacks
     output_max: _Count | None = None  # tokens of all answers; None: the request sets no bound
     caches_long: bool = False
     always_searches: bool = False  # once, and the response doesn't say so
@@ -167,7 +166,7 @@ def read_request(
     if not alternatives[0] or not outline.size:
         raise InvalidRequestError("a metered request needs a JSON body that names its model")
     if (
-        len(models) > _MODELS_MAX
+        len(models) > limits.REQUEST_MODELS_MAX
         or max(map(len, [*models, deployment, host])) > limits.OUTLINE_CHARACTERS_MAX
     ):
         raise _unsupported("a request with so many models, or such long names")
@@ -219,7 +218,7 @@ def read_request(
         tier=_tier_of(host, path, fields),
         choices=choices,
         estimated_input=tokens_in(text_bytes),
-        unmeasured=min(unmeasured, limits.OUTLINE_NUMBER_MAX),
+        unmeasured=min(unmeasured + tools, limits.OUTLINE_NUMBER_MAX),
         output_max=min(output, limits.OUTLINE_NUMBER_MAX)
         if (maximum and not is_unbounded) or not api.maxima
         else None,

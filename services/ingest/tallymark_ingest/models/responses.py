@@ -193,7 +193,7 @@ def _steps(fields: Fields, counts: Counts, whole: Step) -> list[Step]:
         listed = counts.items("iterations")[:_STEPS_MAX]
     kinds = ["".join(one.names("type")) or "message" for one in listed]
     answering = "fallback_message" if "fallback_message" in kinds else "message"
-    beside, within = [], []
+    beside, within = list[Step](), list[Step]()
     for kind, one in zip(kinds, listed, strict=True):
         tokens = one.tokens()
         step = Step("".join(one.names("model")) or whole.model, tokens, _sum_of(INPUT, tokens))

@@ -224,7 +224,8 @@ class RatesFile:
             if kind in ALL_KINDS and (highest[kind] or not draw.base.exact):
                 draw.base = RateLine(Fraction(highest[kind] or max(highest[INPUT], highest[OUTPUT], 1)))
         metric = f"{self._before.code}_{REPORTED_COST}"
-        self._draws[REPORTED_COST] = DrawLines(metric, is_fee=False, base=RateLine(Fraction(1)))
+        # Scripts that edit these features expect a dimension in every draw.
+        self._draws[REPORTED_COST] = DrawLines(metric, is_fee=False, by=PRICED_AS, base=RateLine(Fraction(1)))
 
     def _dimensions(self, metric: str, if_absent: Sequence[str] = ()) -> list[str]:
         found = self._document["metrics"].get(metric, {"dimensions": if_absent})
