@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, Self
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.definitions.loads import is_part, part_prefix
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
-from tallymark_protocol.metric_kinds import AUDIT_CODE, MetricKind, kind_of
+from tallymark_protocol.metric_kinds import AUDIT_CODE, UNRATED_CODE, MetricKind, kind_of
 from tallymark_protocol.model import EventSource, MetricSchema
 
 LOAD_OF_OTHERS: Final = "the key is bound to accounts, and a load concerns others as well"
@@ -113,7 +113,7 @@ def right_to_store(code: str) -> Right:
     """
     if code == AUDIT_CODE:
         raise NotAllowedError(ONLY_THE_CLUSTER)
-    if is_part(code) or kind_of(code) is MetricKind.SENT:
+    if is_part(code) or kind_of(code) is MetricKind.SENT or code == UNRATED_CODE:
         return Right.MANAGE
     return Right.CREDIT if kind_of(code) is MetricKind.GRANTS else Right.INGEST
 

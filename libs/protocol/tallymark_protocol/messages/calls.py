@@ -14,7 +14,7 @@ from typing import Any, ClassVar, NamedTuple
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.errors import NotAllowedError
 from tallymark_protocol.messages.base import Message
-from tallymark_protocol.metric_kinds import AUDIT_CODE
+from tallymark_protocol.metric_kinds import AUDIT_CODE, UNRATED_CODE
 from tallymark_protocol.permissions import (
     EVERYTHING,
     ONLY_NODES,
@@ -145,7 +145,7 @@ class Call(Message, frozen=True):
         check_right(permissions, *rule.rights, *self._other_rights())
         self._check_further(permissions)
         self.check_unnamed()
-        if permissions.is_customer and not rule.for_customers:
+        if permissions.is_customer and (not rule.for_customers or UNRATED_CODE in self._named_metrics()):
             raise NotAllowedError(ONLY_TOTALS)
         if permissions.accounts is not None:
             self._check_accounts(permissions)

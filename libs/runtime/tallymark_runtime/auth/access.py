@@ -59,7 +59,7 @@ from tallymark_protocol.errors import (
 )
 from tallymark_protocol.limits import RESERVING_EVENTS_MAX
 from tallymark_protocol.messages import Call, ClusterRecover, FrameType, KeyPrefix, TakeWithdraw
-from tallymark_protocol.metric_kinds import MetricKind, kind_of
+from tallymark_protocol.metric_kinds import UNRATED_CODE, MetricKind, kind_of
 from tallymark_protocol.permissions import (
     EVERYTHING,
     ONLY_TOTALS,
@@ -96,6 +96,7 @@ _PREFIXES: Final = (
     MetricKind.GRANTS.value.encode(),
     MetricKind.PART.value.encode(),
     MetricKind.SENT.value.encode(),
+    UNRATED_CODE.encode(),
 )
 
 ADMIN_KEY_NAME: Final = "(admin key)"  # of a key from the settings, which has no record
