@@ -16,7 +16,7 @@ from tallymark.models import requests as client
 from tallymark.models.counts import Tally
 from tallymark_documents.features import feature_of
 from tallymark_ingest.models.price_table import listing
-from tallymark_ingest.models.quotes import amount_to_reserve
+from tallymark_ingest.models.quotes import reservation_for
 from tallymark_ingest.models.rates import Rates
 from tallymark_ingest.models.requests import Terms, read_request
 from tallymark_ingest.models.responses import read_response
@@ -56,14 +56,14 @@ class Call:
     def __init__(self, feature, path, host="", /, **body):
         metrics = {one.metric: MetricSchema(code=one.metric, agg_type=AggType.SUM) for one in feature.draws}
         self.rates = Rates(feature, metrics, {}, functools.partial(_listing, host))
-        self.request = request_of(path, body, host)
-        self.reserved = Decimal(amount_to_reserve(self.rates, self.request)) / 10**9
+        amount, _, self.terms = reservation_for(self.rates, request_of(path, body, host), 1)
+        self.reserved = Decimal(amount) / 10**9
 
     def answered(self, *events, is_whole=True):
-        tally, terms = Tally(), sent(self.request.terms, Terms)
+        tally, terms = Tally(), sent(self.terms, Terms)
         tally.read_stream("".join(f"data: {json.dumps(event)}\n\n" for event in events).encode())
         self.priced = PricedCall(
-            self.rates, terms, read_response(terms, sent(tally.outline(), Outline), is_whole=is_whole)
+            self.rates, terms, read_response(terms, sent(tally.outline(), Outline), is_whole=is_whole), None
         )
         draws = {one.metric: one for one in self.rates.feature.draws}
         self.used, self.estimated, self.dollars, self.names = Counter(), set(), 0, set()

@@ -71,7 +71,7 @@ class Shop:
             for draw in draws:
                 if draw["metric"] in found[2].split(", "):
                     draw["rates"][found[1]] = BY_HAND
-        elif found := re.search(r"add the sum metric (\w+) and a draw", advice):
+        elif found := re.search(r"add the sum metric (\w+) with", advice):
             document["metrics"][found[1]] = {"aggregation": "sum", "period": "calendar"}
             draws.append({"metric": found[1], "rate": BY_HAND})
         FILE.write_text(tomlkit.dumps(document))
@@ -118,7 +118,7 @@ def test_the_revenue_check_shows_usage_without_a_rate_and_its_advice_works(shop)
         ({"model": "gpt-4o-2024-05-13"}, ["gpt-4o-2024-05-13", "calls", "1", "gpt-4o"], "0.0065"),
     ]:
         assert shop.call({"model": "gpt-4o"}, answer) == Decimal("0.0035")
-        (row,) = [one for one in shop.unrated() if not one["advice"].startswith("nothing")]
+        (row,) = [one for one in shop.unrated() if "has this rate now" not in one["advice"]]
         assert [row[key] for key in ("model", "kind", "count", "billed_as")] == shown
         assert row["accounts"] == [{"account": f"customer-{shop.calls}", "amount": row["count"]}]
         checked = shop.command("check", "revenue", "--api", shop.server.url)
@@ -128,6 +128,8 @@ def test_the_revenue_check_shows_usage_without_a_rate_and_its_advice_works(shop)
         assert (shop.settle(), shop.dollars()) == (409, Decimal("0.0035"))
         assert shop.call({"model": "gpt-4o"}, answer) == Decimal(dollars)
     assert [one["account_count"] for one in shop.unrated()] == [1, 1, 1]
+    assert shop.command("send", "customer-1", "ai_holograms", "3").exit_code == 0
+    assert shop.server.client.entitlement("customer-1", "ai").used == 3_521_000
     for words in (["bills", "show", "customer-1"], ["bills", "export", "current"], ["apply", "--yes"]):
         done = shop.command(*words)
         assert (done.exit_code, "unrated" in done.output) == (0, False), done.output

@@ -477,3 +477,67 @@ async def test_a_key_that_floods_model_calls_gets_its_budget_while_another_is_se
     )
     assert statuses.count(204) == 11, statuses
     assert (await shop.used("greedy"), await shop.used()) == (usd("0.099"), usd("0.009"))
+
+
+@pytest.mark.parametrize(
+    "body", [{"models": [MINI, LARGE]}, {"model": "gpt-4o-2024-08-06"}, {"model": "models/gpt-4o"}], ids=str
+)
+async def test_no_request_passes_the_cap_of_a_model(shop, body):
+    await shop.subscribe("10", caps=[Cap("large", usd("0.10"), "month", where={"model": LARGE})])
+    await shop.refusal(shop.call(answer(LARGE), model=LARGE))
+    await shop.refusal(shop.call(answer("gpt-4o-2024-08-06"), **body))
+    assert await shop.used() == 0
+
+
+async def test_a_model_is_withdrawn_during_a_stream(shop):
+    stream = await shop.call(answer(), stream=True)
+    await shop.client.advance_clock(minutes=1)
+    await shop.remove_rates(MINI)
+    await shop.client.advance_clock(minutes=1)
+    await read(stream)
+    assert await shop.used() == usd("0.0315")
+
+
+@pytest.mark.parametrize(("answered", "dollars"), [(answer(), "0.0315"), (answer(cost=0.2), "0.30")])
+async def test_a_call_in_an_outbox_keeps_its_markup(opening, tmp_path, answered, dollars):
+    async with outage(opening, tmp_path / "outbox", answered) as shop:
+        await shop.publish_rates("--markup", "100")
+        await deliver(shop, tmp_path / "outbox")
+        assert await shop.used() == usd(dollars)
+
+
+async def test_a_call_in_an_outbox_outlasts_the_first_new_rates(opening, tmp_path):
+    async with outage(
+        opening, tmp_path / "outbox", answer(cost=0.021), Reseller.start_with_released_rates
+    ) as shop:
+        await shop.publish_rates(MINI, LARGE, "--markup", "50")
+        await deliver(shop, tmp_path / "outbox")
+        assert await shop.used() == usd("0.0315")
+
+
+async def test_an_expensive_fallback_does_not_hide_the_cap_of_the_first_model(shop):
+    await shop.subscribe("10", caps=[Cap("mini", usd("0.03"), "month", where={"model": MINI})])
+    await shop.call(answer(), models=[LARGE])
+    await shop.refusal(shop.call(answer(), models=[LARGE]))
+    assert (await shop.used(), (await shop.client.entitlement("acme", "ai")).held) == (usd("0.0315"), 0)
+
+
+async def test_customers_neither_read_nor_change_the_usage_without_a_rate(shop):
+    await shop.call(answer(holograms=2))
+    token, key = (
+        await shop.client.keys.token("acme"),
+        await shop.client.keys.create("app", ["ingest"], accounts=["acme"]),
+    )
+    await shop.client.keys.require()
+    async with (
+        AsyncClient(shop.node.address, key=token) as reader,
+        AsyncClient(shop.node.address, key=key.secret) as writer,
+    ):
+        with pytest.raises(NotAllowedError):
+            await reader.breakdown("acme", UNRATED, ALL_TIME, group_by="kind")
+        with pytest.raises(NotAllowedError):
+            await writer.ingest(Event("acme", UNRATED, 1))
+    assert (await shop.ask("/v1/events", {"account": "acme", "metric": UNRATED, "value": -2}, key.secret))[
+        0
+    ] == 403
+    assert await shop.unrated() == {("holograms", "acme"): 2}

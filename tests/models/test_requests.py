@@ -33,6 +33,7 @@ def said(*parts):
         (RESPONSES, {"input": [{"content": [{"type": "input_file", "file_data": DATA}]}]}, 9_100, 4_096),
         (BEDROCK, said({"type": "image", "source": {"type": "base64", "data": DATA}}), 9_100, 4_096),
         (GEMINI, {"contents": [{"parts": [{"inlineData": {"data": DATA}}]}]}, 9_100, 4_096),
+        (RESPONSES, {"input": [{"type": "image_generation_call", "result": DATA}]}, 9_100, 4_096),
         # Text, whatever it is called.
         (CHAT, {"messages": [{"type": "file", "content": DATA}]}, 100, 4_096),
         (CHAT, said({"type": "image_url", "text": DATA}), 10_100, 4_096),
@@ -46,7 +47,29 @@ def said(*parts):
             10_100,
             4_096,
         ),
+        (
+            CHAT,
+            said({"type": "file", "file": {"file_data": f"data:text/plain;base64,{DATA}"}}),
+            10_100,
+            4_096,
+        ),
+        (
+            GEMINI,
+            {
+                "contents": {
+                    "parts": [
+                        {"inlineData": {"mimeType": kind, "data": DATA}}
+                        for kind in ("image/png", "application/json")
+                    ]
+                }
+            },
+            19_100,
+            4_096,
+        ),
         # Numbers in unusual forms and places.
+        (CHAT, {"maxTokens": 1}, 100, 4_096),
+        (CHAT, {"MAX_TOKENS": 9_000}, 100, 9_000),
+        ("/v1/completions", {"prompt": [""] * 20, "max_tokens": 5}, 100, 100),
         (CHAT, {"max_tokens": "30000", "n": 2.0}, 100, 60_000),
         (CHAT, {"max_tokens": 1, "max_completion_tokens": 3e4, "N": " 2"}, 100, 60_000),
         (CHAT, {"max_tokens": -1, "max_output_tokens": 1}, 100, 4_096),
@@ -107,7 +130,8 @@ def test_a_customer_can_not_switch_the_count_off(options):
         (RESPONSES, {"model": None, "prompt": {"id": "p"}}, "names its model"),
         (CHAT, {"model": "gpt-5.4 flex"}, "no name of a model"),
         (CHAT, {"model": "(reported)"}, "no name of a model"),
-        (CHAT, {"Model": "gpt-5.4-pro"}, "no rate .* 'gpt-5.4-pro'"),
+        (CHAT, {"Model": "gpt-4o"}, "its model twice"),
+        (CHAT, {"service_tier": "priority", "serviceTier": "default"}, "its service_tier twice"),
         (CHAT, {"models": ["gpt-5.4-pro"]}, "no rate .* 'gpt-5.4-pro'"),
         (CHAT, {"models": [{"id": "gpt-5.4-pro"}]}, "no name or number"),
         (CHAT, {"n": "0" * 300 + "9"}, "no name or number"),

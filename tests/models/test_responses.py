@@ -336,3 +336,41 @@ def test_only_a_final_count_is_believed():
         piece("a"), is_whole=False
     )
     assert call.unrated == {("unmeasured_inputs", "gpt-5.4", ""): 1}
+
+
+def test_an_alias_is_the_model_whose_rates_it_has():
+    feature = rated("prod=gpt-4o", "--markup", "20")
+    for answered, listed in (("gpt-4o-2024-08-06", 0), ("gpt-4o-2024-05-13", 1)):
+        call = Call(feature, CHAT, model="prod").answered({"model": answered, "usage": counts(1_000, 0)})
+        assert (call.dollars, len(call.unrated)) == (Decimal("0.003"), listed)
+
+
+def test_a_call_of_bedrock_never_gets_the_direct_price():
+    profile = "arn:aws:bedrock:us-east-1:1:application-inference-profile/a"
+    feature = rated(SONNET, OPUS, ON_BEDROCK, f"us.anthropic.{OPUS}-v1", f"{profile}={ON_BEDROCK}")
+    for asked, answered, dollars in ((profile, SONNET, "0.0033"), (ON_BEDROCK, OPUS, "0.0055")):
+        call = Call(feature, f"/model/{asked}/invoke", max_tokens=1).answered(
+            {"model": answered, "usage": tokens(1_000, 0)}
+        )
+        assert (call.dollars, call.unrated) == (Decimal(dollars), {})
+
+
+def test_no_estimate_or_tool_makes_short_prompts_long():
+    shells = {"output": [{"type": "shell_call"}] * 10, "usage": tokens(400_000, 10_000)}
+    assert gpt(path=RESPONSES).answered(shells).dollars == Decimal("1.15")
+    twice = {"output": [{"type": "web_search_call"}], "usage": tokens(450_000, 10_000)}
+    assert gpt(path=RESPONSES, input="word " * 225_000).answered(twice).dollars == Decimal("1.285")
+
+
+def test_a_call_that_breaks_off_keeps_its_reported_cost_and_its_thoughts():
+    assert routed().answered(piece("a", error={}, usage=counts(9, 9, cost=0.08))).dollars == Decimal("0.09")
+    thought = {"usageMetadata": {"promptTokenCount": 1, "thoughtsTokenCount": 500}}
+    text = {"candidates": [{"content": {"parts": [{"text": "word" * 300}]}}]}
+    assert gemini().answered(thought, text, is_whole=False).used == tokens(1, 800)
+
+
+def test_only_timings_are_ignored():
+    kinds = ["realtime_searches", "multimedia_tokens", "video_duration_seconds"]
+    usage = dict.fromkeys([*kinds, "total_time", "time_to_first_token", "tokens_per_sec"], 1)
+    call = claude().answered({"usage": tokens(1, 1, **usage, iterations=[tokens(1, 1, holograms=1)])})
+    assert {kind for kind, _, _ in call.unrated} == {*kinds, "holograms"}

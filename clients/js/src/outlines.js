@@ -27,10 +27,12 @@ const OPEN = keys(
 );
 const OPEN_AT_TOP = keys("input|response|interaction|x_groq"); // further down, the first two are a tool's
 const SETTING = keys(
-  "\\w*(models?|tier|(token|candidate)_count|modalities|mime_type)|max\\w+|n|best_of|model_version|speed",
+  "\\w*(models?|tier|(token|candidate)_count|modalities)|max\\w+|n|best_of|model_version|speed",
   "inference_geo|region|latency|mode|ttl|stop_reason|category",
 );
 const USAGE = keys("\\w*usage\\w*");
+const DATA_KEYS = ["data", "file_data", "url", "image_url"];
+const MEDIA = /^data:(\w{1,16})\/(?:[\w.-]{1,40}\+)?([\w.-]{1,40})/;
 const NAME = new RegExp(`^[^\\x00-\\x1f\\p{Surrogate}]{1,${CHARACTERS_MAX}}$`, "u");
 
 /** @typedef {{ count: number, size?: number, sum?: number, names?: string[] }} Field */
@@ -42,6 +44,17 @@ const bytesIn = (text) => encoder.encode(text).length;
 /** @param {string} text */
 const wordOf = (text) => (/^[\w.:-]{1,64}$/.test(text) ? text : "?");
 
+/**
+ * Returns `[image.png]` for a data URL, or for data whose object names its type; else "".
+ * @param {string} data
+ * @param {Record<string, unknown>} document
+ */
+function mediaTypeOf(data, document) {
+  const named = [document.mimeType, document.mime_type, document.media_type].filter((one) => typeof one === "string");
+  const found = [data, ...named.map((one) => `data:${one}`)].map((one) => MEDIA.exec(one)).find(Boolean);
+  return found ? `[${found[1]}.${found[2]}]` : "";
+}
+
 /** Adds documents to one outline: a request, or the events of a response. */
 export class Outliner {
   #isResponse;
@@ -50,7 +63,7 @@ export class Outliner {
   /** @type {Map<string, number | string>} the latest values in the provider's usage, by path */
   #counts = new Map();
   /** @type {Set<string>} */
-  #queries = new Set();
+  #queries = new Set([""]);
   #size = 0; // of a request's JSON
   #isCut = false;
 
@@ -80,7 +93,7 @@ export class Outliner {
     if (value === null || value === false || value === "" || (Array.isArray(value) && !value.length)) return;
     // The numbers of an array are tokens or an embedding.
     if (Array.isArray(value) && value.some((item) => typeof item !== "number") && depth < DEPTH_MAX) {
-      for (const item of value) this.#add(path, item, role, depth + 1);
+      for (const item of value) this.#add(path, item === "" ? 0 : item, role, depth + 1); // an empty prompt gets an answer
     } else if (isObject(value) && role.isOpen && depth < DEPTH_MAX) {
       this.#addObject(path, value, depth);
     } else {
@@ -114,9 +127,10 @@ export class Outliner {
         || (key === "metadata" && isTop && this.#isResponse && entries.length === 1) // Bedrock's event
         || (key === "parameters" && path.startsWith("/tools[openrouter:")); // elsewhere a schema
       const isSetting = SETTING.test(word) || (key === "id" && path === "/plugins");
+      const media = DATA_KEYS.includes(key) && typeof value === "string" ? mediaTypeOf(value, document) : "";
       const isQueries = key === "webSearchQueries" && Array.isArray(value); // Google bills each query once
       if (this.#isResponse && USAGE.test(word)) this.#addCounts(`${path}/${word}`, value);
-      else this.#add(`${path}/${word}`, isQueries ? value.filter((one) => this.#isNewQuery(one)) : value, { isOpen, isSetting }, depth + 1);
+      else this.#add(`${path}/${word}${media}`, isQueries ? value.filter((one) => this.#isNewQuery(one)) : value, { isOpen, isSetting }, depth + 1);
     }
   }
 

@@ -78,6 +78,7 @@ def test_the_rest_of_a_file_stays(run, tmp_path):
     [
         ("gpt-4oo", "did you mean 'gpt-4o'"),
         ("gpt-4o --provider opnai", "did you mean 'openai'"),
+        ("gemini-2.5-flash --provider aws", "once for each provider"),
         ("whisper-1", "isn't priced by its tokens alone"),
         ("tts-1", "isn't priced by its tokens alone"),
         ("--markup 5", "has no rates yet: name its models"),
@@ -203,7 +204,7 @@ def test_a_new_markup_applies_to_all_rates_without_drift(run, tmp_path):
     assert (tmp_path / "tallymark.toml").read_text() == before
 
 
-def test_a_free_model_and_prices_that_differ_at_vertex(run, tmp_path):
+def test_a_free_model(run, tmp_path):
     run("rates deepseek/deepseek-r1:free --provider openrouter")
     assert rates_in(tmp_path)[1]["output_tokens"]["deepseek/deepseek-r1:free"] == 0
 
@@ -257,7 +258,7 @@ def test_a_file_of_the_first_release_is_warned_about_and_mended(run, tmp_path, s
         ("gpt-4o", "api.openai.com", ""),
         ("gpt-4o", "acme.openai.azure.com", "azure"),
         ("openai/gpt-4o", "localhost", "openrouter"),
-        ("us.anthropic.claude-sonnet-4-6", "", "aws"),
+        ("us.anthropic.claude-sonnet-4-6", "", ""),
         ("sonar", "", "perplexity"),
     ],
 )

@@ -40,12 +40,15 @@ _OPEN: Final = _keys(
 )
 _OPEN_AT_TOP: Final = _keys("input|response|interaction|x_groq")  # further down, the first two are a tool's
 _SETTING: Final = _keys(
-    r"\w*(models?|tier|(token|candidate)_count|modalities|mime_type)|max\w+|n|best_of|model_version|speed|"
+    r"\w*(models?|tier|(token|candidate)_count|modalities)|max\w+|n|best_of|model_version|speed|"
     "inference_geo|region|latency|mode|ttl|stop_reason|category"
 )
 _USAGE: Final = _keys(r"\w*usage\w*")
 _WORD: Final = re.compile(r"[\w.:-]{1,64}", re.ASCII)
 _NAME: Final = re.compile(rf"[^\x00-\x1f\ud800-\udfff]{{1,{OUTLINE_CHARACTERS_MAX}}}")
+_DATA_KEYS: Final = frozenset({"data", "file_data", "url", "image_url"})
+_MEDIA_KEYS: Final = ("mimeType", "mime_type", "media_type")
+_MEDIA: Final = re.compile(r"data:(\w{1,16})/(?:[\w.-]{1,40}\+)?([\w.-]{1,40})", re.ASCII)
 _DEPTH_MAX: Final = 16
 
 
@@ -81,7 +84,7 @@ class Outliner:
     def __init__(self, *, is_response: bool) -> None:
         self.outline = Outline()
         self._is_response = is_response
-        self._queries: set[str] = set()
+        self._queries = {""}
 
     def add(self, document: Any) -> None:
         """Add a JSON value. An array stands for its items."""
@@ -98,7 +101,7 @@ class Outliner:
         # The numbers of an array are tokens or an embedding.
         if isinstance(value, list) and not set(map(type, value)) <= {int, float} and depth < _DEPTH_MAX:
             for item in value:
-                self._add(path, item, role, depth + 1)
+                self._add(path, 0 if item == "" else item, role, depth + 1)  # an empty prompt gets an answer
         elif isinstance(value, dict) and role.is_open and depth < _DEPTH_MAX:
             self._add_object(path, value, depth)
         elif (field := self._counted(path)) is None:
@@ -131,6 +134,8 @@ class Outliner:
                 role = _Role(is_open=True)
             elif key == "id" and path == "/plugins":
                 role = _Role(is_setting=True)
+            elif key in _DATA_KEYS and isinstance(value, str):
+                segment += _media_type(value, document)
             elif key == "webSearchQueries" and isinstance(value, list):  # Google bills each query once
                 self._add(path + segment, [*filter(self._is_new_query, value)], role, depth + 1)
                 continue
@@ -181,6 +186,13 @@ def _segment(key: str, is_top: bool) -> tuple[str, _Role]:
     word = _word(key)
     is_open = _OPEN.fullmatch(word) or (is_top and _OPEN_AT_TOP.fullmatch(word))
     return f"/{word}", _Role(bool(is_open), bool(_SETTING.fullmatch(word)), bool(_USAGE.fullmatch(word)))
+
+
+def _media_type(data: str, document: dict[str, Any]) -> str:
+    """Return `[image.png]` for a data URL, or for data whose object names its type; else ""."""
+    named = (f"data:{one}" for key in _MEDIA_KEYS if isinstance(one := document.get(key), str))
+    found = next(filter(None, map(_MEDIA.match, (data, *named))), None)
+    return f"[{found[1]}.{found[2]}]" if found else ""
 
 
 def _word(text: str) -> str:

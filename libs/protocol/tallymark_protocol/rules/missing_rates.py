@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from tallymark_protocol.metric_kinds import UNRATED_CODE
-from tallymark_protocol.model import AggType, DimensionFilter, Feature, MetricSchema, PeriodType
+from tallymark_protocol.model import AggType, DimensionFilter, Feature, MetricSchema, PeriodType, Unit
 from tallymark_protocol.rules.model_calls import (
     CACHE_READ,
     CACHE_WRITE,
@@ -63,8 +63,10 @@ class MissingRate(NamedTuple):
             return f"run `{command}`, and apply the file"
         if not draws:
             metric = metric_of_kind(self.feature, kinds[0])
+            example = " (30000000 is $0.03)" if feature.unit == Unit("USD", 9) else ""
             return (
-                f"add the sum metric {metric} and a draw with its rate to tallymark.toml, and apply the file"
+                f'add the sum metric {metric} with period = "calendar" to tallymark.toml, and a draw with '
+                f"the rate for each count{example}, and apply the file"
             )
         key, metrics = (
             json.dumps(properties[lacking[0].by or MODEL]),

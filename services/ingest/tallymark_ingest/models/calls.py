@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
-from tallymark import AsyncClient, Event, internal
+from tallymark import AsyncClient, Event, Taken, internal
 from tallymark.answers.failures import unknown_feature
 from tallymark.limits.reservations import amounts_of, usage_of
 from tallymark_framing.shields import shield
 from tallymark_ingest.definitions.known_features import KnownFeatures
 from tallymark_ingest.leaders import seconds_left
-from tallymark_ingest.models.quotes import amount_to_reserve, quote
+from tallymark_ingest.models.quotes import quote, reservation_for
 from tallymark_ingest.models.rates import Rates
 from tallymark_ingest.models.requests import Terms, read_request
 from tallymark_ingest.models.responses import read_response
@@ -48,7 +48,7 @@ from tallymark_protocol.permissions import EVERYTHING, check_metrics
 from tallymark_protocol.rules.missing_rates import UNRATED_SCHEMA, MissingRate
 from tallymark_protocol.rules.model_calls import MODEL, REPORTED_COST, check_own_properties, draw_of_kind
 from tallymark_protocol.values.units import amount_in_words
-from tallymark_runtime.auth.delegation import on_behalf_of
+from tallymark_runtime.auth.delegation import on_behalf_of, with_right_to_read
 from tallymark_runtime.server.handlers import Origin, handles
 from tallymark_runtime.system.clock import Clock
 
@@ -63,6 +63,7 @@ T = TypeVar("T")
 _LISTINGS_MAX: Final = 4_096  # that a process remembers
 _USUAL_FIELDS: Final = 250  # of an outline; each takes up to 25 µs
 _USUAL_COUNTS: Final = 40  # each may name a model, whose search in the price table takes 4 ms
+_CHECK_S: Final = 10.0  # after which a reservation expires that only checks a cap
 _DAY_S: Final = 86_400
 
 
@@ -100,25 +101,22 @@ class ModelCalls:
         request = await self._read(
             call.request, lambda: read_request(call.host, call.path, call.request, *assumed)
         )
-        rates, amount = await self._priced(call, call.host, lambda rates: amount_to_reserve(rates, request))
+        now_ns = self._clock.now_ns()
+        rates, (amount, by_model, terms) = await self._priced(
+            call, call.host, lambda rates: reservation_for(rates, request, now_ns)
+        )
         draws = filter(None, [*rates.draws.values(), draw_of_kind(rates.feature, REPORTED_COST)])
         _check_covered(call, origin, [draw.metric for draw in draws])
-        client, properties = await self._connected(), {**call.properties, MODEL: request.terms.models[0]}
+        client, model = await self._connected(), max(by_model, key=by_model.__getitem__)
         try:
-            held = await client.hold(
-                call.account,
-                call.feature,
-                amount,
-                id=call.id,
-                seconds=call.seconds,
-                properties=properties,
-                timeout=seconds_left(),
-            )
+            if others := {name: part for name, part in by_model.items() if name != model}:
+                await _check_caps(client, call, others)
+            held = await _hold(client, call, model, amount)
         except LimitReachedError as error:
             raise error if error.cap else _too_little(error, rates, amount) from None
-        terms = msgspec.json.encode(request.terms).decode()
+        text = msgspec.json.encode(terms).decode()
         return ModelCallReserved(
-            held.left, to_ns(held.resets_at or 0), terms, request.additions, request.terms.choices
+            held.left, to_ns(held.resets_at or 0), text, request.additions, terms.choices
         )
 
     @handles
@@ -146,15 +144,17 @@ class ModelCalls:
             raise NotFoundError(error.message) from None  # so an outbox keeps the settlement
         priced = await self._read(
             call.response,
-            lambda: PricedCall(rates, terms, read_response(terms, call.response, is_whole=call.is_whole)),
+            lambda: PricedCall(
+                rates, terms, read_response(terms, call.response, is_whole=call.is_whole), call.ended_ns
+            ),
         )
         _check_covered(call, origin, [metric for metric, _, _ in amounts_of(priced.used)])
         client = await self._connected()
         settlement = internal.settlement_of(
-            client, call.account, call.feature, call.id, priced.used, call.ended_ns
+            client, call.account, call.feature, call.id, priced.used, priced.time_ns
         )
-        if call.ended_ns is not None:  # the usage then counts on arrival if that time is refused
-            settlement = msgspec.structs.replace(settlement, tracked_ns=call.ended_ns)
+        if priced.time_ns is not None:  # the usage then counts on arrival if that time is refused
+            settlement = msgspec.structs.replace(settlement, tracked_ns=priced.time_ns)
         await internal.queue_errand(client, settlement, seconds_left())
         if priced.unrated:
             with on_behalf_of(EVERYTHING):  # an API in this process passes its caller's rights on
@@ -223,6 +223,34 @@ class ModelCalls:
             causes = [error.message]
         if causes:
             _log.error("usage without a rate isn't stored (%s): %s", causes[0], dict(unrated))
+
+
+async def _hold(client: AsyncClient, call: ModelCallReserve, model: str, amount: int) -> Taken:
+    properties = {**call.properties, MODEL: model}
+    return await client.hold(
+        call.account,
+        call.feature,
+        amount,
+        id=call.id,
+        seconds=call.seconds,
+        properties=properties,
+        timeout=seconds_left(),
+    )
+
+
+async def _check_caps(client: AsyncClient, call: ModelCallReserve, amounts: Mapping[str, int]) -> None:
+    """Check the caps of a request's other models: a reservation names one. Raises LimitReachedError."""
+    with with_right_to_read():
+        caps = [
+            one.cap
+            for one in await client.caps.list(call.account, call.feature, limit=1, timeout=seconds_left())
+        ]
+    for number, (model, amount) in enumerate(amounts.items()):
+        if any(cap.per == MODEL or cap.where.get(MODEL) == model for cap in caps):
+            check = msgspec.structs.replace(call, id=f"{call.id}/model/{number}", seconds=_CHECK_S)
+            with contextlib.suppress(AlreadyExistsError):  # an earlier attempt has checked it
+                await _hold(client, check, model, amount)
+            await client.release(call.account, call.feature, check.id, timeout=seconds_left())
 
 
 @functools.cache

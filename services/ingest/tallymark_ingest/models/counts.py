@@ -31,7 +31,8 @@ _WHOLE_INPUT: Final = "prompt_tokens|prompt_token_count|total_input_tokens"  # w
 _MODALITIES: Final = {"audio": "audio", "image": "image", "document": "image", "video": "video"}
 # The numbers that cost nothing, or that other counts include.
 _WITHOUT_PRICE: Final = re.compile(
-    r".*(cost|time|latency|duration|per_sec|_ms$).*|is_byok|prompt_cache_miss_tokens|context_details/.*|"
+    r"(.*[_/])?((cost|latency|time_to|time_per|per_sec(ond)?)([_/].*)?|time|duration|ms)|.*time_(info|taken).*|"
+    r"is_byok|prompt_cache_miss_tokens|context_details/.*|"
     r"cache_creation/ephemeral_5m_input_tokens|.*/(text|(accepted|rejected)_prediction|ttl_\d+m)_tokens|"
     r"num_server_side_tools_used|.*/(tool_calls_(executed|requested)|mcp_calls|(web_fetch|tool_search)_requests)"
 )
@@ -48,6 +49,7 @@ class Counts:
     def __init__(self, values: Mapping[str, float | str]) -> None:
         self._values = values
         self._unread = dict(values)
+        self._of_items = Counter[str]()
 
     def has(self, pattern: str) -> bool:
         """Return whether a field is there."""
@@ -69,9 +71,15 @@ class Counts:
             found[array + index][rest.removeprefix("usage/")] = value
         return [Counts(one) for one in found.values()]
 
+    def add_unknown(self, item: Counts) -> None:
+        """Note the counts of an item that weren't read. The object's own field of that name is their sum."""
+        self._of_items.update(
+            {path: count for path, count in item.unknown().items() if path not in self._values}
+        )
+
     def unknown(self) -> Counter[str]:
         """Return the counts that weren't read, by their paths."""
-        found = Counter[str]()
+        found = self._of_items.copy()
         for path, value in self._unread.items():
             if not isinstance(value, str) and value > 0 and not _WITHOUT_PRICE.fullmatch(path):
                 found[re.sub(r"/\d+(?=/|$)", "", path)] += whole(value)
@@ -104,11 +112,15 @@ class Counts:
         """Return the input tokens that Gemini's tools have added to the prompt."""
         return self.number("tool_use_prompt_token_count|total_tool_use_tokens")
 
+    def thoughts(self) -> int:
+        """Return the output tokens that Gemini counts beside its answer."""
+        return self.number("thoughts_token_count|total_thought_tokens")
+
     def tokens(self) -> Counter[str]:
         """Return the tokens by kind."""
         prompt = self.number(f"{_WHOLE_INPUT}|input_tokens")
         output = self.number("(completion|output|total_output)_tokens|candidates_token_count")
-        output += self.number("thoughts_token_count|total_thought_tokens")
+        output += self.thoughts()
         total = self.number("total_tokens|total_token_count")
         found = self._input(prompt, total - output)
         found[INPUT] += self.tool_input()

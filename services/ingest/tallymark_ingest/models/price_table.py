@@ -92,7 +92,7 @@ def listing(model: str, host: str, now: dt.datetime) -> Listing | None:
     if sellers := [one for one in table.providers if re.match(one.api_pattern, f"https://{host:.255}/")]:
         entry = _first(table, model, sellers)
     else:
-        likeliest = "aws" if _BEDROCK_ID.match(model) else "openrouter" if "/" in model else ""
+        likeliest = "openrouter" if "/" in model else ""
         entry = usual or _first(table, model, sorted(table.providers, key=lambda one: one.id != likeliest))
     if entry is None:
         return None
@@ -146,6 +146,10 @@ def find(table: DataSnapshot, name: str, provider: str | None) -> Entry:
         return entry
     if provider is None and (others := [one.id for one in table.providers if one.find_model(name)]):
         raise InvalidRequestError(f"name the provider of {name!r:.100} with --provider: {', '.join(others)}")
+    if provider is not None and _by_name(table, name):
+        raise InvalidRequestError(
+            f"{provider!r:.60} has no model {name!r:.100}: run the command once for each provider"
+        )
     known = [one.id for seller in table.providers if provider in {None, seller.id} for one in seller.models]
     similar = "".join(
         f"did you mean {one!r}? Otherwise " for one in difflib.get_close_matches(name, known, 1, 0.8)
@@ -157,6 +161,10 @@ def find(table: DataSnapshot, name: str, provider: str | None) -> Entry:
 
 
 def _by_name(table: DataSnapshot, name: str) -> Entry | None:
+    if _BEDROCK_ID.match(name) and (
+        found := _first(table, name, [one for one in table.providers if one.id == "aws"])
+    ):
+        return found
     # The table knows the makers of most models by their names, but not that of OpenAI's embeddings.
     makers = [one for one in table.providers if one.model_match and one.model_match.is_match(name.lower())]
     return _first(table, name, [*makers[:1], *(one for one in table.providers if one.id == "openai")])

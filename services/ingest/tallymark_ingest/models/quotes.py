@@ -5,9 +5,12 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from tallymark_ingest.models.rates import Rates
-from tallymark_ingest.models.requests import ANY_MODEL, ModelRequest
+from tallymark_ingest.models.requests import ANY_MODEL, ModelRequest, Terms
 from tallymark_ingest.models.tiers import ENDPOINT_REGIONS, Tier
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
@@ -29,7 +32,15 @@ from tallymark_protocol.rules.model_calls import (
 )
 
 
-def amount_to_reserve(rates: Rates, request: ModelRequest) -> int:
+class Reservation(NamedTuple):
+    """The most that a request can cost."""
+
+    amount: int
+    by_model: dict[str, int]  # the part that each of its models can cost
+    terms: Terms
+
+
+def reservation_for(rates: Rates, request: ModelRequest, now_ns: int) -> Reservation:
     """Return the most that a request can cost, with the most expensive model that it allows.
 
     Raises:
@@ -52,8 +63,7 @@ def amount_to_reserve(rates: Rates, request: ModelRequest) -> int:
                 with contextlib.suppress(InvalidRequestError):  # such as a model of embeddings
                     costs.append(cost(model, most, is_strict=False))
             return max(costs)
-        # In a feature without variants, a snapshot costs `otherwise` like any model that isn't listed.
-        model = name if rates.own(INPUT, name, name) else rates.model_for(name) or name
+        model = rates.rated_name(name)
         if is_strict:
             _check_rates(rates, model, required, most)
         else:
@@ -61,15 +71,25 @@ def amount_to_reserve(rates: Rates, request: ModelRequest) -> int:
         return _most(rates, model, tiers, most, has_media=terms.unmeasured > 0)
 
     deployments = [terms.deployment] if terms.deployment and rates.lists(terms.deployment) else []
-    amount = max(
-        cost(name, most, is_strict=not is_reported) for name in [*request.alternatives, *deployments]
-    )
+    own = {
+        name: cost(name, most, is_strict=not is_reported) for name in [*request.alternatives, *deployments]
+    }
     # A further model reads the first one's output too.
-    further = {**most, INPUT: most[INPUT] + most.get(OUTPUT, 0)}
-    amount += sum(
-        times * cost(name, further, is_strict=False) for name, times in request.further_models.items()
+    longer = {**most, INPUT: most[INPUT] + most.get(OUTPUT, 0)}
+    further = {
+        name: times * cost(name, longer, is_strict=False) for name, times in request.further_models.items()
+    }
+    by_model = {
+        rates.rated_name(name): min(own.get(name, 0) + further.get(name, 0), limits.VALUE_MAX)
+        for name in terms.models
+    }
+    return Reservation(
+        min(max(own.values()) + sum(further.values()), limits.VALUE_MAX),
+        by_model,
+        replace(
+            terms, models=list(by_model), reserved_ns=now_ns, listed=rates.listed, markup=rates.feature.markup
+        ),
     )
-    return min(amount, limits.VALUE_MAX)
 
 
 def quote(rates: Rates, call: ModelQuoteGet) -> ModelQuote:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import re
+import zlib
 from collections.abc import Callable, Mapping, Sequence
+from fractions import Fraction
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallymark_protocol.definitions.features import amount_decimals
@@ -17,6 +20,7 @@ from tallymark_protocol.rules.model_calls import (
     FEE_KINDS,
     INPUT,
     MODEL,
+    OUTPUT,
     PRICED_AS,
     REPORTED,
     draw_of_kind,
@@ -79,6 +83,12 @@ class Rates:
         """Of the feature's amounts."""
         return amount_decimals([self.metrics[self.draws[INPUT].metric]], self.feature.unit) or 0
 
+    @property
+    def listed(self) -> int:
+        """A checksum of the metrics and the names that have rates, without the rates themselves."""
+        names = (name for draw in self.feature.draws for name in (draw.metric, *sorted(draw.rates)))
+        return zlib.crc32("\n".join(names).encode())
+
     def check(self, model: str) -> None:
         """Refuse a feature that can't count model calls. Raises InvalidRequestError."""
         if INPUT not in self.draws:
@@ -121,6 +131,24 @@ class Rates:
             return own
         undated = _DATE.sub("", plain)
         return undated if self.lists(undated) and self._has_one_price(plain, undated) else None
+
+    def rated_name(self, name: str) -> str:
+        """Return the name by which rates and caps know a request's model.
+
+        In a feature without variants, a snapshot costs `otherwise` like any model that isn't listed.
+        """
+        return name if self.own(INPUT, name, name) else self.model_for(name) or name
+
+    def is_alias(self, name: str, model: str) -> bool:
+        """Return whether a name that the price table lacks has the rates of one of the table's models."""
+        listing, factor = self._listing(model), 1 + Fraction(str(self.feature.markup_in_rates or 0)) / 100
+        if listing is None or self._listing(name) is not None:
+            return False
+        return all(
+            (rate := self.own(kind, name, name))
+            and rate.amount == math.ceil(listing.dollars[kind][""] * factor * 10**self.decimals)
+            for kind in (INPUT, OUTPUT)
+        )
 
     def asked_as(self, answered: str, asked: Sequence[str]) -> str | None:
         """Return the request's name for the model that a response names; None if it is another model."""
@@ -201,7 +229,7 @@ class Rates:
                 f"no metric {kind} or {code}_{kind} draws on the feature {code!r}: {cure}"
             )
         if kind == CALLS and self.has_variants and not missing.provider and not missing.tier:
-            cure += ". If it is your name for another model, `tallymark rates NAME=MODEL` adds these rates"
+            cure += ". `tallymark rates NAME=MODEL --provider PROVIDER` gives it another model's prices"
         metric = self.draws[INPUT if kind == CALLS else kind].metric
         return InvalidRequestError(
             f"the feature {code!r} has no rate of {metric} for {missing.variant!r:.120}: {cure}"

@@ -51,7 +51,7 @@ class _Api(NamedTuple):
 
 _BASE64_SOURCE: Final = (
     "messages(/content|/source)+/data",
-    r"/content\[(image|document)\]/source\[base64\]/data$",
+    r"/content\[(image|document)\]/source\[base64\]/data",
 )
 _INLINE_DATA: Final = (
     "(requests/)?(contents?|system_instruction)/parts(/function_response/parts)?/inline_data/data",
@@ -71,8 +71,11 @@ _APIS: Final = (
         "/responses(?:/compact)?",
         ("max_output_tokens",),
         (
-            "input/(content|output)/(image_url|file_data)",
-            r"\[(input_image|computer_screenshot)\]/image_url|\[input_file\]/file_data",
+            "input/((content|output)/(image_url|file_data)|result)",
+            (
+                r"\[(input_image|computer_screenshot)\]/image_url|\[input_file\]/file_data|"
+                r"\[image_generation_call\]/result"
+            ),
         ),
     ),
     _Api("/embeddings", ()),
@@ -97,12 +100,12 @@ _APIS: Final = (
     _Api(
         "/interactions",
         ("generation_config/max_output_tokens",),
-        ("input(/content)?/data", r"\[(image|audio|video|document)\]/data$"),
+        ("input(/content)?/data", r"\[(image|audio|video|document)\]/data"),
     ),
 )
 _PARTS: Final = "(messages|system)(/content|/source)+|input(/content|/output)*"
 _UNMEASURED_TYPES: Final = (
-    r"\[(\w*(image|file|document|video|audio|_url|screenshot|upload)|item_reference)\]$"
+    r"\[(\w*(image|file|document|video|audio|_url|screenshot|upload)|item_reference|image_generation_call)\]$"
 )
 _UNMEASURED_FIELDS: Final = (
     r"previous_\w+_id|conversation|mcp_servers|context_management|container|thread|cached_content|plugins|"
@@ -113,6 +116,7 @@ _SCHEMA_FIELDS: Final = (
 )
 _GOOGLE_TOOLS: Final = r"tools/(google_\w+|\w+_search|url_context|code_execution|retrieval|computer_use)"
 _OTHER_GROUNDING: Final = r"tools/((?!google_search|file_search)\w+_search|retrieval)"
+_TEXT_MEDIA: Final = re.compile(r"text\.|application\.(x-)?(\w*(json|script)l?|xml|yaml|csv|rtf|python.*)$")
 _SEARCH_MODEL: Final = re.compile(r"-search-(api|preview)|:online")
 # OpenRouter, xAI and Perplexity: their hosts, and their models behind a proxy.
 _REPORTING_HOST: Final = re.compile(r"(^|\.)(openrouter|x|perplexity)\.ai$")
@@ -135,6 +139,10 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     always_searches: bool = False  # once, and the response doesn't say so
     has_preview_search: bool = False
     grounding: _Name = ""  # a tool of Gemini with a fee, whose name the response lacks
+    # The feature at the time of the reservation.
+    reserved_ns: Annotated[int, Meta(ge=0, le=limits.VALUE_MAX)] = 0
+    listed: int = 0  # `Rates.listed`
+    markup: Annotated[float, Meta(ge=-100, le=1e9)] | None = None
 
 
 class ModelRequest(NamedTuple):
@@ -171,10 +179,7 @@ def read_request(
     ):
         raise _unsupported("a request with so many models, or such long names")
 
-    is_text = any(
-        name.lower().startswith("text/") for name in fields.names(".*(inline_data|input|content)/mime_type")
-    )
-    text_bytes = max(outline.size - (fields.size(*api.binary) if api.binary and not is_text else 0), 0)
+    text_bytes, estimated_input = _text_of(outline, fields, api)
     always_searches = api is _COMPLETIONS and bool(
         fields.count("web_search_options")
         or "web" in fields.names("plugins/id")
@@ -198,8 +203,8 @@ def read_request(
 
     choices = max(1, *map(fields.number, ("n", "best_of", "generation_config/candidate_count")))
     choices = min(choices * max(fields.count("prompt"), 1), limits.OUTLINE_NUMBER_MAX)
-    maximum = max(map(fields.number, api.maxima), default=0)
-    output = max(maximum or output_tokens, fields.number("(fallbacks|tools)/max_tokens"))
+    maximum, is_obeyed = _maximum(fields, api)
+    output = max(maximum, 0 if is_obeyed else output_tokens, fields.number("(fallbacks|tools)/max_tokens"))
     output = (
         choices * (output + is_unbounded * output_tokens + fields.size("prediction")) if api.maxima else 0
     )
@@ -217,10 +222,10 @@ def read_request(
         host=host,
         tier=_tier_of(host, path, fields),
         choices=choices,
-        estimated_input=tokens_in(text_bytes),
+        estimated_input=estimated_input,
         unmeasured=min(unmeasured + tools, limits.OUTLINE_NUMBER_MAX),
         output_max=min(output, limits.OUTLINE_NUMBER_MAX)
-        if (maximum and not is_unbounded) or not api.maxima
+        if (is_obeyed and not is_unbounded) or not api.maxima
         else None,
         caches_long=caches_long,
         always_searches=always_searches,
@@ -265,6 +270,11 @@ def _check_countable(outline: Outline, fields: Fields) -> None:
             (len(name.encode()) for name in one.field.names), default=0
         ):
             raise _unsupported(f"a request whose {one.key} is no name or number")
+    for setting in ("model", "service_tier", "speed", "inference_geo"):
+        if len(fields.at(setting)) > 1:  # each server believes another one
+            raise InvalidRequestError(
+                f"the request has its {setting} twice, in different spellings: send one"
+            )
     if fields.count("background|deferred"):
         raise _unsupported("a background response")
     if fields.count("audio|(messages|input)(/content)?/(input_)?audio") or fields.at(
@@ -273,6 +283,25 @@ def _check_countable(outline: Outline, fields: Fields) -> None:
         raise _unsupported("audio")
     if fields.at("tools", r"\[image_generation"):  # the response lacks the image's tokens
         raise _unsupported("the tool that generates images")
+
+
+def _text_of(outline: Outline, fields: Fields, api: _Api) -> tuple[int, int]:
+    """Return the bytes that may be text, and an estimate of their tokens. A text file is text, in base64."""
+    data = fields.at(*api.binary) if api.binary else []
+    files = sum(one.field.size for one in data if _TEXT_MEDIA.match(one.type))
+    size = max(outline.size - sum(one.field.size for one in data) + files, 0)
+    return size, tokens_in(max(size - files // 4 - fields.size("contents/parts/thought_signature"), 0))
+
+
+def _maximum(fields: Fields, api: _Api) -> tuple[int, bool]:
+    """Return the highest maximum of output, and whether one has a spelling that the provider must obey."""
+    # Only the APIs that have the field in a nested object use camel case.
+    spellings = (
+        re.sub("_(.)", lambda one: f"(_{one[1]}|{one[1].upper()})", path) if "/" in path else path
+        for path in api.maxima
+    )
+    is_obeyed = any(fields.number(path, f"/{own}$") for path, own in zip(api.maxima, spellings, strict=True))
+    return max(map(fields.number, api.maxima), default=0), is_obeyed
 
 
 def _further_models(fields: Fields) -> dict[str, int]:

@@ -99,9 +99,9 @@ def read_response(terms: Terms, outline: Outline, *, is_whole: bool) -> ModelRes
         fields, counts, Step(model, tokens, _prompt_tokens(terms, outline, fields, counts, tokens))
     )
     if not steps:
-        return ModelResponse([])
+        return ModelResponse([Step(model, tokens, 0)], cost=cost) if cost else ModelResponse([])
     last, estimated = steps[-1].counts, set()
-    if not is_final:
+    if not is_final and not cost:
         cost = None
     # A count of 0 is true of an answer from a router's cache, or of a step in which only a tool has run.
     # But servers of chat completions that count nothing send it too.
@@ -116,7 +116,9 @@ def read_response(terms: Terms, outline: Outline, *, is_whole: bool) -> ModelRes
         seen = max(pieces, tokens_in(sum(one.size for one in texts)))
         if terms.output_max is not None and pieces <= terms.output_max:  # or the server ignores the maximum
             seen = min(seen, terms.output_max)
-        last[OUTPUT] += max(seen - _sum_of(OUTPUT, tokens), 0)
+        last[OUTPUT] += max(seen - (_sum_of(OUTPUT, tokens) - counts.thoughts()), 0)
+        # A stream has the tokens of the provider's tools, such as an advisor, only at its end.
+        last[UNMEASURED] += fields.count("content_block", r"\[(server|mcp)_tool_use\]$")
         estimated.add(OUTPUT)
     if terms.caches_long and not counts.has(r".*(ephemeral_|ttl).*"):  # the response doesn't tell them apart
         last[LONG_CACHE_WRITE] += last.pop(CACHE_WRITE, 0)
@@ -174,13 +176,15 @@ def _prompt_tokens(
     uses = max(
         counts.number(".*/(web_search|web_fetch)_requests|num_server_side_tools_used"),
         fields.count("content(_block)?", r"\[(server|mcp)_tool_use\]$"),
-        fields.count(_ITEMS, r"\[(\w+_search|code_interpreter|mcp)_call\]$"),
+        fields.count(_ITEMS, r"\[(\w+_search|code_interpreter|shell|mcp)_call\]$"),
     )
     start = "[message_start]/message"
     first = _counts_of(
         Outline(counts={path: one for path, one in outline.counts.items() if path.startswith(start)})
     )
     own = (uses and _sum_of(INPUT, first.tokens())) or terms.estimated_input
+    if uses and 4 * own < 3 * total:  # the sum has that prompt at least twice, whatever the estimate says
+        own = min(own, total // 2)
     return max(-(-total // (uses + 1)), min(own, total or own))
 
 
@@ -197,6 +201,7 @@ def _steps(fields: Fields, counts: Counts, whole: Step) -> list[Step]:
     for kind, one in zip(kinds, listed, strict=True):
         tokens = one.tokens()
         step = Step("".join(one.names("model")) or whole.model, tokens, _sum_of(INPUT, tokens))
+        counts.add_unknown(one)
         is_declined = (
             kind in {"message", "fallback_message"} and answering != "message" and not _sum_of(OUTPUT, tokens)
         )

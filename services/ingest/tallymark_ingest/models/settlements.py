@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 from collections import Counter
 from fractions import Fraction
 
@@ -33,16 +34,23 @@ from tallymark_protocol.rules.model_calls import (
     variant_name,
 )
 
+_BEDROCK_PREFIX = re.compile(r"([a-z-]+\.)?anthropic\.")  # says in which regions the model runs
+
 
 class PricedCall:
-    """The events of a call.
+    """The events of a call. `ended_ns` is the time of a settlement that has waited in a queue.
+
+    The ledger prices an event by the rates of the event's time, and a gateway knows only today's. So a call
+    keeps its earlier time, and that time's markup, only if the same names had rates then.
 
     Attributes:
+        time_ns: of the events; None: now.
         used: the values, by metric and properties.
         unrated: the counts that had no rate.
     """
 
-    def __init__(self, rates: Rates, terms: Terms, response: ModelResponse) -> None:
+    def __init__(self, rates: Rates, terms: Terms, response: ModelResponse, ended_ns: int | None) -> None:
+        self.time_ns = ended_ns if terms.listed == rates.listed else None
         self.used = Counter[str | tuple[str, Properties]]()
         self.unrated = Counter[MissingRate]()
         self._rates, self._terms, self._response = rates, terms, response
@@ -53,12 +61,13 @@ class PricedCall:
     def _add_reported_cost(self) -> bool:
         """Draw the reported cost, and count the tokens for nothing. Return False if the rates decide."""
         rates, (steps, _, _, cost) = self._rates, self._response
-        if cost is None or rates.feature.markup is None:
+        markup = rates.feature.markup if self.time_ns is None else self._terms.markup
+        if cost is None or markup is None:
             return False
         name, model, _ = self._model_of(steps[-1])
         if (rate := rates.unchecked(REPORTED_COST, model, steps[-1].model or model)) is None:
             return False
-        factor = max(1 + Fraction(str(rates.feature.markup)) / 100, Fraction(0))
+        factor = max(1 + Fraction(str(markup)) / 100, Fraction(0))
         self._add(rate, name, math.ceil(cost * factor * 10**rates.decimals))
         for step in steps:
             for kind, count in (+step.counts).items():
@@ -70,22 +79,27 @@ class PricedCall:
 
     def _add_step(self, step: Step) -> None:
         rates = self._rates
-        name, model, is_own = self._model_of(step)
+        name, model, unlisted = self._model_of(step)
         variant, tier = self._variant_of(model, step.prompt_tokens)
-        if not is_own:
-            self.unrated[
-                rates.missing(CALLS, step.model.removeprefix("models/") or model, "", variant.name)
-            ] = 1
+        is_withdrawn = rates.own(INPUT, model, model) is None
+        if is_withdrawn:  # during the call, so the rates of its beginning hold
+            self.time_ns = self._terms.reserved_ns or None
+        if unlisted or is_withdrawn:
+            self.unrated[rates.missing(CALLS, unlisted or model, "", variant.name)] = 1
         elif tier != variant.tier:
             self.unrated[rates.missing(CALLS, model, tier, variant.name)] = 1
         for kind, count in (+step.counts).items():
             rate = rates.nearest(kind, model, variant.name)
-            if rate is None:
-                # Tokens lack a rate only if it was removed during the call. They cost `otherwise`.
-                if base_kind(kind) in {INPUT, OUTPUT}:
-                    rate = rates.unchecked(base_kind(kind), model, variant.name)
-                listed = rate.kind if rate else base_kind(kind)
-                self.unrated[rates.missing(listed, model, variant.tier, "otherwise" if rate else "")] += count
+            if rate is None and is_withdrawn:
+                rate = rates.unchecked(kind, model, model) if kind in KINDS else None
+                rate = rate or rates.unchecked(base_kind(kind), model, model)
+            if rate is None and base_kind(kind) in {INPUT, OUTPUT}:  # of a tier that lacks some of its rates
+                rate = rates.unchecked(base_kind(kind), model, variant.name)
+                self.unrated[rates.missing(base_kind(kind), model, variant.tier, model if rate else "")] += (
+                    count
+                )
+            elif rate is None:
+                self.unrated[rates.missing(base_kind(kind), model)] += count
             elif rate.kind != kind:
                 missing = rates.missing(kind, model, variant.tier, rate.kind)
                 if missing.provider or (kind in KINDS and kind in rates.draws):  # it has a price of its own
@@ -106,19 +120,22 @@ class PricedCall:
             key = rate.draw.metric, tuple(sorted(properties.items()))
             self.used[key] = min(self.used[key] + value, VALUE_MAX)
 
-    def _model_of(self, step: Step) -> tuple[str, str, bool]:
-        """Return the request's name for a step's model, the model that prices it, and whether it is that."""
-        rates, terms = self._rates, self._terms
-
-        def rated(name: str) -> str:
-            return name if rates.own(INPUT, name, name) else rates.model_for(name) or name
-
-        if step.model and (name := rates.asked_as(step.model, terms.models)):
-            return name, rated(name), True
-        if step.model and (model := rates.model_for(step.model)):
-            return terms.models[0], model, True
-        is_deployed = terms.deployment and rates.lists(terms.deployment)
-        return terms.models[0], terms.deployment if is_deployed else rated(terms.models[0]), not step.model
+    def _model_of(self, step: Step) -> tuple[str, str, str]:
+        """Return the request's name for a step's model, the model that prices it, and any without rates."""
+        rates, terms, answered = self._rates, self._terms, step.model.removeprefix("models/")
+        first = terms.models[0]
+        asked = terms.deployment if terms.deployment and rates.lists(terms.deployment) else first
+        # A response of Bedrock lacks the profile or the prefix, on which the price depends.
+        if not answered or (first.startswith("arn:") and "prompt-router" not in first):
+            return first, asked, ""
+        if name := rates.asked_as(answered, terms.models):
+            return name, name, ""
+        if prefix := _BEDROCK_PREFIX.match(first):
+            answered = prefix[0] + answered
+            model = rates.asked_as(answered, [one for one in rates.models() if one.startswith(prefix[0])])
+        else:
+            model = asked if rates.is_alias(asked, answered) else rates.model_for(answered)
+        return first, model or asked, "" if model else answered
 
     def _variant_of(self, model: str, prompt_tokens: int) -> tuple[ModelVariant, str]:
         """Return the variant that prices a step, and the tier that has served it."""

@@ -41,6 +41,7 @@ from tallymark_protocol.permissions import Right, check_right
 from tallymark_protocol.rules.leaks import definition_leaks, missing_senders, sender_leaks, version_leaks
 from tallymark_protocol.rules.missing_rates import MissingRate
 
+_CURED: Final = "the feature has this rate now, but these earlier calls keep their price"
 _LEDGER_CAUSES: Final[tuple[Cause, ...]] = ("trial_overage", "over_hard_limit", "open_debt", "unchecked")
 
 
@@ -149,7 +150,7 @@ class _Check:
                 kind=missing.kind,
                 count=str(amounts.total()),
                 billed_as=missing.billed_as or None,
-                advice=missing.cure(features[missing.feature]) or "nothing: later calls have a rate",
+                advice=missing.cure(features[missing.feature]) or _CURED,
                 account_count=len(amounts),
                 accounts=self._largest(amounts, None),
             )

@@ -21,10 +21,13 @@ const RENEWED_MS = 60_000; // the check reads every account with unpaid usage
  */
 const largest = (parts, unit) => h("span", {}, parts.map((one, index) => [index > 0 && ", ", link(["accounts", one.account], one.account), ` (${inUnit(one.amount, unit)})`]));
 
+/** @param {string} text has its commands in backticks */
+const withCommands = (text) => h("span", {}, text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part)));
+
 /** @param {Unrated[]} rows */
 const unratedTable = (rows) => table(
   [["feature", false], ["model", false], ["kind", false], ["count", "mixed"], ["billed as", false], ["largest", false], ["what to do", false]],
-  rows.map((row) => [named("feature", row.feature), row.model, row.kind, amountCell(row.count, null), row.billed_as ?? "free", largest(row.accounts, null), row.advice.replaceAll("`", "")]),
+  rows.map((row) => [named("feature", row.feature), row.model, row.kind, amountCell(row.count, null), row.billed_as ?? "free", largest(row.accounts, null), withCommands(row.advice)]),
   "",
 );
 
@@ -37,7 +40,7 @@ const tableOf = (rows, heading = "cause", nothing = "") => table(
     amountCell(row.amount, row.unit),
     row.account_count,
     largest(row.accounts, row.unit),
-    row.advice.replaceAll("`", ""),
+    withCommands(row.advice),
   ]),
   nothing,
 );
