@@ -1,6 +1,6 @@
-// Prints what the JavaScript client makes of the paths, requests and responses on its input. Responses are lists of pieces in Base64.
+// Prints what the JavaScript client makes of the paths, requests and responses in each line of its input. Responses are lists of pieces in Base64.
 
-import { text } from "node:stream/consumers";
+import { createInterface } from "node:readline";
 
 import { Tally } from "../../clients/js/src/model_counts.js";
 import { isMetered, readRequest } from "../../clients/js/src/model_requests.js";
@@ -11,5 +11,7 @@ function responseOf(pieces) {
   return { outline: tally.outline(), passed: Buffer.concat(passed).toString("base64") };
 }
 
-const { paths = [], requests = [], responses = [] } = JSON.parse(await text(process.stdin));
-console.log(JSON.stringify({ paths: paths.map((path) => isMetered("POST", path)), requests: requests.map((one) => readRequest(one).outline), responses: responses.map(responseOf) }));
+for await (const line of createInterface({ input: process.stdin })) {
+  const { paths = [], requests = [], responses = [] } = JSON.parse(line);
+  console.log(JSON.stringify({ paths: paths.map((path) => isMetered("POST", path)), requests: requests.map((one) => readRequest(one).outline), responses: responses.map(responseOf) }));
+}

@@ -1,14 +1,17 @@
 """Passes a request and a response through the client's outlines and the gateway's pricing."""
 
+import base64
 import datetime as dt
 import functools
 import json
+import subprocess
 import tempfile
 from collections import Counter
 from decimal import Decimal
 from pathlib import Path
 
 import msgspec
+import pytest
 from click.testing import CliRunner
 
 from tallymark import AggType, MetricSchema
@@ -43,11 +46,47 @@ def sent(value, kind):
     return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=kind)
 
 
-def request_of(path, body, host=""):
-    content = json.dumps(body).encode()
-    return read_request(
-        host, path, sent(client.read_request(host, path, content).outline, Outline), 10_000, 4_096
+def _in_python(content, *, is_response):
+    if not is_response:
+        return sent(client.read_request("", "", content).outline, Outline)
+    tally = Tally()
+    tally.read_stream(content)
+    return sent(tally.outline(), Outline)
+
+
+def _in_javascript(node, content, *, is_response):
+    asked = (
+        {"responses": [[base64.b64encode(content).decode()]]}
+        if is_response
+        else {"requests": [content.decode()]}
     )
+    print(json.dumps(asked), file=node.stdin, flush=True)
+    found = json.loads(node.stdout.readline())
+    return msgspec.convert(found["responses"][0]["outline"] if is_response else found["requests"][0], Outline)
+
+
+_outline_of = _in_python
+
+
+@pytest.fixture(
+    autouse=True, scope="module", params=["python", pytest.param("javascript", marks=pytest.mark.ci)]
+)
+def each_language(request):
+    """Run a module's tests with the outlines of each client."""
+    if request.param == "python":
+        yield
+        return
+    command, pipe = ["node", Path(__file__).with_name("outlines.mjs")], subprocess.PIPE
+    with (
+        subprocess.Popen(command, stdin=pipe, stdout=pipe, encoding="utf-8") as node,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        patch.setitem(globals(), "_outline_of", functools.partial(_in_javascript, node))
+        yield
+
+
+def request_of(path, body, host=""):
+    return read_request(host, path, _outline_of(json.dumps(body).encode(), is_response=False), 10_000, 4_096)
 
 
 class Call:
@@ -60,11 +99,9 @@ class Call:
         self.reserved = Decimal(amount) / 10**9
 
     def answered(self, *events, is_whole=True):
-        tally, terms = Tally(), sent(self.terms, Terms)
-        tally.read_stream("".join(f"data: {json.dumps(event)}\n\n" for event in events).encode())
-        self.priced = PricedCall(
-            self.rates, terms, read_response(terms, sent(tally.outline(), Outline), is_whole=is_whole), None
-        )
+        stream = "".join(f"data: {json.dumps(event)}\n\n" for event in events).encode()
+        outline, terms = _outline_of(stream, is_response=True), sent(self.terms, Terms)
+        self.priced = PricedCall(self.rates, terms, read_response(terms, outline, is_whole=is_whole), None)
         draws = {one.metric: one for one in self.rates.feature.draws}
         self.used, self.estimated, self.dollars, self.names = Counter(), set(), 0, set()
         for (metric, items), value in self.priced.used.items():

@@ -13,6 +13,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from tallymark_protocol.periods.boundaries import ALL_TIME
+from tests.plugins.tiers import rest_for_release
 
 from .clouds import INPUT, OUTPUT, Clouds
 from .conftest import GPT
@@ -23,8 +24,8 @@ ROOT = Path(__file__).parents[2]
 ORDERS = [
     *(f"{one} tallymark" for one in ("sentry", "opentelemetry", "datadog", "gevent")),
     *(f"tallymark {one}" for one in ("sentry", "opentelemetry", "datadog", "gevent")),
-    "datadog sentry tallymark opentelemetry",
-    "datadog gevent tallymark",  # beside all four, no Timer runs even without Tallymark
+    # Beside all four, no Timer runs even without Tallymark.
+    *rest_for_release(["datadog sentry tallymark opentelemetry", "datadog gevent tallymark"], 0),
 ]
 REPORTS = {"sentry": "envelope", "opentelemetry": "spans", "datadog": "traces"}  # the ends of their paths
 

@@ -7,7 +7,7 @@ import pytest
 
 from tallymark import InvalidRequestError
 
-from .pricing import CHAT, MESSAGES, RESPONSES, Call, rated, request_of
+from .pricing import CHAT, MESSAGES, RESPONSES, Call, each_language, rated, request_of  # noqa: F401
 
 GEMINI, BEDROCK = "/v1beta/models/m:generateContent", "/model/us.anthropic.claude-x-v1%3A0/invoke"
 DATA = "A" * 1_000

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from tallymark import Draw, Feature
 
-from .pricing import CHAT, MESSAGES, RESPONSES, Call, rated
+from .pricing import CHAT, MESSAGES, RESPONSES, Call, each_language, rated  # noqa: F401
 
 SONNET, OPUS = "claude-sonnet-4-6", "claude-opus-4-6"  # $3 and $15 for a million tokens; $5 and $25
 SMALL, LARGE = "openai/gpt-4o-mini", "anthropic/claude-sonnet-4.6"
