@@ -22,8 +22,9 @@ function converted(text) {
   return `"use strict"; ${body}\nmodule.exports = { ${exported.join(", ")} };\n`;
 }
 
-mkdirSync(target, { recursive: true });
-for (const name of readdirSync(source).filter((one) => /\.[jt]s$/.test(one))) {
+mkdirSync(new URL("models/", target), { recursive: true });
+const paths = ["", "models/"].flatMap((folder) => readdirSync(new URL(folder, source)).map((name) => folder + name));
+for (const name of paths.filter((one) => /\.[jt]s$/.test(one))) {
   const text = readFileSync(new URL(name, source), "utf8");
   const [file, content] = [new URL(name.replace(/\.([jt]s)$/, ".c$1"), target), name.endsWith(".js") ? converted(text) : text.replace(/ from "(.+)\.js";$/gm, ' from "$1.cjs";')];
   if (!existsSync(file) || readFileSync(file, "utf8") !== content) writeFileSync(file, content); // another npm may be packing the file

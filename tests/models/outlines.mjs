@@ -2,8 +2,8 @@
 
 import { createInterface } from "node:readline";
 
-import { Tally } from "../../clients/js/src/model_counts.js";
-import { isMetered, readRequest } from "../../clients/js/src/model_requests.js";
+import { Tally } from "../../clients/js/src/models/counts.js";
+import { isMetered, readRequest } from "../../clients/js/src/models/requests.js";
 
 function responseOf(pieces) {
   const tally = new Tally();

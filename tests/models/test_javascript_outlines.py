@@ -23,7 +23,7 @@ pytestmark = pytest.mark.ci
 
 def words_in(module, script):
     """Return the words of both languages' sources, so that a key which only one of them knows is tried."""
-    text = Path(module.__file__).read_text() + (PACKAGE / "src" / script).read_text()
+    text = Path(module.__file__).read_text() + (PACKAGE / "src/models" / script).read_text()
     words = set(re.findall(r"[a-z][\w-]*", " ".join(re.findall(r'["`].*["`]', text))))
     for head, choices, tail in re.findall(r"(\w*)\(([\w|]+)\)(\w*)", text):
         words |= {head + choice + tail for choice in choices.split("|")}
@@ -124,7 +124,7 @@ def test_converse_events_and_exceptions_of_bedrock():
 
 
 def test_the_same_paths_are_free():
-    words = [*words_in(requests, "model_requests.js"), "..", "m:countTokens", "count-tokens:rawPredict"]
+    words = [*words_in(requests, "requests.js"), "..", "m:countTokens", "count-tokens:rawPredict"]
     paths = [f"/v1/{one}{id_}/{other}" for one in words for id_ in ("", "/id") for other in words]
     paths += CASES["free"] + CASES["metered"]
     found = in_javascript(paths=paths)["paths"]

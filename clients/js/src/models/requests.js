@@ -1,7 +1,7 @@
 // Tells the requests that cost nothing from those that the server must see, and outlines the latter. Without I/O.
 
-import { isObject } from "./documents.js";
-import { documentIn } from "./model_events.js";
+import { isObject } from "../documents.js";
+import { documentIn } from "./events.js";
 import { Outliner } from "./outlines.js";
 
 // These paths are a rule of the client, because they pass without an account, and in an outage. Any base URL may precede them, but no part of a

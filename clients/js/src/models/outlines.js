@@ -3,7 +3,7 @@
 // This module decides what leaves the application, and the server decides what it means. It follows the Python SDK's `models/outlines.py`, and
 // `tests/models/test_javascript_outlines.py` holds both to the same outlines.
 
-import { isObject } from "./documents.js";
+import { isObject } from "../documents.js";
 
 const PATHS_MAX = 1_000;
 const NAMES_MAX = 64; // at one path

@@ -3,7 +3,7 @@
 // A stream is read ahead of its caller. The AI SDK cancels nothing when a reader leaves, and the provider bills the whole answer then.
 const AHEAD_BYTES_MAX = 32 * 2 ** 20;
 
-/** @typedef {import("./model_counts.js").Tally} Tally */
+/** @typedef {import("./counts.js").Tally} Tally */
 
 /**
  * Reads a copy of a response that isn't a stream.

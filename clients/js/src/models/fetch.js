@@ -1,9 +1,9 @@
 // The `fetch` that puts a reservation around each attempt of OpenAI's and Anthropic's clients, and of Vercel's AI SDK.
 
-import { checkNone, invalid, TallymarkError } from "./errors.js";
-import { Tally } from "./model_counts.js";
-import { bodyWith, isMetered, readRequest } from "./model_requests.js";
-import { readWhole, tapped } from "./model_responses.js";
+import { checkNone, invalid, TallymarkError } from "../errors.js";
+import { Tally } from "./counts.js";
+import { bodyWith, isMetered, readRequest } from "./requests.js";
+import { readWhole, tapped } from "./responses.js";
 import { currentPayer } from "./payers.js";
 import { isStrict, noteStrict } from "./strict_servers.js";
 

@@ -1,8 +1,8 @@
 // The context that says which account pays for model calls.
 
-import { entriesOf, isObject } from "./documents.js";
-import { invalid } from "./errors.js";
-import { optionalBuiltin } from "./runtime.js";
+import { entriesOf, isObject } from "../documents.js";
+import { invalid } from "../errors.js";
+import { optionalBuiltin } from "../runtime.js";
 
 const OWN = ["model", "priced_as", "tallymark.estimated"];
 const STORAGE = Symbol.for("tallymark.payers"); // a program may load this module twice, by `import` and by `require`

@@ -1,7 +1,7 @@
 // The model calls that a client has begun and not yet settled, for which `close` waits.
 
-import { invalid } from "./errors.js";
-import { pause } from "./requests.js";
+import { invalid } from "../errors.js";
+import { pause } from "../requests.js";
 
 /** One attempt of a provider's client, from before its reservation until its settlement. */
 export class OpenCall {

@@ -6,7 +6,7 @@
 //
 // Each byte is in exactly one event, so the caller can be given the response as it came.
 
-import { isObject } from "./documents.js";
+import { isObject } from "../documents.js";
 
 const EVENT_BYTES_MAX = 2 ** 28; // a longer event passes unread; a large batch of embeddings has half as many
 const [LINE_FEED, RETURN, QUOTE, BACKSLASH, OPENING_BRACE, CLOSING_BRACE, OPENING_BRACKET] = [...'\n\r"\\{}['].map((one) => one.charCodeAt(0));

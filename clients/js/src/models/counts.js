@@ -1,6 +1,6 @@
 // Collects the outline of a response, with the provider's counts, while its bytes pass to the caller. Without I/O.
 
-import { EventSplitter, isLastEvent, joined } from "./model_events.js";
+import { EventSplitter, isLastEvent, joined } from "./events.js";
 import { Outliner } from "./outlines.js";
 
 const WITHHELD_EVENTS_MAX = 100;
