@@ -218,7 +218,7 @@ async def test_a_backup_of_a_server_mends_every_kind_of_object(tmp_path: Path) -
         assert await totals(client) == expected
 
 
-@pytest.mark.ci
+@pytest.mark.long
 async def test_the_commands_name_the_files_that_they_lack(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
