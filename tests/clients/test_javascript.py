@@ -302,7 +302,8 @@ async def test_an_edge_worker_stores_events_after_its_answer(tmp_path, client, a
           return new Response();
         }} }};""")
     names = sorted(
-        (path.name for path in (tmp_path / "worker").glob("*.js")), key=lambda name: name != "worker.js"
+        (str(path.relative_to(tmp_path / "worker")) for path in (tmp_path / "worker").rglob("*.js")),
+        key=lambda name: name != "worker.js",
     )
     modules = ", ".join(f'(name = "{name}", esModule = embed "{name}")' for name in names)
     (tmp_path / "worker/config.capnp").write_text(f"""using Workerd = import "/workerd/workerd.capnp";

@@ -95,7 +95,7 @@ class Call:
     def __init__(self, feature, path, host="", /, **body):
         metrics = {one.metric: MetricSchema(code=one.metric, agg_type=AggType.SUM) for one in feature.draws}
         self.rates = Rates(feature, metrics, {}, functools.partial(_listing, host))
-        amount, _, self.terms = reservation_for(self.rates, request_of(path, body, host), 1)
+        amount, _, self.terms = reservation_for(self.rates, request_of(path, body, host))
         self.reserved = Decimal(amount) / 10**9
 
     def answered(self, *events, is_whole=True):

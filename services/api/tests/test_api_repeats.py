@@ -34,6 +34,9 @@ GAUGE = {
 }
 SPAN = {"traceId": "01", "spanId": "01", "endTimeUnixNano": 10**18, "attributes": ATTRIBUTES}
 CAP = {"code": "monthly", "amount": 800, "every": "month"}
+CALL = {"account": "acme", "feature": "ai", "id": "call"}
+ASKED = {"path": "/v1/embeddings", "request": {"fields": {"/model": {"count": 1, "names": ["m"]}}, "size": 9}}
+ANSWERED = {"terms": "<terms>", "response": {"counts": {"/usage/input_tokens": 3}}, "is_whole": True}
 # A request for each route: the path, where it isn't the route's, and the document. `<name>` is what an
 # earlier answer has as its `name`.
 REQUESTS = [
@@ -89,6 +92,14 @@ REQUESTS = [
         "",
         {"account": "acme", "feature": "plan", "id": "job", "used": {"gb": 6}},
     ),
+    ("POST /v1/metrics", "", {"code": "input_tokens", "aggregation": "sum"}),
+    (
+        "POST /v1/features",
+        "",
+        {"code": "ai", "draws": [{"metric": "input_tokens"}], "default": {"amount": 900}},
+    ),
+    ("POST /v1/model-calls", "", CALL | ASKED),
+    ("POST /v1/model-calls/settle", "", CALL | ANSWERED),
     ("POST /v1/events/void", "", {"account": "acme", "metric": "gb", "id": "a", "reason": "a trial"}),
     ("POST /v1/events/amend", "", {"account": "acme", "metric": "gb", "id": "b", "value": 4}),
     (
@@ -171,6 +182,7 @@ STATE = [
     "/v1/metrics/gb/corrections",
     "/v1/usage?account=acme&metric=gb&period=all",
     "/v1/entitlements?account=acme&feature=plan",
+    "/v1/entitlements?account=acme&feature=ai",
     "/v1/grants?account=acme&feature=plan",
     "/v1/caps?account=acme",
 ]
@@ -205,7 +217,8 @@ def test_a_repeated_request_has_the_effect_of_one(api):
         method, _, own = route.partition(" ")
         path = (path or own).replace("<id>", known.get("id", ""))
         body = document if isinstance(document, bytes) else None if document is None else json.dumps(document)
-        body = body.replace("<version>", known.get("version", "")) if isinstance(body, str) else body
+        for name in ("version", "terms") if isinstance(body, str) else ():
+            body = body.replace(f'"<{name}>"', json.dumps(known.get(name, "")))
         answer = api(method, path, body=body, headers={"Idempotency-Key": f"request {number}"})[:2]
         return lasting(list(answer)) if route in BY_IDS else answer  # Lago's answers say when they are made
 
@@ -216,7 +229,7 @@ def test_a_repeated_request_has_the_effect_of_one(api):
         answer = send(number)
         if "settle" not in route or "senders" not in route:  # there is no unclear report to settle
             assert answer[0] < 300, (route, answer)
-        known |= {"id": answer[1]["id"]} if answer[1] and "id" in answer[1] else {}
+        known |= {name: answer[1][name] for name in ("id", "terms") if answer[1] and name in answer[1]}
         known |= {"version": answer[1]["versions"]["gb"]} if route == "POST /v1/files" else {}
         after = state()
         assert send(number) == answer, route

@@ -101,9 +101,8 @@ class ModelCalls:
         request = await self._read(
             call.request, lambda: read_request(call.host, call.path, call.request, *assumed)
         )
-        now_ns = self._clock.now_ns()
         rates, (amount, by_model, terms) = await self._priced(
-            call, call.host, lambda rates: reservation_for(rates, request, now_ns)
+            call, call.host, lambda rates: reservation_for(rates, request)
         )
         draws = filter(None, [*rates.draws.values(), draw_of_kind(rates.feature, REPORTED_COST)])
         _check_covered(call, origin, [draw.metric for draw in draws])
@@ -114,10 +113,10 @@ class ModelCalls:
             held = await _hold(client, call, model, amount)
         except LimitReachedError as error:
             raise error if error.cap else _too_little(error, rates, amount) from None
-        text = msgspec.json.encode(terms).decode()
-        return ModelCallReserved(
-            held.left, to_ns(held.resets_at or 0), text, request.additions, terms.choices
-        )
+        expires_ns = to_ns(held.resets_at or 0)
+        reserved_ns = max(expires_ns - round(call.seconds * SECOND_NS), 0)  # the same for a retry
+        text = msgspec.json.encode(msgspec.structs.replace(terms, reserved_ns=reserved_ns)).decode()
+        return ModelCallReserved(held.left, expires_ns, text, request.additions, terms.choices)
 
     @handles
     async def settle(self, call: ModelCallSettle, origin: Origin) -> ModelCallSettled:

@@ -40,7 +40,7 @@ class Reservation(NamedTuple):
     terms: Terms
 
 
-def reservation_for(rates: Rates, request: ModelRequest, now_ns: int) -> Reservation:
+def reservation_for(rates: Rates, request: ModelRequest) -> Reservation:
     """Return the most that a request can cost, with the most expensive model that it allows.
 
     Raises:
@@ -86,9 +86,7 @@ def reservation_for(rates: Rates, request: ModelRequest, now_ns: int) -> Reserva
     return Reservation(
         min(max(own.values()) + sum(further.values()), limits.VALUE_MAX),
         by_model,
-        replace(
-            terms, models=list(by_model), reserved_ns=now_ns, listed=rates.listed, markup=rates.feature.markup
-        ),
+        replace(terms, models=list(by_model), listed=rates.listed, markup=rates.feature.markup),
     )
 
 
