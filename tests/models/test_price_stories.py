@@ -522,6 +522,22 @@ async def test_an_expensive_fallback_does_not_hide_the_cap_of_the_first_model(sh
     assert (await shop.used(), (await shop.client.entitlement("acme", "ai")).held) == (usd("0.0315"), 0)
 
 
+async def test_a_key_that_only_ingests_for_one_account_can_have_fallbacks_under_caps(shop):
+    await shop.subscribe("10", caps=[Cap("each", usd("1"), "month", per="model")])
+    key = await shop.client.keys.create("app", ["ingest"], accounts=["acme"])
+    await shop.client.keys.require()
+    outline = read_request("", "", json.dumps({"models": [MINI, LARGE]}).encode()).outline
+    asked = {
+        "account": "acme",
+        "feature": "ai",
+        "id": "1",
+        "path": "/completions",
+        "request": to_builtins(outline),
+    }
+    first, retry = [await shop.ask("/v1/model-calls", asked, key.secret) for _ in range(2)]
+    assert (first, first[1]["allowed"]) == (retry, True)
+
+
 async def test_customers_neither_read_nor_change_the_usage_without_a_rate(shop):
     await shop.call(answer(holograms=2))
     token, key = (

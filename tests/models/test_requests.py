@@ -126,6 +126,7 @@ def test_a_customer_can_not_switch_the_count_off(options):
         (CHAT, said({"type": "input_audio"}), "can't count audio"),
         (RESPONSES, {"tools": [{"type": "image_generation"}]}, "generates images"),
         (RESPONSES, {"Background": "true"}, "background"),
+        ("/model/cohere.embed-v4/invoke", {}, "can't count POST"),
         ("/v1/messages/batches", {}, "can't count POST /v1/messages/batches"),
         (RESPONSES, {"model": None, "prompt": {"id": "p"}}, "names its model"),
         (CHAT, {"model": "gpt-5.4 flex"}, "no name of a model"),

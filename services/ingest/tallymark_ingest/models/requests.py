@@ -81,7 +81,7 @@ _APIS: Final = (
     _Api("/embeddings", ()),
     _Api("/v1/messages", ("max_tokens",), _BASE64_SOURCE),
     _Api("/publishers/anthropic/models/([^/]+):(?:streamR|r)awPredict", ("max_tokens",), _BASE64_SOURCE),
-    _Api("/model/([^/]*embed[^/]*)/invoke", ()),
+    _Api("/model/([^/]*titan-embed-text[^/]*)/invoke", ()),  # other embeddings have no count in the body
     _Api(
         "/model/([^/]*claude[^/]*|arn:.+)/invoke(?:-with-response-stream)?", ("max_tokens",), _BASE64_SOURCE
     ),
