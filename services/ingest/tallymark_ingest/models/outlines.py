@@ -46,7 +46,8 @@ class Fields:
 
     def at(self, pattern: str, within: str = "") -> list[Entry]:
         """Return the entries that match. `within` is a pattern that must occur in the path with its types."""
-        paths = filter(_folded(pattern).fullmatch, self._entries)
+        if not (paths := [*filter(_folded(pattern).fullmatch, self._entries)]):
+            return []
         found = [entry for path in paths for entry in self._entries[path]]
         return [one for one in found if re.search(within, one.path)] if within else found
 

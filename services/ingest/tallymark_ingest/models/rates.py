@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import re
 import zlib
@@ -171,10 +172,9 @@ class Rates:
 
     def variants(self, model: str) -> list[ModelVariant]:
         """Return a model's variants, by rising threshold."""
-        found = filter(
-            None, (variant_of(key, model) for key in self._keys(PRICED_AS) if key.startswith(model))
+        return list(
+            _variants(model, frozenset(key for key in self._keys(PRICED_AS) if key.startswith(model)))
         )
-        return sorted(found, key=lambda one: (one.above, one.name))
 
     # ------------------------------------------------------------ rates
 
@@ -234,6 +234,12 @@ class Rates:
         return InvalidRequestError(
             f"the feature {code!r} has no rate of {metric} for {missing.variant!r:.120}: {cure}"
         )
+
+
+@functools.lru_cache(maxsize=256)
+def _variants(model: str, names: frozenset[str]) -> tuple[ModelVariant, ...]:
+    found = filter(None, (variant_of(name, model) for name in names))
+    return tuple(sorted(found, key=lambda one: (one.above, one.name)))
 
 
 def _bare(name: str) -> str:

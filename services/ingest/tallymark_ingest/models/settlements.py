@@ -154,7 +154,8 @@ class PricedCall:
 
         # A server that names no tier may have ignored the request's, so a cheaper tier needs its word.
         options = (
-            [wanted, ""] if word is None else [word] for wanted, word in zip(asked, named, strict=True)
+            [wanted, ""] if word is None and wanted else [word]
+            for wanted, word in zip(asked, named, strict=True)
         )
         served = max(itertools.starmap(Tier, itertools.product(*options)), key=price)
         # Without rates for that tier: as many of its words as have rates, else the request's, else none.
