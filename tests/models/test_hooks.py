@@ -40,7 +40,7 @@ def print_patches():
 address, url = sys.argv[1:]
 providers = [kind(api_key="k", base_url=url) for kind in (openai.OpenAI, anthropic.Anthropic)]
 providers.append(genai.Client(api_key="k", http_options={"base_url": url}))
-# What other libraries do, and what makes the SDK use its other patches.
+# The changes by other libraries that make the SDK use its other patches.
 threading.Timer.start = threading.Thread.start
 asyncio.CancelledError = asyncio.InvalidStateError = type("Reloaded", (BaseException,), {})
 uwsgi = sys.modules["uwsgi"] = types.ModuleType("uwsgi")

@@ -69,7 +69,7 @@ class UnratedDocument(msgspec.Struct, frozen=True, kw_only=True):
     kind: str  # The provider's count or tool; `calls` if the model or the tier had no rates at all.
     count: Units
     billed_as: str | None  # The model or the kind whose rate it has got instead. Null if it was free.
-    advice: str  # What to do about it.
+    advice: str  # The cure.
     account_count: int
     accounts: list[AccountAmount]  # The accounts with the largest counts.
 

@@ -69,7 +69,6 @@ def test_events_takes_and_loads_have_one_rate(client, account, properties, rate)
         ("large flex us", {"model": "small"}, 2),
         ("large flex >272", {"model": "small"}, 3),
         ("large fast >272", {"model": "small"}, 1),
-        ("large", {"model": "new"}, 50),
         ("large", {"model": "small", "priced_as": "small flex"}, 2),
         ("(reported)", {"model": "small"}, 0),
     ],
@@ -87,6 +86,16 @@ def test_a_corrected_model_has_its_own_rate(client, account, priced_as, change, 
     for _ in range(2):
         client.amend(account, TOKENS, id="a", properties=change)
         assert client.entitlement(account, "ai").left == 10_000 - 10 * rate
+
+
+@pytest.mark.parametrize("change", [{"model": "new"}, {"priced_as": "large scale"}])
+def test_a_correction_to_a_name_without_a_rate_is_refused(client, account, change):
+    client.ingest([Event(account, TOKENS, 10, properties={"model": "large"}, id="a")])
+    with pytest.raises(InvalidRequestError, match="had no rate"):
+        client.corrections.preview(TOKENS, ALL_TIME, account=account, properties=change)
+    with pytest.raises(InvalidRequestError, match="had no rate"):
+        client.amend(account, TOKENS, id="a", properties=change)
+    assert client.entitlement(account, "ai").used == 200
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.metric_kinds import INTERNAL_PREFIX, is_internal
 from tallymark_protocol.model import Draw
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_protocol.rules.model_calls import MODEL, PRICED_AS
+from tallymark_protocol.rules.model_calls import MODEL, PRICED_AS, REPORTED
 from tallymark_protocol.rules.model_rates import corrected_variant
 from tallymark_protocol.values.identifiers import check_account_id
 
@@ -157,8 +157,18 @@ def amended_properties(
     """Return the properties that replace an event's properties.
 
     By the rates of the event's `draw`, a new `model` brings a new `priced_as`, unless the amendment has one.
+
+    Raises:
+        InvalidRequestError: the new model has no rate, so the event would cost a guess, or keep its price.
     """
     model = amendment.properties.get(MODEL)
+    if draw and draw.else_by == MODEL and properties.get(PRICED_AS) != REPORTED:
+        name = amendment.properties.get(PRICED_AS) or model
+        if name and name not in draw.rates:
+            raise InvalidRequestError(
+                f"{draw.metric} had no rate for {name!r:.120} at the event's time: void the event, add the "
+                "rate, and send the usage again without a time"
+            )
     if model and draw and (variant := corrected_variant(properties, model, draw)):
         properties = {**properties, PRICED_AS: variant}
     return {key: text for key, text in {**properties, **amendment.properties}.items() if text is not None}

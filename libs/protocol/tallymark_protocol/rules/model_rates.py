@@ -1,4 +1,4 @@
-"""What a feature with a markup must have, and the variant of an event whose model is corrected. Pure."""
+"""The requirements for a feature with a markup, and the variant of a corrected event. Pure."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ _BEDROCK_ID: Final = re.compile(r"arn:aws|[a-z-]+\.[a-z]")  # such as us.anthrop
 
 
 class Listing(NamedTuple):
-    """What `tallymark rates` writes for a model, before the markup."""
+    """The prices that `tallymark rates` writes for a model, before the markup."""
 
     provider: str  # the value that --provider needs; empty if the command needs none
     source: str  # the provider and the model in the table
