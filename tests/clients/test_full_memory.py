@@ -18,8 +18,10 @@ const onRefused = ({ code, isKept }) => refused.push([code, isKept]);
 const client = new Client(process.env.URL, { key: process.env.KEY, outbox: "outbox", onRefused });
 for (const account of ["newco", "acme"]) client.track({ account, metric: "tokens", value: 5 });
 await client.flush();
-const job = await client.reserve("acme", "ai", 10, (held) => held, { properties: { member: "new" } });
-job.use({ tokens: 7 }); // after the block, so nobody waits for this settlement
+const reserve = (properties) => client.reserve("acme", "ai", 10, (held) => held, { properties });
+console.log(await reserve({ member: "new" }).catch((error) => error.message));
+const job = await reserve({ file: "new" }); // no metric of the feature has this dimension
+job.use({ tokens: 7, pages: 1 }); // after the block, so nobody waits for this settlement
 await client.close();
 console.log(JSON.stringify(refused));
 """
@@ -30,6 +32,8 @@ async def test_events_and_settlements_are_kept(node, address, tmp_path_factory):
     async with AsyncClient(node.address, key=ADMIN) as client:
         member = [DimensionFilter(key="member")]
         await client.metrics.create(MetricSchema(code="tokens", agg_type=AggType.SUM, filters=member))
+        file = [DimensionFilter(key="file")]
+        await client.metrics.create(MetricSchema(code="pages", agg_type=AggType.SUM, filters=file))
         await client.features.create(Feature("ai", [Draw("tokens")], Allowance(100)))
         await client.ingest(Event("acme", "tokens", 1))
         assert (await client.entitlement("acme", "ai")).left == 99
@@ -38,5 +42,6 @@ async def test_events_and_settlements_are_kept(node, address, tmp_path_factory):
         environment = {"CLIENT": str(PACKAGE / "src/index.js"), "URL": address, "KEY": ADMIN}
         folder = tmp_path_factory.mktemp("application")
         output = await run("node", "--input-type=module", "-e", PROGRAM, cwd=folder, **environment)
-        assert json.loads(output.splitlines()[-1]) == [["memory_full", True]] * 2
+        assert "memory is nearly full" in output.splitlines()[-2]
+        assert json.loads(output.splitlines()[-1]) == [["memory_full", True]] * 3
         assert (await client.entitlement("acme", "ai")).used == 6

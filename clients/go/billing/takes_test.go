@@ -79,9 +79,9 @@ func TestCapsRefuseTakesAndReservations(t *testing.T) {
 
 func TestOneAttemptHoldsAnID(t *testing.T) {
 	client, ctx := connect(t)
-	must(t, client.Metrics.Create(ctx, billing.MetricSchema{Code: "go_pages", AggType: billing.AggSum}))
-	createFeature(t, ctx, `{"code": "go_print", "draws": [{"metric": "go_pages"}], "default": {"amount": 100}}`)
-	job := billing.Reservation{Account: "go printer", Feature: "go_print", ID: "key-1"}.NewAttempt()
+	must(t, client.Metrics.Create(ctx, billing.MetricSchema{Code: "go_scans", AggType: billing.AggSum}))
+	createFeature(t, ctx, `{"code": "go_scan", "draws": [{"metric": "go_scans"}], "default": {"amount": 100}}`)
+	job := billing.Reservation{Account: "go printer", Feature: "go_scan", ID: "key-1"}.NewAttempt()
 	for range 2 {
 		held, err := client.Hold(ctx, job, "8", 0)
 		must(t, err)
@@ -89,5 +89,5 @@ func TestOneAttemptHoldsAnID(t *testing.T) {
 	}
 	_, err := client.Hold(ctx, job.NewAttempt(), "8", 0)
 	equal(t, errors.Is(err, billing.ErrAlreadyExists), true)
-	must(t, client.Settle(ctx, job, map[string]string{"go_pages": "6"}))
+	must(t, client.Settle(ctx, job, map[string]string{"go_scans": "6"}))
 }
