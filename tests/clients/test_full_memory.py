@@ -27,7 +27,9 @@ console.log(JSON.stringify(refused));
 """
 
 
-async def test_events_and_settlements_are_kept(node, address, tmp_path_factory):
+async def test_events_are_kept_and_reserved_usage_is_refused_beforehand_or_stored(
+    node, address, tmp_path_factory
+):
     """The existing account's event is stored."""
     async with AsyncClient(node.address, key=ADMIN) as client:
         member = [DimensionFilter(key="member")]
@@ -43,5 +45,5 @@ async def test_events_and_settlements_are_kept(node, address, tmp_path_factory):
         folder = tmp_path_factory.mktemp("application")
         output = await run("node", "--input-type=module", "-e", PROGRAM, cwd=folder, **environment)
         assert "memory is nearly full" in output.splitlines()[-2]
-        assert json.loads(output.splitlines()[-1]) == [["memory_full", True]] * 3
-        assert (await client.entitlement("acme", "ai")).used == 6
+        assert json.loads(output.splitlines()[-1]) == [["memory_full", True]]
+        assert (await client.entitlement("acme", "ai")).used == 13
