@@ -8,16 +8,17 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from tallymark_protocol.metric_kinds import UNRATED_CODE
-from tallymark_protocol.model import AggType, DimensionFilter, Feature, MetricSchema, PeriodType, Unit
+from tallymark_protocol.model import AggType, DimensionFilter, Feature, MetricSchema, PeriodType
 from tallymark_protocol.rules.model_calls import (
     CACHE_READ,
     CACHE_WRITE,
+    DOLLARS,
     FEE_KINDS,
     INPUT,
     MODEL,
     OUTPUT,
     PRICED_AS,
-    draw_of_kind,
+    draws_by_kind,
     is_listed,
     metric_of_kind,
     variant_name,
@@ -51,7 +52,7 @@ class MissingRate(NamedTuple):
     def cure(self, feature: Feature) -> str | None:
         """Return what to do so that later calls have the rate; None if they have it."""
         kinds = (INPUT, OUTPUT, CACHE_READ, CACHE_WRITE) if self.kind == CALLS else (self.kind,)
-        draws = [draw for kind in kinds if (draw := draw_of_kind(feature, kind)) is not None]
+        draws = draws_by_kind(feature, kinds).values()
         priced_as = self.model if self.kind in FEE_KINDS else self.variant
         properties = {MODEL: self.model, PRICED_AS: priced_as}
         lacking = [draw for draw in draws if not is_listed(draw, properties)]
@@ -63,7 +64,7 @@ class MissingRate(NamedTuple):
             return f"run `{command}`, and apply the file"
         if not draws:
             metric = metric_of_kind(self.feature, kinds[0])
-            example = " (30000000 is $0.03)" if feature.unit == Unit("USD", 9) else ""
+            example = " (30000000 is $0.03)" if feature.unit == DOLLARS else ""
             return (
                 f'add the sum metric {metric} with period = "calendar" to tallymark.toml, and a draw with '
                 f"the rate for each count{example}, and apply the file"

@@ -8,13 +8,15 @@ then any threshold of long input, as in `gpt-5.4 priority >272000`.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import ModelVariant
-from tallymark_protocol.model import Draw, Feature
+from tallymark_protocol.model import Draw, Feature, Unit
+
+DOLLARS: Final = Unit("USD", 9)  # of the features that `tallymark rates` writes
 
 MODEL: Final = "model"  # properties of a call's usage
 PRICED_AS: Final = "priced_as"
@@ -95,17 +97,20 @@ def metric_of_kind(feature: str, kind: str) -> str:
     return f"{feature}_{kind}"[: limits.METRIC_CODE_BYTES_MAX]
 
 
-def draw_of_kind(feature: Feature, kind: str) -> Draw | None:
-    """Return the draw whose metric counts a kind. Only the metrics of `KINDS` may lack the feature's code."""
+def draws_by_kind(feature: Feature, kinds: Iterable[str] = KINDS) -> dict[str, Draw]:
+    """Return the draws whose metrics count some kinds. Only those of `KINDS` may lack the feature's code."""
     by_metric = {draw.metric: draw for draw in feature.draws}
-    return by_metric.get(metric_of_kind(feature.code, kind)) or (
-        by_metric.get(kind) if kind in KINDS else None
-    )
+    found = {
+        kind: by_metric.get(metric_of_kind(feature.code, kind))
+        or (by_metric.get(kind) if kind in KINDS else None)
+        for kind in kinds
+    }
+    return {kind: draw for kind, draw in found.items() if draw is not None}
 
 
-def draws_by_kind(feature: Feature) -> dict[str, Draw]:
-    """Return the draws of a feature whose metrics count one of `KINDS`."""
-    return {kind: draw for kind in KINDS if (draw := draw_of_kind(feature, kind)) is not None}
+def draw_of_kind(feature: Feature, kind: str) -> Draw | None:
+    """Return the draw whose metric counts a kind."""
+    return draws_by_kind(feature, [kind]).get(kind)
 
 
 def is_listed(draw: Draw, properties: Mapping[str, str]) -> bool:

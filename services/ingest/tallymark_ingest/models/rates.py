@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from tallymark_protocol.definitions.features import amount_decimals
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import ModelVariant
-from tallymark_protocol.model import Draw, Feature, MetricSchema, Unit
+from tallymark_protocol.model import Draw, Feature, MetricSchema
 from tallymark_protocol.rules.missing_rates import CALLS, USUAL_PROVIDER, MissingRate
 from tallymark_protocol.rules.model_calls import (
     ALL_KINDS,
     COUNTS_AS,
+    DOLLARS,
     FEE_KINDS,
     INPUT,
     MODEL,
@@ -25,6 +26,7 @@ from tallymark_protocol.rules.model_calls import (
     PRICED_AS,
     REPORTED,
     draw_of_kind,
+    draws_by_kind,
     is_listed,
     variant_name,
     variant_of,
@@ -76,7 +78,7 @@ class Rates:
         self.metrics = metrics
         self.properties = properties
         self._listing = listing
-        self.draws = {kind: draw for kind in ALL_KINDS if (draw := draw_of_kind(feature, kind)) is not None}
+        self.draws = draws_by_kind(feature, ALL_KINDS)
         self.has_variants = any(draw.by == PRICED_AS for draw in self.draws.values())
 
     @property
@@ -89,6 +91,11 @@ class Rates:
         """A checksum of the metrics and the names that have rates, without the rates themselves."""
         names = (name for draw in self.feature.draws for name in (draw.metric, *sorted(draw.rates)))
         return zlib.crc32("\n".join(names).encode())
+
+    def marked_up(self, dollars: Fraction, percent: float) -> int:
+        """Return a cost with a markup as an amount of the feature, rounded up."""
+        factor = max(1 + Fraction(str(percent)) / 100, Fraction(0))
+        return math.ceil(dollars * factor * Fraction(10) ** self.decimals)
 
     def check(self, model: str) -> None:
         """Refuse a feature that can't count model calls. Raises InvalidRequestError."""
@@ -142,12 +149,12 @@ class Rates:
 
     def is_alias(self, name: str, model: str) -> bool:
         """Return whether a name that the price table lacks has the rates of one of the table's models."""
-        listing, factor = self._listing(model), 1 + Fraction(str(self.feature.markup_in_rates or 0)) / 100
+        listing, markup = self._listing(model), self.feature.markup_in_rates or 0
         if listing is None or self._listing(name) is not None:
             return False
         return all(
             (rate := self.own(kind, name, name))
-            and rate.amount == math.ceil(listing.dollars[kind][""] * factor * 10**self.decimals)
+            and rate.amount == self.marked_up(listing.dollars[kind][""], markup)
             for kind in (INPUT, OUTPUT)
         )
 
@@ -212,7 +219,7 @@ class Rates:
         """Return a missing rate, with the provider by whose prices `tallymark rates` would add it."""
         if kind in FEE_KINDS or kind not in (*ALL_KINDS, CALLS):
             tier = ""
-        is_writable = self.has_variants and self.feature.unit == Unit("USD", 9)
+        is_writable = self.has_variants and self.feature.unit == DOLLARS
         listing = self._listing(model) if is_writable and not model.startswith("-") else None
         suffix = variant_name(model, tier).removeprefix(model)
         is_added = listing is not None and suffix in listing.dollars.get(INPUT if kind == CALLS else kind, ())

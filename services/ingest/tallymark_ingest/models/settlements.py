@@ -7,10 +7,8 @@ one, and is listed.
 from __future__ import annotations
 
 import itertools
-import math
 import re
 from collections import Counter
-from fractions import Fraction
 
 from tallymark.limits.reservations import Properties
 from tallymark_ingest.models.rates import Rate, Rates
@@ -50,7 +48,7 @@ class PricedCall:
     """
 
     def __init__(self, rates: Rates, terms: Terms, response: ModelResponse, ended_ns: int | None) -> None:
-        self.time_ns = ended_ns if terms.listed == rates.listed else None
+        self.time_ns = ended_ns if ended_ns is not None and terms.listed == rates.listed else None
         self.used = Counter[str | tuple[str, Properties]]()
         self.unrated = Counter[MissingRate]()
         self._rates, self._terms, self._response = rates, terms, response
@@ -67,8 +65,7 @@ class PricedCall:
         name, model, _ = self._model_of(steps[-1])
         if (rate := rates.unchecked(REPORTED_COST, model, steps[-1].model or model)) is None:
             return False
-        factor = max(1 + Fraction(str(markup)) / 100, Fraction(0))
-        self._add(rate, name, math.ceil(cost * factor * 10**rates.decimals))
+        self._add(rate, name, rates.marked_up(cost, markup))
         for step in steps:
             for kind, count in (+step.counts).items():
                 is_special = kind not in KINDS and not rates.own(kind, model, model)

@@ -10,10 +10,10 @@ from typing import Final, NamedTuple
 
 from genai_prices.data_snapshot import DataSnapshot
 
-from tallymark import InvalidRequestError, Unit
+from tallymark import InvalidRequestError
 from tallymark_ingest.models.price_table import find, is_model_name
+from tallymark_protocol.rules.model_calls import DOLLARS
 
-DOLLARS: Final = Unit("USD", 9)
 _AHEAD: Final = dt.timedelta(days=366)  # for which the command looks for announced prices
 
 

@@ -17,12 +17,13 @@ from tallymark import InvalidRequestError
 from tallymark_documents.features import feature_of, unit_of
 from tallymark_ingest.models.price_table import tier_words
 from tallymark_node.cli.definitions.file import DefinitionsFile, at
-from tallymark_node.cli.definitions.model_prices import DOLLARS, ModelRates, rates_of
+from tallymark_node.cli.definitions.model_prices import ModelRates, rates_of
 from tallymark_node.cli.definitions.rate_lines import DrawLines, RateLine
 from tallymark_protocol.definitions.features import check_feature
 from tallymark_protocol.model import Feature
 from tallymark_protocol.rules.model_calls import (
     ALL_KINDS,
+    DOLLARS,
     ESTIMATED,
     FEE_KINDS,
     INPUT,

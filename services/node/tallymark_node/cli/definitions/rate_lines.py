@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 
 import tomlkit
 
-from tallymark_node.cli.definitions.model_prices import DOLLARS
 from tallymark_protocol.model import Draw
+from tallymark_protocol.rules.model_calls import DOLLARS
 from tallymark_protocol.values.units import amount_in_words
 
 _EXACT: Final = re.compile(r"(?:, )?rounded up from ([0-9]{1,60}(?:\.[0-9]{1,60}|/[1-9][0-9]{0,60})?)$")
