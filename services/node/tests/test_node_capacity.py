@@ -42,6 +42,7 @@ from tallymark_protocol.messages import (
 from tallymark_runtime.generated.tallymark.cluster.v1 import Store as GrpcStore
 from tallymark_store import memory_budget
 from tallymark_store.capacity import samples
+from tallymark_store.engine import fold_scheduler
 
 pytestmark = pytest.mark.ci
 
@@ -224,6 +225,21 @@ async def test_long_values_that_only_a_cap_counts_are_rationed(site):
     await site.fill(0.92)
     found = await client.take_all([events[0], events[0], Event(7, "tokens", properties={"seat": "short"})])
     assert [one.reason for one in found] == [None, Reason.LIMIT_REACHED, None]
+
+
+@pytest.mark.parametrize("call", ["take_all", "ingest"])
+async def test_the_values_of_a_cap_use_their_room_once_while_the_fold_lags(site, call, monkeypatch):
+    """They take 55 % of the limit, so another account's value fits."""
+    client, site.watch.limit_bytes = site.client, 4_000_000
+    await client.caps.set(7, "ai", Cap("each", 2, "day", per="seat"))
+    await client.grant(7, "ai", 10_000)
+    await site.watch.check()
+    monkeypatch.setattr(fold_scheduler.Folding, "_partitions_to_fold", lambda _: [])
+    events = [Event(7, "tokens", 1, properties={"seat": f"{n}".ljust(1_000)}) for n in range(2_000)]
+    await getattr(client, call)(events)
+    assert site.watch.capacity().memory.used_bytes > 2_000_000
+    assert await site.reasons(Event(8, "tokens", properties=NEW)) == [None]
+    assert site.partition.log_end - site.partition.applied > len(events)
 
 
 async def test_a_full_store_refuses_the_reservation_and_never_its_settlement(site):

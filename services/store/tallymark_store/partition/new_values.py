@@ -34,7 +34,8 @@ class Admission(NamedTuple):
 
     accounts: Accounts
     sizes: Ints  # the bytes of the event's new values
-    keys: Words  # a hash of these values
+    cap_sizes: Ints  # the part of `sizes` for the counts of caps, which the judge stores without the fold
+    keys: Words  # a hash of the new values
     is_refused: Mask
     is_overdraft: Mask
 
@@ -108,14 +109,17 @@ class NewValues:
             return None
         append_ns = judged.stamp(now_ns)
         sizes, keys = self._find(fold, judged.schemas, payload, derived, append_ns)
+        cap_sizes = np.zeros_like(sizes)
         if ledger.sync_metrics(judged.schemas) and ledger.caps is not None:
             draws = map(ledger.current_draw, slots.tolist())
             features = [-1 if one is None else one.feature_index for one in draws]
-            ledger.caps.add_uncounted_values(data, columns, features, append_ns, sizes, keys)
+            ledger.caps.add_uncounted_values(data, columns, features, append_ns, cap_sizes, keys)
+            sizes += cap_sizes
         if not reserves and not sizes.any():
             return None
         self._follow_fold(fold, judged)
-        found = Admission(account_numbers(data, columns), sizes, keys, *np.zeros((2, len(sizes)), np.bool_))
+        accounts = account_numbers(data, columns)
+        found = Admission(accounts, sizes, cap_sizes, keys, *np.zeros((2, len(sizes)), np.bool_))
         if reserves:
             self._add_reservations(found, fold, judged, payload)
         self._refuse_beyond_rations(found)
@@ -132,8 +136,9 @@ class NewValues:
             keys, firsts = np.unique(found.keys[rows], return_index=True)
             rows = rows[firsts]
             self.room.charge(found.accounts[rows], found.sizes[rows], found.is_overdraft[rows])
-            self._unfolded.append(_Unfolded(record.end_offset, keys, int(found.sizes[rows].sum())))
-            self._unfolded_bytes += self._unfolded[-1].size
+            size = int((found.sizes[rows] - found.cap_sizes[rows]).sum())
+            self._unfolded.append(_Unfolded(record.end_offset, keys, size))
+            self._unfolded_bytes += size
             self._follow_fold(fold, judged)
 
     def _add_reservations(
@@ -152,7 +157,7 @@ class NewValues:
                     found.is_refused[event] = True
 
     def _refuse_beyond_rations(self, found: Admission) -> None:
-        accounts, sizes, keys, is_refused, _ = found
+        accounts, sizes, _, keys, is_refused, _ = found
         if self._unfolded:
             sizes[np.isin(keys, np.concatenate([one.keys for one in self._unfolded]))] = 0
         if not len(rows := np.flatnonzero(sizes)):
@@ -167,7 +172,7 @@ class NewValues:
     def _exempt_reserved_usage(
         self, found: Admission, judged: JudgedState, payload: tuple[Bytes, Ints, Ints], append_ns: int
     ) -> None:
-        ledger, (_, sizes, keys, is_refused, is_overdraft) = judged.ledger, found
+        ledger, (_, sizes, _, keys, is_refused, is_overdraft) = judged.ledger, found
         if ledger.reservations and not self.room.is_exhausted:
             is_overdraft |= reserved_values.events_of_shares(ledger, *payload, is_refused, append_ns)
         overdrawn: dict[int, int] = {}  # by account, the bytes of this payload's earlier settlements
