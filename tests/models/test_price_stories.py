@@ -506,6 +506,29 @@ async def test_a_call_in_an_outbox_keeps_its_markup(opening, tmp_path, answered,
         assert await shop.used() == usd(dollars)
 
 
+@pytest.mark.parametrize(
+    ("answered", "dollars"), [(answer(), "0.0315"), (answer("other/model", cost=0.2), "0.30")]
+)
+async def test_a_call_in_an_outbox_keeps_its_month_when_other_models_change(
+    opening, tmp_path, answered, dollars
+):
+    async with outage(opening, tmp_path / "outbox", answered) as shop:
+        now = (await shop.client.entitlement("acme", "ai")).as_of
+        await shop.subscribe("1", anchor=now.replace(year=now.year - 4))  # so acme's month has just ended
+        await shop.remove_rates(LARGE)
+        await shop.publish_rates(CLAUDE, "--markup", "100")
+        await deliver(shop, tmp_path / "outbox")
+        assert [(await shop.line(month))[0] for month in ("last", "current")] == [usd(dollars), 0]
+
+
+async def test_a_call_in_an_outbox_costs_the_new_rates_of_the_model_that_answered(opening, tmp_path):
+    """gpt-4.1-nano costs $0.10 and $0.40. At the call's time, its events would have cost `otherwise`."""
+    async with outage(opening, tmp_path / "outbox", answer("gpt-4.1-nano")) as shop:
+        await shop.publish_rates("gpt-4.1-nano")
+        await deliver(shop, tmp_path / "outbox")
+        assert await shop.used() == usd("0.021")
+
+
 async def test_a_call_in_an_outbox_outlasts_the_first_new_rates(opening, tmp_path):
     async with outage(
         opening, tmp_path / "outbox", answer(cost=0.021), Reseller.start_with_released_rates

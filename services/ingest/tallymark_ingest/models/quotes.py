@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from tallymark_ingest.models.rates import Rates
+from tallymark_ingest.models.rates import Rates, draw_checksum
 from tallymark_ingest.models.requests import ANY_MODEL, ModelRequest, Terms
 from tallymark_ingest.models.tiers import ENDPOINT_REGIONS, Tier
 from tallymark_protocol import limits
@@ -83,10 +83,12 @@ def reservation_for(rates: Rates, request: ModelRequest) -> Reservation:
         rates.rated_name(name): min(own.get(name, 0) + further.get(name, 0), limits.VALUE_MAX)
         for name in terms.models
     }
+    names = {*by_model, terms.deployment}
+    draws = tuple(draw_checksum(draw, names) for draw in rates.feature.draws)
     return Reservation(
         min(max(own.values()) + sum(further.values()), limits.VALUE_MAX),
         by_model,
-        replace(terms, models=list(by_model), listed=rates.listed, markup=rates.feature.markup),
+        replace(terms, models=list(by_model), listed=rates.listed, draws=draws, markup=rates.feature.markup),
     )
 
 

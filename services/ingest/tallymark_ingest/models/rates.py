@@ -6,7 +6,7 @@ import functools
 import math
 import re
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from fractions import Fraction
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -241,6 +241,19 @@ class Rates:
         return InvalidRequestError(
             f"the feature {code!r} has no rate of {metric} for {missing.variant!r:.120}: {cure}"
         )
+
+
+def draw_checksum(draw: Draw, models: Collection[str]) -> int:
+    """Return a checksum of a draw's metric, and of the names of its rates that apply to some models."""
+    names = sorted(name for name in draw.rates if applies_to(draw, name, models))
+    return zlib.crc32("\n".join([draw.metric, draw.by or "", *names]).encode())
+
+
+def applies_to(draw: Draw, name: str, models: Collection[str]) -> bool:
+    """Return whether the name of a rate belongs to one of some models, or to all models."""
+    if draw.by == PRICED_AS:
+        return name == REPORTED or name.partition(" ")[0] in models
+    return draw.by != MODEL or name in models
 
 
 @functools.lru_cache(maxsize=256)

@@ -142,6 +142,7 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     # The feature at the time of the reservation.
     reserved_ns: Annotated[int, Meta(ge=0, le=limits.VALUE_MAX)] = 0
     listed: int = 0  # `Rates.listed`
+    draws: tuple[int, ...] = ()  # `draw_checksum` of each draw, for the models and the deployment
     markup: Annotated[float, Meta(ge=-100, le=1e9)] | None = None
 
 

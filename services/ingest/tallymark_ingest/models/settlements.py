@@ -11,7 +11,7 @@ import re
 from collections import Counter
 
 from tallymark.limits.reservations import Properties
-from tallymark_ingest.models.rates import Rate, Rates
+from tallymark_ingest.models.rates import Rate, Rates, applies_to, draw_checksum
 from tallymark_ingest.models.requests import Terms
 from tallymark_ingest.models.responses import ModelResponse, Step
 from tallymark_ingest.models.tiers import ENDPOINT_REGIONS, Tier
@@ -39,7 +39,7 @@ class PricedCall:
     """The events of a call. `ended_ns` is the time of a settlement that has waited in a queue.
 
     The ledger prices an event by the rates of the event's time, and a gateway knows only today's. So a call
-    keeps its earlier time, and that time's markup, only if the same names had rates then.
+    keeps its earlier time, and that time's markup, only if the names in its events had rates then.
 
     Attributes:
         time_ns: of the events; None: now.
@@ -48,13 +48,25 @@ class PricedCall:
     """
 
     def __init__(self, rates: Rates, terms: Terms, response: ModelResponse, ended_ns: int | None) -> None:
-        self.time_ns = ended_ns if ended_ns is not None and terms.listed == rates.listed else None
+        self._rates, self._terms, self._response = rates, terms, response
+        self._price(ended_ns)
+        if ended_ns is not None and terms.listed != rates.listed and not all(map(self._existed, self._drawn)):
+            self._price(None)
+
+    def _price(self, time_ns: int | None) -> None:
+        self.time_ns = time_ns
         self.used = Counter[str | tuple[str, Properties]]()
         self.unrated = Counter[MissingRate]()
-        self._rates, self._terms, self._response = rates, terms, response
+        self._drawn: list[Rate] = []
         if not self._add_reported_cost():
-            for step in response.steps:
+            for step in self._response.steps:
                 self._add_step(step)
+
+    def _existed(self, rate: Rate) -> bool:
+        """Return whether the terms prove that the feature had a rate's name at the reservation."""
+        draw, models = rate.draw, {*self._terms.models, self._terms.deployment}
+        name = rate.properties.get(draw.by or "", "")
+        return applies_to(draw, name, models) and draw_checksum(draw, models) in self._terms.draws
 
     def _add_reported_cost(self) -> bool:
         """Draw the reported cost, and count the tokens for nothing. Return False if the rates decide."""
@@ -114,6 +126,7 @@ class PricedCall:
         if rate.kind in self._response.estimated:
             properties[ESTIMATED] = "true"
         if value:
+            self._drawn.append(rate)
             key = rate.draw.metric, tuple(sorted(properties.items()))
             self.used[key] = min(self.used[key] + value, VALUE_MAX)
 
