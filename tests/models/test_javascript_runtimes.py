@@ -161,12 +161,19 @@ async def test_the_ai_sdk_in_a_worker(world, worker):
           const client = new Client(env.TALLYMARK_URL, {{ waitUntil: (work) => context.waitUntil(work) }});
           const openai = createOpenAI({{ baseURL: env.OPENAI_BASE_URL, fetch: client.meteredFetch("ai") }});
           const asked = {{ model: openai.chat("{GPT}"), prompt: await request.text() }};
-          const begin = () => streamText({{ ...asked, abortSignal: request.signal }});
-          return billedTo(request.headers.get("X-Customer"), begin).toTextStreamResponse();
+          const customer = request.headers.get("X-Customer");
+          const begin = (options) => billedTo(customer, () => streamText({{ ...asked, ...options }}));
+          if (request.url.endsWith("/no-signal")) {{
+            return begin().toUIMessageStreamResponse({{ onError: String }});
+          }}
+          return begin({{ abortSignal: request.signal }}).toTextStreamResponse();
         }} }};"""
     async with worker(text) as url:
         await check_whole(world, url, "globex")
         assert 3 <= await hang_up(world, url, "acme") < 100
+        async with ask(f"{url}/no-signal", "initech", 5) as response:
+            assert "pass abortSignal: request.signal" in await response.text()
+    assert await world.settled("initech") == ({}, {})
 
 
 async def test_a_worker_that_closes_its_client_bills_the_whole_stream(world, worker):

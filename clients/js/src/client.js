@@ -345,7 +345,8 @@ export class Client {
     };
     // An error would make the provider's client repeat a call that the model has answered.
     const settle = (type, document) => this.#settleModelCall(type, document).catch((error) => error.isQueued || this.#report(error));
-    return newMeteredFetch({ begin, reserve: (document, timeoutMs) => this.#reserveModelCall(document, timeoutMs), settle }, feature, options);
+    const isInWorker = this.#isShortLived && globalThis.navigator?.userAgent === "Cloudflare-Workers";
+    return newMeteredFetch({ begin, reserve: (document, timeoutMs) => this.#reserveModelCall(document, timeoutMs), settle, isInWorker }, feature, options);
   }
 
   async #reserveModelCall(document, timeoutMs) {

@@ -9,6 +9,8 @@ import { isStrict, noteStrict } from "./strict_servers.js";
 
 const REFUSED_BODY = new Set([400, 422]); // statuses
 
+const asksForStream = (document, url) => document.stream || /stream[^/]*$/i.test(url.pathname);
+
 /** Returns a response whose first use throws an error. The providers' clients take a rejected `fetch` for a lost connection, and retry. */
 function throwing(error) {
   const get = () => {
@@ -41,9 +43,10 @@ async function sendCounted(send, { url, body, document, countedBody, tally }) {
 
 /**
  * Returns a metered `fetch`. `begin(signal)` returns an `OpenCall`. `reserve(document, timeoutMs)` returns the answer of `/v1/model-calls` with
- * the reservation's `id`. `settle(type, document)` queues an errand, waits briefly, and never fails.
+ * the reservation's `id`. `settle(type, document)` queues an errand, waits briefly, and never fails. `isInWorker`: the client depends on
+ * Cloudflare's `waitUntil`.
  */
-export function newMeteredFetch({ begin, reserve, settle }, feature, { fetch, requireAccount = true, unmeasuredTokens = 10_000, outputTokens = 4_096, seconds = 900, timeoutMs = 5_000, ...others } = {}) {
+export function newMeteredFetch({ begin, reserve, settle, isInWorker }, feature, { fetch, requireAccount = true, unmeasuredTokens = 10_000, outputTokens = 4_096, seconds = 900, timeoutMs = 5_000, ...others } = {}) {
   checkNone(others);
   if (typeof feature !== "string" || !feature) throw invalid("meteredFetch needs the code of a feature");
   if (fetch !== undefined && typeof fetch !== "function") throw invalid("fetch must be a function");
@@ -61,6 +64,10 @@ export function newMeteredFetch({ begin, reserve, settle }, feature, { fetch, re
     try {
       const { text, body } = await contentOf(input, init);
       const [{ document, outline }, { account, properties }, tally] = [readRequest(text), payer, new Tally()];
+      // The AI SDK reads a stream to its end after a hang-up, and Cloudflare stops the Worker before a long answer is settled.
+      if (isInWorker && !init.signal && asksForStream(document, url) && headers.get("user-agent")?.includes("ai-sdk/")) {
+        throw invalid("in a Worker, this stream could go unbilled if its reader hangs up: pass abortSignal: request.signal, or another signal if there is no request");
+      }
       const asked = { account, feature, properties, host: url.hostname, path: url.pathname, request: outline, unmeasuredTokens, outputTokens, seconds };
       const { id, terms, additions, choices } = await reserve(asked, timeoutMs);
       tally.choices = choices;
@@ -105,7 +112,7 @@ export function newMeteredFetch({ begin, reserve, settle }, feature, { fetch, re
     try {
       const response = await sendCounted(sendBody, attempt);
       call.signal.throwIfAborted();
-      const isStream = document.stream || /stream[^/]*$/i.test(attempt.url.pathname) || /stream|ndjson/i.test(response.headers.get("content-type"));
+      const isStream = asksForStream(document, attempt.url) || /stream|ndjson/i.test(response.headers.get("content-type"));
       if (response.ok && response.body && isStream) return tapped(response, tally, call);
       if (response.ok) await readWhole(response, tally);
       await call.end();
