@@ -345,13 +345,21 @@ class YearSimulation(RoundSimulation, Members):
         }
         return sorted(name for name in names if name < f"{self._now:%Y-%m}")
 
+    async def _close_month(self, name: str) -> None:
+        """Close all bills of a month. Only a damaged file may keep a bill open, until it is repaired."""
+        while True:
+            found = await self._business.done(self._client.close_bills, name)
+            self.trace("finance", "closes %s: %s", name, found)
+            if not found.unanswered:
+                return
+            if not all(map(self._business.explains, found.unanswered.values())):
+                raise SimulationError(f"BILL-1: {found}")
+            await asyncio.sleep(0.2)
+
     async def _close(self) -> None:
         names = self._names(are_open=True)
         for name in names:
-            found = await self._business.done(self._client.close_bills, name)
-            self.trace("finance", "closes %s: %s", name, found)
-            if found.unanswered:
-                raise SimulationError(f"BILL-1: {found}")
+            await self._close_month(name)
             self._counts["closings"] += 1
             for customer in self._customers:
                 customer.closed |= {one for one in customer.months() if customer.name_of(one) == name}
