@@ -68,6 +68,9 @@ class SnapshotSender:
         )
         if pin_set is None or not pin_set.is_ready or pin_set.manifest is None:
             return
+        if _has_repaired_file(pin_set):
+            self._pin_sets.end(pin_set)  # the next call lists the files again
+            return
         self._offered[number, to] = pin_set.name
         manifest = pin_set.manifest
         members_offset, members = manifest.memberships[-1] if manifest.memberships else (-1, [])
@@ -193,6 +196,12 @@ class SnapshotSender:
         self.sent_bytes += length
         if file is _checkpoint_and_archive_files(pin_set)[0][-1] and ask.position + length == file.size:
             self.sent += 1
+
+
+def _has_repaired_file(pin_set: PinSet) -> bool:
+    """Return whether a snapshot has the length and the checksum of a file that is no longer damaged."""
+    damaged = pin_set.partition.damaged_files
+    return any(file.damage and file.is_of_checkpoint and file.name not in damaged for file in pin_set.files)
 
 
 def _checkpoint_and_archive_files(pin_set: PinSet) -> tuple[list[PinnedFile], list[PinnedFile]]:

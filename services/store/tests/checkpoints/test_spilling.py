@@ -735,6 +735,32 @@ async def test_an_only_copy_without_its_whole_log_refuses_only_the_read(alone: C
     assert node.store.replicas[0].role is Role.LEADER
 
 
+async def test_a_snapshot_has_the_checksums_of_files_that_were_put_back(
+    alone: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With those of the damaged files, the receiver would reject each transfer."""
+    node, offers = alone.nodes["a"], []
+    partition = node.store.partitions[0]
+    monkeypatch.setattr(node.store.replicating, "send", lambda _number, _to, offer: offers.append(offer))
+
+    async def next_offer() -> Any:
+        offers.clear()
+        await alone.until(lambda: node.snapshots.offer(0, "b", partition.epoch) or offers)
+        return offers[0]
+
+    async with node.parts.spilling._lock:  # so the list of files stays
+        await node.checkpointer.take()
+        partition.index.log_start = 1
+        rot(alone)
+        before = await next_offer()
+        rot(alone)  # flips the same bits back
+        await node.verifier.verify_damaged_files()
+        after = await next_offer()
+    assert before.damaged
+    assert not after.damaged
+    assert after.files != before.files
+
+
 async def test_the_error_names_the_rotten_file_when_a_read_folds_the_next_record(
     alone: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
