@@ -63,6 +63,7 @@ class PinSet:
         files: the checkpoint's files once they are verified, followed by the other files.
         unchecked: the names of the files that are verified when they are first read.
         is_ready: whether the reader may request files.
+        times_sent: how often the last piece of the checkpoint was sent in a snapshot.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class PinSet:
         self.files: list[PinnedFile] = []
         self.unchecked: set[str] = set()
         self.is_ready = False
+        self.times_sent = 0
         self.asked_ns = 0  # the time of the reader's last request, or of `open`
 
     @property

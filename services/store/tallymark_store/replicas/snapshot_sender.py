@@ -52,6 +52,7 @@ class SnapshotSender:
         # By partition and node: the name of the offered snapshot.
         self._offered: dict[tuple[int, str], str] = {}
         self._reads = 0
+        self._rechecking: set[PinSet] = set()
 
     def offer(self, number: int, to: str, epoch: int) -> None:
         """Offer a node the snapshot that it is already fetching, or else the newest checkpoint.
@@ -156,6 +157,9 @@ class SnapshotSender:
         """
         if not file.size or pin_set.partition.fold.rules.version < FIRST_MARKED_FORMAT:
             raise UnavailableError(file.damage)
+        return await self._as_on_disk(pin_set, file)
+
+    async def _as_on_disk(self, pin_set: PinSet, file: PinnedFile) -> PinnedFile:
         size, crc32c = 0, 0
         with contextlib.suppress(DiskError):
             size, crc32c = await self._store.offload(
@@ -189,13 +193,30 @@ class SnapshotSender:
             return
         finally:
             self._reads -= 1
-        if len(data) != length or pin_set.number not in self._store.replicas:
+        if len(data) != length:
+            self._pin_sets.end(pin_set)  # the file has shrunk, so the next offer verifies it again
+            return
+        if pin_set.number not in self._store.replicas:
             return
         piece = Piece(pin_set.number, pin_set.name, ask.file, ask.position, data, google_crc32c.value(data))
         self._store.replicating.send(pin_set.number, to, piece)
         self.sent_bytes += length
         if file is _checkpoint_and_archive_files(pin_set)[0][-1] and ask.position + length == file.size:
             self.sent += 1
+            pin_set.times_sent += 1
+            if pin_set.times_sent > 1 and pin_set not in self._rechecking:
+                await self._end_if_changed(pin_set)
+
+    async def _end_if_changed(self, pin_set: PinSet) -> None:
+        """End a snapshot whose files differ from its offer. A receiver can only reject it, and ask again."""
+        self._rechecking.add(pin_set)
+        try:
+            for file in _checkpoint_and_archive_files(pin_set)[0]:
+                if await self._as_on_disk(pin_set, file) != file:
+                    self._pin_sets.end(pin_set)
+                    return
+        finally:
+            self._rechecking.remove(pin_set)
 
 
 def _has_repaired_file(pin_set: PinSet) -> bool:

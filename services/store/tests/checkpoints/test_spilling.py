@@ -40,6 +40,7 @@ from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.snapshot_installer import Installer
 from tallymark_store.replication.effects import Role
+from tallymark_store.replication.messages import Ask
 from tallymark_store.wal import DamagedError, WalConfig
 
 from ..cluster_driver import Cluster
@@ -735,10 +736,10 @@ async def test_an_only_copy_without_its_whole_log_refuses_only_the_read(alone: C
     assert node.store.replicas[0].role is Role.LEADER
 
 
-async def test_a_snapshot_has_the_checksums_of_files_that_were_put_back(
+async def test_a_snapshot_follows_files_that_rot_and_are_put_back(
     alone: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With those of the damaged files, the receiver would reject each transfer."""
+    """With outdated checksums, the receiver would reject each transfer."""
     node, offers = alone.nodes["a"], []
     partition = node.store.partitions[0]
     monkeypatch.setattr(node.store.replicating, "send", lambda _number, _to, offer: offers.append(offer))
@@ -751,14 +752,18 @@ async def test_a_snapshot_has_the_checksums_of_files_that_were_put_back(
     async with node.parts.spilling._lock:  # so the list of files stays
         await node.checkpointer.take()
         partition.index.log_start = 1
+        first = await next_offer()
         rot(alone)
+        for _ in range(2):  # the receiver rejects the files, and fetches them again
+            node.snapshots.take("b", Ask(0, first.snapshot, len(first.files) - 1, 0))
+        await alone.until(lambda: not node.snapshots.sending._pin_sets.get(first.snapshot))
         before = await next_offer()
         rot(alone)  # flips the same bits back
         await node.verifier.verify_damaged_files()
         after = await next_offer()
     assert before.damaged
     assert not after.damaged
-    assert after.files != before.files
+    assert first.files == after.files != before.files
 
 
 async def test_the_error_names_the_rotten_file_when_a_read_folds_the_next_record(
