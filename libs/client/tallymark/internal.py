@@ -81,7 +81,7 @@ def name_cache(client: AsyncClient) -> NameCache:
 
 
 def server_ns(client: AsyncClient) -> int:
-    """Return the server's time, which is that of its test clock if it has one."""
+    """Return the time of the server or its test clock, ahead by at most the time that connecting took."""
     return client._server_ns()
 
 

@@ -9,7 +9,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from tallymark import AggType, Client, Draw, Feature, MetricSchema, UniqueType
+from tallymark import AggType, AsyncClient, Client, Draw, Feature, MetricSchema, UniqueType
+from tallymark.connections.gateways import Gateways
 from tallymark_node.cli.examples import EXAMPLES
 from tallymark_node.cli.tree import SECTIONS, SHORT, examples_of, visible_commands
 from tallymark_node.main import cli
@@ -144,6 +145,42 @@ def test_send_knows_counts_sets_and_levels(tally, client):
     assert client.query_realtime("acme", "hits").total == 1
     assert client.query_realtime("acme", "users").total == 1
     assert client.query_realtime("acme", "seats").amount == 9
+
+
+def test_a_grant_ends_at_once_after_a_slow_handshake(tally, client, monkeypatch):
+    client.metrics.create(MetricSchema(code="pages", agg_type=AggType.SUM))
+    client.features.create(Feature("printing", draws=[Draw("pages")]))
+    client.grant("far", "printing", 10, id="running")
+    client.grant("far", "printing", 5, id="scheduled", starts_at="2100-01-01T00:00:00Z")
+    assert client.take("far", "pages", 4)
+    adopt = Gateways._adopt
+    monkeypatch.setattr(
+        Gateways, "_adopt", lambda own, link, began_ns: adopt(own, link, began_ns - 5 * 10**9)
+    )
+
+    tally("grants", "end", "far", "printing", "scheduled")
+    tally("grants", "end", "far", "printing", "running")
+
+    assert not client.take("far", "pages", 1)
+    now = client.entitlement("far", "printing").as_of
+    assert [grant.expires_at <= now for grant in client.grants("far", "printing")] == [True, True]
+
+
+def test_a_take_during_the_end_of_a_grant_stays_covered(tally, client, monkeypatch):
+    client.metrics.create(MetricSchema(code="scans", agg_type=AggType.SUM))
+    client.features.create(Feature("scanning", draws=[Draw("scans")]))
+    client.grant("busy", "scanning", 10, id="running")
+    change_grant = AsyncClient.change_grant
+
+    async def take_and_change(own, *arguments, **terms):
+        assert await own.take("busy", "scans", 4)
+        await change_grant(own, *arguments, **terms)
+
+    monkeypatch.setattr(AsyncClient, "change_grant", take_and_change)
+    tally("grants", "end", "busy", "scanning", "running")
+
+    usage = client.entitlement("busy", "scanning", period="current")
+    assert (usage.used, usage.included, usage.over) == (4, 4, 0)
 
 
 def test_grants_are_listed_changed_and_ended(tally, client):

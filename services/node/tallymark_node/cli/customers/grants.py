@@ -11,7 +11,6 @@ from tallymark_node import output
 from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command, connected
 from tallymark_node.cli.results import report, report_table
 from tallymark_protocol.errors import NotFoundError
-from tallymark_protocol.periods.instants import to_ns
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, GrantState
@@ -152,13 +151,12 @@ async def end(options: Options, account: int | str, feature: str, grant_id: str)
 
     The grant's remaining amount is forfeited, and the usage that it covered stays covered.
     """
-    from tallymark import internal
-
     async with connected(options) as client:
         found_id, found = await _find(client, account, feature, grant_id)
-        now_ns = internal.server_ns(client)
-        if found.expires_at is None or to_ns(found.expires_at) > now_ns:
-            await client.change_grant(account, feature, found_id, expires_at=now_ns)
+        # The store's time: the client's estimate runs ahead, so the grant would still cover the next take.
+        now = (await client.entitlement(account, feature)).as_of
+        if found.expires_at is None or found.expires_at > now:
+            await client.change_grant(account, feature, found_id, expires_at=now)
     _report(options, "ended", grant_id)
 
 
