@@ -257,8 +257,8 @@ def test_a_modest_customer_is_served_between_oversized_requests_to_both_ports():
         for address in [api, telemetry] * 100:
             held.enter_context(socket.create_connection(address, 60)).sendall(b"GET / HTTP/1.1\r\nX: ")
         for address, line in (api, "POST /v1/events"), (telemetry, "GET /metrics"):
-            assert status(address, line, f"X: {'a' * 9_000}\r\n") == 431
-            assert status(address, line, "X: a\r\n" * 70) == 431
+            assert status(address, line, f"X: {'a' * 66_000}\r\n") == 431
+            assert status(address, line, "X: a\r\n" * 130) == 431
         assert status(api, f"POST /v1/events?{'a' * 9_000}") == 414
         assert status(api, "POST /v1/events", "Content-Length: 17000000\r\n") == 413
         assert status(telemetry, "GET /readyz") == 200

@@ -93,7 +93,7 @@ async def site(tmp_path, monkeypatch):
         seen.append(request.headers)
         return web.Response(body=await request.read())
 
-    runner = web.ServerRunner(web.Server(backend))
+    runner = web.ServerRunner(web.Server(backend, max_field_size=200_000))
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
     settings = Settings(port=0, data_dir=str(tmp_path / "data"), admin_key=ADMIN)
@@ -139,6 +139,28 @@ async def test_a_proxy_serves_the_limit_and_then_refuses(site, name):
     assert site.key not in str(site.seen)
     assert "rival" not in [one.get("Tallymark-Account") for one in site.seen]
     assert (await site.total("acme", 3), await site.total("rival", 0)) == (3, 0)
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "size"),
+    [
+        ("nginx", [("server {", "large_client_header_buffers 4 64k; server {")], 60_000),
+        ("caddy", [], 100_000),
+        ("caddy", [("header_up -Cookie", "")], 60_000),
+    ],
+)
+async def test_a_customers_own_headers_do_not_disturb_the_gate(site, name, changes, size):
+    others = [
+        {"Cookie": "session=" + "a" * size},
+        {"Authorization": "Bearer " + "a" * 12_000},
+        {f"X-{number}": "a" for number in range(90)},
+        {"Connection": "Upgrade", "Upgrade": "websocket"},
+        {"Content-Encoding": "identity", "Idempotency-Key": "same"},
+    ]
+    async with site.behind(name, *changes) as http:
+        assert [(await ask(http, ACME | one))[0] for one in others] == [200] * len(others)
+    assert site.seen[0]["Cookie"] == others[0]["Cookie"]
+    assert await site.total("acme", len(others)) == len(others)
 
 
 @EVERY_PROXY

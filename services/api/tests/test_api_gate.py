@@ -96,6 +96,7 @@ async def test_the_customers_own_request_changes_nothing(proxy):
     headers = {
         "Origin": "https://app.example.com", "Sec-Fetch-Site": "cross-site", "Host": "api.example.com",
         "Authorization": "Basic YTpi", "Idempotency-Key": "same", "Tallymark-Cluster": "other",
+        "Cookie": "session=" + "a" * 60_000,
     }  # fmt: skip
     for method in ("GET", "POST", "OPTIONS", "HEAD"):
         status, found, text = await proxy.ask(

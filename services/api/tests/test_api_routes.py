@@ -391,7 +391,7 @@ def test_requests_out_of_bounds_are_refused_early(api):
     head = b"POST /v1/events HTTP/1.1\r\nHost: localhost\r\n"
     assert b" 413 " in raw(api, head + b"Content-Length: 99999999999\r\n\r\n").splitlines()[0]
     assert b" 431 " in raw(api, head + b"X-Long: " + b"x" * 100_000 + b"\r\n\r\n").splitlines()[0]
-    many = b"".join(b"X-%d: 1\r\n" % number for number in range(100))
+    many = b"".join(b"X-%d: 1\r\n" % number for number in range(130))
     assert b" 431 " in raw(api, head + many + b"\r\n").splitlines()[0]
 
 

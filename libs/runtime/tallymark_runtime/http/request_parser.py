@@ -12,9 +12,10 @@ from multidict import CIMultiDict
 from tallymark_runtime.http import limits
 from tallymark_runtime.http.request import Request
 
-# The parser buffers a header's name and value, and skips chunk extensions, without a callback.
+# The parser skips a body's chunk extensions and trailers without a callback.
 _SILENT_BYTES_MAX: Final = 2 * limits.LINE_BYTES_MAX + 64
 _TOO_LONG: Final = f"a line has over {limits.LINE_BYTES_MAX} bytes"
+_HEAD_TOO_LONG: Final = f"the headers have over {limits.HEAD_BYTES_MAX} bytes"
 _URL: Final = re.compile(r"[^/]*//(?P<host>[^/?]*)/?(?P<path>.*)")
 _MEMORY_PER_BYTE: Final = 4  # of a head: one character outside ASCII can make Python store a text that wide
 
@@ -63,8 +64,8 @@ class RequestParser:
 
     @property
     def held_bytes(self) -> int:
-        """The memory of an unfinished head, beside the one line that the parser may buffer."""
-        return _MEMORY_PER_BYTE * self.head_bytes
+        """The memory of an unfinished head, with the unfinished header that the parser buffers."""
+        return _MEMORY_PER_BYTE * self.head_bytes + self._silent_bytes if self.head_bytes else 0
 
     def feed(self, data: bytes) -> None:
         """Parse the connection's next bytes."""
@@ -81,7 +82,10 @@ class RequestParser:
                 cause = error.__context__
                 self.stop(*((str(cause), cause.status) if isinstance(cause, _Malformed) else (str(error),)))
             if self._silent_bytes > _SILENT_BYTES_MAX:
-                self.stop(_TOO_LONG, 431)
+                if not self.head_bytes:
+                    self.stop(_TOO_LONG, 431)
+                elif self.head_bytes + self._silent_bytes > limits.HEAD_BYTES_MAX:
+                    self.stop(_HEAD_TOO_LONG, 431)
             return
 
     def stop(self, fault: str, status: int = 400) -> None:
@@ -124,13 +128,9 @@ class RequestParser:
         if self.incomplete is not None:
             return
         self._silent_bytes = 0
-        size = len(name) + len(value)
-        self.head_bytes += size
-        if self.head_bytes > limits.LINE_BYTES_MAX:
-            if size > limits.LINE_BYTES_MAX:
-                raise _Malformed(_TOO_LONG, 431)
-            if self.head_bytes > limits.HEAD_BYTES_MAX:
-                raise _Malformed(f"the headers have over {limits.HEAD_BYTES_MAX} bytes", 431)
+        self.head_bytes += len(name) + len(value)
+        if self.head_bytes > limits.HEAD_BYTES_MAX:
+            raise _Malformed(_HEAD_TOO_LONG, 431)
         if len(self._headers) >= limits.HEADERS_MAX:
             raise _Malformed(f"there are over {limits.HEADERS_MAX} headers", 431)
         self._headers.add(name.decode("latin-1"), value.rstrip(b" \t").decode("utf-8", "surrogateescape"))

@@ -359,7 +359,7 @@ def _no_feature(code: str) -> Exception:
 
 
 def _line(header: bytes, policy: str, key: bytes, count: int, seconds: int | None = None) -> bytes:
-    """Return a header of draft-ietf-httpapi-ratelimit-headers.
+    """Return a header of draft-ietf-httpapi-ratelimit-headers-10.
 
     The codes of features and caps need no escapes.
     """
