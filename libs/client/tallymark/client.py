@@ -80,14 +80,15 @@ class AsyncClient(
     seconds.
 
     Args:
-        addresses: gateway addresses, as "host:port". The client uses any gateway that responds.
+        addresses: the URL of a server, such as "https://usage.example.com", or gateway addresses as
+            "host:port". Of several, the client uses any that responds.
         timeout: the default `timeout` of every call, in seconds.
         key: a key or a customer token, if the cluster requires one. None uses the environment variable
             `TALLYMARK_KEY`, if set.
         tls: True encrypts and trusts the system's certificate authorities (CAs). A path encrypts and trusts
             the CA in that file. An `ssl.SSLContext` is used as given. None uses the file named by
-            `TALLYMARK_CA`, or else no encryption. Only False allows sending a key to another machine
-            unencrypted.
+            `TALLYMARK_CA`, or else encrypts only for an https URL. Only False allows sending a key to another
+            machine unencrypted.
         outbox: a folder on a local disk in which tracked events wait, so that they survive the process. The
             processes of one machine may share it if their keys have the same rights. None keeps tracked
             events in memory.
@@ -164,6 +165,7 @@ class AsyncClient(
 
         Raises:
             UnavailableError: no gateway could be reached within `timeout` seconds, or the client is closed.
+            NotAllowedError: the server at a URL refuses the key.
         """
         if self._closed:
             raise closed()
@@ -226,6 +228,7 @@ class AsyncClient(
             loop,
             self._rng,
             on_up=self._link_up,
+            on_refused=self._link_refused,
             on_test_clock=self._store_tracked,
             identity=self._identity,
             is_local=self._is_node,
@@ -244,6 +247,9 @@ class AsyncClient(
         if self._tracker is not None and self._gateways.topology is not None:
             self._tracker.connected(self._gateways.topology.cluster)
         self._sender.link_up()
+
+    def _link_refused(self) -> None:
+        self._sender.link_refused()
 
     def _run_tracker(self, tracker: Tracker) -> None:
         if tracker is not self._tracker:

@@ -260,7 +260,7 @@ async def test_waiting_for_a_server_is_told(gateway, caplog, monkeypatch):
     assert [record.message for record in caplog.records] == [f"{raised.value.message} (trying again)"]
 
 
-@pytest.mark.parametrize("address", ["localhost", "localhost:x", "http://localhost:7001", ":7001", "h:70000"])
+@pytest.mark.parametrize("address", ["localhost", "localhost:x", "tcp://localhost:7001", ":7001", "h:70000"])
 async def test_what_is_no_address(address):
     """An invalid address is refused at once, not after a timeout."""
     with pytest.raises(InvalidRequestError, match="is not an address of the form host:port"):

@@ -1,4 +1,4 @@
-"""Parses "host:port" addresses, and opens a client's link to an address."""
+"""Parses "host:port" addresses, and opens a client's link to an address or a URL."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import msgspec
 from tallymark_framing import local_connections
 from tallymark_framing.identity import Identity, identity_of
 from tallymark_framing.link import Link, LinkOptions, LinkOwner
+from tallymark_framing.urls import GATEWAY_ROUTE, is_url, split_url
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.messages import Hello
 
@@ -29,6 +30,11 @@ def split_address(address: str) -> tuple[str, int]:
     return host, int(port)
 
 
+def host_and_port(address: str) -> tuple[str, int]:
+    """Return where a client connects to for `host:port` or a URL. Raises ValueError."""
+    return split_url(address)[:2] if is_url(address) else split_address(address)
+
+
 def join_address(host: str, port: int) -> str:
     """Make an address of the form that `split_address` takes."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -43,11 +49,13 @@ async def open_link(
     timeout_s: float,
     may_be_local: bool = False,
     identity: Identity | None = None,
+    route: str = GATEWAY_ROUTE,
 ) -> Link:
     """Connect to an address, shake hands, and return the link, which is open.
 
     With `may_be_local` a server of this very loop is reached without a socket, where the process allows it.
     `identity` is what this side shows of itself; None: what the nodes of this loop show.
+    `route` names the WebSocket, if the address is a URL.
 
     Raises:
         UnavailableError: nobody listens there, or the handshake took longer than `timeout_s`.
@@ -60,16 +68,26 @@ async def open_link(
     if own.acts_for:
         hello = msgspec.structs.replace(hello, acts_for=own.acts_for)
     link = Link(address, hello, loop, owner=owner, options=options)
+    socket = None  # of a WebSocket, which the link gets only after the HTTP handshake
     try:
-        host, port = split_address(address)
+        host, port = host_and_port(address)
         async with asyncio.timeout(timeout_s):
-            if not (may_be_local and local_connections.connect(loop, address, link)):
+            if is_url(address):
+                from tallymark_framing.websocket_client import ClientWebSocket
+
+                url = split_url(address)
+                carrier = ClientWebSocket(url.socket_url(route), credential, link)
+                context = (own.context or True) if url.is_secure else None
+                socket, _ = await loop.create_connection(lambda: carrier, host, port, ssl=context)
+            elif not (may_be_local and local_connections.connect(loop, address, link)):
                 await loop.create_connection(lambda: link, host, port, ssl=own.context)
             await link.greeted
         if not link.is_open:  # the server has sent GOAWAY right behind its greeting
             raise UnavailableError(f"the connection to {address} was lost", code=ErrorCode.CLOSED)
     except BaseException as error:
         link.abort("the connection attempt was abandoned")
+        if socket is not None and not socket.is_closing():
+            socket.abort()
         if isinstance(error, TimeoutError):
             raise UnavailableError(
                 f"can't connect to {address}: no answer in {timeout_s:.3g} s", code=ErrorCode.TIMEOUT

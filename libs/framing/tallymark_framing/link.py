@@ -92,6 +92,9 @@ class Reply:
 class LinkOwner:
     """The opener of a link, which hears of the link's end. These methods do nothing."""
 
+    def link_connected(self, link: Link) -> None:
+        """Take notice that this link is about to send its HELLO."""
+
     def link_left(self, link: Link) -> None:
         """Send nothing more over this link: it ends, or the peer drains it.
 
@@ -111,7 +114,7 @@ class Link(FramedProtocol):
     """The client's end of a connection; see the module's docstring. `addresses.open_link` makes one.
 
     Attributes:
-        address: the peer's "host:port".
+        address: the peer's "host:port" or URL.
         is_open: whether requests can be sent.
         pending: the requests in flight by request id, in the order in which they were sent.
         in_flight_bytes: their size.
@@ -155,6 +158,7 @@ class Link(FramedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Asyncio: connected."""
         super().connection_made(transport)
+        self._owner.link_connected(self)
         self.write(self.connection.initiate(self._hello))
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -50,9 +50,14 @@ def withdraw(loop: asyncio.AbstractEventLoop, address: str) -> None:
     _servers.get(loop, {}).pop(address, None)
 
 
+def server_at(loop: asyncio.AbstractEventLoop, address: str) -> ProtocolFactory | None:
+    """Return what makes the connections of this loop's server on `address`; None if there is none."""
+    return _servers.get(loop, {}).get(address)
+
+
 def connect(loop: asyncio.AbstractEventLoop, address: str, client: asyncio.Protocol) -> bool:
     """Connect a client's end to the server on `address`. Return False if none of this loop listens there."""
-    accept = _servers.get(loop, {}).get(address)
+    accept = server_at(loop, address)
     if accept is None:
         return False
     server = accept()

@@ -17,6 +17,8 @@ from tallymark_protocol.model import EventSource, MetricSchema
 
 LOAD_OF_OTHERS: Final = "the key is bound to accounts, and a load concerns others as well"
 OTHER_ACCOUNTS: Final = "the key is bound to other accounts"
+KEY_REQUIRED: Final = "this cluster requires a key: pass `key`, or set TALLYMARK_KEY"
+UNKNOWN_KEY: Final = "the key isn't known to this cluster, or was revoked"
 ONLY_NODES: Final = "only nodes of the cluster may make this call"
 ONLY_THE_CLUSTER: Final = "only the cluster itself may read and write the audit log's events"
 ONLY_TOTALS: Final = "a customer token reads its account's totals, and nothing else"

@@ -75,3 +75,7 @@ STRIPE_LOOKUP_KEYS_MAX: Final = 2_000  # prices whose lookup key is remembered
 STRIPE_PAYERS_MAX: Final = 100  # Stripe customers of one account
 STRIPE_MISMATCHES_MAX: Final = 500  # differences from Stripe that are listed
 KEY_CLIENTS_MAX = 16  # idle clients that act for a key, each with connections of its own
+
+# A WebSocket tries so many nodes of its role, each for so long. The SDK waits 5 seconds for the handshake.
+RELAY_ATTEMPTS: Final = 3
+RELAY_CONNECT_SECONDS: Final = 1.5

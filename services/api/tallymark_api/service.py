@@ -38,7 +38,7 @@ from tallymark_api.requests.rejections import RefusedRequests
 from tallymark_api.requests.route import Answer, ApiContext
 from tallymark_api.route_table import OTHER_ROUTES, ROUTES
 from tallymark_api.routes.otlp import endpoints as otlp_routes
-from tallymark_api.server import gate
+from tallymark_api.server import gate, sockets
 from tallymark_api.server.executor import Executor
 from tallymark_api.server.handlers import date_lines, describe_fault, is_urgent
 from tallymark_api.server.idempotency import KeptAnswers
@@ -110,6 +110,7 @@ class ApiService:
         self._connected = asyncio.Event()  # set once there is a gateway
         self._gateways_changed = asyncio.Event()
         self._nodes = NodeCatalog(coordinator, self._gateways_changed.set)
+        self._sockets = sockets.Sockets(self._nodes, config.gateways)
         self._readers = FileReaders()
         self._long_answers = LongAnswers()
         kept = KeptAnswers(coordinator, machine_clock(clock))  # a retry may follow a move of a test clock
@@ -176,6 +177,7 @@ class ApiService:
         self._is_closing = True
         if self._server is not None:
             await self._server.shut_down(_SHUTDOWN_SECONDS)
+        self._sockets.close()
         await stop_tasks(self._connecting)
         self._readers.close()
         if self.stripe is not None:
@@ -315,6 +317,13 @@ class ApiService:
         route = ""
         headers = headers_of_refusal(request)
         try:
+            if request.raw_path in sockets.ROLES:
+                route = sockets.NAME
+                self._executor.permissions_of(request)
+                await self._surroundings()
+                await self._sockets.open(connection, request)
+                self.counters.answered(route, 101, self._clock.monotonic_ns() - began_ns)
+                return
             headers = self._origins.checked(request)
             if headers and request.method == "OPTIONS":
                 connection.respond(request, 204, header_lines(headers))

@@ -50,6 +50,7 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.permissions import Right
 
 from .optional_fields import optional_fields
+from .socket_ways import WAYS, url_of
 
 ADMIN = "an administrator's key for tests"
 ALL = Period(0, 2**62)
@@ -554,6 +555,24 @@ async def test_every_route_and_call_asks_for_the_same_key(node):
                     wrong.append((key.name, route, "the SDK"))
     connection.close()
     assert not wrong, "\n".join(map(str, wrong))
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("way", WAYS)
+async def test_every_call_asks_for_the_same_key_over_the_websocket(node, way, monkeypatch):
+    url, wrong = url_of(node, way, monkeypatch), []
+    for key in await created(node):
+        client = AsyncClient(url, key=key.secret or None, timeout=10)
+        if key.name in {"false", "nobody"}:
+            with pytest.raises(NotAllowedError):
+                await client.connect()
+            continue
+        async with client:
+            for route, rule in RULES.items():
+                wanted = is_covered(key, rule)
+                if rule.call is not None and await over_the_sdk(client, rule, wanted) != wanted:
+                    wrong.append((key.name, route))
+    assert not wrong
 
 
 async def of_others(client, scope):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import ssl
 from collections.abc import Sequence
@@ -9,6 +10,7 @@ from typing import Final
 
 from tallymark_framing.addresses import split_address
 from tallymark_framing.identity import Identity, is_loopback
+from tallymark_framing.urls import is_url, split_url
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.values.keys import CREDENTIAL_BYTES_MAX
 
@@ -24,9 +26,9 @@ def identity_for(addresses: Sequence[str], key: str | None, tls: Tls | None) -> 
     """Return what a client shows of itself.
 
     Args:
-        addresses: of gateways.
+        addresses: of gateways, or URLs.
         key: a key or a customer token; None: that of the environment, if there is one.
-        tls: see `Tls`. None: the authority of the environment; without one, not encrypted.
+        tls: see `Tls`. None: the authority of the environment; without one, only `https` is encrypted.
 
     Raises:
         InvalidRequestError: the key would leave this machine unencrypted, or a file can't be used.
@@ -36,6 +38,8 @@ def identity_for(addresses: Sequence[str], key: str | None, tls: Tls | None) -> 
         tls = os.environ.get(AUTHORITY_VARIABLE) or None
     if not isinstance(key, str) or len(key) > CREDENTIAL_BYTES_MAX:
         raise InvalidRequestError("a key must be a string that begins with tm_")
+    if any(isinstance(address, str) and is_url(address) for address in addresses):
+        return _identity_for_urls(addresses, key.strip(), tls)
     if key and tls is None:
         for address in addresses:
             host = _host_of(address)
@@ -46,6 +50,31 @@ def identity_for(addresses: Sequence[str], key: str | None, tls: Tls | None) -> 
                     "or tls=False if the network is your own"
                 )
     return Identity(key.strip(), _context(tls))
+
+
+def _identity_for_urls(addresses: Sequence[str], key: str, tls: Tls | None) -> Identity:
+    try:
+        urls = [split_url(address) for address in addresses if is_url(address)]
+    except ValueError as error:
+        raise InvalidRequestError(str(error)) from None
+    is_secure = urls[0].is_secure
+    if len(urls) < len(addresses) or any(url.is_secure != is_secure for url in urls):
+        raise InvalidRequestError("give addresses of one kind: https:// URLs, http:// URLs, or host:port")
+    if is_secure and tls is False:
+        raise InvalidRequestError("an https:// URL is always encrypted: leave out tls=False")
+    if not is_secure and tls:
+        raise InvalidRequestError("`tls` or TALLYMARK_CA is set, so the URL must begin with https://")
+    if not (key.isascii() and key.isprintable()):
+        raise InvalidRequestError("a key for a URL must be printable ASCII, because it is sent in a header")
+    for url in urls:
+        if key and not is_secure and tls is None and not is_loopback(url.host):
+            raise InvalidRequestError(
+                f"the key would go to {url.host} unencrypted: use an https:// URL, or pass tls=False if the "
+                "network is your own"
+            )
+    # Now, and not on the client's thread: a fork during that import would leave the child with its lock.
+    importlib.import_module("tallymark_framing.websocket_client")
+    return Identity(key, _context(tls or is_secure))
 
 
 def _host_of(address: str) -> str:

@@ -4,6 +4,8 @@ Chunks go over one gateway link at a time. When that link is lost or draining, a
 address, with jittered backoff, until a gateway responds. Links to query nodes and alerts instances are opened
 on demand and kept open. The topology arrives with the handshake. The client refreshes it every
 `refresh_seconds`, and when no node of a role responds.
+
+A client with URLs connects only to them: the topology tells it just how many nodes each role has.
 """
 
 from __future__ import annotations
@@ -17,16 +19,19 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
 from typing import Any, Final, Literal, TypeVar
+from weakref import WeakKeyDictionary
 
 from tallymark.connections.delegation import Delegation
-from tallymark_framing.addresses import open_link, split_address
+from tallymark_framing.addresses import host_and_port, open_link
 from tallymark_framing.identity import NOBODY, Identity
 from tallymark_framing.link import Link, LinkOptions, LinkOwner, Reply, timed_out
 from tallymark_framing.long_results import LONG_BYTES, decode_in_turns
 from tallymark_framing.system_calls import boot_ns
+from tallymark_framing.urls import GATEWAY_ROUTE, is_url, socket_route
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
+    NotAllowedError,
     RemoteProtocolError,
     TallymarkError,
     UnavailableError,
@@ -85,6 +90,7 @@ class Gateways(LinkOwner):
         rng: random.Random,
         *,
         on_up: Callable[[], None],
+        on_refused: Callable[[], None] = lambda: None,
         on_test_clock: Callable[[], Awaitable[None]] | None = None,
         identity: Identity = NOBODY,
         is_local: bool = False,
@@ -98,7 +104,7 @@ class Gateways(LinkOwner):
             raise InvalidRequestError("a client needs at least one gateway address")
         for address in addresses:
             try:
-                split_address(address)
+                host_and_port(address)
             except ValueError as error:
                 raise InvalidRequestError(str(error)) from None
         self.topology: Topology | None = None  # None before the first handshake
@@ -109,14 +115,18 @@ class Gateways(LinkOwner):
         self._is_local = is_local  # whether servers of this very loop are reached without sockets
         self._inside = inside  # returns where a node reaches the address of another; None for applications
         self._given = list(dict.fromkeys(addresses))
+        self._has_urls = is_url(addresses[0])
         self._loop = loop
         self._rng = rng
         self._on_up = on_up  # called when chunks can be sent again
+        self._on_refused = on_refused  # called when there is a `refusal`
+        self._refusal = ""
         self._on_test_clock = on_test_clock  # awaited before each step of a test clock
         self._links: set[Link] = set()  # all links that stand, draining ones included
         self._node_links: dict[str, Link] = {}
         self._node_locks: dict[str, asyncio.Lock] = {}
         self._clock_ns = clock_ns
+        self._hello_ns: WeakKeyDictionary[Link, int] = WeakKeyDictionary()  # when each link sent its HELLO
         self._offset_ns = 0  # server time minus the time of `clock_ns`
         self._position = rng.randrange(len(self._given))  # of the address that the connector tries next
         self._spread = rng.randrange(1 << 16)  # chooses among a role's nodes, for clients to spread over them
@@ -133,7 +143,7 @@ class Gateways(LinkOwner):
     # ------------------------------------------------------------ state
 
     def now_ns(self) -> int:
-        """Return the server's time: never behind, and ahead by at most the time that connecting took."""
+        """Return the server's time: never behind, and ahead by at most the round trip of HELLO."""
         return self._clock_ns() + self._offset_ns
 
     @property
@@ -151,21 +161,29 @@ class Gateways(LinkOwner):
         """Return whether such a step may still pause because of overload."""
         return self._loop.time() < self._overloaded_until
 
+    def refusal(self) -> NotAllowedError | None:
+        """Return the error for all calls while a URL refuses the key. That must never look like an outage."""
+        return NotAllowedError(self._refusal) if self._refusal else None
+
     async def wait_up(self, deadline: float) -> None:
         """Wait for a link for chunks.
 
         Raises:
             UnavailableError: no gateway could be reached until the deadline, or none of the addresses is that
                 of one.
+            NotAllowedError: a URL refuses the key.
         """
         if self.link is not None:
             return
         self.connect()
         try:
             async with asyncio.timeout_at(deadline):
-                await self._up.wait()
+                if not self._refusal:
+                    await self._up.wait()
         except TimeoutError:
             raise UnavailableError(self._unreached(), code=ErrorCode.TIMEOUT) from None
+        if (refusal := self.refusal()) is not None:
+            raise refusal
         if self._is_misled and self.link is None:
             raise UnavailableError(self._unreached(), code=ErrorCode.MALFORMED)
         if self._closed:
@@ -173,6 +191,9 @@ class Gateways(LinkOwner):
 
     def _unreached(self) -> str:
         reason = f": {self.error.message}" if self.error is not None else ""
+        if self._has_urls:
+            hint = "; for a private authority, set TALLYMARK_CA" if "certificate verify" in reason else ""
+            return f"the server couldn't be reached{reason}{hint}"
         # A user whose client never reached a gateway may not have started one.
         hint = "; `tallymark dev` starts a server" if self.topology is None and not self._is_misled else ""
         if hint and "was lost" in reason:  # a server with certificates ends a connection that isn't encrypted
@@ -181,14 +202,17 @@ class Gateways(LinkOwner):
 
     # ------------------------------------------------------------ links
 
+    def link_connected(self, link: Link) -> None:
+        """Note the time. Resolving, TLS and a proxy may have taken seconds, which aren't the server's."""
+        self._hello_ns[link] = self._clock_ns()
+
     def link_closed(self, link: Link) -> None:
         """Forget a link."""
         self._links.discard(link)
 
     def link_left(self, link: Link) -> None:
         """Use another link from now on."""
-        if self._node_links.get(link.address) is link:
-            del self._node_links[link.address]
+        self._node_links = {node: one for node, one in self._node_links.items() if one is not link}
         if link is self.link:
             self.link = None
             self._up.clear()
@@ -209,7 +233,6 @@ class Gateways(LinkOwner):
                 addresses = self._addresses()
                 address = addresses[self._position % len(addresses)]
                 self._position += 1
-                began_ns = self._clock_ns()
                 try:
                     link = await self._open_link(address, CONNECT_TIMEOUT)
                 except TallymarkError as error:
@@ -218,7 +241,10 @@ class Gateways(LinkOwner):
                     attempt += 1
                     (strangers.add if isinstance(error, RemoteProtocolError) else strangers.discard)(address)
                     self._is_misled = strangers.issuperset(addresses)
-                    if self._is_misled:  # no call need wait until its deadline
+                    if isinstance(error, NotAllowedError):
+                        self._refusal = error.message
+                        self._on_refused()
+                    if self._is_misled or self._refusal:  # no call need wait until its deadline
                         self._up.set()
                         self._up.clear()
                     if not is_told and self._loop.time() - started >= TELL_SECONDS:
@@ -229,33 +255,40 @@ class Gateways(LinkOwner):
                     if attempt % len(addresses) == 0:
                         await asyncio.sleep(backoff_seconds(attempt // len(addresses), self._rng))
                     continue
-                self._adopt(link, began_ns)
+                self._adopt(link, self._hello_ns[link])
                 return
         finally:
             self._connector = None
 
-    async def _open_link(self, address: str, timeout_s: float) -> Link:
-        link = await open_link(
-            address if self._inside is None else self._inside(address),
-            _HELLO,
-            owner=self,
-            options=LINK_OPTIONS,
-            timeout_s=timeout_s,
-            may_be_local=self._is_local,
-            identity=self._identity,
-        )
+    async def _open_link(self, address: str, timeout_s: float, route: str = GATEWAY_ROUTE) -> Link:
+        try:
+            link = await open_link(
+                address if self._inside is None else self._inside(address),
+                _HELLO,
+                owner=self,
+                options=LINK_OPTIONS,
+                timeout_s=timeout_s,
+                may_be_local=self._is_local,
+                identity=self._identity,
+                route=route,
+            )
+        except RemoteProtocolError as error:
+            if not self._has_urls or self.topology is None:
+                raise
+            # The URL has worked. Some proxies answer 404 during a deployment.
+            raise UnavailableError(error.message, code=ErrorCode.CLOSED) from error
         self._links.add(link)
         return link
 
     def _addresses(self) -> list[str]:
-        known = self.topology.gateways if self.topology is not None else []
+        known = self.topology.gateways if self.topology is not None and not self._has_urls else []
         return list(dict.fromkeys([*self._given, *known]))
 
     def _adopt(self, link: Link, began_ns: int) -> None:
         welcome = link.connection.welcome
         assert welcome is not None, "a link is open after its handshake"
         self.link = link
-        self._is_misled = False
+        self._is_misled, self._refusal = False, ""
         # Counted from before HELLO: a chunk is never made out older than it is.
         self._offset_ns = welcome.now_ns - began_ns
         if welcome.topology is not None:
@@ -400,6 +433,8 @@ class Gateways(LinkOwner):
     async def _call_link(self, deadline: float, attempt: int, role: Role) -> Link:
         if self._closed:
             raise UnavailableError("the client is closed", code=ErrorCode.CLOSED, retriable=False)
+        if self.topology is None:
+            await self.wait_up(deadline)
         known = self._nodes(role)
         if role == "alerts" and not known:
             raise UnavailableError("the cluster has no alerts service at present")
@@ -420,9 +455,12 @@ class Gateways(LinkOwner):
             link = self._node_links.get(address)
             if link is not None:
                 return link
-            link = await self._open_link(
-                address, max(min(CONNECT_TIMEOUT, deadline - self._loop.time()), 0.001)
-            )
+            timeout_s = max(min(CONNECT_TIMEOUT, deadline - self._loop.time()), 0.001)
+            if self._has_urls:
+                url = self._given[(self._position - 1) % len(self._given)]  # that the connector tried last
+                link = await self._open_link(url, timeout_s, socket_route(role, known.index(address)))
+            else:
+                link = await self._open_link(address, timeout_s)
             if self._closed:
                 link.abort("the client is closed")
                 raise UnavailableError("the connection was lost", code=ErrorCode.CLOSED)

@@ -442,6 +442,8 @@ class Sender:
             flight.state = WAITING
             self._queue[flight] = None
             self.gateways.connect()
+            if len(self._queue) == 1 and self.gateways.refusal() is not None:
+                self.loop.call_soon(self.link_refused)
             return
         flight.state = SENT
         chunk.link_tries += 1
@@ -465,6 +467,13 @@ class Sender:
         for flight in queue:
             if flight.state is WAITING and flight.timer is None:
                 self._send(flight, self.loop.time())
+
+    def link_refused(self) -> None:
+        """Park the flights that wait for a link, if the server refuses the client's key."""
+        while self._queue and (refusal := self.gateways.refusal()) is not None:
+            flight = next(iter(self._queue))
+            del self._queue[flight]
+            self.park(flight, refusal)
 
     def again(self, flight: Flight, error: TallymarkError) -> None:
         """Schedule another try of an active flight."""

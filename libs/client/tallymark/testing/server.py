@@ -15,7 +15,7 @@ from tallymark import hosts
 from tallymark.blocking.client import Client
 from tallymark.client import AsyncClient, _clients
 from tallymark.testing.processes import ServerProcess, return_process, take_process
-from tallymark_framing.addresses import split_address
+from tallymark_framing.addresses import host_and_port
 from tallymark_protocol.errors import InvalidRequestError, TallymarkError
 from tallymark_protocol.messages import GetTopology, Topology
 from tallymark_protocol.periods.instants import from_ns, rfc3339
@@ -160,11 +160,11 @@ class Server:
 
     def _own_clients(self) -> list[AsyncClient]:
         """Return this process's open clients of the server."""
-        port = f":{split_address(self.address)[1]}"
+        ports = tuple(f":{host_and_port(one)[1]}" for one in (self.address, self.url))
         return [
             one
             for one in list(_clients)
-            if not one._closed and any(address.endswith(port) for address in one._addresses)
+            if not one._closed and any(address.rstrip("/").endswith(ports) for address in one._addresses)
         ]
 
     def _wait_for_clients(self) -> None:

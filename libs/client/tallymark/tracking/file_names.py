@@ -36,7 +36,7 @@ def cluster_label(cluster: str) -> str:
 
 def address_label(address: str) -> str:
     """Return the label of a gateway's address."""
-    return _label("at-" + re.sub(r"^localhost:", "127.0.0.1:", address.lower()))
+    return _label("at-" + re.sub(r"^localhost:", "127.0.0.1:", address.lower().rstrip("/")))
 
 
 def _label(text: str) -> str:

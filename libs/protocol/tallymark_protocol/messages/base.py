@@ -21,6 +21,7 @@ class FrameType(enum.IntEnum):
     PING = 5
     PONG = 6
     REPLICATE = 8
+    RELAYED = 10  # precedes the HELLO of a WebSocket's client; an older server refuses the connection
     INGEST = 16
     RECEIPT = 17
     TAKE = 18  # an older server answers these with an error, and stores nothing

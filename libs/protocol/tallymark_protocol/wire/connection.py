@@ -114,7 +114,7 @@ _NOTHING: Final[frozenset[FrameType]] = frozenset()
 
 # The types that each side may send in each state.
 _MAY_SEND: Final = {
-    (_CLIENT, State.START): frozenset({FrameType.HELLO}),
+    (_CLIENT, State.START): frozenset({FrameType.HELLO, FrameType.RELAYED}),
     (_SERVER, State.START): frozenset({FrameType.ERROR}),
     (_CLIENT, State.GREETING): _NOTHING,
     (_SERVER, State.GREETING): frozenset({FrameType.WELCOME, FrameType.ERROR}),
@@ -125,7 +125,7 @@ _MAY_SEND: Final = {
 }
 
 # Actions for an arriving frame.
-_REFUSE, _EXCHANGE, _HANDSHAKE, _GOAWAY, _PING, _DELIVER, _SKIP, _UNKNOWN_REQUEST = range(8)
+_REFUSE, _EXCHANGE, _HANDSHAKE, _GOAWAY, _PING, _DELIVER, _SKIP, _UNKNOWN_REQUEST, _RELAYED = range(9)
 
 
 def _actions(role: Role, state: State) -> bytes:
@@ -148,7 +148,9 @@ def _actions(role: Role, state: State) -> bytes:
             continue
         if kind not in allowed:
             continue
-        if kind in (FrameType.HELLO, FrameType.WELCOME) or not established:
+        if kind is FrameType.RELAYED:
+            actions[number] = _RELAYED
+        elif kind in (FrameType.HELLO, FrameType.WELCOME) or not established:
             actions[number] = _HANDSHAKE
         elif kind in _REQUESTS or kind in _ANSWERS:
             actions[number] = _EXCHANGE
@@ -201,6 +203,7 @@ class Connection:
         output: the connection's own answers that `data_to_send` has not returned yet.
         strange: on a server, what a client sent that began with something else than HELLO: it may speak
             another protocol.
+        is_relayed: on a server, whether RELAYED came before HELLO: the client has come through the HTTP port.
     """
 
     __slots__ = (
@@ -211,6 +214,7 @@ class Connection:
         "_skipped_bytes",
         "buffer",
         "hello",
+        "is_relayed",
         "output",
         "refusal",
         "role",
@@ -226,6 +230,7 @@ class Connection:
         self.welcome: Welcome | None = None
         self.refusal: WireError | None = None
         self.strange = b""
+        self.is_relayed = False
         self.buffer = bytearray()
         self._needed = HEADER_BYTES  # size of _buffer at which its frame may be complete
         self._skipped_bytes = 0  # of a skipped frame, that have yet to arrive
@@ -286,7 +291,7 @@ class Connection:
             action = actions[kind]
             # The header alone decides, so that a bad frame is refused before its body has come.
             if length > sizes[kind] or reserved or not action:
-                if self.state is State.START:
+                if self.state is State.START and not self.is_relayed:
                     self.strange = data
                 raise self._bad_header(length, kind, reserved)
             body_start = position + HEADER_BYTES
@@ -366,6 +371,9 @@ class Connection:
             self.output.append(HEADER.pack(0, FrameType.PONG, 0, 0, frame.request_id, 0))
             return False
         if action == _SKIP:
+            return False
+        if action == _RELAYED:
+            self.is_relayed = True
             return False
         if action == _UNKNOWN_REQUEST:
             error = WireError(

@@ -53,6 +53,7 @@ BODY_BYTES_MAX: Final[tuple[int, ...]] = tuple(
         FrameType.GOAWAY: 0,
         FrameType.PING: 0,
         FrameType.PONG: 0,
+        FrameType.RELAYED: 0,
         FrameType.CALL: limits.CALL_BYTES_MAX,
         FrameType.APPEND: limits.APPEND_FRAME_BYTES_MAX,
         FrameType.APPEND_TAKES: limits.APPEND_FRAME_BYTES_MAX,

@@ -230,6 +230,7 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
         handshake: the task that sets the connection up, with TLS if the port has it. An eviction cancels it.
         time_slice: the caller's.
         port: the same object for all connections of one listener.
+        message_bytes: of an incomplete WebSocket message, which the protocol hasn't seen yet.
     """
 
     def __init__(
@@ -245,6 +246,7 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
         self._clock = self._loop.time
         self._lone = turn_of(self._loop).lone
         self.port: object = new_protocol
+        self.message_bytes = 0
         self._new_protocol = new_protocol
         self._protocol: Any = _NOBODY  # a `ServedProtocol` from the handshake to the end
         self._socket: asyncio.Transport | None = None  # None until the handshake is done
@@ -272,6 +274,11 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
 
     # ------------------------------------------------------------ for the protocol
 
+    @property
+    def admitted(self) -> AdmittedConnection:
+        """This connection. A transport on top of it, such as a WebSocket, has the same attribute."""
+        return self
+
     def identify(self, caller: CallerId) -> None:
         """Count the connection for another caller from now on."""
         if caller == self.caller or not self._is_counted:
@@ -290,7 +297,8 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
             self._input_bytes = input_bytes
         if not self._is_counted or self._socket is None:
             return
-        size = self._input_bytes + len(self._undelivered) + self._socket.get_write_buffer_size()
+        size = self._input_bytes + self.message_bytes + len(self._undelivered)
+        size += self._socket.get_write_buffer_size()
         if size != self._buffer_bytes:
             self._set_buffer_bytes(size)
             self._admission._limit_buffers(self._usage)
@@ -478,7 +486,7 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
 
     def _free_buffers_for(self, reason: str) -> None:
         """Have the protocol drop its unfinished request. A connection with other buffers is closed."""
-        if self._undelivered or self.get_write_buffer_size():
+        if self._undelivered or self.message_bytes or self.get_write_buffer_size():
             self._close_for(reason)
             return
         self._input_bytes = 0

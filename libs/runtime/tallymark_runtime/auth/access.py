@@ -62,7 +62,9 @@ from tallymark_protocol.messages import Call, ClusterRecover, FrameType, KeyPref
 from tallymark_protocol.metric_kinds import UNRATED_CODE, MetricKind, kind_of
 from tallymark_protocol.permissions import (
     EVERYTHING,
+    KEY_REQUIRED,
     ONLY_TOTALS,
+    UNKNOWN_KEY,
     Permissions,
     Right,
     check_accounts,
@@ -347,7 +349,7 @@ class Access:
             return EVERYTHING
         if caller is ANYBODY:
             if required:
-                raise NotAllowedError("this cluster requires a key: pass `key`, or set TALLYMARK_KEY")
+                raise NotAllowedError(KEY_REQUIRED)
             return EVERYTHING
         if caller.problem:
             raise NotAllowedError(caller.problem)
@@ -360,7 +362,7 @@ class Access:
             )
         record = self.catalog.by_digest.get(caller.digest)
         if record is None:
-            raise NotAllowedError("the key isn't known to this cluster, or was revoked")
+            raise NotAllowedError(UNKNOWN_KEY)
         if record.expires_ns and self._clock.now_ns() >= record.expires_ns:
             # A customer isn't told the name of the key that issued the token.
             name = f"key {record.name!r}" if caller.claims is None else "key that issued the customer token"

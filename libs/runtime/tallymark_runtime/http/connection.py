@@ -292,6 +292,8 @@ class HttpConnection(asyncio.Protocol):
     async def _serve(self, request: Request) -> None:
         try:
             await self._handlers.handle(self, request)
+            if self._request is None:  # it has switched protocols
+                return
             if not request.is_complete or self._drained is not None:
                 await self._finish(request)
         except BaseException:
@@ -349,6 +351,23 @@ class HttpConnection(asyncio.Protocol):
         head = self._unsent_head(request, status, headers, length)
         if self.connected:
             self._transport.write(head)
+
+    def switch_protocols(self, request: Request, headers: bytes) -> AdmittedConnection | None:
+        """Respond with status 101, and return the transport, on which the caller sets another protocol.
+
+        Return None, without a response, if the client has sent anything after the request's head.
+        """
+        parser, transport = self._parser, self._transport
+        has_more = self._unparsed or parser.requests or parser.head_bytes or parser.fault or self._has_eof
+        if has_more or request.unread or not request.is_complete or self._drained or transport.is_closing():
+            request.keeps_alive = False
+            return None
+        self.control_flow()
+        transport.write(_STATUS_LINES[101] + headers + b"\r\n")
+        self.connected = transport.is_new = False
+        self._request = None
+        self._leave()
+        return transport
 
     def _unsent_head(self, request: Request, status: int, headers: bytes, length: int) -> bytes:
         if request.expects_continue and not request.is_complete:

@@ -44,6 +44,7 @@ class RequestParser:
         "_parser",
         "_silent_bytes",
         "_target",
+        "_upgrade",
         "fault",
         "fault_status",
         "head_bytes",
@@ -59,6 +60,7 @@ class RequestParser:
         self._parser: httptools.HttpRequestParser | None = httptools.HttpRequestParser(self)
         self._target = b""
         self._headers: CIMultiDict[str] = CIMultiDict()
+        self._upgrade = ""  # the header that `_without_upgrade` has removed
         self._silent_bytes = 0  # since the last callback
         self.head_bytes = 0
 
@@ -107,6 +109,7 @@ class RequestParser:
         Java's client offers HTTP/2 with every first request, and llhttp skips the body of such a request.
         """
         headers, target = self._headers, self._target
+        self._upgrade = ",".join(headers.getall("Upgrade", ()))
         self._parser = httptools.HttpRequestParser(self)
         self._forget_head()
         lines = "".join(
@@ -144,6 +147,8 @@ class RequestParser:
             raise _Malformed(f"{method} of HTTP/{version} isn't supported")
         if parser.should_upgrade():
             return
+        if self._upgrade:
+            headers["Upgrade"], self._upgrade = self._upgrade, ""
         is_http_1_0, keeps_alive = version == "1.0", parser.should_keep_alive()
         hosts = len(headers.getall("Host", ()))
         if hosts != 1 and (hosts or not is_http_1_0):  # RFC 9112, 3.2

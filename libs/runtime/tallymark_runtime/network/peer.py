@@ -14,7 +14,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
-from tallymark_framing.addresses import open_link, split_address
+from tallymark_framing.addresses import host_and_port, open_link
 from tallymark_framing.endpoint import BodyPiece
 from tallymark_framing.link import Link, LinkOptions, LinkOwner, Reply, Waiter, timed_out
 from tallymark_framing.shields import shield
@@ -50,7 +50,7 @@ class PeerClient(LinkOwner):
     """A connection to one peer that reconnects when it breaks.
 
     Args:
-        address: "host:port".
+        address: "host:port", or for the command a URL, which leads to a gateway.
         rng: for the jitter of reconnecting.
         software: the name by which this client introduces itself.
         features: what this side can do beyond the version.
@@ -73,7 +73,7 @@ class PeerClient(LinkOwner):
         options: PeerOptions = _DEFAULT_OPTIONS,
         on_disconnect: Callable[[], None] = lambda: None,
     ) -> None:
-        split_address(address)  # refuses a text that is no address
+        host_and_port(address)  # refuses a text that is no address
         self.address = address
         self.options = options
         self.link: Link | None = None

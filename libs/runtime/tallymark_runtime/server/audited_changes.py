@@ -50,7 +50,7 @@ def actor_of(access: Access | None, connection: ServerConnection) -> Actor:
     Raises as `Access.permissions`.
     """
     hello, caller = connection.connection.hello, connection.caller
-    if hello is not None and hello.acts_for and (access is None or access.is_open_to(caller)):
+    if hello is not None and hello.acts_for and connection.may_act_as_node:
         if hello.acts_for == audit.OPERATION:
             return Actor("", EVERYTHING, is_operation=True)
         caller = Caller(digest=hello.acts_for)

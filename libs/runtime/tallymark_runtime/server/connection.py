@@ -12,7 +12,7 @@ import functools
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, Protocol, overload
+from typing import Any, Final, Protocol, overload
 
 from tallymark_framing.addresses import join_address
 from tallymark_framing.endpoint import AppendRequest, BodyPiece, FramedProtocol, joined
@@ -20,6 +20,7 @@ from tallymark_protocol.errors import (
     BackpressureError,
     ErrorCode,
     LocalProtocolError,
+    NotAllowedError,
     RemoteProtocolError,
     TallymarkError,
     UnavailableError,
@@ -27,16 +28,16 @@ from tallymark_protocol.errors import (
     to_wire,
 )
 from tallymark_protocol.messages import Call, FrameType, Message, Welcome
+from tallymark_protocol.messages.calls import Callers
+from tallymark_protocol.permissions import ONLY_NODES, UNKNOWN_KEY
 from tallymark_protocol.wire.codec import decode_call, encode
 from tallymark_protocol.wire.connection import Connection, Role, State
 from tallymark_protocol.wire.frames import Frame
 from tallymark_runtime.admission.callers import NODES, OPEN_CALLERS, CallerId, CallerKind
 from tallymark_runtime.admission.quotas import Quota
+from tallymark_runtime.auth.access import Access, Caller
 from tallymark_runtime.server.endpoint import PauseReason, ServedEndpoint, Server
 from tallymark_runtime.server.other_protocols import FIRST_BYTES, OtherConnection, OtherFactory
-
-if TYPE_CHECKING:
-    from tallymark_runtime.auth.access import Access, Caller
 
 _log = logging.getLogger(__name__)
 
@@ -51,6 +52,7 @@ _COPY_BYTES: Final = 16 * 1024  # bodies up to this size are joined with their h
 _UNCHECKED_BYTES: Final = 64 * 1024  # of an incomplete request, beyond which its caller's rights are checked
 _CALLER_WRITE_BUFFER_BYTES: Final = 64 * 1024  # unread responses of keys and tokens are counted from here on
 _CALL_S: Final = 0.000_25  # charged to the caller for each call, for the work that stores do for it
+_PONG_S: Final = 1.0  # between two signs of life while a relayed frame is arriving
 _ROLE_NAMES: Final = {
     "ingest": "gateway",
     "store": "store",
@@ -106,6 +108,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         self.caller_id = OPEN_CALLERS
         self._calls: set[asyncio.Task[None]] = set()
         self._started = loop.time()
+        self._pong_at = self._started + _PONG_S
         self._watched = False  # whether the server waits until everything is answered
         # Takes appends of a gateway in this process, once the handler has set it; see `take_now`.
         self.take_append: Callable[[AppendRequest], None] | None = None
@@ -179,6 +182,12 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         address = f"{join_address(*where[:2])}, " if isinstance(where, tuple) else ""
         return f"{address}the {kind} {welcome.node_id!r},"
 
+    @property
+    def may_act_as_node(self) -> bool:
+        """Whether the client is a node, or can't be told from one because the cluster requires no keys."""
+        access = self._server.access
+        return not self.connection.is_relayed and (access is None or access.is_open_to(self.caller))
+
     def pause(self) -> None:
         """Read nothing more from this connection until `resume`."""
         self.hold(PauseReason.HANDLER)
@@ -204,6 +213,10 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
     def on_partial(self, size: int) -> None:
         """Count the bytes of an incomplete frame, unless its caller has no right to send it."""
         if self._transport is not None:
+            if self.connection.is_relayed and self.last_received >= self._pong_at and self.connection.is_open:
+                # On a slow line the client's PING waits behind this frame, in buffers that it can't see.
+                self._pong_at = self.last_received + _PONG_S
+                self.write(self.connection.send(FrameType.PONG))
             self._partial_bytes = 0 if size > _UNCHECKED_BYTES and self._skip_if_forbidden() else size
             self.count_buffers(self._partial_bytes)
 
@@ -247,7 +260,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
                     self._turn.lone.note_other_caller()  # the client doesn't wait for each answer
                 self._dispatch(frame)
             elif kind == _REPLICATE:
-                if access is not None and not access.takes_bundles_of(self.caller):
+                if connection.is_relayed or (access is not None and not access.takes_bundles_of(self.caller)):
                     _log.warning(
                         "closed a connection that isn't from a cluster node", extra={"peer": self.peer_name()}
                     )
@@ -312,6 +325,8 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         access, hello = self._server.access, self.connection.hello
         if access is not None and hello is not None:
             self.caller = access.identify(hello.credential, has_certificate=self._has_certificate())
+            if self.caller.is_node and self.connection.is_relayed:
+                self.caller = Caller(problem=UNKNOWN_KEY)
             self._identify(access)
             if not self.is_connected:
                 return  # its caller has too many connections
@@ -360,6 +375,8 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         request_id = frame.request_id
         try:
             call = decode_call(frame.body)
+            if self.connection.is_relayed and call.rule is Callers.NODES:
+                raise NotAllowedError(ONLY_NODES)
             if server.access is not None:
                 server.access.check(self.caller, call)
             taken = server.handler.on_call_now(self, request_id, call, deadline)

@@ -40,8 +40,7 @@ class ServedEndpoint(Endpoint):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Asyncio: a client connected."""
         super().connection_made(transport)
-        if isinstance(transport, AdmittedConnection):
-            self._admitted = transport
+        self._admitted = getattr(transport, "admitted", None)
 
     @property
     def is_working(self) -> bool:

@@ -25,11 +25,13 @@ def api_option(text: str, *, default: str | None) -> Callable[[Any], Any]:
 
 
 async def api_url(options: Options) -> str:
-    """Return the URL of a single server's API. A cluster doesn't know its own: that raises UsageError."""
+    """Return the URL of the server's API. A cluster's gateway doesn't know it: that raises UsageError."""
     from tallymark import internal
     from tallymark.connections.credentials import identity_for
     from tallymark_framing.addresses import join_address, split_address
 
+    if options.url:
+        return options.url
     async with connected(options) as client:
         port = (await internal.topology(client, None)).api_port
     if not port:

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
+from tallymark_framing.urls import is_url
 from tallymark_node import output
 from tallymark_node.cli import parse
 from tallymark_node.cli.progress import OperationProgress
@@ -60,7 +61,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 class Options:
     """The global options of one invocation."""
 
-    server: str = DEFAULT_SERVER  # gateways as "host:port", separated by commas
+    server: str = DEFAULT_SERVER  # a URL, or gateways as "host:port", separated by commas
     as_json: bool = False
     timeout: float = DEFAULT_TIMEOUT  # seconds for each call, retries included
 
@@ -68,6 +69,11 @@ class Options:
     def addresses(self) -> list[str]:
         """The gateways, one by one."""
         return [address.strip() for address in self.server.split(",") if address.strip()]
+
+    @property
+    def url(self) -> str:
+        """The server's URL; "" if gateways are given."""
+        return next(filter(is_url, self.addresses), "")
 
 
 class Failure(click.ClickException):
@@ -105,12 +111,12 @@ def global_options(*, at_group: bool) -> Callable[[F], F]:
     return stacked(
         click.option(
             "--server",
-            metavar="HOST:PORT",
+            metavar="ADDRESS",
             envvar="TALLYMARK_SERVER" if at_group else None,
             default=DEFAULT_SERVER if at_group else None,
             hidden=not at_group,
             show_default=at_group,
-            help="Gateway address, or several separated by commas. [env: TALLYMARK_SERVER]",
+            help="The server's URL, or HOST:PORT of gateways, separated by commas. [env: TALLYMARK_SERVER]",
         ),
         click.option(
             "--json",
@@ -195,7 +201,7 @@ async def _introduced(options: Options, make: Callable[[], Coroutine[Any, Any, i
     from tallymark.connections.credentials import identity_for
     from tallymark_framing.identity import introduce
 
-    if any(os.environ.get(name) for name in _NODE_VARIABLES):
+    if not options.url and any(os.environ.get(name) for name in _NODE_VARIABLES):
         from tallymark_node.config import load
         from tallymark_node.protection import Protection
 
@@ -322,25 +328,31 @@ async def connected(options: Options) -> AsyncIterator[AsyncClient]:
 async def probe(options: Options) -> None:
     """Check whether a server answers. Raises as `connected` does, except for UnavailableError."""
     # The SDK retries until its timeout, for applications. A person at a terminal wants the error at once.
+    from tallymark_framing.addresses import host_and_port
 
     if not options.addresses:
-        raise InvalidRequestError("--server is empty: write HOST:PORT")
+        raise InvalidRequestError("--server is empty: write a URL or HOST:PORT")
     for address in options.addresses:
-        host, colon, port = address.rpartition(":")
-        if not colon or not host or "/" in host or not port.isdecimal() or int(port) > 65_535:
-            raise InvalidRequestError(
-                f"{address!r} is not an address: write HOST:PORT, such as {DEFAULT_SERVER}"
-            )
         try:
-            async with asyncio.timeout(min(PROBE_SECONDS, options.timeout)):
-                _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
+            host, port = host_and_port(address)
+        except ValueError:
+            raise InvalidRequestError(
+                f"{address!r} is not an address: write HOST:PORT, such as {DEFAULT_SERVER}, or a URL, such "
+                "as https://usage.example.com"
+            ) from None
+        try:
+            async with asyncio.timeout(
+                options.timeout if options.url else min(PROBE_SECONDS, options.timeout)
+            ):
+                _, writer = await asyncio.open_connection(host, port)
         except (OSError, TimeoutError):
             continue
         writer.close()
         return
     shown = " or ".join(options.addresses)
     raise Failure(
-        f"no Tallymark server answers at {shown}; start one with `tallymark dev`",
+        f"no Tallymark server answers at {shown}"
+        + ("" if options.url else "; start one with `tallymark dev`"),
         STATUS_UNAVAILABLE,
         code="unavailable",
     )

@@ -212,5 +212,5 @@ def _for_customer(bill: BillInfo) -> BillInfo:
 def _check(call: BillsCall, origin: Origin, *, only_nodes: bool) -> None:
     if call.account_id is not None:
         check_account_id(call.account_id)
-    if only_nodes and origin.access is not None and not origin.access.is_open_to(origin.connection.caller):
+    if only_nodes and not origin.connection.may_act_as_node:
         raise NotAllowedError(ONLY_NODES)

@@ -17,20 +17,19 @@ from tallymark_node.cli.api_requests import api_option, request
 from tallymark_node.cli.common import STATUS_REFUSED, Failure, Options, client_command
 
 _POLL_S: Final = 0.2
-_api_option: Final = api_option(
-    "Address of the HTTP API, which follows Stripe.", default="http://localhost:7080"
-)
+_LOCAL_API: Final = "http://localhost:7080"
 
 
 @click.command(name="stripe", short_help="Show what differs from Stripe's subscriptions and checkouts.")
 @click.option("--compare", is_flag=True, help="Compare all customers now, and wait for the result.")
-@_api_option
+@api_option(f"Address of the HTTP API. Default: the URL of --server, or {_LOCAL_API}.", default=None)
 @client_command
-async def check_stripe(options: Options, compare: bool, api: str) -> int | None:
+async def check_stripe(options: Options, compare: bool, api: str | None) -> int | None:
     """Show the customers and checkouts that the server couldn't match to Stripe's, and what to do about them.
 
     Exit status: 1 if something differs, or if the server can't read from Stripe.
     """
+    api = api or options.url or _LOCAL_API
     if compare:
         await request(options, api, "POST", "/v1/stripe/compare")
     while True:
@@ -75,7 +74,7 @@ def _show(found: dict[str, Any]) -> None:
 @click.option(
     "--port", type=click.IntRange(0, 65_535), default=7090, show_default=True, help="Port to listen on."
 )
-@_api_option
+@api_option("Address of the HTTP API, which follows Stripe.", default=_LOCAL_API)
 def stripe_stand_in(port: int, api: str) -> None:
     """Run a stand-in for Stripe on this machine, to try subscriptions and packs without a Stripe account."""
     from tallymark_node.stand_in.server import serve

@@ -27,6 +27,7 @@ from tallymark_node.cli.common import (
 from tallymark_node.cli.progress import ProgressLine
 from tallymark_node.output import printable
 from tallymark_protocol.errors import (
+    InvalidRequestError,
     NotAllowedError,
     TallymarkError,
     UnavailableError,
@@ -243,6 +244,11 @@ async def find_coordinator(options: Options, url: str | None, prefix: str | None
     settings = load(None, os.environ, {"coordinator": url, "coordinator_prefix": prefix})
     if settings.coordinator != EMBEDDED:
         return open_coordinator_of(settings, new_random())
+    if options.url:
+        raise InvalidRequestError(
+            "this command calls the stores, which a URL doesn't reach: run it beside the server, with the "
+            "HOST:PORT of a gateway as --server"
+        )
     return await _embedded(options)
 
 
