@@ -22,7 +22,8 @@ class ApiConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     listen: str = "127.0.0.1:0"
     gateways: list[str] = []  # empty: those registered with the coordinator
-    hosts: list[str] = []  # names by which browsers may reach it, besides localhost and IP addresses
+    # Names by which browsers may reach it, besides localhost and IP addresses. None: all names.
+    hosts: list[str] | None = []
     frames: list[str] = []  # origins of sites that may show a customer's page in a frame
     origins: list[str] = []  # of sites whose pages may read with customer tokens
     brand_color: str = ""  # of a customer's page, as CSS has it
@@ -30,6 +31,7 @@ class ApiConfig(msgspec.Struct, frozen=True, kw_only=True):
     outbox: str = ""  # the folder in which the gate's takes wait; "": the cluster decides each take
     version: str = ""
     waits: bool = False  # whether the HTTP server is loaded only when somebody connects
+    is_held: bool = False  # whether connections wait until `ApiInstance.accept` is called
     stripe: StripeConfig | None = None  # None: Stripe isn't followed
 
 

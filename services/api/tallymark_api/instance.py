@@ -17,11 +17,12 @@ from tallymark_api.counters import ApiCounters
 from tallymark_runtime.auth.access import OPEN, Guard
 from tallymark_runtime.cluster.move_switch import STAYING, Moving
 from tallymark_runtime.coordinator import Coordinator
-from tallymark_runtime.network.listeners import listen
+from tallymark_runtime.network.listeners import is_inherited, listen
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.tasks import started, stop_tasks
 
 if TYPE_CHECKING:
+    from tallymark_api.server.probes import Probes
     from tallymark_api.service import ApiService
 
 _log = logging.getLogger(__name__)
@@ -42,6 +43,7 @@ class ApiInstance:
         clock: Clock,
         guard: Guard = OPEN,
         moving: Moving = STAYING,
+        probes: Probes | None = None,
     ) -> None:
         self.address = ""
         self.counters = ApiCounters()
@@ -50,6 +52,7 @@ class ApiInstance:
         self._clock = clock
         self._guard = guard
         self._moving = moving
+        self._probes = probes
         self._socket: socket.socket | None = None  # until the HTTP server has it
         self._service: ApiService | None = None
         self._loading: asyncio.Task[None] | None = None
@@ -78,6 +81,13 @@ class ApiInstance:
         else:
             await self._load(self._socket)
 
+    def accept(self, *, is_shared: bool = False) -> None:
+        """Take connections, if the config `is_held`. `is_shared`: other processes take some of them."""
+        assert self._service is not None, "a held instance doesn't wait for its first caller"
+        assert self._socket is not None, "the socket is handed over once"
+        self._service.accept(self._socket, is_shared=is_shared)
+        self._socket = None
+
     async def catch_up(self) -> None:
         """Wait until Stripe's events have had their effect, for a test clock. Raises UnavailableError."""
         if self._service is not None and self._service.stripe is not None:
@@ -92,11 +102,18 @@ class ApiInstance:
         try:
             module: Any = await asyncio.to_thread(importlib.import_module, "tallymark_api.service")
             service: ApiService = module.ApiService(
-                self._config, self._coordinator, self._clock, self.counters, self._guard, self._moving
+                self._config,
+                self._coordinator,
+                self._clock,
+                self.counters,
+                self._guard,
+                self._moving,
+                self._probes,
             )
             self._service = service
-            await service.start(listening)
-            self._socket = None
+            await service.start()
+            if not self._config.is_held:
+                self.accept(is_shared=is_inherited(self._config.listen))
         except Exception:
             _log.exception("the HTTP API can't start")
             listening.close()  # callers see that nobody listens, and don't wait
@@ -115,11 +132,16 @@ class ApiInstance:
 
 
 async def serve(
-    config: ApiConfig, coordinator: Coordinator, clock: Clock, guard: Guard = OPEN, moving: Moving = STAYING
+    config: ApiConfig,
+    coordinator: Coordinator,
+    clock: Clock,
+    guard: Guard = OPEN,
+    moving: Moving = STAYING,
+    probes: Probes | None = None,
 ) -> ApiInstance:
     """Start an instance; close it at the end.
 
     Raises:
         OSError: the instance can't listen on the address.
     """
-    return await started(ApiInstance(config, coordinator, clock, guard, moving))
+    return await started(ApiInstance(config, coordinator, clock, guard, moving, probes))

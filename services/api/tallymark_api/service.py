@@ -43,6 +43,7 @@ from tallymark_api.server.executor import Executor
 from tallymark_api.server.handlers import date_lines, describe_fault, is_urgent
 from tallymark_api.server.idempotency import KeptAnswers
 from tallymark_api.server.origins import Origins, headers_of_refusal
+from tallymark_api.server.probes import Probes
 from tallymark_api.server.router import Router
 from tallymark_api.stripe.follower import StripeFollower
 from tallymark_api.uploads.messages import Way
@@ -61,7 +62,6 @@ from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.http.connection import Handlers, HttpConnection, header_lines
 from tallymark_runtime.http.request import Request
 from tallymark_runtime.http.server import HttpServer
-from tallymark_runtime.network.listeners import is_inherited
 from tallymark_runtime.system.clock import Clock, TestClock, machine_clock
 from tallymark_runtime.system.tasks import stop_tasks, wait_event
 
@@ -97,7 +97,9 @@ class ApiService:
         counters: ApiCounters,
         guard: Guard,
         moving: Moving = STAYING,
+        probes: Probes | None = None,
     ) -> None:
+        self._probes = probes
         self.counters = counters
         self._config = config
         self._guard = guard
@@ -150,8 +152,8 @@ class ApiService:
 
     # ------------------------------------------------------------ start and end
 
-    async def start(self, listening: socket.socket) -> None:
-        """Serve the callers of a socket that listens, and connect to a gateway as soon as there is one."""
+    async def start(self) -> None:
+        """Get ready for `accept`, and connect to a gateway as soon as there is one."""
         if self._config.outbox:
             self._flushing = asyncio.create_task(self._flushes.run(self._flush_gate))
         await self._metrics.start()
@@ -169,8 +171,12 @@ class ApiService:
         )
         guard = self._guard
         self._server = HttpServer(handlers, guard.admission or Admission(), guard.context, guard.stranger)
-        self._server.serve(listening, is_shared=is_inherited(self._config.listen))
         self._connecting = asyncio.create_task(self._connect())
+
+    def accept(self, listening: socket.socket, *, is_shared: bool) -> None:
+        """Serve the callers of a socket that listens. `is_shared`: other processes accept from it too."""
+        assert self._server is not None, "the service has started"
+        self._server.serve(listening, is_shared=is_shared)
 
     async def close(self) -> None:
         """Finish the requests in progress, then stop. Call it once."""
@@ -302,10 +308,24 @@ class ApiService:
         self.counters.answered(gate.NAME, status, self._clock.monotonic_ns() - began_ns)
         connection.respond(request, status, _NOT_STORED + lines, body)
 
+    def _handle_probe(self, connection: HttpConnection, request: Request, probes: Probes) -> None:
+        """Answer a health check or a scrape. Hosts send those under names of their own."""
+        headers: dict[str, str] = {}
+        try:
+            status, body, media = probes.answer(request, self._executor.permissions_of)
+        except Exception as error:
+            status, body, media = _refusal(error, request, headers)
+        connection.respond(
+            request, status, _SECURITY + header_lines({**headers, "Content-Type": media}), body
+        )
+
     async def _handle(self, connection: HttpConnection, request: Request) -> None:
         """Answer a request, whatever happens."""
         if request.raw_path.startswith(gate.PREFIX):
             await self._handle_gate(connection, request)
+            return
+        if self._probes is not None and self._probes.answers(request):
+            self._handle_probe(connection, request, self._probes)
             return
         if (page := self._pages.get(request.raw_path)) is not None and request.method in {"GET", "HEAD"}:
             lines, content = _page(*page, "gzip" in request.headers.get("Accept-Encoding", ""))

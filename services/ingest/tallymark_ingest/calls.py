@@ -147,6 +147,7 @@ class GatewayCalls:
             check_accounts=erasures.check_unerased,
             cluster_mark=lambda: identity_of(asyncio.get_running_loop()).mark,
             has_admin_key=lambda: guard.access is not None and guard.access.has_admin_key,
+            is_always_required=guard.access is not None and guard.access.catalog.is_always_required,
         )
         subscriptions = SubscriptionCalls(coordinator, leaders, passed)
         definitions = DefinitionCalls(coordinator, leaders, core, loads, subscriptions.counts, connected)

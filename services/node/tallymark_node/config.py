@@ -44,12 +44,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """All settings. `make docs` writes the manual's page on settings from the comments."""
 
     # --- All roles
-    # The node's name, unique within its role. A store keeps its name for ever. By default `tallymark dev`
+    # The node's name, unique within its role. A store keeps its name for ever. By default a single server
     # takes the name that its data folder has.
     node_id: str = "node-1"
-    # The address to listen on; `0.0.0.0` for all of the machine.
+    # The address to listen on; `0.0.0.0` for all of the machine, which is the default of `tallymark serve`.
     host: str = "127.0.0.1"
-    # The port to listen on; 0 takes a free one.
+    # The port to listen on; 0 takes a free one. Under `tallymark serve`, the gateway's port on loopback.
     port: int = 7001
     # The `host:port` at which applications and other nodes reach this node. Empty: the address it listens on.
     advertise: str = ""
@@ -66,12 +66,14 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     # How long a busy server polls for the next request instead of sleeping, up to 10,000. Polling spends CPU
     # for lower latency; 0 turns it off.
     poll_us: int = 300
-    # How many processes `tallymark dev` runs: a number, or `auto` for one per core. Empty: as many as the
+    # How many processes a single server runs: a number, or `auto` for one per core. Empty: as many as the
     # data folder has stores.
     processes: str = ""
     # Gives a new data folder of `tallymark dev` a test clock that starts at this time: `now`, a date, or RFC
     # 3339. The folder keeps the clock for ever.
     test_clock: str = ""
+    # A definitions file that `tallymark serve` and `tallymark dev` apply before they are ready.
+    definitions: str = ""
 
     # --- Cluster
     # `etcd://host:port,…`. Without etcd: `embedded` in one store, and `tcp://host:port` of that store on all
@@ -103,8 +105,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     admin_key: str = ""
     # A file of such keys, which can be replaced while the node runs.
     admin_key_file: str = ""
-    # A file with the secret by which nodes recognise each other: at least 24 characters, the same on all
-    # nodes.
+    # The secret by which nodes recognise each other: at least 24 characters, the same on all nodes.
+    cluster_secret: str = ""
+    # A file with that secret, which can be replaced while the node runs.
     cluster_secret_file: str = ""
     # The file of this node's certificate chain. Empty: nothing is encrypted.
     tls_cert: str = ""
@@ -172,18 +175,18 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     unimeter_lists: str = "bare"
 
     # --- API
-    # The HTTP port of `tallymark dev`, which takes a free one if this is in use. The role `api` listens on
-    # `port`.
+    # The HTTP port of `tallymark serve` unless `PORT` is set, and of `tallymark dev`, which takes a free one
+    # if this is in use. The role `api` listens on `port`.
     api_port: int = 7080
     # The host names that requests may use, separated by commas. `localhost` and IP addresses are always
-    # allowed.
+    # allowed. Empty: `tallymark serve` allows all names.
     api_hosts: str = ""
     # Sites that may show the customer page in an iframe, such as `https://app.example.com`, separated by
     # commas.
     api_frames: str = ""
     # Sites whose pages may read with customer tokens, in the same form.
     api_origins: str = ""
-    # The folder in which the takes of proxies wait. `tallymark dev` uses `api-outbox` in `data_dir`. Without
+    # The folder in which the takes of proxies wait. A single server uses `api-outbox` in `data_dir`. Without
     # a folder, the role `api` has the cluster decide each take.
     api_outbox: str = ""
     # The colour of the bars on the customer page, such as `#0b57d0`.
@@ -216,13 +219,19 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     # Not a setting: the names of the settings that the user has explicitly set to their defaults.
     given_defaults: frozenset[str] = frozenset()
+    # Not a setting: whether the process belongs to `tallymark serve`.
+    is_production: bool = False
 
     def is_set(self, name: str) -> bool:
         """Return whether the user has chosen a setting's value, even if that is the default."""
         return name in self.given_defaults or getattr(self, name) != SETTINGS[name].default
 
 
-SETTINGS = {field.name: field for field in msgspec.structs.fields(Settings) if field.name != "given_defaults"}
+SETTINGS = {
+    field.name: field
+    for field in msgspec.structs.fields(Settings)
+    if field.name not in {"given_defaults", "is_production"}
+}
 
 
 def open_coordinator_of(settings: Settings, rng: random.Random) -> Coordinator:
@@ -273,8 +282,15 @@ _BOUNDS: dict[str, tuple[float, float]] = {
 _ORIGIN = re.compile(r"https?://[a-z0-9.-]+(:[0-9]{1,5})?")
 # The key travels in a header, so only this machine may be reached without TLS.
 _STRIPE_URL = re.compile(r"(https://[a-z0-9.-]+|http://(localhost|127\.0\.0\.1))(:[0-9]{1,5})?/?")
+_TRIMMED = ("admin_key", "cluster_secret", "stripe_key", "stripe_webhook_secret")
 _KINDS = {int: "whole number", float: "number", str: "text"}
 _BOOLEANS = {"true": True, "1": True, "false": False, "0": False}
+
+
+def _is_service_link(name: str, text: str) -> bool:
+    """Return whether Kubernetes has set a variable, for a service named `tallymark` or `tallymark-…`."""
+    is_address = name.endswith("_PORT") and text.startswith("tcp://")
+    return is_address or re.search(r"_SERVICE_(HOST|PORT)|_PORT_[0-9]+_TCP", name) is not None
 
 
 def _convert(name: str, text: str, kind: type) -> Any:
@@ -313,7 +329,7 @@ def _given_values(
             raise InvalidRequestError(f"the configuration {path} is not valid TOML: {error}") from None
     for name, text in environment.items():
         field = name.removeprefix(ENV_PREFIX).lower()
-        if name.startswith(ENV_PREFIX) and field in SETTINGS:
+        if name.startswith(ENV_PREFIX) and field in SETTINGS and not _is_service_link(name, text):
             values[field] = _convert(name, text, SETTINGS[field].type)
     values.update({name: value for name, value in (overrides or {}).items() if value is not None})
     if type(values.get("processes")) is int:
@@ -331,6 +347,11 @@ def _with_defaults(values: Mapping[str, Any]) -> Settings:
     """
     if factory.is_etcd(str(values.get("coordinator"))):
         values = {"replication_factor": CLUSTER_REPLICATION_FACTOR, **values}
+    # A value that was pasted into a host's form often ends with a line break.
+    values = {
+        name: value.strip() if name in _TRIMMED and isinstance(value, str) else value
+        for name, value in values.items()
+    }
     try:
         settings = msgspec.convert(values, Settings)
     except msgspec.ValidationError as error:
@@ -355,6 +376,8 @@ def unknown_variables(environment: Mapping[str, str]) -> list[str]:
     for name in sorted(environment):
         rest = name.removeprefix(ENV_PREFIX)
         if not name.startswith(ENV_PREFIX) or rest.upper() in known or name in OTHER_VARIABLES:
+            continue
+        if _is_service_link(name, environment[name]):
             continue
         near = difflib.get_close_matches(rest.upper(), sorted(known), n=1)
         hint = f"; did you mean {ENV_PREFIX}{near[0]}?" if near else ""
@@ -404,6 +427,8 @@ def _check_stripe(settings: Settings) -> None:
 
 def _check_texts(settings: Settings) -> None:
     _check_stripe(settings)
+    if settings.cluster_secret and settings.cluster_secret_file:
+        raise InvalidRequestError("set cluster_secret or cluster_secret_file, not both")
     if settings.processes not in {"", "auto", *map(str, range(1, limits.PARTITIONS_MAX + 1))}:
         raise InvalidRequestError(
             f'processes must be 1 to {limits.PARTITIONS_MAX}, or "auto", not {settings.processes!r:.40}'

@@ -31,7 +31,7 @@ from tallymark_node.store_names import with_stored_name
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_query import service as query
 from tallymark_runtime.cluster.move_switch import FencedCoordinator, MoveCatalog
-from tallymark_runtime.coordinator import CoordinatorService, FileCoordinator
+from tallymark_runtime.coordinator import Coordinator, CoordinatorService, FileCoordinator
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.disk import RealDisk
 from tallymark_runtime.system.clock import Clock, RealClock, SteadyClock
@@ -64,6 +64,8 @@ class Node:
         monitor: the process's telemetry and readiness.
         moving: says when the cluster has moved away.
         http: the instance of the HTTP API.
+        open_api: lets the API of `tallymark serve` take connections.
+        coordinator: of the server.
         grpc_address: of gRPC health and administration; "" without them.
     """
 
@@ -77,8 +79,11 @@ class Node:
         failed: tuple[asyncio.Event, ...],
         monitor: Monitor,
         moving: MoveCatalog,
+        coordinator: Coordinator,
         grpc_address: str = "",
     ) -> None:
+        self.coordinator = coordinator
+        self.open_api = http.accept
         self.monitor = monitor
         self.moving = moving
         self.http = http
@@ -107,21 +112,28 @@ def check_replication(settings: Settings, processes: int) -> None:
     is_new = not holds_store(store_folder(Path(settings.data_dir), 1))
     if is_new and settings.replication_factor > processes:
         raise InvalidRequestError(
-            f"replication_factor is {settings.replication_factor}, but `tallymark dev` runs one store in "
+            f"replication_factor is {settings.replication_factor}, but a single server runs one store in "
             "each "
             f"process, {processes} in all: remove the setting, or start a cluster with `tallymark run`"
         )
+
+
+def is_free(host: str, port: int) -> bool:
+    """Return whether a server could listen on a port."""
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        with contextlib.suppress(OSError):
+            probe.bind((host, port))
+            return True
+    return False
 
 
 def api_listen(settings: Settings, report: Callable[[str], None]) -> str:
     """Return where the API of `dev` listens: at its port, or at a free one where that is taken."""
     # With a free port for the gateway the API takes one as well, unless it was given a port.
     if settings.api_port and (settings.port or settings.is_set("api_port")):
-        with socket.socket(socket.AF_INET6 if ":" in settings.host else socket.AF_INET) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            with contextlib.suppress(OSError):
-                probe.bind((settings.host, settings.api_port))
-                return join_address(settings.host, settings.api_port)
+        if is_free(settings.host, settings.api_port):
+            return join_address(settings.host, settings.api_port)
         if settings.is_set("api_port"):
             report(f"warning: port {settings.api_port} isn't available, so the API listens on a free port")
     return join_address(settings.host, 0)
@@ -139,8 +151,10 @@ def _role_addresses(settings: Settings, offset: int) -> tuple[Settings, str]:
 
 
 @contextlib.asynccontextmanager
-async def running(settings: Settings, report: Callable[[str], None] = lambda _: None) -> AsyncIterator[Node]:
-    """Start the coordinator and all roles; stop them at the end.
+async def running(
+    settings: Settings, report: Callable[[str], None] = lambda _: None, api_address: str = ""
+) -> AsyncIterator[Node]:
+    """Start the coordinator and all roles; stop them at the end. `api_address` overrides the settings.
 
     Raises:
         TallymarkError, OSError, DiskError: why a role can't start.
@@ -151,7 +165,10 @@ async def running(settings: Settings, report: Callable[[str], None] = lambda _: 
         )
     check_replication(settings, 1)
     slot = ProcessSlot(
-        1, new_secret(), join_address(settings.host, settings.port), api_listen(settings, report)
+        1,
+        new_secret(),
+        join_address(settings.host, settings.port),
+        api_address or api_listen(settings, report),
     )
     coordinator = open_coordinator(settings)
     try:
@@ -210,7 +227,7 @@ async def roles_running(
             hosted, coordinator_failed = coordinator, ()
         moving = await stack.enter_async_context(following_move(coordinator, Path(settings.data_dir)))
         fenced = FencedCoordinator(coordinator)
-        keys = await follow_keys(coordinator, clock)
+        keys = await follow_keys(settings, coordinator, clock)
         stack.push_async_callback(keys.close)
         for_callers, for_nodes = protection.guards(keys, clock)
         for role in ROLES:
@@ -259,4 +276,4 @@ async def roles_running(
             warn_if_open(keys, gateway.address, report)
         failed = (stores.failed, *coordinator_failed)
         alerts_address = "" if alerting is None else alerting.address
-        yield Node(gateway, queries, stores, alerts_address, http, failed, monitor, moving, grpc)
+        yield Node(gateway, queries, stores, alerts_address, http, failed, monitor, moving, coordinator, grpc)

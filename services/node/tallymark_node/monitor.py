@@ -1,7 +1,8 @@
 """A process's telemetry, readiness and liveness, served at the address in the setting `telemetry`.
 
 The endpoint starts before the roles and stops after them, so that a slow startup or shutdown can be observed.
-Without the setting no telemetry is collected, but readiness is still tracked for gRPC health checks.
+Without the setting no telemetry is collected, but readiness is still tracked for other health checks.
+`tallymark serve` has no such endpoint: it always collects telemetry, and its API serves that.
 
 **Ready** means that, as far as the process can tell, it can serve the requests that it receives:
 
@@ -152,7 +153,7 @@ async def monitored(
     Raises:
         InvalidRequestError: the setting is no address, or nobody can listen there.
     """
-    if not settings.telemetry:
+    if not settings.telemetry and not settings.is_production:
         yield Monitor(settings, clock, None, Readiness())
         return
     # Late: a process without telemetry needs none of it.
@@ -169,7 +170,7 @@ async def monitored(
     readiness = Readiness()
     endpoint = Endpoint(telemetry, readiness, admission=admission)
     try:
-        address = await endpoint.start(settings.telemetry, context)
+        address = await endpoint.start(settings.telemetry, context) if settings.telemetry else ""
     except (OSError, ValueError) as error:
         # The error names the setting: the role's own address may be the next one that fails.
         raise InvalidRequestError(

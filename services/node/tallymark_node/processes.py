@@ -1,4 +1,4 @@
-"""`tallymark dev --processes`: runs one server on several cores.
+"""`--processes` of `tallymark serve` and `tallymark dev`: runs one server on several cores.
 
 The parent process owns the coordinator and the two listening sockets, and handles no usage. Each worker runs
 a store with some of the partitions, a gateway, a query node and the API. All workers accept connections from
@@ -64,6 +64,8 @@ class Server(NamedTuple):
     addresses: str  # as the line `ready` has them
     failed: tuple[asyncio.Event, ...]  # when one of these is set, the server must end
     moving: MoveCatalog
+    coordinator: Coordinator
+    open_api: Callable[[], None]  # lets the workers of `tallymark serve` take the API's connections
 
 
 class _CoordinatorHandler(HandlerBase):
@@ -97,8 +99,10 @@ def process_count(settings: Settings) -> int:
 
 
 @contextlib.asynccontextmanager
-async def running(settings: Settings, count: int, report: Callable[[str], None]) -> AsyncIterator[Server]:
-    """Start the coordinator and `count` workers; stop them at the end.
+async def running(
+    settings: Settings, count: int, report: Callable[[str], None], api_address: str = ""
+) -> AsyncIterator[Server]:
+    """Start the coordinator and `count` workers; stop them at the end. `api_address` overrides the settings.
 
     Raises:
         TallymarkError, OSError, DiskError: why the server can't start.
@@ -115,7 +119,7 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
         settings = await with_stored_name(settings, coordinator)
         protection = await stack.enter_async_context(protected(settings, secret))
         moving = await stack.enter_async_context(following_move(coordinator, Path(settings.data_dir)))
-        keys = await follow_keys(coordinator, clock)
+        keys = await follow_keys(settings, coordinator, clock)
         stack.push_async_callback(keys.close)
         server = FrameServer(
             _CoordinatorHandler(CoordinatorService(coordinator)),
@@ -130,22 +134,34 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
         stack.push_async_callback(server.close, deadline_s=0)
         gateway, address = await listen(join_address(settings.host, settings.port))
         stack.enter_context(gateway)
-        api = stack.enter_context((await listen(api_listen(settings, report)))[0])
+        api = stack.enter_context((await listen(api_address or api_listen(settings, report)))[0])
         _mark_restored(Path(settings.data_dir), count)
         listens = [inherited_address(one.fileno()) for one in (gateway, api)]
+        opening, hold = os.pipe()
+        stack.callback(os.close, opening)
+        holding = stack.enter_context(os.fdopen(hold, "wb"))
         workers = []
         for number in range(1, count + 1):
             # A pipe signals only one process, so each worker has its own.
             lifeline, held = os.pipe()
             stack.callback(os.close, lifeline)
             stack.callback(os.close, held)
-            plan = WorkerSpec(_settings_of(shared, number), ProcessSlot(number, secret, *listens), lifeline)
-            workers.append(Worker(plan, (gateway.fileno(), api.fileno(), lifeline), report))
+            plan = WorkerSpec(
+                _settings_of(shared, number), ProcessSlot(number, secret, *listens), lifeline, opening
+            )
+            workers.append(Worker(plan, (gateway.fileno(), api.fileno(), lifeline, opening), report))
         stack.push_async_callback(_stop, workers)
         addresses, *_ = await asyncio.gather(*(worker.ready for worker in workers))
         note_store_count(Path(settings.data_dir), count)
         await _spread(address)
-        yield Server(address, f"{addresses} processes={count}", (coordinator.failed,), moving)
+        yield Server(
+            address,
+            f"{addresses} processes={count}",
+            (coordinator.failed,),
+            moving,
+            coordinator,
+            holding.close,
+        )
 
 
 def _check_folders(data_dir: Path) -> None:

@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import itertools
+import re
 import ssl
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -17,17 +19,20 @@ from tallymark_framing.addresses import split_address
 from tallymark_framing.identity import Identity, introduce, is_loopback
 from tallymark_node.config import Settings
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.values.keys import SECRET_BYTES, key_of
+from tallymark_protocol.values.keys import SECRET_BYTES, TOKEN_PREFIX, key_of
 from tallymark_runtime.admission.connections import Admission
 from tallymark_runtime.auth.access import Access, Guard, KeyCatalog, check_cluster_secret
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.network.tls import POLL_S, CertificateFiles, node_context, server_context
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.randomness import secret_bytes
-from tallymark_runtime.system.secret_files import SecretFile
+from tallymark_runtime.system.secret_files import SecretFile, split_secrets
 from tallymark_runtime.system.tasks import stop_tasks
 
 HOSTS_EVERYWHERE = {"", "0.0.0.0", "::"}  # noqa: S104
+HOW_TO_MAKE_A_KEY = "`openssl rand -hex 32` makes a good key"
+_ADMIN_KEY_CHARACTERS_MIN = 24
+_ADMIN_KEY_TRIPLES_MIN = 14  # see `_is_pattern`
 
 
 class Protection:
@@ -44,11 +49,13 @@ class Protection:
     def __init__(self, settings: Settings, own_secret: str) -> None:
         self.admission = Admission()
         self._secret_file = _secret_file(settings)
-        self._own_secret = own_secret
+        self._fixed_secrets = _given_secrets(settings) or ([own_secret] if own_secret else [])
         self._admin_key = settings.admin_key
         self._admin_file = None
+        check = self._check_admin_key if settings.is_production else lambda _: None
+        check(settings.admin_key)
         if settings.admin_key_file:
-            self._admin_file = SecretFile(settings.admin_key_file, "the administrators' keys", lambda _: None)
+            self._admin_file = SecretFile(settings.admin_key_file, "the administrators' keys", check)
         self._accesses: list[Access] = []
         self._authority = settings.tls_ca
         self.files = CertificateFiles(settings.tls_cert, settings.tls_key) if settings.tls_cert else None
@@ -71,7 +78,21 @@ class Protection:
     def _secrets(self) -> list[str]:
         if self._secret_file is not None:
             return self._secret_file.secrets
-        return [self._own_secret] if self._own_secret else []
+        return self._fixed_secrets
+
+    def _check_admin_key(self, key: str) -> None:
+        """Refuse an admin key that a stranger could guess, or that no request could show."""
+        if not key:
+            return
+        if not re.fullmatch(r"[!-~]+", key) or key.startswith(TOKEN_PREFIX):
+            problem = f"must be ASCII without spaces or line breaks, and can't start with {TOKEN_PREFIX}"
+        elif len(key) < _ADMIN_KEY_CHARACTERS_MIN or _is_pattern(key):
+            problem = f"could be guessed: it needs at least {_ADMIN_KEY_CHARACTERS_MIN} random characters"
+        elif key in self._secrets():
+            problem = "must differ from the cluster secret"
+        else:
+            return
+        raise InvalidRequestError(f"the admin key {problem}. {HOW_TO_MAKE_A_KEY}")
 
     def _shown(self) -> str:
         return next(iter(self._secrets()), "")
@@ -97,12 +118,16 @@ class Protection:
             for_nodes, self._server(asks=True), self.admission
         )
 
-    def _accept(self) -> None:
+    def admin_keys(self) -> list[str]:
+        """Return the keys that may do everything without being stored."""
         admins = [self._admin_key] if self._admin_key else []
         if self._admin_file is not None:
             admins += self._admin_file.secrets
+        return admins
+
+    def _accept(self) -> None:
         for access in self._accesses:
-            access.accept(admins, self._secrets())
+            access.accept(self.admin_keys(), self._secrets())
 
     async def keep_new(self) -> None:
         """Look at the files of certificates, secrets and keys now and then, for ever, and use what is new."""
@@ -127,6 +152,19 @@ def new_secret() -> str:
     return key_of(secret_bytes(SECRET_BYTES))
 
 
+def _is_pattern(key: str) -> bool:
+    """Return whether a key repeats itself or counts, as `passwordpassword…` and `abcdef…` do.
+
+    The differences between neighbouring characters of such a key form few distinct triples.
+    """
+    steps = [after - before for before, after in itertools.pairwise(key.encode())]
+    return len(set(zip(steps, steps[1:], steps[2:], strict=False))) < _ADMIN_KEY_TRIPLES_MIN
+
+
+def _given_secrets(settings: Settings) -> list[str]:
+    return split_secrets(settings.cluster_secret, check_cluster_secret) if settings.cluster_secret else []
+
+
 def _secret_file(settings: Settings) -> SecretFile | None:
     if not settings.cluster_secret_file:
         return None
@@ -139,7 +177,7 @@ def cluster_secrets(settings: Settings) -> list[str]:
     Raises InvalidRequestError.
     """
     file = _secret_file(settings)
-    return [] if file is None else file.secrets
+    return _given_secrets(settings) if file is None else file.secrets
 
 
 @contextlib.asynccontextmanager
@@ -148,7 +186,7 @@ async def protected(settings: Settings, own_secret: str = "") -> AsyncIterator[P
 
     Args:
         settings: of the process.
-        own_secret: serves without `cluster_secret_file`, where one command starts all roles.
+        own_secret: serves without a cluster secret, where one command starts all roles.
 
     Raises:
         InvalidRequestError: a file that the settings name can't be used.
@@ -163,9 +201,9 @@ async def protected(settings: Settings, own_secret: str = "") -> AsyncIterator[P
         await stop_tasks(task)
 
 
-async def follow_keys(coordinator: Coordinator, clock: Clock) -> KeyCatalog:
+async def follow_keys(settings: Settings, coordinator: Coordinator, clock: Clock) -> KeyCatalog:
     """Learn the keys, and follow them; close the catalog at the end."""
-    catalog = KeyCatalog(coordinator, clock)
+    catalog = KeyCatalog(coordinator, clock, is_always_required=settings.is_production)
     await catalog.start()
     return catalog
 

@@ -1,4 +1,4 @@
-"""Starts each role from the settings. `dev` and `run` share these functions."""
+"""Starts each role from the settings. `serve`, `dev` and `run` share these functions."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import NamedTuple
 from tallymark_alerts import service as alerts
 from tallymark_api import instance as api
 from tallymark_api.config import ApiConfig, StripeConfig
+from tallymark_api.server.probes import Probes
 from tallymark_framing.identity import Identity, introduce
 from tallymark_ingest import server as ingest
 from tallymark_ingest.config import GatewayConfig, ServerConfig
@@ -118,10 +119,11 @@ def api_config(
         keeps_past_due=settings.stripe_past_due == "keep",
         compare_interval_s=settings.stripe_compare_interval_s,
     )
+    hosts = [name.strip().lower() for name in settings.api_hosts.split(",") if name.strip()]
     return ApiConfig(
         listen=listen,
         gateways=list(gateways),
-        hosts=[name.strip().lower() for name in settings.api_hosts.split(",") if name.strip()],
+        hosts=None if settings.is_production and not hosts else hosts,
         frames=sites_of(settings, "api_frames"),
         origins=sites_of(settings, "api_origins"),
         brand_color=settings.api_brand_color,
@@ -129,7 +131,8 @@ def api_config(
         outbox=settings.api_outbox,
         version=VERSION,
         # Stripe is compared even if nobody connects, and a logo that can't be read must stop the start.
-        waits=waits and not stripe.key and not settings.api_brand_logo,
+        waits=waits and not stripe.key and not settings.api_brand_logo and not settings.is_production,
+        is_held=settings.is_production,
         stripe=stripe if stripe.key else None,
     )
 
@@ -196,7 +199,8 @@ class RoleStarter(NamedTuple):
         self, settings: Settings, coordinator: Coordinator, config: ApiConfig
     ) -> api.ApiInstance:
         """Start an instance of the HTTP API."""
-        service = await api.serve(config, coordinator, self.clock, self.guard, self.moving)
+        probes = Probes(self.monitor.readiness, self.monitor.telemetry if settings.is_production else None)
+        service = await api.serve(config, coordinator, self.clock, self.guard, self.moving, probes)
         await self._register("api", service, settings, coordinator)
         self.monitor.watch_api(service)
         return service

@@ -105,7 +105,7 @@ async def running(
             moving = await stack.enter_async_context(following_move(coordinator, Path(settings.data_dir)))
             if not is_etcd(settings.coordinator):  # no such data gets into etcd
                 await check_no_test_clock(coordinator)
-            keys = await follow_keys(coordinator, clock)
+            keys = await follow_keys(settings, coordinator, clock)
             stack.push_async_callback(keys.close)
             _, for_nodes = protection.guards(keys, clock)
             starting = store.serve(
@@ -151,7 +151,7 @@ async def running(
         if not is_etcd(settings.coordinator):
             await check_no_test_clock(coordinator)
         moving = await stack.enter_async_context(following_move(coordinator))
-        keys = await follow_keys(coordinator, clock)
+        keys = await follow_keys(settings, coordinator, clock)
         stack.push_async_callback(keys.close)
         guard, _ = protection.guards(keys, clock)
         starter = RoleStarter(stack, monitor, clock, rng, guard, moving)

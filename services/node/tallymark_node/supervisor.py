@@ -127,3 +127,4 @@ class WorkerSpec(msgspec.Struct, frozen=True):
     settings: Settings
     slot: ProcessSlot
     lifeline: int  # the descriptor of a pipe whose other end only the parent has
+    opening: int  # of a pipe that the parent closes once the API of `tallymark serve` may take connections

@@ -16,10 +16,12 @@ import sys
 import click
 import msgspec
 
+from tallymark_node import production
 from tallymark_node.cli.launcher import run_server, until
 from tallymark_node.dev import roles_running
 from tallymark_node.supervisor import DRAINED, READY, WorkerSpec
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
+from tallymark_runtime.system import logs
 from tallymark_runtime.system.process import settle
 from tallymark_runtime.system.randomness import new_random
 from tallymark_runtime.system.system_calls import end_with
@@ -27,18 +29,30 @@ from tallymark_runtime.system.system_calls import end_with
 
 async def _work(plan: WorkerSpec, stop: asyncio.Event) -> int:
     def report(text: str) -> None:
-        click.echo(f"process {plan.slot.number}: {text}", err=True)
+        if plan.settings.is_production:
+            production.report(text)
+        else:
+            click.echo(f"process {plan.slot.number}: {text}", err=True)
+
+    def open_api() -> None:
+        loop.remove_reader(plan.opening)
+        node.open_api(is_shared=True)
 
     async def drained() -> None:
         click.echo(DRAINED)
         await asyncio.to_thread(sys.stdin.buffer.readline)
 
-    settings = plan.settings
+    settings, loop = plan.settings, asyncio.get_running_loop()
     coordinator = RemoteCoordinator(settings.coordinator.removeprefix("tcp://"), rng=new_random())
     async with roles_running(settings, plan.slot, coordinator, report, drained) as node:
         settle()
         click.echo(READY + node.addresses(settings))
-        return await until(stop, node.failed, report)
+        if settings.is_production:
+            loop.add_reader(plan.opening, open_api)
+        try:
+            return await until(stop, node.failed, report)
+        finally:
+            loop.remove_reader(plan.opening)
 
 
 @click.command()
@@ -46,6 +60,10 @@ def main() -> None:
     """Run the worker that standard input specifies."""
     plan = msgspec.json.decode(sys.stdin.buffer.readline(), type=WorkerSpec)
     end_with(plan.lifeline)
+    if plan.settings.is_production:
+        logs.configure(
+            sys.stderr, fields={"process": str(plan.slot.number)}
+        )  # `logging` flushes it at the exit
     run_server(None, lambda stop: _work(plan, stop))
 
 

@@ -69,6 +69,7 @@ def test_help_names_the_short_spellings():
         "loads",
         "outbox",
         "operations",
+        "run",
     ]
     for command, path in SHORT.items():
         assert f"\n  {command.name} " in shown

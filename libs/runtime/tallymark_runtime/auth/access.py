@@ -118,6 +118,15 @@ class KeyRecord(msgspec.Struct, frozen=True, kw_only=True):
     created_ns: int = 0
     expires_ns: int = 0  # 0: never
 
+    def is_valid(self, now_ns: int) -> bool:
+        """Return whether the key hasn't expired."""
+        return not self.expires_ns or now_ns < self.expires_ns
+
+    def administers(self, now_ns: int) -> bool:
+        """Return whether the key may create and revoke keys."""
+        is_unbound = not self.accounts and not self.metrics
+        return is_unbound and Right.ADMIN.value in self.rights and self.is_valid(now_ns)
+
 
 class TokenSecrets(msgspec.Struct, frozen=True):
     """The secrets that sign customer tokens: the first signs, and all verify."""
@@ -150,6 +159,7 @@ class KeyCatalog(Catalog):
 
     Attributes:
         is_required: whether the cluster serves only callers with a key.
+        is_always_required: whether that holds whatever the records say, as under `tallymark serve`.
         is_outdated: whether the coordinator has gone back, and isn't recovered yet.
         secrets: sign customer tokens.
         by_digest: the keys.
@@ -157,9 +167,10 @@ class KeyCatalog(Catalog):
         heard_ns: when the catalog was last known to be current, on the clock's monotonic time.
     """
 
-    def __init__(self, coordinator: Coordinator, clock: Clock) -> None:
+    def __init__(self, coordinator: Coordinator, clock: Clock, *, is_always_required: bool = False) -> None:
         super().__init__(coordinator, ACCESS)
-        self.is_required = False
+        self.is_always_required = is_always_required
+        self.is_required = is_always_required
         self.is_outdated = False
         self.secrets: list[bytes] = []
         self.by_digest: dict[bytes, KeyRecord] = {}
@@ -195,7 +206,9 @@ class KeyCatalog(Catalog):
         try:
             if item.key == REQUIRED:
                 # A switch from before the known revision is that of a coordinator that has gone back.
-                stays_required = self.is_required and item.mod_revision <= self.revision
+                stays_required = self.is_always_required or (
+                    self.is_required and item.mod_revision <= self.revision
+                )
                 self.is_required = decode_value(Required, item).required or stays_required
                 self.heard_ns = self._clock.monotonic_ns()
             elif item.key == OUTDATED:

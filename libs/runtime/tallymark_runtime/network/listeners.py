@@ -80,8 +80,8 @@ def _bound(family: socket.AddressFamily, address: tuple[Any, ...], *, is_dual_st
     listening = socket.socket(family, socket.SOCK_STREAM)
     try:
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if family == socket.AF_INET6 and not is_dual_stack:
-            listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        if family == socket.AF_INET6:
+            listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not is_dual_stack)
         listening.bind(address)
         listening.listen(BACKLOG)
     except OSError as error:

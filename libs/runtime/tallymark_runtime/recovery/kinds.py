@@ -44,6 +44,7 @@ AWAITED: Final = (
 # Stores copy a change within about a second. From an older state, work is only repeated.
 DELAYED: Final = (
     b"answers/",
+    b"applied_file",
     b"closing_month",
     b"sender_states/",
     b"stripe/",

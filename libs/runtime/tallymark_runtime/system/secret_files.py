@@ -17,6 +17,14 @@ _log = logging.getLogger(__name__)
 _BETWEEN: Final = re.compile(r"\n[ \t\r]*\n\s*")
 
 
+def split_secrets(text: str, check: Callable[[str], None]) -> list[str]:
+    """Return the secrets that empty lines separate in a text. Raises what `check` raises."""
+    found = _BETWEEN.split(text.strip()) if text.strip() else []
+    for secret in found or [""]:
+        check(secret)
+    return found
+
+
 class SecretFile:
     """The secrets in a file, separated by empty lines: the first is shown to others, and all are accepted.
 
@@ -52,13 +60,10 @@ class SecretFile:
 
     def _read(self) -> list[str]:
         try:
-            text = self._path.read_text(encoding="utf-8").strip()
+            text = self._path.read_text(encoding="utf-8")
         except (OSError, UnicodeDecodeError) as error:
             raise InvalidRequestError(f"{self._what} in {self._path} can't be read: {error}") from None
-        found = _BETWEEN.split(text) if text else []
-        for secret in found or [""]:
-            self._check(secret)
-        return found
+        return split_secrets(text, self._check)
 
     def _changed(self) -> tuple[int, int]:
         with contextlib.suppress(OSError):

@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from tallymark_api.server.probes import HEALTH_PATHS
 from tallymark_documents.problems import problem
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.rules.clock_times import TEST_CLOCK_HEADER
@@ -28,9 +29,8 @@ def date_lines(clock: Clock) -> Callable[[], bytes]:
 
 def is_urgent(request: Request) -> bool:
     """Return whether a request without a key may be a signed webhook or a health check, and is cheap."""
-    return request.method in {"POST", "OPTIONS"} and not any(
-        map(request.headers.__contains__, _COSTLY_HEADERS)
-    )
+    is_awaited = request.method in {"POST", "OPTIONS"} or request.raw_path in HEALTH_PATHS
+    return is_awaited and not any(map(request.headers.__contains__, _COSTLY_HEADERS))
 
 
 def describe_fault(status: int, fault: str) -> tuple[bytes, bytes]:

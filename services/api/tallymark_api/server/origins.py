@@ -28,13 +28,19 @@ _PREFLIGHT: Final = {
 class Origins(NamedTuple):
     """The names of this server, and the sites whose pages may read with customer tokens."""
 
-    hosts: Collection[str]
+    # None: all names. That is safe where keys are always required: a page that has pointed a name of its
+    # own at this address has no key.
+    hosts: Collection[str] | None
     sites: Collection[str]
+
+    def _is_own(self, host: str) -> bool:
+        return self.hosts is None or (name := _name_to_check(host)) is None or name in self.hosts
 
     def checked_host(self, request: Request, advice: str) -> str | None:
         """Return the header `Host`, if it has a name of this server. Raises ProblemError."""
         host = request.headers.get("Host")  # only HTTP/1.0 may lack it, which no browser speaks
-        if host is not None and (name := _name_to_check(host)) is not None and name not in self.hosts:
+        if host is not None and not self._is_own(host):
+            name = _name_to_check(host)
             text = (
                 f"this server has no name {name!r:.100}: allow the name with the setting api_hosts. {advice}"
             )
@@ -66,15 +72,14 @@ class Origins(NamedTuple):
             return {}
         # A proxy may have replaced `Host`. The browser then vouches that the page is from the address that it
         # has called.
-        if request.headers.get("Sec-Fetch-Site") == "same-origin" and _name_to_check(authority) in {
-            None,
-            *self.hosts,
-        }:
+        if request.headers.get("Sec-Fetch-Site") == "same-origin" and self._is_own(authority):
             return {}
         text = (
             f"requests from {origin!r:.100} are refused. If that is a proxy in front of this server, have it "
-            "pass the client's Host header on, and add the name to the setting api_hosts"
+            "pass the client's Host header on"
         )
+        if self.hosts is not None:
+            text += ", and add the name to the setting api_hosts"
         raise problem(403, "foreign_origin", text)
 
 

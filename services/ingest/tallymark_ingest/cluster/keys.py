@@ -70,6 +70,7 @@ class KeyAdmin:
         check_accounts: refuses accounts that no key may be bound to; None: there are none.
         cluster_mark: returns the marks of this node; see `Node.mark`.
         has_admin_key: returns whether a key is left that may do everything.
+        is_always_required: whether the server refuses to make keys optional.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class KeyAdmin:
         check_accounts: Callable[[list[int]], Awaitable[None]] | None = None,
         cluster_mark: Callable[[], str] = str,
         has_admin_key: Callable[[], bool] = bool,
+        is_always_required: bool = False,
     ) -> None:
         self._coordinator = coordinator
         self._clock = clock
@@ -88,6 +90,7 @@ class KeyAdmin:
         self._check_accounts = check_accounts
         self._cluster_mark = cluster_mark
         self._has_admin_key = has_admin_key
+        self._is_always_required = is_always_required
 
     @handles
     async def _create(self, call: KeyCreate, origin: Origin) -> KeysResult:
@@ -194,6 +197,8 @@ class KeyAdmin:
 
     @handles
     async def _require(self, call: KeyRequire) -> KeysResult:
+        if self._is_always_required and not call.required:
+            raise InvalidRequestError("`tallymark serve` always requires keys")
         listed = await self._list(KeyList())
         conditions: list[Compare] = []
         if call.required:
@@ -225,9 +230,7 @@ class KeyAdmin:
 
     def _administers(self, item: KeyValue) -> bool:
         """Return whether a key may change keys now."""
-        key = decode_value(KeyRecord, item)
-        holds = not key.expires_ns or key.expires_ns > self._clock.now_ns()
-        return holds and Right.ADMIN.value in key.rights and not key.accounts and not key.metrics
+        return decode_value(KeyRecord, item).administers(self._clock.now_ns())
 
     @handles
     async def _renew(self, call: KeyRenewTokens) -> KeysResult:

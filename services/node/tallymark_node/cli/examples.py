@@ -3,8 +3,8 @@
 from typing import Final
 
 EXAMPLES: Final[dict[str, list[str]]] = {
-    "dev": ["", "--apply tallymark.toml", "--data-dir /var/lib/tallymark --processes auto"],
-    "run": ["--role store --config store.toml"],
+    "dev": ["", "--apply tallymark.toml", "--test-clock 2027-01-01 --data-dir test-data"],
+    "serve": ["", "--port 8080 --data-dir /var/lib/tallymark --apply tallymark.toml"],
     "demo": ["", "--git ."],
     "definitions init": ["", "ai", "--schema"],
     "definitions apply": ["", "--check", "billing/tallymark.toml --yes"],
@@ -135,6 +135,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "cluster drain": ["store-3"],
     "cluster undrain": ["store-3"],
     "cluster replace": ["store-3 --with store-4"],
+    "cluster run": ["--role store --config store.toml"],
     "cluster backup": ["/backups/tallymark", "s3://bucket/tallymark --keep 30d"],
     "cluster restore": ["/backups/tallymark --data-dir restored"],
     "cluster end-restore": [""],

@@ -46,7 +46,7 @@ def run_server(
     from tallymark_runtime.system.loops import run as run_loop
 
     try:
-        if settings is not None:
+        if settings is not None and not settings.is_production:
             _check_port(settings.host, settings.port)
         status = run_loop(main)
     except CoreMissingError as error:

@@ -1,4 +1,4 @@
-"""`tallymark dev`, `run`, `demo` and `bench`: the commands that start servers.
+"""`tallymark dev`, `serve`, `run`, `demo` and `bench`: the commands that start servers.
 
 Settings come from defaults, a file, the environment and the command line; later sources win
 (`tallymark_node.config`). A server reports its startup progress on standard error. Once it accepts requests,
@@ -13,12 +13,14 @@ import logging
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
-from tallymark_node.cli.common import Options, with_options
+from tallymark_node.cli.common import Options, stacked, with_options
 from tallymark_node.cli.definitions.commands import apply_at_start, read_file
 from tallymark_node.cli.launcher import print_progress, run_server, until
 from tallymark_node.data_folder import store_count
@@ -33,6 +35,23 @@ if TYPE_CHECKING:
 _LAST_NEWS_S = 0.5
 _FILE = click.Path(dir_okay=False, path_type=Path)
 _CONFIG = click.option("--config", type=_FILE, metavar="FILE", help="TOML file with settings.")
+_SINGLE_SERVER = stacked(
+    click.option("--data-dir", metavar="DIR", help="Data directory. [default: tallymark-data]"),
+    click.option(
+        "--partitions",
+        "partition_count",
+        type=click.IntRange(1, PARTITIONS_MAX),
+        help="Number of partitions, fixed at the first start; raise it with `tallymark cluster move`. "
+        "[default: 4, rounded up to a multiple of the number of processes]",
+    ),
+    click.option(
+        "--processes",
+        metavar="N|auto",
+        help="Number of processes, or auto for one per core. [default: 1, or the number that last served "
+        "this data directory]",
+    ),
+    _CONFIG,
+)
 
 
 @click.command()
@@ -45,21 +64,7 @@ _CONFIG = click.option("--config", type=_FILE, metavar="FILE", help="TOML file w
     help="Port of the HTTP API and the web UI. [default: 7080, or a free port if 7080 is in use]",
 )
 @click.option("--host", help="Address to listen on. [default: 127.0.0.1]")
-@click.option("--data-dir", metavar="DIR", help="Data directory. [default: tallymark-data]")
-@click.option(
-    "--partitions",
-    "partition_count",
-    type=click.IntRange(1, PARTITIONS_MAX),
-    help="Number of partitions, fixed at the first start; raise it with `tallymark cluster move`. [default: "
-    "4, rounded up to a multiple of the number of processes]",
-)
-@click.option(
-    "--processes",
-    metavar="N|auto",
-    help="Number of processes, or auto for one per core. [default: 1, or the number that last served this "
-    "data directory]",
-)
-@_CONFIG
+@_SINGLE_SERVER
 @click.option(
     "--test-clock",
     is_flag=False,
@@ -71,21 +76,60 @@ _CONFIG = click.option("--config", type=_FILE, metavar="FILE", help="TOML file w
 @click.option(
     "--apply",
     "definitions",
-    type=_FILE,
+    type=click.Path(dir_okay=False),
     metavar="FILE",
     help="Apply this definitions file before `ready`, without asking. Nothing that the file lacks is "
     "deleted.",
 )
-def dev(config: Path | None, definitions: Path | None, **given: Any) -> None:
-    """Run a server with all roles on this machine.
+def dev(config: Path | None, **given: Any) -> None:
+    """Run a server for development, which needs no key.
 
     Prints a line that starts with `ready` once it serves all partitions, except damaged ones. SIGTERM or
-    Ctrl-C stops the server. The data stays in the data directory for the next start.
+    Ctrl-C stops the server. The data stays in the data directory for the next start. For production, run
+    `tallymark serve`.
     """
     settings = _settings(config, given)
-    file = None if definitions is None else read_file(definitions)
+    file = read_file(Path(settings.definitions)) if settings.definitions else None
     data_dir = Path(settings.data_dir).resolve()
     run_server(settings, lambda stop: _dev(settings, data_dir, file, stop))
+
+
+@click.command()
+@click.option(
+    "--port",
+    "api_port",
+    type=click.IntRange(0, 65_535),
+    envvar="PORT",
+    help="The one public port; 0 picks a free port. [default: the variable PORT, or 7080]",
+)
+@click.option("--host", help="Address to listen on. [default: all addresses]")
+@_SINGLE_SERVER
+@click.option(
+    "--apply",
+    "definitions",
+    type=click.Path(dir_okay=False),
+    metavar="FILE",
+    help="Apply this definitions file before `ready`, if it has changed since a start last applied it. "
+    "Nothing that the file lacks is deleted.",
+)
+def serve(config: Path | None, **given: Any) -> None:
+    """Run a server for production, on one port that requires keys.
+
+    Set TALLYMARK_ADMIN_KEY, unless the data directory already has keys. `openssl rand -hex 32` makes a good
+    key. Every setting can be a variable: TALLYMARK_ followed by its name in capitals.
+
+    The port serves the HTTP API, the web UI, the SDK and this command. /healthz and /readyz need no key.
+    """
+    from tallymark_runtime.system import logs
+
+    handler = logs.configure(sys.stderr)
+    try:
+        settings = _settings(config, given, logging.getLogger(__name__).warning)
+        settings = msgspec.structs.replace(settings, is_production=True)
+        file = read_file(Path(settings.definitions)) if settings.definitions else None
+        run_server(settings, lambda stop: _serve(settings, file, stop))
+    finally:
+        logs.remove(handler)
 
 
 @click.command()
@@ -101,12 +145,14 @@ def run(role: str, config: Path | None) -> None:
 
     You can also give any setting as an environment variable: TALLYMARK_ followed by its name in capitals,
     such as TALLYMARK_PORT. Prints a line that starts with `ready` once it accepts requests.
+
+    Short spelling: `tallymark run`.
     """
     settings = _settings(config, {})
     if settings.processes not in {"", "1"}:
         raise click.UsageError(
-            "the setting processes applies only to `tallymark dev`: to use several cores, start the role "
-            "once per core"
+            "the setting processes applies only to `tallymark dev` and `tallymark serve`: to use several "
+            "cores, start the role once per core"
         )
     run_server(settings, lambda stop: _role(role, settings, stop), role=role)
 
@@ -177,12 +223,18 @@ def bench(arguments: tuple[str, ...]) -> None:
     sys.exit(measuring.main(list(arguments), prog_name="tallymark bench"))
 
 
-def _settings(config: Path | None, overrides: dict[str, Any]) -> Settings:
+def _print_warning(text: str) -> None:
+    print_progress(f"warning: {text}")
+
+
+def _settings(
+    config: Path | None, overrides: dict[str, Any], warn: Callable[[str], None] = _print_warning
+) -> Settings:
     from tallymark_node.config import load, unknown_variables
 
     settings = load(config, os.environ, overrides)
     for warning in unknown_variables(os.environ):
-        print_progress(f"warning: {warning}")
+        warn(warning)
     return settings
 
 
@@ -208,6 +260,20 @@ async def _dev(settings: Settings, data_dir: Path, file: DefinitionsFile | None,
         click.echo(f"ready {node.addresses(settings)} data={data_dir}")
         _end_once_moved(node.moving, print_progress)
         return await until(stop, node.failed)
+
+
+async def _serve(settings: Settings, file: DefinitionsFile | None, stop: asyncio.Event) -> int:
+    from tallymark_node import production
+    from tallymark_node.cli.definitions.deployed import apply_once
+    from tallymark_runtime.system.process import settle
+
+    prepare = None if file is None else partial(apply_once, file, production.report)
+    data_dir = await asyncio.to_thread(Path(settings.data_dir).resolve)
+    async with production.running(settings, prepare) as (url, server):
+        settle()
+        click.echo(f"ready api={url} gateway={server.address} data={data_dir}")
+        _end_once_moved(server.moving, print_progress)
+        return await until(stop, server.failed, logging.getLogger(__name__).error)
 
 
 async def _apply(settings: Settings, address: str, file: DefinitionsFile | None) -> None:

@@ -51,7 +51,7 @@ from tallymark_node.cli.querying.events import events
 from tallymark_node.cli.querying.usage import top, usage
 from tallymark_node.cli.recording.ingest import ingest
 from tallymark_node.cli.recording.send import level, send
-from tallymark_node.cli.serve import bench, demo, dev, run
+from tallymark_node.cli.serve import bench, demo, dev, run, serve
 from tallymark_node.cli.servers_for_tests import servers_for_tests
 from tallymark_protocol.errors import TallymarkError
 
@@ -59,7 +59,7 @@ _GRANTS: Final = click.Group("grants", help="Grant accounts allowances and credi
 _CHECK: Final = click.Group("check", help="Verify stored data, totals, statements and revenue.")
 
 SECTIONS: Final[dict[str, list[click.Command]]] = {
-    "Run": [dev, run, demo],
+    "Run": [dev, serve, demo],
     "Define": [definitions, metrics, features, plans],
     "Customers": [subscriptions, _GRANTS, accounts],
     "Record": [send, ingest],
@@ -93,6 +93,7 @@ _SUBCOMMANDS: Final[dict[click.Group, dict[str, click.Command]]] = {
         "revenue": check_revenue,
     },
     cluster: {
+        "run": run,
         "operations": operations,
         "backup": backup,
         "restore": restore,
@@ -113,6 +114,7 @@ SHORT: Final[dict[click.Command, str]] = {
     loads: "corrections loads",
     outbox: "corrections outbox",
     operations: "cluster operations",
+    run: "cluster run",
 }
 
 _HIDDEN: Final = (

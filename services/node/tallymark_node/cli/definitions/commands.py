@@ -278,7 +278,7 @@ def _next_step(path: Path) -> str:
 
 
 async def apply_at_start(client: AsyncClient, file: DefinitionsFile, say: Callable[[str], object]) -> None:
-    """Apply a file for `tallymark dev`. Nobody is asked, so nothing that the file lacks is deleted."""
+    """Apply a file as a server starts. Nobody is asked, so nothing that the file lacks is deleted."""
     from tallymark_node.cli.definitions.server import find_changes, read_secrets
 
     with file.located():
