@@ -41,7 +41,9 @@ def split_url(url: str) -> ServerUrl:
             return ServerUrl(parts.hostname, port or default_port, parts.scheme == "https", location)
     except (ValueError, KeyError):
         pass
-    raise ValueError(f"{url!r} is not a URL such as https://usage.example.com")
+    raise ValueError(
+        f"{url!r} is not an address of the form host:port, or a URL such as https://usage.example.com"
+    )
 
 
 def socket_route(role: str, choice: int | None = None) -> str:

@@ -10,7 +10,7 @@ import ssl
 import pytest
 from click.testing import CliRunner
 
-from tallymark import AsyncClient, Event, InvalidRequestError, MetricSchema, UnavailableError
+from tallymark import AsyncClient, Event, InvalidRequestError, MetricSchema, NotAllowedError, UnavailableError
 from tallymark_node import dev, run
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
@@ -121,6 +121,29 @@ async def test_roles_know_each_other_by_certificates(files, tmp_path):
             await client.keys.create("boss", "admin")
             assert (await client.ingest(Event("acme", "calls"))).ok
             assert (await client.keys.require()).required  # all nodes have certificates of one authority
+
+
+@pytest.mark.ci
+async def test_the_apis_certificate_lends_a_websockets_client_no_rights(files, tmp_path):
+    authority = str(files / "ca.pem")
+    async with run.running("store", settings_of(files, tmp_path / "store")) as store:
+        others = settings_of(files, tmp_path / "others", "b", coordinator=f"tcp://{store.address}")
+        async with (
+            run.running("ingest", others),
+            run.running("query", others),
+            run.running("api", others) as api,
+        ):
+            url = f"https://{api.address}"
+            async with AsyncClient(url, tls=authority) as client:
+                await client.metrics.create(MetricSchema(code="calls"))
+                assert (await client.ingest_columns("calls", account_ids=[*range(50_000)])).ok
+                key = (await client.keys.create("reader", "read")).secret
+            async with AsyncClient(url, tls=authority, key=key) as client:
+                assert (await client.query(7, "calls", current_month())).total == 1
+                with pytest.raises(NotAllowedError):
+                    await client.ingest(Event(7, "calls"))
+            with pytest.raises(UnavailableError):  # the system's authorities haven't signed the certificate
+                await AsyncClient(url, key=key).connect(timeout=0.5)
 
 
 def test_a_renewed_certificate_is_used_without_a_restart(files, tmp_path):

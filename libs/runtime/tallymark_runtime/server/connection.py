@@ -213,7 +213,8 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
     def on_partial(self, size: int) -> None:
         """Count the bytes of an incomplete frame, unless its caller has no right to send it."""
         if self._transport is not None:
-            if self.connection.is_relayed and self.last_received >= self._pong_at and self.connection.is_open:
+            is_due = size and self.connection.is_relayed and self.last_received >= self._pong_at
+            if is_due and self.connection.is_open:
                 # On a slow line the client's PING waits behind this frame, in buffers that it can't see.
                 self._pong_at = self.last_received + _PONG_S
                 self.write(self.connection.send(FrameType.PONG))
@@ -352,6 +353,8 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
 
     def _has_certificate(self) -> bool:
         """Return whether the client has proved itself by a certificate of the cluster's authority."""
+        if self.connection.is_relayed:
+            return False  # it would be the API's certificate
         found: Any = self._transport.get_extra_info("ssl_object") if self._transport is not None else None
         return found is not None and bool(found.getpeercert())
 
