@@ -40,6 +40,7 @@ from tallymark_bench.measurements import (
     plans,
     scaling,
     taking,
+    url_calls,
     voiding,
     what_if,
 )
@@ -325,6 +326,7 @@ SCENARIOS: dict[str, Callable[[Options], AsyncIterator[Figure]]] = {
     "keys": accounts_and_keys.keys,
     "names": accounts_and_keys.names,
     "takes": taking.takes,
+    "url": url_calls.url_calls,
     "grants": taking.grants,
     "caps": caps.caps,
     "plans": plans.plans,
