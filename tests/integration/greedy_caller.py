@@ -21,6 +21,7 @@ from typing import NamedTuple
 import h2.connection
 import uvloop
 from reference_clock import ReferenceClock
+from websockets.frames import Frame, Opcode
 
 from tallymark_framing.addresses import split_address
 from tallymark_protocol.chunks.events import prepare_columns, seal
@@ -53,6 +54,7 @@ class Greed(NamedTuple):
     first: bytes = b""
     more: object = None  # a function that returns bytes
     reads: bool = True
+    upgrade: bytes = b""  # the handshake of a WebSocket, which precedes `first`
 
 
 def head(line, credential, *headers):
@@ -70,6 +72,12 @@ def frame(kind, body, missing=0):
     return (
         HEADER.pack(len(body) + missing, kind, 0, 0, 0 if kind == FrameType.HELLO else next(_ids), 0) + body
     )
+
+
+def messages(data, opcode=Opcode.BINARY):
+    """Return bytes as a client's WebSocket messages of the largest size."""
+    pieces = (data[start : start + 2**20] for start in range(0, len(data), 2**20))
+    return b"".join(Frame(opcode, piece).serialize(mask=True) for piece in pieces)
 
 
 def calls(call, count):
@@ -118,6 +126,14 @@ def greeds(credential):
     def forever(piece):
         return lambda: piece
 
+    def over_websocket(connections, more=None, *, role="gateway", reads=True, rest=b""):
+        headers = "Connection: Upgrade", "Upgrade: websocket", "Sec-WebSocket-Version: 13"
+        upgrade = head(f"GET /v1/socket/{role}", credential, *headers, f"Sec-WebSocket-Key: {'A' * 22}==")
+        return Greed("api", connections, messages(hello) + rest, more, reads, upgrade)
+
+    def in_messages(more):
+        return lambda: messages(more())
+
     def batch():
         return gzip.compress(json.dumps([{"account": ACCOUNT, "metric": "calls"}] * 20_000).encode())
 
@@ -165,6 +181,16 @@ def greeds(credential):
         "SDK batches": lambda: Greed("gateway", 100, hello, chunks([ACCOUNT] * 100_000)),
         "SDK batches of many accounts": lambda: Greed("gateway", 100, hello, chunks([*range(100_000)])),
         "subscribers": lambda: Greed("alerts", 100, hello, calls(everybody, 100)),
+        "WebSocket connections": lambda: over_websocket(MANY),
+        "WebSocket messages": lambda: over_websocket(1_500, rest=messages(bytes(2**20))[:-1]),
+        "WebSocket pings": lambda: over_websocket(300, forever(messages(b"?", Opcode.PING) * 16_000)),
+        "WebSocket unread responses": lambda: over_websocket(
+            1_000, in_messages(calls(MetricList(), 256)), reads=False
+        ),
+        "WebSocket batches": lambda: over_websocket(100, in_messages(chunks([ACCOUNT] * 100_000))),
+        "WebSocket subscribers": lambda: over_websocket(
+            100, in_messages(calls(everybody, 100)), role="alerts"
+        ),
         "the store's port": lambda: Greed("store", MANY, hello),
         "gRPC connections": lambda: Greed("grpc", MANY),
         "gRPC watchers": lambda: Greed("grpc", 300, grpc("Watch", 100, bytes(5))),
@@ -224,9 +250,12 @@ async def _keep(greed, address, begun, number, timers):
                 *split_address(address), limit=2**20 if greed.reads else 1
             )
             try:
+                if greed.upgrade:
+                    writer.write(greed.upgrade)
+                    await reader.read(2**16)
                 writer.write(greed.first)
                 begun.set()
-                if greed.port in {"gateway", "query", "alerts", "store"}:
+                if greed.upgrade or greed.port in {"gateway", "query", "alerts", "store"}:
                     await reader.read(1)  # nothing may follow a HELLO before its answer
                 async with asyncio.TaskGroup() as group:
                     sending = group.create_task(_send(greed, writer))

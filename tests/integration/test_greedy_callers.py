@@ -136,11 +136,16 @@ async def beside(greed, credential, server, requests):
 
 @pytest.mark.parametrize("caller", rest_for_release(["a key", "no key", "a token"], 1))
 async def test_others_are_served_whatever_one_caller_takes(tmp_path, caller):
-    async with serving(tmp_path) as (server, keys), AsyncClient(server.address, key=keys["modest"]) as client:
+    async with (
+        serving(tmp_path) as (server, keys),
+        AsyncClient(server.address, key=keys["modest"]) as client,
+        AsyncClient(f"http://{server.api}", key=keys["modest"]) as by_url,
+    ):
         requests = {
             "event": lambda: send(server.api, whole("POST /v1/events", keys["modest"], EVENT)),
             "take": lambda: send(server.api, whole("POST /v1/take", keys["modest"], EVENT)),
             "SDK take": lambda: client.take("modest", "calls"),
+            "take by URL": lambda: by_url.take("modest", "calls"),
             "total": lambda: client.entitlement("modest", "api"),
             "webhook": lambda: send(server.api, webhook()),
             "probe": lambda: send(server.addresses["telemetry"], head("GET /healthz", "")),

@@ -22,12 +22,24 @@ from tallymark import (
     MetricSchema,
     NotAllowedError,
 )
+from tallymark_framing.addresses import open_link
 from tallymark_framing.identity import Identity, introduce
+from tallymark_framing.link import LinkOptions, LinkOwner, Reply
+from tallymark_framing.urls import SOCKET_NAMES, socket_route
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.grpc_endpoint import _check
 from tallymark_protocol.errors import ErrorCode, TallymarkError
-from tallymark_protocol.messages import CALLS, ClockWatch, FrameType, GetTopology, KeyToken
+from tallymark_protocol.messages import (
+    CALLS,
+    PROTOCOL_VERSION,
+    ClockWatch,
+    FrameType,
+    GetTopology,
+    Hello,
+    KeyToken,
+)
+from tallymark_protocol.messages.calls import Callers
 from tallymark_protocol.periods.boundaries import current_month
 from tallymark_protocol.permissions import Right
 from tallymark_protocol.values.account_names import first_number
@@ -120,6 +132,28 @@ async def test_no_message_gets_through_without_a_key_that_covers_it(node):
             for address in (node.address, node.query_address, node.alerts_address, node.store_address):
                 code = await refusal(address, credential, call)
                 assert code == ErrorCode.NOT_ALLOWED, (kind, credential[:4], address, code)
+
+
+@pytest.mark.ci
+async def test_no_call_of_nodes_passes_a_websocket(node):
+    """Not even with the admin key, which may make them at a private port."""
+    for role in SOCKET_NAMES:
+        link = await open_link(
+            f"http://{node.api_address}",
+            Hello(1, PROTOCOL_VERSION),
+            owner=LinkOwner(),
+            options=LinkOptions(),
+            timeout_s=30,
+            identity=Identity(ADMIN),
+            route=socket_route(role),
+        )
+        assert link.connection.welcome.role == role
+        for kind in (kind for kind in CALLS if kind.rule is Callers.NODES):
+            reply = Reply(asyncio.get_running_loop())
+            link.request(reply, FrameType.CALL, encode(example(kind)), timeout_s=30)
+            with pytest.raises(NotAllowedError, match="only nodes"):
+                await reply.future
+        link.abort("done")
 
 
 async def test_a_bound_key_covers_its_accounts_and_metrics_only(node):
