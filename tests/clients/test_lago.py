@@ -124,7 +124,7 @@ def use_weighted_sums(address, clock):
 async def test_lagos_example_of_a_weighted_sum_has_lagos_result(tmp_path, monkeypatch):
     """The server's clock says 20 March 2022, and then April."""
     clock = [(MARCH_16 + 4 * 86_400) * 10**9 - time.time_ns()]
-    monkeypatch.setattr(dev, "SteadyClock", lambda real, _: real)
+    monkeypatch.setattr(dev, "SteadyClock", lambda real, *_: real)
     monkeypatch.setattr(RealClock, "now_ns", staticmethod(lambda: time.time_ns() + clock[0]))
     async with dev.running(Settings(port=0, data_dir=str(tmp_path), admin_key=ADMIN)) as node:
         await asyncio.to_thread(use_weighted_sums, f"http://{node.api_address}", clock)

@@ -214,6 +214,10 @@ class FramedProtocol(Endpoint):
         """Answer a call from another role of this process at once; None: the call has to be sent."""
         return None
 
+    def shared_clock(self) -> Callable[[], int] | None:
+        """Return the function by which another role of this process reads the server's time, if it may."""
+        return None
+
     def take_now(self, request: AppendRequest) -> bool:  # noqa: ARG002
         """Take an append of another role of this process; return False where it has to be sent."""
         return False

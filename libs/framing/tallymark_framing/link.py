@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable
 from typing import Final, Protocol
 
 import msgspec
@@ -293,6 +294,10 @@ class Link(FramedProtocol):
         """
         return None if self._other_end is None or not self.is_open else self._other_end.answer_now(call)
 
+    def peer_clock(self) -> Callable[[], int] | None:
+        """Return the function that reads the time of an in-process server; None: go by its WELCOME."""
+        return None if self._other_end is None else self._other_end.shared_clock()
+
     def hand_over(self, request: AppendRequest) -> bool:
         """Give an append to a server in this process; return False where it has to be sent with `request`.
 
@@ -380,9 +385,11 @@ class Link(FramedProtocol):
         """Whether a peer that was sent a PING is to be given up.
 
         A peer that takes bytes is alive, and so is a peer that sends some: its PONG may come behind a large
-        answer.
+        answer. A peer in this process lives as long as this link.
         """
         assert self._pinged is not None
+        if self._other_end is not None:
+            return False
         self._pinged = max(self._pinged, self.last_received)
         unwritten = self.unwritten_bytes
         if unwritten < self._unwritten:

@@ -18,6 +18,8 @@ SECOND = 10**9
 class Grantor:
     """A coordinator that only grants and renews leases. Time passes while it answers."""
 
+    is_in_process = False
+
     def __init__(self, clock: ManualClock | None = None, takes_ns: int = 0) -> None:
         self.clock = clock
         self.takes_ns = takes_ns

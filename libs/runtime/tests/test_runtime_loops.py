@@ -97,3 +97,13 @@ def test_a_steady_clock_follows_small_corrections_only() -> None:
     behind.advance(10**9)
     assert clock.now_ns() == start + 17 * 10**9
     assert len(reports) == 2
+
+
+def test_a_steady_clock_can_follow_the_end_of_a_suspension() -> None:
+    """It also follows the correction of that jump, but no longer jump, and no other jump back."""
+    machine, hour = ManualClock(), 3_600 * 10**9
+    clock = SteadyClock(machine, suspension_ns_max=24 * hour)
+    start = clock.now_ns()
+    for hours, expected in ((5, 5), (0, 0), (-1, 0), (25, 0), (24, 24)):
+        machine.wall_ns = start + hours * hour
+        assert clock.now_ns() == start + expected * hour

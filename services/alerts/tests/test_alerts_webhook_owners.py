@@ -38,6 +38,8 @@ class Line:
         losses: how likely a transaction is lost on its way, or its answer on the way back.
     """
 
+    is_in_process = False
+
     def __init__(self, inner: MemoryCoordinator, rng: random.Random) -> None:
         self.inner = inner
         self.rng = rng

@@ -66,7 +66,7 @@ from tallymark_runtime.server import http_hint
 from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection
 from tallymark_runtime.server.http_hint import HttpGuide
 from tallymark_runtime.stores.connections import StoreConnections
-from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.clock import Clock, SteadyClock
 
 _KEY: Final = CallerKind.KEY
 # Charged to a caller for each event of a large read. A store in this process takes that time in later
@@ -139,6 +139,8 @@ class GatewayServer(HandlerBase):
             guard=guard,
             others={UNIMETER: self._unimeter.accept, **dict.fromkeys(http_hint.FIRST_BYTES, HttpGuide)},
         )
+        if isinstance(clock, SteadyClock):  # a test clock announces its moves
+            self._server.shared_clock = clock.now_ns
         self._leader_links: dict[int, Link] = {}  # by partition, the link to its leader while that stands
         self._stores_ahead_ns: dict[str, int] = {}  # by address, a store's time minus our monotonic clock
         self._loop = asyncio.get_running_loop()

@@ -40,6 +40,7 @@ from tallymark_runtime.system.randomness import new_random
 from tallymark_store import service as store
 
 _INNER = "127.0.0.1:0"  # where a role listens that only this machine needs to reach
+_SUSPENSION_NS_MAX = 31 * 86_400 * 10**9  # a clock that jumps further ahead is taken to be wrong
 
 
 class ProcessSlot(msgspec.Struct, frozen=True):
@@ -201,7 +202,7 @@ async def roles_running(
         TallymarkError, OSError, DiskError: why a role can't start.
     """
     rng = new_random()
-    clock: Clock = SteadyClock(RealClock(), report)
+    clock: Clock = SteadyClock(RealClock(), report, _SUSPENSION_NS_MAX)
     alone = msgspec.structs.replace(settings, advertise="", advertise_inside="")
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(reachable_locally(asyncio.get_running_loop()))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 
+from tallymark_node.early_stop import SERVER_COMMANDS, exit_on_signals
 from tallymark_node.locale_encoding import use_utf8
 from tallymark_protocol.release import VERSION
 
@@ -19,6 +20,9 @@ def _without_server(error: ModuleNotFoundError) -> str:
         "install '.[server]' in Tallymark's repository"
     )
 
+
+if SERVER_COMMANDS.intersection(sys.argv[1:2]):
+    exit_on_signals()  # before the imports, which take seconds on a small machine
 
 try:
     import click

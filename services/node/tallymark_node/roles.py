@@ -44,7 +44,7 @@ _Service = query.QueryService | alerts.AlertsService | ingest.GatewayServer | ap
 def _lease_ttl_s(settings: Settings) -> float:
     """Return the TTL of the leases for partitions and webhooks.
 
-    The leases of an embedded coordinator end with its process, so a short TTL would speed up no takeover.
+    With an embedded coordinator they don't run out, but replicas still derive their timeouts from the TTL.
     """
     if settings.coordinator == "embedded":
         return max(settings.lease_ttl_seconds, LEASE_TTL_S)

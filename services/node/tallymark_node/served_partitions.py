@@ -10,7 +10,7 @@ import asyncio
 from typing import Final
 
 from tallymark_protocol.errors import UnavailableError
-from tallymark_protocol.messages import ClusterInfo, ClusterStatus, PartitionInfo
+from tallymark_protocol.messages import ClusterInfo, ClusterStatus
 from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.system.randomness import new_random
 from tallymark_store.engine.damage import DAMAGE_ADVICE
@@ -18,6 +18,7 @@ from tallymark_store.engine.damage import DAMAGE_ADVICE
 _WAIT_S: Final = 30.0
 _CALL_S: Final = 60.0
 _POLL_S: Final = 0.02
+_COUNTED_S_MAX: Final = 5.0  # of one attempt: the process may have been paused during a longer attempt
 
 
 async def wait_served(address: str) -> None:
@@ -26,22 +27,33 @@ async def wait_served(address: str) -> None:
     Raises:
         UnavailableError: a partition has no leader in time; the message says why.
     """
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + _WAIT_S
+    loop, waited_s = asyncio.get_running_loop(), 0.0
     gateway = PeerClient(address, rng=new_random(), software="tallymark-dev")
     try:
-        while missing := _unserved(await gateway.call(ClusterStatus(), ClusterInfo, timeout_s=_CALL_S)):
-            if loop.time() >= deadline:
-                first = missing[0]
-                raise UnavailableError(
-                    f"partition {first.partition}, assigned to {', '.join(first.wished)}, has no leader: "
-                    f"{first.error or 'its replicas have not elected one'}",
-                    retriable=False,
-                )
+        while True:
+            began_s = loop.time()
+            if not (problem := await _problem(gateway)):
+                return
+            if waited_s >= _WAIT_S:
+                raise UnavailableError(problem, retriable=False)
             await asyncio.sleep(_POLL_S)
+            waited_s += min(loop.time() - began_s, _COUNTED_S_MAX)
     finally:
         await gateway.close()
 
 
-def _unserved(info: ClusterInfo) -> list[PartitionInfo]:
-    return [one for one in info.partitions if not one.leader and DAMAGE_ADVICE not in one.error]
+async def _problem(gateway: PeerClient) -> str:
+    """Return why a partition isn't served; "" if all are."""
+    try:
+        info = await gateway.call(ClusterStatus(), ClusterInfo, timeout_s=_CALL_S)
+    except UnavailableError as error:
+        if not error.retriable:
+            raise
+        return error.message
+    for one in info.partitions:
+        if not one.leader and DAMAGE_ADVICE not in one.error:
+            return (
+                f"partition {one.partition}, assigned to {', '.join(one.wished)}, has no leader: "
+                f"{one.error or 'its replicas have not elected one'}"
+            )
+    return ""

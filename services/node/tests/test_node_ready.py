@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import re
 import socket
 import sys
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tallymark import AsyncClient, Event, InvalidRequestError, MetricSchema, UnavailableError
-from tallymark_node import dev, roles, served_partitions
+from tallymark_node import dev, served_partitions
 from tallymark_node.config import Settings, load
 from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_runtime.cluster.assignments import copy_key
@@ -115,4 +116,4 @@ async def test_all_leases_outlast_a_stall_of_a_busy_machine(tmp_path):
     slot = dev.ProcessSlot(1, "s" * 24, "127.0.0.1:0", "127.0.0.1:0")
     async with dev.roles_running(settings_of(tmp_path), slot, coordinator, lambda _: None):
         pass
-    assert set(ttls) == {roles.LEASE_TTL_S}
+    assert set(ttls) == {math.inf}

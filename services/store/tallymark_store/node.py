@@ -30,6 +30,7 @@ from tallymark_store.replication.background import Background
 from tallymark_store.startup import OpenedData, check_revision, open_data_directory
 
 _START_S: Final = 30.0  # without replication, startup fails if the store doesn't lead by then
+_POLL_S: Final = 0.002
 
 
 class StoreNode:
@@ -182,18 +183,18 @@ class StoreNode:
                 and store.partitions[number].error is None
             ]
 
-        try:
-            async with asyncio.timeout(max(_START_S, 3 * self._config.lease_ttl_s)):
-                while not parts.placement.is_complete or waiting():
-                    if self.failed.is_set():
-                        raise UnavailableError("the log has failed")
-                    await asyncio.sleep(0.002)
-        except TimeoutError:
-            reasons = [f"partition {number}: {store.replicas[number].why}" for number in waiting()]
-            raise UnavailableError(
-                "not every partition has a leader: "
-                f"{'; '.join(reasons) or 'the partitions are not assigned to stores yet'}"
-            ) from None
+        # Polls are counted instead of seconds, so that a pause of the process doesn't fail the start.
+        for _ in range(int(max(_START_S, 3 * self._config.lease_ttl_s) / _POLL_S)):
+            if parts.placement.is_complete and not waiting():
+                return
+            if self.failed.is_set():
+                raise UnavailableError("the log has failed")
+            await asyncio.sleep(_POLL_S)
+        reasons = [f"partition {number}: {store.replicas[number].why}" for number in waiting()]
+        raise UnavailableError(
+            "not every partition has a leader: "
+            f"{'; '.join(reasons) or 'the partitions are not assigned to stores yet'}"
+        )
 
     def needs_recovery(self) -> bool:
         """Return whether the store has failed because the coordinator has lost its state."""

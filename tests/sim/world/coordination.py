@@ -232,6 +232,8 @@ class SimCoordinator:
         loop: the process's loop.
     """
 
+    is_in_process = False
+
     def __init__(self, etcd: Etcd, name: str, loop: ProcessLoop) -> None:
         self.leases: list[int] = []  # granted to this process
         self._etcd = etcd

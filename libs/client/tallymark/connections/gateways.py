@@ -128,6 +128,7 @@ class Gateways(LinkOwner):
         self._clock_ns = clock_ns
         self._hello_ns: WeakKeyDictionary[Link, int] = WeakKeyDictionary()  # when each link sent its HELLO
         self._offset_ns = 0  # server time minus the time of `clock_ns`
+        self._peer_clock: Callable[[], int] | None = None  # of a gateway in this process
         self._position = rng.randrange(len(self._given))  # of the address that the connector tries next
         self._spread = rng.randrange(1 << 16)  # chooses among a role's nodes, for clients to spread over them
         self._connector: asyncio.Task[None] | None = None
@@ -144,7 +145,7 @@ class Gateways(LinkOwner):
 
     def now_ns(self) -> int:
         """Return the server's time: never behind, and ahead by at most the round trip of HELLO."""
-        return self._clock_ns() + self._offset_ns
+        return self._clock_ns() + self._offset_ns if self._peer_clock is None else self._peer_clock()
 
     @property
     def has_test_clock(self) -> bool:
@@ -291,6 +292,7 @@ class Gateways(LinkOwner):
         self._is_misled, self._refusal = False, ""
         # Counted from before HELLO: a chunk is never made out older than it is.
         self._offset_ns = welcome.now_ns - began_ns
+        self._peer_clock = link.peer_clock()
         if welcome.topology is not None:
             self.topology = welcome.topology
         if self._refresher is None:

@@ -165,6 +165,7 @@ class KeyCatalog(Catalog):
         by_digest: the keys.
         granted: by digest, what each key allows.
         heard_ns: when the catalog was last known to be current, on the clock's monotonic time.
+        can_be_cut_off: whether keys can change without this process, for example while it is paused.
     """
 
     def __init__(self, coordinator: Coordinator, clock: Clock, *, is_always_required: bool = False) -> None:
@@ -176,6 +177,7 @@ class KeyCatalog(Catalog):
         self.by_digest: dict[bytes, KeyRecord] = {}
         self.granted: dict[bytes, Permissions] = {}
         self.heard_ns = 0
+        self.can_be_cut_off = not coordinator.is_in_process
         self._clock = clock
         self._prober: asyncio.Task[None] | None = None
 
@@ -368,7 +370,11 @@ class Access:
             raise NotAllowedError(caller.problem)
         if _is_among(caller.digest, self._admins):
             return self._narrowed(EVERYTHING, caller)
-        if required and self._clock.monotonic_ns() - self.catalog.heard_ns > STALE_S * 1e9:
+        if (
+            required
+            and self.catalog.can_be_cut_off
+            and self._clock.monotonic_ns() - self.catalog.heard_ns > STALE_S * 1e9
+        ):
             raise UnavailableError(
                 "the key can't be verified because the coordinator is unreachable, or has lost its state "
                 "(see `tallymark cluster recover`)"

@@ -18,6 +18,7 @@ from tallymark_framing.shields import shield
 from tallymark_protocol.errors import NotFoundError, RemoteProtocolError, TallymarkError, UnavailableError
 from tallymark_protocol.release import VERSION
 from tallymark_runtime.cluster.assignments import ASSIGNMENTS, Assignment
+from tallymark_runtime.cluster.lease import abandon, grant_held
 from tallymark_runtime.cluster.records import CLUSTER, LEADERS, NODES, Leader, Node, decode_value, node_key
 from tallymark_runtime.coordinator import Coordinator, EventKind, Get, KeyValue, Snapshot, follow
 from tallymark_runtime.system.loops import shared_task
@@ -334,8 +335,12 @@ async def keep_key(
     """Set a key under a lease, and keep it there until the returned task is cancelled."""
 
     async def announce() -> int:
-        lease = await coordinator.lease_grant(lease_ttl_s)
-        await coordinator.put(key, value, lease=lease)
+        lease = await grant_held(coordinator, lease_ttl_s)
+        try:
+            await coordinator.put(key, value, lease=lease)
+        except BaseException:
+            await abandon(coordinator, lease)
+            raise
         return lease
 
     async def keep(lease: int) -> None:

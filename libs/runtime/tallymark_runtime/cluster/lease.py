@@ -5,6 +5,9 @@ The lease therefore expires on the node before it expires at the coordinator, ev
 `LeaseKeeper` renews from a task on the event loop. `LeaseThread` renews from a thread with its own event loop
 and connection, so a busy node keeps its leaderships. The thread stops renewing if the main loop stalls for
 half the TTL, so a hung node loses its leaderships.
+
+A lease tells the coordinator that its holder has died. A coordinator in the holder's own process dies too, so
+there the lease has no deadline, and outlasts any pause (ADR 67).
 """
 
 from __future__ import annotations
@@ -12,11 +15,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import threading
 from collections.abc import Callable
 
 from tallymark_protocol.errors import NotFoundError, TallymarkError
 from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.coordinator.state import ENDLESS_NS
 from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
@@ -52,9 +57,13 @@ class LeaseKeeper:
         Raises:
             UnavailableError: the coordinator cannot be reached.
         """
+        if self.lease:  # its holder has failed before it called `keep`
+            await abandon(self._coordinator, self.lease)
         sent_ns = self._clock.monotonic_ns()
-        lease = await self._coordinator.lease_grant(self._ttl_s)
-        self.deadline_ns = deadline_of(sent_ns, self._ttl_s)
+        lease = await grant_held(self._coordinator, self._ttl_s)
+        self.deadline_ns = (
+            ENDLESS_NS if self._coordinator.is_in_process else deadline_of(sent_ns, self._ttl_s)
+        )
         self.lease = lease
         self._begin(lease)
 
@@ -166,6 +175,18 @@ class LeaseThread(LeaseKeeper):
             with contextlib.suppress(RuntimeError):  # the thread's loop has ended by itself
                 self._loop.call_soon_threadsafe(self._task.cancel)
         self._thread.join(_JOIN_S)
+
+
+async def grant_held(coordinator: Coordinator, ttl_s: float) -> int:
+    """Make a lease that should last as long as its holder lives. Renew it, then revoke or `abandon` it."""
+    return await coordinator.lease_grant(math.inf if coordinator.is_in_process else ttl_s)
+
+
+async def abandon(coordinator: Coordinator, lease: int) -> None:
+    """Let a lease of `grant_held` run out, or revoke it if it never would."""
+    if coordinator.is_in_process:
+        with contextlib.suppress(TallymarkError):  # the lease has ended all the same
+            await coordinator.lease_revoke(lease)
 
 
 def deadline_of(sent_ns: int, ttl_s: float) -> int:

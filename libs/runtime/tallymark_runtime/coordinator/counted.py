@@ -82,6 +82,11 @@ class CountedCoordinator:
         self._inner = inner
         self._clock = clock
 
+    @property
+    def is_in_process(self) -> bool:
+        """Whether the inner coordinator runs in this process."""
+        return self._inner.is_in_process
+
     async def _counted(self, operation: str, call: Awaitable[T]) -> T:
         began_ns = self._clock.monotonic_ns()
         try:

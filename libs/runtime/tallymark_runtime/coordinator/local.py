@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -223,6 +224,8 @@ class MemoryCoordinator(Coordinator):
     async def lease_grant(self, ttl_s: float) -> int:
         """Make a lease; see the port."""
         self._check_usable()
+        if ttl_s == math.inf:
+            return self._leases.grant_endless()
         lease = self._leases.grant(int(ttl_s * 1e9), self._clock.monotonic_ns())
         self._arm()
         return lease
@@ -354,6 +357,11 @@ class FileCoordinator(MemoryCoordinator):
             self._file.close()
             raise
         self._start(state)
+
+    @property
+    def is_in_process(self) -> bool:
+        """True: other processes use a `RemoteCoordinator`, and a lock keeps a second server out."""
+        return True
 
     async def _persist(self, image: Image) -> None:
         try:

@@ -151,8 +151,13 @@ def as_read(key: bytes, item: KeyValue | None) -> Compare:
 class Coordinator(Protocol):
     """The port; the module's docstring has the rules for all operations.
 
-    An implementation that subclasses the port inherits `put` and `delete`.
+    An implementation that subclasses the port inherits `is_in_process`, `put` and `delete`.
     """
+
+    @property
+    def is_in_process(self) -> bool:
+        """Whether the coordinator runs on the caller's event loop, so that both pause and end together."""
+        return False
 
     async def get(self, key: bytes) -> KeyValue | None:
         """Read one key; None where it doesn't exist."""
@@ -189,7 +194,10 @@ class Coordinator(Protocol):
         ...
 
     async def lease_grant(self, ttl_s: float) -> int:
-        """Make a lease that runs out `ttl_s` after its last renewal; keys bound to it are then deleted."""
+        """Make a lease that runs out `ttl_s` after its last renewal; keys bound to it are then deleted.
+
+        If the coordinator `is_in_process`, `math.inf` makes a lease that lasts until it is revoked.
+        """
         ...
 
     async def lease_keepalive(self, lease: int) -> float:

@@ -24,6 +24,11 @@ class ForwardingCoordinator:
     def __init__(self, inner: Coordinator) -> None:
         self._inner = inner
 
+    @property
+    def is_in_process(self) -> bool:
+        """Whether the inner coordinator runs in this process."""
+        return self._inner.is_in_process
+
     def _intercepts(self, operation: Operation) -> bool:
         raise NotImplementedError
 

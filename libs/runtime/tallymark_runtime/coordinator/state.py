@@ -11,7 +11,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -341,6 +341,9 @@ def _check_key(key: bytes) -> None:
         )
 
 
+ENDLESS_NS: Final = 2**63 - 1  # the ttl and the deadline of a lease that never runs out
+
+
 class _Lease:
     """One lease."""
 
@@ -379,11 +382,18 @@ class Leases:
             raise InvalidRequestError(
                 f"a lease's ttl must be above 0 and at most {limits.COORDINATOR_LEASE_SECONDS_MAX} s"
             )
+        return self._add(_Lease(ttl_ns, now_ns + ttl_ns))
+
+    def grant_endless(self) -> int:
+        """Make a lease that lasts until it is removed; return its id. Raises BackpressureError."""
+        return self._add(_Lease(ENDLESS_NS, ENDLESS_NS))
+
+    def _add(self, entry: _Lease) -> int:
         if len(self._leases) >= limits.COORDINATOR_LEASES_MAX:
             raise BackpressureError(f"there are {len(self._leases)} leases already")
         lease = self._next_id
         self._next_id += 1
-        self._leases[lease] = _Lease(ttl_ns, now_ns + ttl_ns)
+        self._leases[lease] = entry
         return lease
 
     def keepalive(self, lease: int, now_ns: int) -> int:
@@ -407,5 +417,7 @@ class Leases:
         return expired
 
     def next_deadline(self) -> int | None:
-        """Return when the next lease runs out, in ns; None if there is no lease."""
-        return min((entry.deadline_ns for entry in self._leases.values()), default=None)
+        """Return when the next lease runs out, in ns; None if no lease will."""
+        return min(
+            (one.deadline_ns for one in self._leases.values() if one.ttl_ns < ENDLESS_NS), default=None
+        )

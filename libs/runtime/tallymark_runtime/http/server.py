@@ -14,6 +14,7 @@ from tallymark_runtime.admission.connections import Admission
 from tallymark_runtime.admission.listener import Listener
 from tallymark_runtime.http import limits
 from tallymark_runtime.http.connection import Handlers, HttpConnection
+from tallymark_runtime.system.stop_deadline import within_deadline
 
 _SWEEP_SECONDS: Final = 5.0  # between two checks for idle connections
 
@@ -44,7 +45,7 @@ class HttpServer(Listener):
         super().__init__(
             admission, functools.partial(new_connection, handlers, self.connections), context, stranger
         )
-        self._sweeper = self._loop.call_later(_SWEEP_SECONDS, self._sweep)
+        self._sweeper = self._loop.call_later(_SWEEP_SECONDS, self._sweep, self._loop.time())
 
     async def shut_down(self, grace_s: float) -> None:
         """Stop listening, and give the requests in progress so long to finish."""
@@ -54,13 +55,15 @@ class HttpServer(Listener):
         for connection in self.connections:
             connection.close()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(grace_s):
+            async with asyncio.timeout(within_deadline(grace_s)):
                 await asyncio.gather(*requests, return_exceptions=True)
 
-    def _sweep(self) -> None:
+    def _sweep(self, last_s: float) -> None:
         """Close the connections on which no request, or only half of one, has come for long."""
-        self._sweeper = self._loop.call_later(_SWEEP_SECONDS, self._sweep)
         now = self._loop.time()
+        self._sweeper = self._loop.call_later(_SWEEP_SECONDS, self._sweep, now)
+        if now - last_s > 2 * _SWEEP_SECONDS:
+            return  # the process was paused, and requests may wait unread
         for connection in self.connections:
             if now - connection.quiet_since > limits.IDLE_SECONDS:
                 connection.abort()

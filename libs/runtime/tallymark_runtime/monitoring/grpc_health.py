@@ -38,6 +38,7 @@ from tallymark_runtime.generated.grpc.health.v1 import (
     HealthCheckResponse,
     HealthCheckResponseServingStatus,
 )
+from tallymark_runtime.system.stop_deadline import within_deadline
 
 WHOLE: Final = ""  # the service that stands for the process
 
@@ -263,9 +264,9 @@ class HealthServer:
     async def close(self) -> None:
         """Set all services to not serving, let calls under way end, and close the connections."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_CLOSE_S):
+            async with asyncio.timeout(within_deadline(_CLOSE_S)):
                 await self._health.end()
         self._listener.close()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_CLOSE_S):
+            async with asyncio.timeout(within_deadline(_CLOSE_S)):
                 await self._server.hang_up()

@@ -389,6 +389,10 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
             if not taken:
                 self.run_call(request_id, call, deadline, len(frame.body))
 
+    def shared_clock(self) -> Callable[[], int] | None:
+        """Return the function that reads the server's time, if the server shares it."""
+        return self._server.shared_clock
+
     def answer_now(self, call: Call) -> Message | None:
         """Answer an in-process call that waits for nothing; None: the call has to be sent.
 
@@ -551,6 +555,7 @@ class NativeServer(Server, Protocol):
     calls: Quota  # in progress, of all callers but nodes
     is_closing: bool
     make_welcome: Callable[[], Welcome]
+    shared_clock: Callable[[], int] | None
 
     def on_connected(self, connection: ServerConnection) -> None:
         """Know a new connection."""

@@ -39,6 +39,7 @@ from tallymark_runtime.server.connection import FrameHandler, ServerConnection, 
 from tallymark_runtime.server.endpoint import PauseReason, ServedEndpoint, ServerLimits
 from tallymark_runtime.server.other_protocols import FIRST_BYTES, OtherFactory
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.stop_deadline import within_deadline
 
 __all__ = [
     "FrameHandler",
@@ -148,6 +149,8 @@ class FrameServer:
         self._ids = itertools.count(1)
         self._listeners: list[Listener] = []
         self.is_paused = False  # whether connections are not read after their handshake
+        # For clients in this process. After a jump, their estimate would make new chunks seem too old.
+        self.shared_clock: Callable[[], int] | None = None
         self._sweeper: asyncio.TimerHandle | None = None
         self._changed: asyncio.Event = asyncio.Event()  # set while closing, when a connection answers or goes
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -182,7 +185,7 @@ class FrameServer:
         self.addresses.append(bound)
         local_connections.offer(loop, bound, accept)
         if self._sweeper is None:
-            self._sweeper = loop.call_later(self.limits.sweep_interval_s, self._sweep)
+            self._sweeper = loop.call_later(self.limits.sweep_interval_s, self._sweep, loop.time())
         return bound
 
     def pause(self) -> None:
@@ -228,7 +231,7 @@ class FrameServer:
 
     async def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> None:
         try:
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(within_deadline(timeout_s)):
                 while not condition():
                     self._changed.clear()
                     await self._changed.wait()
@@ -256,10 +259,12 @@ class FrameServer:
         """Take notice that a connection's requests are all answered, while the server closes."""
         self._changed.set()
 
-    def _sweep(self) -> None:
+    def _sweep(self, last_s: float) -> None:
         assert self._loop is not None
         now = self._loop.time()
+        self._sweeper = self._loop.call_later(self.limits.sweep_interval_s, self._sweep, now)
+        if now - last_s > 2 * self.limits.sweep_interval_s:
+            return  # the process was paused, and requests may wait unread
         for connection in self.connections:
             connection.count_buffers()
             connection.sweep(now)
-        self._sweeper = self._loop.call_later(self.limits.sweep_interval_s, self._sweep)

@@ -49,27 +49,36 @@ class SteadyClock:
     on from where it was, at the pace of boot time, until the wall clock comes back or the process is started
     again. Log time never decreases, so a false hour, once stamped, could not be taken back.
 
+    A virtual machine that resumes from a snapshot looks the same: its boot time has stood still, and its host
+    sets the wall clock forward. A server that ignored this jump would stamp April's usage with March.
+
     Args:
         clock: the machine's clocks.
         report: called with a sentence, once for each parting.
+        suspension_ns_max: the longest jump forward that is followed, as the end of a suspension. A jump back
+            that undoes the last such jump is followed too.
     """
 
     STEP_NS = 10_000_000_000
 
-    def __init__(self, clock: Clock, report: Callable[[str], None] = lambda _: None) -> None:
+    def __init__(
+        self, clock: Clock, report: Callable[[str], None] = lambda _: None, suspension_ns_max: int = 0
+    ) -> None:
         self.monotonic_ns = clock.monotonic_ns
         self._clock = clock
         self._report = report
         self._wall_ns = clock.now_ns()  # the last answer of `now_ns` ...
         self._boot_ns = clock.monotonic_ns()  # ... and its boot time
         self._parted = False
+        self._suspension_ns_max = suspension_ns_max
+        self._suspension_ns = 0  # the last jump that was followed, if it went forward
 
     def now_ns(self) -> int:
         """Return wall time in nanoseconds since the Unix epoch, without its jumps."""
         wall_ns = self._clock.now_ns()
         boot_ns = self._clock.monotonic_ns()
         expected_ns = self._wall_ns + boot_ns - self._boot_ns
-        parted = abs(wall_ns - expected_ns) > self.STEP_NS
+        parted = abs(wall_ns - expected_ns) > self.STEP_NS and not self._follow(wall_ns - expected_ns)
         if parted and not self._parted:
             self._report(
                 f"the machine's clock jumped by {(wall_ns - expected_ns) / 1e9:+.1f} s; the jump is ignored "
@@ -80,6 +89,14 @@ class SteadyClock:
         self._wall_ns = expected_ns if parted else wall_ns
         self._boot_ns = boot_ns
         return self._wall_ns
+
+    def _follow(self, jump_ns: int) -> bool:
+        """Accept a jump if a suspension explains it, and return whether it does."""
+        if not -self._suspension_ns - self.STEP_NS <= jump_ns <= self._suspension_ns_max:
+            return False
+        self._suspension_ns = max(jump_ns, 0)
+        self._report(f"the machine's clock jumped by {jump_ns / 1e9:+.1f} s; the server follows it")
+        return True
 
 
 class TestClock:

@@ -28,14 +28,17 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     return uvloop.new_event_loop()
 
 
-def run(main: Callable[[asyncio.Event], Coroutine[Any, Any, T]]) -> T:
+def run(
+    main: Callable[[asyncio.Event], Coroutine[Any, Any, T]], on_stop: Callable[[], None] = lambda: None
+) -> T:
     """Run `main(stop)` to its end on a loop of its own and return what it returns.
 
     The first SIGTERM or SIGINT sets `stop`: `main` then finishes its work under way and returns. A second
-    signal cancels `main`, which raises `asyncio.CancelledError`.
+    signal cancels `main`, which raises `asyncio.CancelledError`. The signal's handler calls `on_stop`, even
+    while the loop is blocked.
     """
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        return runner.run(_with_signals(main))
+        return runner.run(_with_signals(main, on_stop))
 
 
 @contextlib.contextmanager
@@ -70,7 +73,9 @@ async def poll_until(is_done: Callable[[], bool]) -> None:
         await asyncio.sleep(_POLL_S)
 
 
-async def _with_signals(main: Callable[[asyncio.Event], Coroutine[Any, Any, T]]) -> T:
+async def _with_signals(
+    main: Callable[[asyncio.Event], Coroutine[Any, Any, T]], on_stop: Callable[[], None]
+) -> T:
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
     task = asyncio.current_task()
@@ -81,10 +86,14 @@ async def _with_signals(main: Callable[[asyncio.Event], Coroutine[Any, Any, T]])
             task.cancel()
         stop.set()
 
+    earlier = {number: signal.getsignal(number) for number in _STOP_SIGNALS}
     for number in _STOP_SIGNALS:
         loop.add_signal_handler(number, on_signal)
+        # The loop learns of a signal through its wakeup descriptor, whichever handler the signal has.
+        signal.signal(number, lambda *_: on_stop())
     try:
         return await main(stop)
     finally:
-        for number in _STOP_SIGNALS:
+        for number, handler in earlier.items():
             loop.remove_signal_handler(number)
+            signal.signal(number, handler)

@@ -50,6 +50,7 @@ from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, unchanged
 from tallymark_runtime.server.handlers import Handlers, handles
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.loops import poll_until
+from tallymark_runtime.system.stop_deadline import within_deadline
 from tallymark_runtime.system.tasks import stop_tasks, wait_event
 
 if TYPE_CHECKING:
@@ -212,7 +213,7 @@ class Senders:
             one.end()
         try:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_FINISH_S):
+                async with asyncio.timeout(within_deadline(_FINISH_S)):
                     for one in reporters:
                         await one.idle.wait()
         finally:

@@ -9,6 +9,7 @@ from tallymark_framing.identity import identity_of
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.cluster.catalog import NodeCatalog
 from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.system.stop_deadline import within_deadline
 
 CONNECT_S = 10.0
 _CLOSE_S = 1.0  # the gateways may have stopped before this role
@@ -50,5 +51,5 @@ class ClusterClient:
     async def close(self) -> None:
         """Close the connections."""
         if self._client is not None:
-            await self._client.close(timeout=_CLOSE_S)
+            await self._client.close(timeout=within_deadline(_CLOSE_S))
         await self._nodes.close()

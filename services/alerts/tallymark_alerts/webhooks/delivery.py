@@ -31,6 +31,7 @@ from tallymark_protocol.messages import AlertRecord, AlertsBatch
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.system.clock import machine_clock
 from tallymark_runtime.system.loops import poll_until
+from tallymark_runtime.system.stop_deadline import within_deadline
 from tallymark_runtime.system.tasks import stop_tasks, wait_event
 
 _log = logging.getLogger(__name__)
@@ -161,7 +162,7 @@ class Endpoint:
             return
         # Attempts that still run at the timeout are cancelled, and their deliveries stay pending.
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):
+            async with asyncio.timeout(within_deadline(wait_s)):
                 await asyncio.gather(*self._under_way, return_exceptions=True)
         if not self._progress.may_write_last:
             _log.info(

@@ -368,7 +368,8 @@ class Owners:
     async def _finish_all(self) -> None:
         """Write the progress of all endpoints as far as possible while the lease lasts."""
         results = await asyncio.gather(
-            *(endpoint.finish(FINISH_S) for endpoint in self.endpoints.values()), return_exceptions=True
+            *(endpoint.finish(FINISH_S) for endpoint in self.endpoints.values()),
+            return_exceptions=True,
         )
         for result in results:
             if isinstance(result, Exception):

@@ -37,6 +37,7 @@ from tallymark_runtime.catalogs.operations import (
     shares_accounts,
     without_erased,
 )
+from tallymark_runtime.cluster.lease import abandon, grant_held
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, Put, absent
 from tallymark_runtime.system.clock import Clock
@@ -176,7 +177,7 @@ class Runner:
     async def _claim_and_run(self, name: str) -> bool:
         """Return whether the operation has ended."""
         client, token = await self.connected(), b"%016x" % self._rng.getrandbits(64)
-        lease = await self._coordinator.lease_grant(LEASE_S)
+        lease = await grant_held(self._coordinator, LEASE_S)
         has_ended = False
         try:
             claim: list[Put | Get] = [Put(owner_key(name), token, lease), Get(record_key(name))]
@@ -192,7 +193,9 @@ class Runner:
                     return has_ended
             return True
         finally:
-            if not has_ended:  # else the lease has no key, and runs out by itself
+            if has_ended:  # the lease has no key
+                await abandon(self._coordinator, lease)
+            else:
                 with contextlib.suppress(TallymarkError, TimeoutError):
                     async with asyncio.timeout(_CLOSE_S):
                         await self._coordinator.lease_revoke(lease)

@@ -6,19 +6,24 @@ import asyncio
 import contextlib
 import errno
 import os
-import signal
 import socket
 import sys
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, NoReturn
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from tallymark_node.cli.common import STATUS_REFUSED, STATUS_UNAVAILABLE, Failure, failure
+from tallymark_node.data_folder import store_count
+from tallymark_node.early_stop import exit_on_signals
 from tallymark_protocol.errors import TallymarkError
 
 if TYPE_CHECKING:
     from tallymark_node.config import Settings
+
+# For a call of the server in the same process, which can't be lost, but can be paused.
+OWN_CALL_TIMEOUT_S: Final = 86_400.0
 
 
 def print_progress(text: str) -> None:
@@ -34,21 +39,23 @@ def run_server(
 ) -> None:
     """Run `main(stop)` until it returns, and exit with its status. If it can't start, report why in one line.
 
-    `role` is the only one that runs; None: all.
+    `role` is the only one that runs; None: all. A single process with all roles has a `stop_deadline`.
     """
-    _stop_early()
+    exit_on_signals()
     from tallymark_runtime.system.process import tune
 
     tune()
 
     from tallymark_core import CoreMissingError
     from tallymark_runtime.disk import DiskError
+    from tallymark_runtime.system import stop_deadline
     from tallymark_runtime.system.loops import run as run_loop
 
     try:
         if settings is not None and not settings.is_production:
             _check_port(settings.host, settings.port)
-        status = run_loop(main)
+        has_deadline = role is None and _is_single_process(settings)
+        status = run_loop(main, stop_deadline.enforce()) if has_deadline else run_loop(main)
     except CoreMissingError as error:
         raise Failure(str(error), STATUS_REFUSED) from error
     except TallymarkError as error:
@@ -83,14 +90,12 @@ def _check_port(host: str, port: int) -> None:
                         raise
 
 
-def _stop_early() -> None:
-    """Let SIGTERM and Ctrl-C end the process with status 0 until the server starts."""
+def _is_single_process(settings: Settings | None) -> bool:
+    if settings is None or not (settings.processes or store_count(Path(settings.data_dir)) > 1):
+        return True
+    from tallymark_node.processes import process_count
 
-    def stop(number: int, frame: object) -> NoReturn:  # noqa: ARG001
-        sys.exit(0)
-
-    signal.signal(signal.SIGTERM, stop)
-    signal.signal(signal.SIGINT, stop)
+    return process_count(settings) == 1
 
 
 def _start_problem(error: Exception, settings: Settings | None, role: str | None) -> str:

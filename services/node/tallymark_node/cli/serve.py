@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from tallymark_node.cli.common import Options, stacked, with_options
+from tallymark_node.cli.common import DEFAULT_TIMEOUT, Options, stacked, with_options
 from tallymark_node.cli.definitions.commands import apply_at_start, read_file
-from tallymark_node.cli.launcher import print_progress, run_server, until
+from tallymark_node.cli.launcher import OWN_CALL_TIMEOUT_S, print_progress, run_server, until
 from tallymark_node.data_folder import store_count
 from tallymark_protocol.limits import PARTITIONS_MAX
 
@@ -199,7 +199,8 @@ def demo(options: Options, path: Path | None, limit: int | None, **given: Any) -
     from tallymark_node.cli.demo.server import ServerOptions
 
     stay = sys.stdin.isatty() and sys.stdout.isatty()
-    serving = ServerOptions(**given, stay=stay, timeout=options.timeout)
+    timeout = OWN_CALL_TIMEOUT_S if options.timeout == DEFAULT_TIMEOUT else options.timeout
+    serving = ServerOptions(**given, stay=stay, timeout=timeout)
     if path is None and limit is None:
         run_server(None, lambda stop: service.run(serving, stop, print_progress))
         return

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Collection
 
 from tallymark_runtime.disk import DiskError
+from tallymark_runtime.system.stop_deadline import within_deadline
 from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.id_merger import IdMerger
 from tallymark_store.checkpoints.id_spiller import IdSpilling
@@ -137,7 +138,7 @@ class Checkpointer:
         if not numbers:
             return
         try:
-            async with asyncio.timeout(STOP_S):
+            async with asyncio.timeout(within_deadline(STOP_S)):
                 await self.take(numbers)
         except Exception as error:
             _log.warning("no checkpoint could be taken before the stop: %r", error)

@@ -80,6 +80,8 @@ class LeasedKeys:
         news: KeyListener,
     ) -> None:
         self._coordinator = coordinator
+        # Within a process no call gets lost, and a retry would wait for the same slow disk.
+        self._call_s = None if coordinator.is_in_process else CALL_S
         self._coordination = coordination
         self._identity = identity
         self._node = node
@@ -125,7 +127,7 @@ class LeasedKeys:
             self._background.spawn(self._revoke(lease))
             while True:
                 try:
-                    async with asyncio.timeout(CALL_S):
+                    async with asyncio.timeout(self._call_s):
                         await self._lease.grant()
                     break
                 except (TallymarkError, TimeoutError) as error:
@@ -139,7 +141,7 @@ class LeasedKeys:
         """Register under a new lease, and retry until that succeeds or the lease is lost."""
         while self._lease.lease == lease:
             try:
-                async with asyncio.timeout(CALL_S):
+                async with asyncio.timeout(self._call_s):
                     await self._register()
             except (TallymarkError, TimeoutError) as error:
                 _log.warning("this store could not be registered: %s", str(error) or "timed out")
@@ -149,7 +151,7 @@ class LeasedKeys:
 
     async def _revoke(self, lease: int) -> None:
         try:
-            async with asyncio.timeout(CALL_S):
+            async with asyncio.timeout(self._call_s):
                 await self._coordinator.lease_revoke(lease)
         except (TallymarkError, TimeoutError) as error:
             _log.info("the lease was not released: %s", str(error) or "timed out")
@@ -188,7 +190,7 @@ class LeasedKeys:
         if self._lease.is_valid:
             leader = Leader(self._identity.node_id, self._node.address, self._identity.instance)
             try:
-                async with asyncio.timeout(CALL_S):
+                async with asyncio.timeout(self._call_s):
                     created = await create_leader_key(self._coordinator, partition, leader, lease)
                     if created:
                         # The previous leader may already have copied events to a derived metric. Refresh the
@@ -218,7 +220,7 @@ class LeasedKeys:
         try:
             while True:
                 try:
-                    async with asyncio.timeout(CALL_S):
+                    async with asyncio.timeout(self._call_s):
                         item = await self._coordinator.get(key)
                         if item is None:
                             self._news.on_leader(partition, "", epoch)
