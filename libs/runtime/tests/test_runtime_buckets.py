@@ -394,6 +394,13 @@ def test_google_credentials_may_be_federated(
     assert bucket_urls.read_url("gs://b/a").settings == {}
 
 
+def test_a_google_key_in_the_wrong_variable_is_not_printed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOOGLE_APPLICATION_CREDENTIALS", '{"private_key": "hunter2"}')
+    with pytest.raises(ValueError, match="GOOGLE_SERVICE_ACCOUNT_KEY") as raised:
+        bucket_urls.read_url("gs://b/a")
+    assert "hunter2" not in str(raised.value)
+
+
 def test_a_login_with_azures_command_line_is_used(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """The URL or the environment may name other credentials.
 

@@ -24,6 +24,7 @@ class ApiConfig(msgspec.Struct, frozen=True, kw_only=True):
     gateways: list[str] = []  # empty: those registered with the coordinator
     # Names by which browsers may reach it, besides localhost and IP addresses. None: all names.
     hosts: list[str] | None = []
+    is_exposed: bool = False  # whether other machines may reach it
     frames: list[str] = []  # origins of sites that may show a customer's page in a frame
     origins: list[str] = []  # of sites whose pages may read with customer tokens
     brand_color: str = ""  # of a customer's page, as CSS has it

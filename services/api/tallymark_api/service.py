@@ -69,6 +69,7 @@ _log = logging.getLogger(__name__)
 
 _SHUTDOWN_SECONDS: Final = 10.0  # for the requests in progress to end
 _NOT_STORED: Final = b"Cache-Control: no-store\r\n"
+_OPEN: Final = b"Tallymark-Open: true\r\n"  # makes the screens warn that others need no key
 _FOR_ALL_SITES: Final = header_lines(
     {"Access-Control-Allow-Origin": "*", "Cross-Origin-Resource-Policy": "cross-origin"}
 )
@@ -308,11 +309,11 @@ class ApiService:
         self.counters.answered(gate.NAME, status, self._clock.monotonic_ns() - began_ns)
         connection.respond(request, status, _NOT_STORED + lines, body)
 
-    def _handle_probe(self, connection: HttpConnection, request: Request, probes: Probes) -> None:
+    async def _handle_probe(self, connection: HttpConnection, request: Request, probes: Probes) -> None:
         """Answer a health check or a scrape. Hosts send those under names of their own."""
         headers: dict[str, str] = {}
         try:
-            status, body, media = probes.answer(request, self._executor.permissions_of)
+            status, body, media = await probes.answer(request, self._executor.permissions_of)
         except Exception as error:
             status, body, media = _refusal(error, request, headers)
         connection.respond(
@@ -325,7 +326,7 @@ class ApiService:
             await self._handle_gate(connection, request)
             return
         if self._probes is not None and self._probes.answers(request):
-            self._handle_probe(connection, request, self._probes)
+            await self._handle_probe(connection, request, self._probes)
             return
         if (page := self._pages.get(request.raw_path)) is not None and request.method in {"GET", "HEAD"}:
             lines, content = _page(*page, "gzip" in request.headers.get("Accept-Encoding", ""))
@@ -362,6 +363,8 @@ class ApiService:
         status, body, media = answer
         self.counters.answered(route, status, self._clock.monotonic_ns() - began_ns)
         lines = _SECURITY + header_lines(headers) if headers else _SECURITY
+        if self._config.is_exposed and (access := self._guard.access) is not None and access.is_open_to(None):
+            lines += _OPEN
         if body is None:
             connection.respond(request, status, lines)
             return

@@ -59,9 +59,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     # listens on this port of `host`, and each process's query node on one of the next ports. Clients are told
     # the host of `advertise`. 0: these roles listen on loopback.
     roles_port: int = 0
-    # The `host:port` of `/metrics`, `/healthz` and `/readyz`. Empty: off.
+    # The `host:port` of `/metrics`, `/healthz` and `/readyz`. Empty: off. `tallymark serve` has them on its
+    # one port.
     telemetry: str = ""
-    # The `host:port` of gRPC health checks and cluster administration. Empty: off.
+    # The `host:port` of gRPC health checks and cluster administration. Empty, or `tallymark serve`: off.
     grpc: str = ""
     # How long a busy server polls for the next request instead of sleeping, up to 10,000. Polling spends CPU
     # for lower latency; 0 turns it off.
@@ -89,11 +90,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     dedup_window_seconds: int = limits.DEDUP_WINDOW_NS // 10**9
     # How soon a silent leader is replaced. With etcd: whole seconds, at least 2.
     lease_ttl_seconds: float = 2.0
-    # The file of the authority that signed etcd's certificates. Empty: connections to etcd aren't encrypted.
+    # The authority that signed etcd's certificates: a file, or PEM text. Empty: connections to etcd aren't
+    # encrypted.
     etcd_ca: str = ""
-    # The file of this node's client certificate for etcd.
+    # This node's client certificate for etcd: a file, or PEM text.
     etcd_cert: str = ""
-    # The file of that certificate's private key.
+    # That certificate's private key: a file, or PEM text.
     etcd_key: str = ""
     # An etcd user who may read and write the cluster's prefix.
     etcd_user: str = ""
@@ -101,7 +103,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     etcd_password: str = ""
 
     # --- Security
-    # A key with all rights, for creating the first key and for emergencies.
+    # A key with all rights, for creating the first key and for emergencies. It doesn't make `tallymark dev`
+    # or a cluster require keys.
     admin_key: str = ""
     # A file of such keys, which can be replaced while the node runs.
     admin_key_file: str = ""
@@ -109,11 +112,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     cluster_secret: str = ""
     # A file with that secret, which can be replaced while the node runs.
     cluster_secret_file: str = ""
-    # The file of this node's certificate chain. Empty: nothing is encrypted.
+    # This node's certificate chain: a file, or PEM text. Empty: nothing is encrypted.
     tls_cert: str = ""
-    # The file of that certificate's private key.
+    # That certificate's private key: a file, or PEM text.
     tls_key: str = ""
-    # The file of the authority that signs the nodes' certificates, and no others.
+    # The authority that signs the nodes' certificates, and no others: a file, or PEM text.
     tls_ca: str = ""
 
     # --- Stores

@@ -21,7 +21,7 @@ def store_folders(data_dir: Path) -> list[Path]:
 
 
 def outbox_folder(data_dir: Path) -> Path:
-    """Return the folder in which the takes of proxies wait under `tallymark dev`."""
+    """Return the folder in which the takes of proxies wait under a single server."""
     return data_dir / "api-outbox"
 
 

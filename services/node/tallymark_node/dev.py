@@ -162,7 +162,7 @@ async def running(
     """
     if store_count(Path(settings.data_dir)) > 1:
         raise InvalidRequestError(
-            f"the data in {settings.data_dir} has several stores: serve it with `tallymark dev`"
+            f"the data in {settings.data_dir} has several stores: run `tallymark serve` or `tallymark dev`"
         )
     check_replication(settings, 1)
     slot = ProcessSlot(
@@ -274,7 +274,7 @@ async def roles_running(
             if failure := await gateway.test_clock.start(work):
                 report(f"warning: the test clock has finished its last move, but {failure}")
         if slot.number == 1:
-            warn_if_open(keys, gateway.address, report)
+            warn_if_open(settings, keys, report, "for production, run `tallymark serve`")
         failed = (stores.failed, *coordinator_failed)
         alerts_address = "" if alerting is None else alerting.address
         yield Node(gateway, queries, stores, alerts_address, http, failed, monitor, moving, coordinator, grpc)

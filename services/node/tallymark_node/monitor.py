@@ -22,8 +22,9 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from tallymark_node import worker_telemetry
 from tallymark_node.config import Settings
-from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.errors import InvalidRequestError, NotFoundError
 from tallymark_protocol.release import VERSION
 from tallymark_runtime.admission.connections import Admission
 from tallymark_runtime.coordinator import Coordinator, FileCoordinator
@@ -61,6 +62,22 @@ class Monitor:
         self.address = address
         self._settings = settings
         self._clock = clock
+        self._workers_folder = ""
+
+    def shared_with_workers(self, folder: str, number: int) -> contextlib.AbstractAsyncContextManager[None]:
+        """Exchange telemetry with the other workers of `tallymark serve`, for the time of a block."""
+        assert self.telemetry is not None, "`tallymark serve` collects telemetry"
+        self._workers_folder = folder
+        return worker_telemetry.offered(folder, number, self.telemetry.text)
+
+    async def scrape(self, process: int) -> bytes:
+        """Return the telemetry of a process of `tallymark serve`. Raises NotFoundError, UnavailableError."""
+        assert self.telemetry is not None, "`tallymark serve` collects telemetry"
+        if self._workers_folder:
+            return await worker_telemetry.read(self._workers_folder, process)
+        if process != 1:
+            raise NotFoundError(f"the server has no process {process}")
+        return self.telemetry.text()
 
     def counted(self, role: str, coordinator: Coordinator) -> Coordinator:
         """Return the coordinator for a role, with its calls counted where there is telemetry."""

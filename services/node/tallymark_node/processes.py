@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import math
 import os
+import tempfile
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -140,6 +141,7 @@ async def running(
         opening, hold = os.pipe()
         stack.callback(os.close, opening)
         holding = stack.enter_context(os.fdopen(hold, "wb"))
+        folder = stack.enter_context(tempfile.TemporaryDirectory()) if settings.is_production else ""
         workers = []
         for number in range(1, count + 1):
             # A pipe signals only one process, so each worker has its own.
@@ -147,7 +149,7 @@ async def running(
             stack.callback(os.close, lifeline)
             stack.callback(os.close, held)
             plan = WorkerSpec(
-                _settings_of(shared, number), ProcessSlot(number, secret, *listens), lifeline, opening
+                _settings_of(shared, number), ProcessSlot(number, secret, *listens), lifeline, opening, folder
             )
             workers.append(Worker(plan, (gateway.fileno(), api.fileno(), lifeline, opening), report))
         stack.push_async_callback(_stop, workers)

@@ -13,9 +13,7 @@ import itertools
 import re
 import ssl
 from collections.abc import AsyncIterator, Callable
-from pathlib import Path
 
-from tallymark_framing.addresses import split_address
 from tallymark_framing.identity import Identity, introduce, is_loopback
 from tallymark_node.config import Settings
 from tallymark_protocol.errors import InvalidRequestError
@@ -23,7 +21,7 @@ from tallymark_protocol.values.keys import SECRET_BYTES, TOKEN_PREFIX, key_of
 from tallymark_runtime.admission.connections import Admission
 from tallymark_runtime.auth.access import Access, Guard, KeyCatalog, check_cluster_secret
 from tallymark_runtime.coordinator import Coordinator
-from tallymark_runtime.network.tls import POLL_S, CertificateFiles, node_context, server_context
+from tallymark_runtime.network.tls import POLL_S, CertificateFiles, node_context, read_pem, server_context
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.randomness import secret_bytes
 from tallymark_runtime.system.secret_files import SecretFile, split_secrets
@@ -101,7 +99,7 @@ class Protection:
         """Return the marks by which nodes are told apart that don't know each other; see `Node.mark`."""
         known = [secret.encode() for secret in self._secrets()]
         if self._authority:
-            known = [Path(self._authority).read_bytes()]
+            known = [read_pem(self._authority)]
         return ",".join(
             hashlib.blake2b(one, digest_size=8, person=b"tallymark node").hexdigest() for one in known
         )
@@ -208,11 +206,16 @@ async def follow_keys(settings: Settings, coordinator: Coordinator, clock: Clock
     return catalog
 
 
-def warn_if_open(catalog: KeyCatalog, address: str, report: Callable[[str], None]) -> None:
+def is_exposed(settings: Settings) -> bool:
+    """Return whether other machines may reach this process: directly, or through a proxy with a name."""
+    return not is_loopback(settings.host) or bool(settings.api_hosts.strip())
+
+
+def warn_if_open(settings: Settings, catalog: KeyCatalog, report: Callable[[str], None], remedy: str) -> None:
     """Say that everybody who reaches this process may read and write, if that is more than this machine."""
-    host, _ = split_address(address)
-    if not catalog.is_required and (host in HOSTS_EVERYWHERE or not is_loopback(host)):
+    if not catalog.is_required and is_exposed(settings):
+        where = settings.api_hosts if is_loopback(settings.host) else settings.host
         report(
-            f"everybody who can reach {address} may read and write all usage: run `tallymark keys require` "
-            "to require keys"
+            f"warning: everybody who can reach this server at {where} may read and write all usage, and "
+            f"create keys. An admin key alone doesn't close it: {remedy}"
         )

@@ -20,6 +20,7 @@ from tallymark_ingest.unimeter.calls import UnimeterConfig
 from tallymark_node.config import Settings, open_coordinator_of, sites_of, unimeter_address_of
 from tallymark_node.data_folder import check_formats, store_folders
 from tallymark_node.monitor import Monitor
+from tallymark_node.protection import is_exposed
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.release import VERSION
 from tallymark_protocol.rules.retention import Retention
@@ -124,6 +125,7 @@ def api_config(
         listen=listen,
         gateways=list(gateways),
         hosts=None if settings.is_production and not hosts else hosts,
+        is_exposed=is_exposed(settings),
         frames=sites_of(settings, "api_frames"),
         origins=sites_of(settings, "api_origins"),
         brand_color=settings.api_brand_color,
@@ -199,7 +201,7 @@ class RoleStarter(NamedTuple):
         self, settings: Settings, coordinator: Coordinator, config: ApiConfig
     ) -> api.ApiInstance:
         """Start an instance of the HTTP API."""
-        probes = Probes(self.monitor.readiness, self.monitor.telemetry if settings.is_production else None)
+        probes = Probes(self.monitor.readiness, self.monitor.scrape if settings.is_production else None)
         service = await api.serve(config, coordinator, self.clock, self.guard, self.moving, probes)
         await self._register("api", service, settings, coordinator)
         self.monitor.watch_api(service)

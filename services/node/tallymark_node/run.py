@@ -82,7 +82,7 @@ async def running(
     if settings.test_clock:
         raise InvalidRequestError(ONE_PROCESS)
     if not IS_LINUX:
-        report("warning: clusters are supported only on Linux; on this system use `tallymark dev`")
+        report("warning: clusters are supported only on Linux; on this system use `tallymark serve`")
     rng, stop = new_random(), stop or asyncio.Event()
     clock = SteadyClock(RealClock(), report)
     listen = join_address(settings.host, settings.port)
@@ -167,7 +167,7 @@ async def running(
             address = gateway.address
         grpc = await stack.enter_async_context(grpc_served(settings, monitor.readiness, gateway, guard))
         stack.callback(monitor.stopping)
-        warn_if_open(keys, address, report)
+        warn_if_open(settings, keys, report, "run `tallymark keys require`")
         yield Role(address, (), monitor, moving, grpc, await _watch_recovery(stack, coordinator, settings))
 
 

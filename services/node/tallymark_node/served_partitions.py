@@ -1,4 +1,4 @@
-"""The last check before `tallymark dev` prints `ready`: the gateway reaches a leader of every partition.
+"""The last check before a single server prints `ready`: the gateway reaches a leader of every partition.
 
 A damaged partition is the exception. Its store has reported the damage, and the other partitions keep
 serving.

@@ -1,4 +1,4 @@
-"""The names of the stores in a data directory of `tallymark dev`.
+"""The names of the stores in a data directory of a single server.
 
 A store serves its replicas only under the name with which it created them. The first store has the name
 `node_id`, and the store of process N has `node_id`-N.

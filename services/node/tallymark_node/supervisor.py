@@ -1,4 +1,4 @@
-"""Supervises one worker of `tallymark dev --processes`: starts its process, restarts it, and stops it."""
+"""Supervises one worker of `processes`: starts its process, restarts it, and stops it."""
 
 from __future__ import annotations
 
@@ -128,3 +128,4 @@ class WorkerSpec(msgspec.Struct, frozen=True):
     slot: ProcessSlot
     lifeline: int  # the descriptor of a pipe whose other end only the parent has
     opening: int  # of a pipe that the parent closes once the API of `tallymark serve` may take connections
+    telemetry_folder: str  # see `worker_telemetry`; "" under `tallymark dev`

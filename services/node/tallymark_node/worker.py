@@ -1,4 +1,4 @@
-"""One worker process of `tallymark dev --processes`: `python -m tallymark_node.worker`.
+"""One worker process of `processes`: `python -m tallymark_node.worker`.
 
 The worker and its parent exchange lines of text:
 
@@ -11,6 +11,7 @@ The worker and its parent exchange lines of text:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 
 import click
@@ -44,15 +45,18 @@ async def _work(plan: WorkerSpec, stop: asyncio.Event) -> int:
 
     settings, loop = plan.settings, asyncio.get_running_loop()
     coordinator = RemoteCoordinator(settings.coordinator.removeprefix("tcp://"), rng=new_random())
-    async with roles_running(settings, plan.slot, coordinator, report, drained) as node:
+    async with contextlib.AsyncExitStack() as stack:
+        node = await stack.enter_async_context(
+            roles_running(settings, plan.slot, coordinator, report, drained)
+        )
+        if settings.is_production:
+            shared = node.monitor.shared_with_workers(plan.telemetry_folder, plan.slot.number)
+            await stack.enter_async_context(shared)
+            loop.add_reader(plan.opening, open_api)
+            stack.callback(loop.remove_reader, plan.opening)
         settle()
         click.echo(READY + node.addresses(settings))
-        if settings.is_production:
-            loop.add_reader(plan.opening, open_api)
-        try:
-            return await until(stop, node.failed, report)
-        finally:
-            loop.remove_reader(plan.opening)
+        return await until(stop, node.failed, report)
 
 
 @click.command()
@@ -61,9 +65,7 @@ def main() -> None:
     plan = msgspec.json.decode(sys.stdin.buffer.readline(), type=WorkerSpec)
     end_with(plan.lifeline)
     if plan.settings.is_production:
-        logs.configure(
-            sys.stderr, fields={"process": str(plan.slot.number)}
-        )  # `logging` flushes it at the exit
+        logs.configure(sys.stderr, fields={"process": str(plan.slot.number)})
     run_server(None, lambda stop: _work(plan, stop))
 
 

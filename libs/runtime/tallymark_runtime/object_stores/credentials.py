@@ -50,6 +50,10 @@ def google_credentials() -> dict[str, Any]:
         ValueError: the file has no credentials.
     """
     named = os.environ.get("GOOGLE_APPLICATION_CREDENTIALS")
+    if named and named.lstrip().startswith("{"):  # the error for a missing file would print the key
+        raise ValueError(
+            "GOOGLE_APPLICATION_CREDENTIALS names a file: put the key itself into GOOGLE_SERVICE_ACCOUNT_KEY"
+        )
     path = Path(named) if named else _home() / ".config/gcloud/application_default_credentials.json"
     if not named and not path.is_file():
         return {}

@@ -75,7 +75,7 @@ def unseal(items: list[KeyValue], secrets: Sequence[str], cluster_id: str) -> li
             ]
     raise InvalidRequestError(
         "the backup's webhooks, senders and customer token secrets are encrypted with the old cluster's "
-        "secret: set TALLYMARK_CLUSTER_SECRET_FILE to that secret's file, or skip them with "
+        "secret: give it in TALLYMARK_CLUSTER_SECRET or TALLYMARK_CLUSTER_SECRET_FILE, or skip them with "
         "--without-secrets and create them again"
     )
 

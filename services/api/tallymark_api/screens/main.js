@@ -91,7 +91,7 @@ function signIn(reason) {
   return h("main", { class: "sign-in" }, h("section", {},
     h("img", { src: "/screens/icon.svg", alt: "" }),
     h("h1", {}, "Sign in"),
-    h("p", { class: key.get() ? "bad" : "soft" }, key.get() ? reason : "This cluster requires a key. You can create one with tallymark keys create."),
+    h("p", { class: key.get() ? "bad" : "soft" }, key.get() ? reason : "This cluster requires a key. Use its admin key, or create a key with tallymark keys create."),
     h("form", { submit: (event) => {
       event.preventDefault();
       key.set(event.target.elements.key.value.trim());

@@ -26,7 +26,7 @@ from tallymark_api.server.validation import CheckedRoute
 from tallymark_documents.problems import ProblemError, problem, problem_of
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
 from tallymark_protocol.permissions import EVERYTHING, Permissions
-from tallymark_protocol.values.keys import KEY_PREFIX, TOKEN_PREFIX
+from tallymark_protocol.values.keys import KEY_PREFIX, TOKEN_PREFIX, digest_of
 from tallymark_runtime.admission.callers import CallerId, CallerKind
 from tallymark_runtime.admission.fair_semaphore import FairSemaphore
 from tallymark_runtime.admission.quotas import Quota
@@ -87,7 +87,10 @@ class Executor:
         authorization = request.headers.get("Authorization", "")
         known = self._keys.get(authorization)
         if known is None or known[0].digest not in access.catalog.by_digest:
-            caller = access.identify(authorization.partition(" ")[2].strip())
+            caller = access.identify(credential := authorization.partition(" ")[2].strip())
+            if caller.is_node and access.catalog.is_always_required:
+                # On the public port, the cluster secret is a wrong key like any other.
+                caller = Caller(digest=digest_of(credential))
             known = caller, access.caller_id(caller)
             if known[1].kind is CallerKind.KEY:
                 if len(self._keys) >= _KEYS_MAX:

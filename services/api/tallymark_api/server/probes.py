@@ -6,17 +6,15 @@ telemetry.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, NamedTuple
+import re
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
 
 from tallymark_documents.problems import ProblemError
-from tallymark_protocol.errors import NotAllowedError, TallymarkError
+from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, TallymarkError
 from tallymark_protocol.permissions import Permissions, Right, check_right
 from tallymark_runtime.http.request import Request
 from tallymark_runtime.monitoring.readiness import Readiness
-
-if TYPE_CHECKING:
-    from tallymark_runtime.monitoring.telemetry import Telemetry
 
 HEALTH_PATHS: Final = frozenset({"/healthz", "/readyz"})
 _METRICS_PATH: Final = "/metrics"
@@ -27,7 +25,8 @@ class Probes(NamedTuple):
     """What a process tells its host and its monitoring."""
 
     readiness: Readiness
-    telemetry: Telemetry | None = None  # None: the port has no `/metrics`
+    # Returns the telemetry of one of the server's processes, from 1 on. None: the port has no `/metrics`.
+    telemetry: Callable[[int], Awaitable[bytes]] | None = None
 
     def answers(self, request: Request) -> bool:
         """Return whether a request is a health check or a scrape."""
@@ -35,7 +34,7 @@ class Probes(NamedTuple):
         is_known = path in HEALTH_PATHS or (path == _METRICS_PATH and self.telemetry is not None)
         return is_known and request.method in {"GET", "HEAD"}
 
-    def answer(
+    async def answer(
         self, request: Request, permissions_of: Callable[[Request], tuple[Permissions, bytes]]
     ) -> tuple[int, bytes, str]:
         """Return the status, the body and its media type. Raises ProblemError, TallymarkError."""
@@ -43,7 +42,10 @@ class Probes(NamedTuple):
             from tallymark_runtime.monitoring.telemetry import CONTENT_TYPE  # only a scraped process loads it
 
             _check_monitors(permissions_of(request)[0])
-            return 200, self.telemetry.text(), CONTENT_TYPE
+            process = dict(request.query()).get("process", "1")
+            if not re.fullmatch(r"[0-9]{1,4}", process):
+                raise InvalidRequestError(f"process must be a number such as 2, not {process!r:.40}")
+            return 200, await self.telemetry(int(process)), CONTENT_TYPE
         try:
             permissions, key_digest = permissions_of(request)
             _check_monitors(permissions)

@@ -1,4 +1,4 @@
-"""Creates a data directory from a backup, for `tallymark dev` or for the first store of a cluster.
+"""Creates a data directory from a backup, for a single server or for the first store of a cluster.
 
 The restored cluster has a new identity (`new_cluster`). Each partition gets the backup's log, checkpoint and
 archive, the archive under the new replica id. Normal startup recovery does the rest, and the file RESTORED

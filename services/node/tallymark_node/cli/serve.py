@@ -281,12 +281,13 @@ async def _apply(settings: Settings, address: str, file: DefinitionsFile | None)
     """Apply a definitions file to the server that this process has started, with the admin key."""
     from tallymark import AsyncClient
     from tallymark_framing.addresses import join_address, split_address
+    from tallymark_runtime.network.tls import node_context
 
     if file is None:
         return
     host, port = split_address(address)
     own = join_address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port)  # noqa: S104
-    tls = settings.tls_ca if settings.tls_cert else False
+    tls = node_context(settings.tls_ca) if settings.tls_cert else False
     async with AsyncClient([own], key=settings.admin_key or None, tls=tls) as client:
         await apply_at_start(client, file, print_progress)
 

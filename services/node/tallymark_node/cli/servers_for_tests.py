@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 _DEFAULTS: Final = {"partition_count": 1, "poll_us": 0, "webhook_allow_private": True}
 _FIXED: Final = (
     *("data_dir", "host", "port", "api_port", "advertise", "coordinator", "processes", "test_clock"),
-    *("roles_port", "tls_cert", "tls_key", "tls_ca"),
+    *("roles_port", "tls_cert", "tls_key", "tls_ca", "definitions"),
 )
 
 

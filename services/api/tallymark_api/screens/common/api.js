@@ -16,6 +16,10 @@ export class Problem extends Error {
 }
 
 let secret;
+let open = false;
+
+/** Returns whether the last answer said that other machines can use the server without a key. */
+export const isOpen = () => open;
 
 export const key = {
   get: () => (secret ??= sessionStorage.getItem(KEY) ?? ""),
@@ -42,6 +46,7 @@ export async function textOf(path, parameters = {}, { method = "GET", document: 
   const signal = method === "GET" ? AbortSignal.timeout(ANSWER_MS) : undefined;
   const answer = await fetch(addressOf(path, given), { method, headers: headers(), body: body && JSON.stringify(body), signal }).catch(() => Promise.reject(silence()));
   followClock(answer);
+  if (answer.ok) open = answer.headers.has("Tallymark-Open");
   const text = await answer.text().catch(() => Promise.reject(silence()));
   if (!answer.ok) throw problemOf(answer.status, text);
   return text;

@@ -1,5 +1,6 @@
-// Shows when a screen's figures were read, and warns while they can't be refreshed. Shows the time of a test clock.
+// Shows when a screen's figures were read, and warns while they can't be refreshed. Shows the time of a test clock, and warns of an open server.
 
+import { isOpen } from "./api.js";
 import { hasTestClock, nowText } from "./clock.js";
 import { h } from "./elements.js";
 
@@ -17,11 +18,22 @@ function showTestClock(main) {
   if (!shown.isConnected) main.prepend(shown);
 }
 
+function showOpenness(main) {
+  const shown = main.querySelector(":scope > .open-server");
+  if (!isOpen()) shown?.remove();
+  else if (!shown) {
+    main.prepend(h("p", { class: "open-server question wide" },
+      "Everybody who can reach this server may read and write all usage, without a key. An admin key alone doesn't close it. For production, run ",
+      h("code", {}, "tallymark serve"), ", or in a cluster ", h("code", {}, "tallymark keys require"), "."));
+  }
+}
+
 /** Says at the end of the screen how old its oldest figures are, and at its top if they are out of date. */
 export function showFreshness() {
   const main = document.querySelector("main:not([aria-busy], .sign-in)");
   if (!main) return;
   if (hasTestClock) showTestClock(main);
+  showOpenness(main);
   main.openedAt ??= Date.now();
   const sections = [...main.querySelectorAll("[data-live]")];
   const troubles = sections.map(troubleOf);

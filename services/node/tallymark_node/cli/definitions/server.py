@@ -117,7 +117,8 @@ def read_secrets(changes: Sequence[Change], environment: Mapping[str, str]) -> d
     for change in changes:
         if isinstance(new := change.new, SenderEntry | WebhookEntry) and new.secret_env is not None:
             path = (change.section, change.key, "secret_env")
-            secret = environment.get(new.secret_env)
+            given = environment.get(new.secret_env)
+            secret = given and given.rstrip("\r\n")  # a pasted value often ends with a line break
             if secret is None or (not secret and isinstance(new, SenderEntry) and new.target[0] == "stripe"):
                 raise EntryError(path, f"the environment variable {new.secret_env} is not set")
             if isinstance(new, WebhookEntry):

@@ -95,7 +95,7 @@ async def backup(
     backup.
 
     The secrets of webhooks, senders and customer tokens are encrypted with the cluster secret (the setting
-    `cluster_secret_file`). Without a cluster secret, anyone who can read the backup can read those secrets.
+    `cluster_secret`). Without a cluster secret, anyone who can read the backup can read those secrets.
 
     Each backup is complete, but shares unchanged objects with earlier backups, so later backups are small.
     Several backups, even of different clusters, can write to one target at the same time. The next backup
@@ -186,7 +186,7 @@ def _warn_of_backup(summary: Summary, shown: str) -> None:
         tell(
             f"note: the backup contains {summary.plain_secrets:,} secrets of webhooks, senders or customer "
             "tokens in plain text: to encrypt them, give the cluster a secret and set "
-            "TALLYMARK_CLUSTER_SECRET_FILE for this command"
+            "TALLYMARK_CLUSTER_SECRET for this command"
         )
     for lacking in summary.incomplete:
         click.echo(incomplete_line(lacking.partition, lacking.reason, lacking.raw_events_from), err=True)
@@ -287,7 +287,7 @@ async def _embedded(options: Options) -> Coordinator:
     if isinstance(error, NotAllowedError):
         raise NotAllowedError(
             "this command needs the cluster's secret, and a key is not enough: set "
-            "TALLYMARK_CLUSTER_SECRET_FILE to the same file for the server, when it starts, and for this "
+            "TALLYMARK_CLUSTER_SECRET to the same secret for the server, when it starts, and for this "
             f"command (the server says: {error})"
         )
     await probe(options)  # the server may have ended meanwhile

@@ -78,7 +78,7 @@ async def move(
     refuses calls, the remaining data is copied, and the old server's processes exit. Start the new server
     immediately at the old address; SDKs wait for it and then continue:
 
-    `tallymark cluster move --partitions 16 --data-dir NEW && tallymark dev --data-dir NEW`
+    `tallymark cluster move --partitions 16 --data-dir NEW && tallymark serve --data-dir NEW`
 
     With --new-coordinator, the directory is for the first store of a new cluster on etcd, as after
     `tallymark cluster restore`.
@@ -139,7 +139,7 @@ async def move(
     if outcome.closed_s is not None and new is None:
         await _wait_for_the_port(options)
     start = (
-        f"`tallymark dev --data-dir {data_dir}`, with --processes for several cores"
+        f"`tallymark serve --data-dir {data_dir}`, with --processes for several cores"
         if new is None
         else f"the store {settings.node_id} on it first, all roles with coordinator_prefix "
         f"{settings.coordinator_prefix!r}, "

@@ -106,15 +106,15 @@ def restore(
     """Restore a backup into a new data directory.
 
     TARGET is the folder or URL that holds the backups. Whatever the old cluster's shape, the directory
-    contains a new cluster with one replica of each partition. Start `tallymark dev`, or a single store with
+    contains a new cluster with one replica of each partition. Start `tallymark serve`, or a single store with
     an embedded coordinator, on the directory afterwards.
 
     With --coordinator, the directory is for the first store of a new cluster on etcd. No key in etcd may
     start with the setting `coordinator_prefix` yet. Start that store, then start the other stores with empty
     data directories, and then run `tallymark cluster rebalance --copies 3`.
 
-    Secrets in a backup are encrypted with the old cluster's secret: set TALLYMARK_CLUSTER_SECRET_FILE to that
-    secret's file.
+    Secrets in a backup are encrypted with the old cluster's secret: set TALLYMARK_CLUSTER_SECRET to that
+    secret, or TALLYMARK_CLUSTER_SECRET_FILE to its file.
 
     If TARGET holds backups of several clusters, --list shows the cluster of each backup. Without --backup,
     the command restores the newest backup of any cluster.
@@ -198,7 +198,7 @@ def restore(
         if restorer.key_names:
             # Somebody may have revoked them after the backup.
             output.line(f"these keys work again: {', '.join(map(output.printable, restorer.key_names))}")
-        start = f"`tallymark dev --data-dir {data_dir}`"
+        start = f"`tallymark serve --data-dir {data_dir}`, or `tallymark dev` on that folder"
         if coordinator is not None:
             start = f"the store {settings.node_id} on it first"
         output.line(f"{_told(backup)} is in {data_dir}: start {start}")
