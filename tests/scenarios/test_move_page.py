@@ -17,6 +17,7 @@ from tallymark import AsyncClient, Event, MetricSchema
 
 pytestmark = pytest.mark.ci
 
+ADMIN = "a-long-admin-key-for-this-local-test-1234"
 (LINE,) = [
     text
     for kind, text in blocks_of((ROOT / "docs/guides/grow.md").read_text(encoding="utf-8"))
@@ -25,12 +26,15 @@ pytestmark = pytest.mark.ci
 
 
 async def test_the_line_moves_a_server(tmp_path: Path) -> None:
-    (port,) = free_ports(1)
+    port, public = free_ports(2)
     environment = os.environ | {
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
         "TALLYMARK_SERVER": f"127.0.0.1:{port}",
         "TALLYMARK_PORT": str(port),
-        "TALLYMARK_API_PORT": "0",
+        "TALLYMARK_HOST": "127.0.0.1",
+        "PORT": str(public),
+        "TALLYMARK_ADMIN_KEY": ADMIN,
+        "TALLYMARK_CLUSTER_SECRET": "the secret of this test's cluster",
     }
     async with contextlib.AsyncExitStack() as stack:
 
@@ -44,8 +48,8 @@ async def test_the_line_moves_a_server(tmp_path: Path) -> None:
                     return shell
             raise AssertionError(f"no server has started: {line}")
 
-        old = await serving("tallymark dev")
-        async with AsyncClient(f"127.0.0.1:{port}") as client:
+        old = await serving("tallymark serve")
+        async with AsyncClient(f"http://127.0.0.1:{public}", key=ADMIN) as client:
             await client.metrics.create(MetricSchema(code="calls"))
             await client.ingest(Event("acme", "calls", id="first"))
             await serving(LINE)

@@ -11,7 +11,7 @@ _HEAD = """\
 
 A server reads its settings from the TOML file of `--config`, and then from environment variables, which \
 win. A variable's name is `TALLYMARK_`
-and the setting's name in capitals, such as `TALLYMARK_NODE_ID`. `tallymark dev` also has options for some \
+and the setting's name in capitals, such as `TALLYMARK_NODE_ID`. `serve` and `dev` have options for some \
 settings. Sizes are in bytes.
 
 ```toml

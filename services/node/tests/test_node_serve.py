@@ -208,7 +208,7 @@ async def test_who_gets_telemetry_reasons_and_answers(tmp_path):
             await client.keys.token("acme"): 403,
             (await client.keys.create("sender", ["ingest"])).secret: 403,
             (await client.keys.create("acme", ["read"], accounts=["acme"])).secret: 403,
-            (await client.keys.create("calls", ["read"], metrics=["calls"])).secret: 403,
+            (await client.keys.create("calls", ["read"], metric_codes=["calls"])).secret: 403,
         }
         assert "tallymark_store_" in (await get(f"{url}/metrics", reader))[1]
         assert (await get(f"{url}/metrics?process=2", reader))[0] == 404
@@ -293,7 +293,10 @@ async def test_a_backup_is_taken_beside_the_server_and_restored(tmp_path):
         await client.metrics.create(MetricSchema(code="calls"))
         await client.ingest(Event("acme", "calls"))
         token = await client.keys.token("acme")
-        assert (await run("backup", target, "--server", node.address, secret="")).exit_code == 1
+        assert (
+            "TALLYMARK_CLUSTER_SECRET"
+            in (await run("backup", target, "--server", node.address, secret="")).output
+        )
         for words in (
             ("backup", target, "--server", node.address),
             ("restore", target, "--data-dir", restored),
