@@ -17,7 +17,9 @@ from tallymark import (
     MetricSchema,
     NotAllowedError,
 )
+from tallymark.connections.gateways import Gateways
 from tallymark_framing.addresses import split_address
+from tallymark_framing.identity import Identity
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.errors import ErrorCode
@@ -157,6 +159,24 @@ async def test_a_proxys_404_during_a_deployment_is_waited_out(node):
         proxy.response = b""
         taken, usage = await calls
         assert (taken.allowed, usage.total) == (True, 0)
+
+
+async def test_a_slow_proxy_does_not_advance_the_clients_time(node):
+    """A host may hold a connection until its server has started: here for an hour of the client's clock."""
+    now_ns = [0]
+    async with Proxy(node) as proxy:
+        proxy.is_cut = lambda: now_ns.append(3_600 * 10**9)
+        gateways = Gateways(
+            [proxy.url],
+            loop := asyncio.get_running_loop(),
+            random.Random(1),
+            on_up=lambda: None,
+            identity=Identity(ADMIN),
+            clock_ns=lambda: now_ns[-1],
+        )
+        await gateways.wait_up(loop.time() + 30)
+        assert gateways.now_ns() == gateways.link.connection.welcome.now_ns
+        await gateways.close()
 
 
 async def test_a_refused_key_is_no_outage(node, tmp_path):

@@ -353,7 +353,8 @@ class Connection:
         if self.role is _CLIENT and self.state is State.GREETING:
             # Users mix up ports. `length` holds the first bytes.
             answer = "in HTTP" if length == _HTTP_LENGTH else "in another protocol"
-            return self._poison(f"the server answers {answer}; give the address of Tallymark's gateway")
+            advice = "give the address of Tallymark's gateway, or a URL with http:// or https://"
+            return self._poison(f"the server answers {answer}; {advice}")
         if not self._actions[kind]:
             return self._poison(f"{name} is not allowed from the {self._peer} while {self.state.value}")
         if reserved:

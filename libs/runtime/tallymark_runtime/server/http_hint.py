@@ -14,7 +14,7 @@ _BODY: Final = json.dumps(
         "title": "This port has no HTTP API",
         "status": 400,
         "code": "invalid_request",
-        "detail": "this is the gateway's port, for the SDK and the CLI; "
+        "detail": "this is the gateway's port, which the SDK and the CLI take as host:port; "
         "the HTTP API is at the api role's address, "
         "which `tallymark dev` prints",
     }
