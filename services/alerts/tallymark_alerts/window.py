@@ -16,6 +16,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from tallymark_alerts.filters import Filter
+from tallymark_protocol.definitions.caps import ERASED_CAP
 from tallymark_protocol.messages import AlertRecord
 
 K = TypeVar("K", int, str)
@@ -109,10 +110,10 @@ class Window:
             _cut(self._by_metric, metric, self.start)
 
     def forget_name(self, account_id: int) -> None:
-        """Take an account's name out of its records."""
+        """Take an account's name and texts out of its records."""
         for position in self._by_account.get(account_id, ()):
             index = position - self.start
-            self._records[index] = msgspec.structs.replace(self._records[index], account="")
+            self._records[index] = erased_alert(self._records[index])
 
     def record(self, position: int) -> AlertRecord:
         """Return the record at a position in [start, end)."""
@@ -162,3 +163,8 @@ def _cut(index: dict[K, list[int]], key: K, start: int) -> None:
     del positions[: bisect_left(positions, start)]
     if not positions:
         del index[key]
+
+
+def erased_alert(alert: AlertRecord) -> AlertRecord:
+    """Return an alert without personal data. Only a store knows whether the customer chose a cap's code."""
+    return msgspec.structs.replace(alert, account="", cap=alert.cap and ERASED_CAP, cap_value=None)

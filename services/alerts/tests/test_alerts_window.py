@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from tallymark_alerts.filters import Filter
 from tallymark_alerts.window import Window
@@ -125,3 +126,10 @@ def test_a_window_begins_anew_behind_positions_that_are_left_out() -> None:
         [record(0, position) for position in range(101, 105)],
         105,
     )
+
+
+def test_an_erasure_takes_the_customers_texts_out() -> None:
+    window = Window(0, 0, 10)
+    window.append([replace(record(0, 0), account="zoe", cap="zoes-cap", cap_value="ann")])
+    window.forget_name(1)
+    assert window.record(0) == replace(record(0, 0), cap="(erased)")

@@ -21,7 +21,9 @@ from click.testing import CliRunner
 from tallymark import (
     AggType,
     AlertThreshold,
+    Allowance,
     AsyncClient,
+    Cap,
     Client,
     DimensionFilter,
     Draw,
@@ -31,6 +33,7 @@ from tallymark import (
     InvalidRequestError,
     MetricSchema,
     NotFoundError,
+    Plan,
     Reason,
     UnavailableError,
     UniqueType,
@@ -49,7 +52,9 @@ from tallymark_protocol.values.identifiers import partition_of
 from tallymark_store.archive import merge_policy, retention, uploader
 from tallymark_store.checkpoints import erasure_purge
 from tallymark_store.engine.ledger_keeper import LedgerKeeper
+from tallymark_store.fold import rules
 from tallymark_store.fold.erased_accounts import erased_string
+from tallymark_store.replication import fitness
 from tallymark_store.wal import DamagedError
 
 from .test_node_backup import settings_of, take, wait_spilled
@@ -768,3 +773,51 @@ async def test_a_recount_that_needs_a_damaged_file_delays_only_its_own_erasure(t
         assert not (await client.accounts.erasure(7)).is_finished
         damaged.clear()
         assert (await client.accounts.erasure(7, wait=60)).is_finished
+
+
+async def test_the_texts_of_caps_and_subscriptions_go(tmp_path):
+    """Only the codes of the feature's and the plan's caps stay in alerts, and the bill keeps its lines."""
+
+    def cap(code, **more):
+        return Cap(code, 10, "day", per="member", alert_at_percent=[10], **more)
+
+    settings = Settings(port=0, data_dir=str(tmp_path))
+    async with dev.running(settings) as node, AsyncClient(node.address) as client:
+        await client.metrics.create(MetricSchema(code="calls"))
+        await client.features.create(Feature("api", [Draw("calls")], caps=[cap("of-feature")]))
+        await client.plans.create(Plan("pro", {"api": Allowance(100, caps=[cap("of-plan")])}))
+        agreed = Allowance(50, caps=[cap("private-deal", name="private", amounts={"private-boss": 20})])
+        await client.subscribe(NAME, "pro", source="private-source", overrides={"api": agreed})
+        await client.caps.set(NAME, "api", cap("private-account"))
+        await client.caps.set(NAME, "api", cap("private-customer"), by_customer=True)
+        assert await client.take(NAME, "calls", properties={"member": "private-ann"})
+        await client.pause(NAME)
+        before = await client.bill(NAME)
+        erasure = await client.accounts.erase(NAME, wait=60)
+        assert erasure.is_finished
+        assert found_in(tmp_path) == set()
+    async with dev.running(settings) as node, AsyncClient(node.address) as client:
+        alerts = await client.list_alerts(erasure.account_id)
+        assert sorted(one.cap for one in alerts) == [*["(erased)"] * 3, "of-feature", "of-plan"]
+        after = await client.bill(erasure.account_id)
+        assert repr(after.plans) == repr(before.plans).replace(NAME, str(erasure.account_id))
+    verified(settings)
+
+
+async def test_an_upgrade_removes_the_texts_that_an_earlier_erasure_left(tmp_path, monkeypatch):
+    settings = Settings(port=0, data_dir=str(tmp_path))
+    with monkeypatch.context() as earlier:
+        earlier.setattr(fitness, "RULES_VERSION", rules.V14_ERASED_TEXTS - 1)
+        async with dev.running(settings) as node, AsyncClient(node.address) as client:
+            await client.plans.create(Plan("pro", {}))
+            await client.subscribe(NAME, "pro", source="private-source")
+            await client.accounts.erase(NAME, wait=60)
+    assert found_in(tmp_path)
+    async with dev.running(settings) as node, AsyncClient(node.address) as client:
+
+        async def is_clean():
+            await node._store.checkpointer.take()
+            return not found_in(tmp_path)
+
+        await until(is_clean)
+    verified(settings)

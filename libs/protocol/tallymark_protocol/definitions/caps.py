@@ -20,6 +20,7 @@ _CODE: Final = re.compile(rf"[a-zA-Z0-9_.:-]{{1,{limits.FEATURE_CODE_BYTES_MAX}}
 _LENGTH: Final = re.compile(r"(?:([1-9]\d{0,5}) ?)?(minute|hour|day)s?")
 _UNIT_S: Final = {"minute": 60, "hour": 3_600, "day": 86_400}
 _DAY_S: Final = _UNIT_S["day"]
+ERASED_CAP: Final = "(erased)"  # in alerts, in place of the code of an erased account's cap
 
 
 class CapWindow(NamedTuple):

@@ -25,6 +25,7 @@ import msgspec
 
 from tallymark_alerts.webhooks.coordinator_records import Letter, Pending, Place, Progress
 from tallymark_alerts.webhooks.retry_schedule import Outcome, Schedule, Throttle, retry_after_ns
+from tallymark_alerts.window import erased_alert
 from tallymark_protocol.messages import AlertRecord, AlertsBatch
 
 SAVE_LETTERS_MAX = 50  # letters in one write: a coordinator's transaction is bounded
@@ -103,10 +104,10 @@ class Outbox:
             )
 
     def forget_name(self, account_id: int) -> None:
-        """Take an account's name out of the alerts that are still to be delivered."""
+        """Take an account's name and texts out of the alerts that are still to be delivered."""
         for delivery in self._deliveries.values():
             if delivery.alert is not None and delivery.alert.account_id == account_id:
-                delivery.alert = msgspec.structs.replace(delivery.alert, account="")
+                delivery.alert = erased_alert(delivery.alert)
 
     @property
     def outstanding(self) -> int:

@@ -39,6 +39,7 @@ Every log begins with version 1. Each later version applies from its first offse
   A prorated phase has the time that was paid for, in place of amounts (`ledger.rules.proration`).
   Budgets count in the months of the invoiced subscription, and have alerts (`ledger.caps`). A refusal raises
   the alert at 100 %, and a scheduled pause saves the alert state (`ledger.updates`).
+  Erased accounts lose the texts of their subscriptions and the codes of their caps (`Ledger.erase_texts`).
 
 After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts
 get names and positions that no alert in the lost part had. After a backup is restored, the periods that were
@@ -99,6 +100,7 @@ V14_REARMING_RECOUNTS: Final = 14
 V14_PRORATED_WINDOWS: Final = 14  # also `on_upgrade` and `trial_overage`
 V14_BUDGETS: Final = 14  # budgets follow the invoiced subscription; budgets and refusals raise alerts
 V14_DEBT: Final = 14
+V14_ERASED_TEXTS: Final = 14
 V14_MARKUPS: Final = 14  # also `else_by`, and more draws and rates
 VERSION: Final = DATA_FORMAT  # the newest version that this release supports
 NEVER: Final = 2**63 - 1  # an offset that no log reaches

@@ -245,6 +245,16 @@ class Ledger(LedgerState):
         if changes:
             self.apply_change(SubscriptionChanges(changes), offset, append_ns)
 
+    def erase_texts(self, accounts: list[int], offset: int) -> None:
+        """Remove the texts of erased accounts' subscriptions, and the codes of their own caps from alerts."""
+        records = [record for _, record in self.feature_log]
+        common = {cap.code for one in records for cap in one.feature.caps}
+        common |= {cap.code for one in records if one.plan for cap in one.plan.allowance.caps}
+        kept = {account: common | self.subscriptions.plan_cap_codes(account) for account in accounts}
+        self.account_caps.erase_codes(kept, offset)
+        for account in accounts:
+            self.subscriptions.erase_texts(account, offset)
+
     # ------------------------------------------------------------ commit and rollback
 
     @property

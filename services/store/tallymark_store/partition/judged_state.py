@@ -160,7 +160,9 @@ class JudgedState:
             ledger.recount_switched_loads(self.schemas, before, offset, self.last_append_ns)
 
     def _apply_rules(self, change: rules.Change, offset: int, append_ns: int) -> None:
-        self.rules = self.rules.after(change, offset, append_ns)
+        former, self.rules = self.rules.version, self.rules.after(change, offset, append_ns)
+        if former < rules.V14_ERASED_TEXTS <= self.rules.version:
+            self.ledger.erase_texts(self.erased.accounts.tolist(), offset)
         self.ledger.use_rules(self.rules)
         self.ledger.enable_recounts(offset, append_ns, self.rules.version)
 
@@ -169,6 +171,8 @@ class JudgedState:
         if change.erased:
             self.erased = self.erased.plus(change.erased, offset)
             self.ledger.erase(change.erased, offset, append_ns)
+            if self.rules.version >= rules.V14_ERASED_TEXTS:
+                self.ledger.erase_texts(change.erased, offset)
             self.refusals.erase(offset, change.erased)
 
     def apply_run(self, run: Run, metas: list[RecordMeta], index: PartitionIndex) -> None:

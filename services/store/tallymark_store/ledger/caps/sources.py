@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.caps import ERASED_CAP
 from tallymark_protocol.definitions.display_names import caps_named_as
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.messages import CapSource
@@ -269,6 +270,19 @@ class AccountCaps:
             self._labels |= _without_dimension_values(labels)
             if account in self._customer_labels:
                 self._customer_labels[account] = _without_dimension_values(self._customer_labels[account])
+
+    def erase_codes(self, kept: Mapping[int, set[str]], offset: int) -> None:
+        """Replace the codes in the labels of erased accounts. `kept` has, by account, the codes that stay."""
+        for number, one in self._labels.items():
+            if one.account in kept and one.cap not in kept[one.account]:
+                self._save_for_undo(one.account, offset, {number: one})
+                self._labels[number] = msgspec.structs.replace(one, cap=ERASED_CAP)
+        for account in kept:
+            if labels := self._customer_labels.get(account):
+                self._save_for_undo(account, offset)
+                self._customer_labels[account] = {
+                    number: msgspec.structs.replace(one, cap=ERASED_CAP) for number, one in labels.items()
+                }
 
     def commit(self, end_offset: int) -> None:
         """Trim the undo log below `end_offset`."""

@@ -8,12 +8,14 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from tallymark_protocol.definitions.plans import PlanRecord
+from tallymark_protocol.model import Allowance
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.records import TimelineChange
-from tallymark_store.ledger.rules.facts import Cancellation, Fact
+from tallymark_store.ledger.rules.facts import Cancellation, Fact, Overrides, Start
 from tallymark_store.ledger.rules.legacy_timelines import stored_fields
 from tallymark_store.ledger.rules.phases import Phase, PlanVersion, Timeline, Timelines, phases_from
 
@@ -160,6 +162,24 @@ class Subscriptions:
         self._update_end_time(account, timelines)
         self._decoded.pop(account, None)
 
+    def plan_cap_codes(self, account: int) -> set[str]:
+        """Return the codes of the caps in all plans that an account has had."""
+        had = {
+            (one.plan, one.version) for timeline in self.of(account).values() for one in timeline if one.plan
+        }
+        return {cap.code for key in had for one in self.plans[key].allowances.values() for cap in one.caps}
+
+    def erase_texts(self, account: int, offset: int) -> None:
+        """Remove the sources of an account's subscriptions, and the caps of its overrides."""
+        if account not in self._timelines:
+            return
+        self._undo_log.append((offset, account, self._timelines[account], self._facts.get(account)))
+        timelines = {group: [*map(_erased_phase, own)] for group, own in self.of(account).items()}
+        self._store_encoded(self._timelines, account, timelines)
+        if facts := {group: [*map(_erased_fact, own)] for group, own in self._all_facts(account).items()}:
+            self._store_encoded(self._facts, account, facts)
+        self._decoded.pop(account, None)
+
     def commit(self, end_offset: int) -> None:
         """Trim the undo log below `end_offset`."""
         if self._undo_log and self._undo_log[0][0] < end_offset:
@@ -210,6 +230,21 @@ class Subscriptions:
             {account: msgspec.Raw(one) for account, one in table.items()} for table in (timelines, facts)
         )
         return _encode((plans, *tables))
+
+
+def _erased_phase(phase: Phase) -> Phase:
+    suspended = phase.suspended and _erased_phase(phase.suspended)
+    return replace(phase, source="", overrides=_without_caps(phase.overrides), suspended=suspended)
+
+
+def _erased_fact(fact: Fact) -> Fact:
+    if isinstance(fact, Start) and fact.source:
+        return replace(fact, source="")
+    return replace(fact, overrides=_without_caps(fact.overrides)) if isinstance(fact, Overrides) else fact
+
+
+def _without_caps(overrides: dict[int, Allowance]) -> dict[int, Allowance]:
+    return {uid: replace(one, caps=[]) for uid, one in overrides.items()}
 
 
 def to_plan_version(record: PlanRecord, offset: int = -1) -> PlanVersion:
