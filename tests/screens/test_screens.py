@@ -2,6 +2,8 @@
 
 import asyncio
 import datetime as dt
+import itertools
+import json
 import sys
 import time
 from pathlib import Path
@@ -25,6 +27,7 @@ from tallymark import (
 from tallymark_ingest.operations import loads
 from tallymark_node import dev
 from tallymark_node.config import Settings
+from tallymark_protocol.values.csv_lines import csv_line
 
 from .browser import SAVED, browser
 from .customer_scene import press, shown
@@ -168,6 +171,14 @@ async def test_a_table_becomes_a_file_without_formulas(node):
             "rival,1234568,2",
             '"\'=HYPERLINK(""x""),ä",1,1',
         ]
+        cells = [*map("".join, itertools.product(["", *"a-＝';,\"\t\r "], repeat=3))]
+        module = (
+            "import(new URL('common/elements.js', document.querySelector('script[src$=\"main.js\"]').src))"
+        )
+        fields = await page.run(
+            f"{module}.then(({{ field }}) => {json.dumps(cells)}.map((one) => field(one)))"
+        )
+        assert fields == [csv_line([one]) for one in cells], "the server and the screens have one rule"
         assert page.errors == []
 
 

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import csv
-import re
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
-from functools import lru_cache, partial
-from operator import methodcaller
+from functools import lru_cache
 from typing import IO, Any, Final, NamedTuple
 
 from tallymark import OTHER, AggType, AsyncClient, MetricSchema, Period, internal
@@ -36,6 +33,7 @@ from tallymark_protocol.periods.bill_periods import named_month
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.names import PeriodKind
 from tallymark_protocol.rules.corrections import check_settlement
+from tallymark_protocol.values.csv_lines import csv_line
 from tallymark_protocol.values.scale import in_units
 
 METRIC_COLUMNS: Final = ("account", "account_id", "metric", "from", "to", "total", "events")
@@ -46,9 +44,6 @@ TOTAL: Final = 5  # the column of the total, which may begin with a minus, as th
 _UNUSED: Final = FeatureLine(0, 0, 0, bytes(16), bytes(16))
 _ROWS: Final = 10_000  # written at once
 _ATTEMPTS_MAX: Final = 5  # where loads are applied meanwhile
-_NEGATIVE: Final = re.compile(r"-[0-9.]+")
-_FORMULAS: Final = ("=", "+", "-", "@", "\t", "\r")
-_is_formula: Final = methodcaller("startswith", _FORMULAS)
 
 # A line has the cells before its period, the start and the end, and the cells behind it.
 Line = tuple[list[str], int, int, list[str]]
@@ -357,40 +352,10 @@ def _differences(
 
 def csv_rows(file: IO[str], columns: Sequence[str]) -> Callable[[list[list[str]]], None]:
     """Write the header of a CSV file, and return a function that writes rows."""
-    table = csv.writer(_Lines(file))
-    table.writerow(columns)
-    safe = partial(
-        _safe,
-        len(FEATURE_COLUMNS) + (HARD_COLUMN in columns) if columns[2] == "feature" else len(METRIC_COLUMNS),
-    )
-    return lambda rows: table.writerows(map(safe, rows))
+    file.write(csv_line(columns) + "\n")
+    numbers = range(TOTAL, len(columns) if columns[2] == "feature" else len(METRIC_COLUMNS))
 
+    def write(rows: list[list[str]]) -> None:
+        file.write("".join(f"{csv_line(row, numbers)}\n" for row in rows))
 
-class _Lines:
-    """Ends the rows of a CSV writer with a line feed alone.
-
-    The writer itself gets no other line end than its own: it would write cells with a carriage return without
-    quotes, and readers would take that for the end of the row.
-    """
-
-    def __init__(self, file: IO[str]) -> None:
-        self._file = file
-
-    def write(self, row: str) -> None:
-        """Write a row."""
-        self._file.write(row.removesuffix("\r\n") + "\n")
-
-
-def _safe(end: int, row: list[str]) -> list[str]:
-    """Return a row of a CSV file, whose numbers are before the column `end`.
-
-    A spreadsheet would run a text that begins like a formula: it gets an apostrophe.
-    """
-    if not any(map(_is_formula, row)):
-        return row
-    return [
-        f"'{cell}"
-        if cell.startswith(_FORMULAS) and not (TOTAL <= column < end and _NEGATIVE.fullmatch(cell))
-        else cell
-        for column, cell in enumerate(row)
-    ]
+    return write

@@ -11,6 +11,7 @@ import pytest
 from tallymark import UnavailableError
 from tallymark.answers.entitlements import without_index
 from tallymark.answers.failures import ingest_error
+from tallymark_files.formats.csv_table import saved_options
 from tallymark_files.formats.tables import BadRow
 from tallymark_files.ingestion.loader import Tally, load
 from tallymark_files.ingestion.rejects import Rejects
@@ -217,6 +218,17 @@ def test_a_file_of_rejected_rows_keeps_their_bytes(tmp_path):
     rejects.add(BadRow(2, "bad \udce9", ("J\udce9r", '"x"')))
     rejects.close()
     assert path.read_bytes() == b'rejected_line,rejected_reason,a,b\r\n2,bad \\udce9,J\xe9r,"""x"""\r\n'
+
+
+def test_rejected_rows_have_no_formulas_and_load_as_they_were(tmp_path):
+    path, names = tmp_path / "r.csv", ["=1+1", "'=1+1", "a;@b", "o'hara"]
+    rejects = Rejects(str(path), ["@user", "value"], options="--round")
+    for name in names:
+        rejects.add(BadRow(2, "bad", (name, "-5")))
+    rejects.close()
+    assert path.read_text().splitlines()[1] == "2,bad,'=1+1,-5,'--round"
+    assert table_of(path.read_text()).first_rows().columns["@user"].to_pylist() == names
+    assert saved_options(path.read_bytes()) == "--round"
 
 
 def test_a_load_never_replaces_the_rejects_file_of_another_load(tmp_path):

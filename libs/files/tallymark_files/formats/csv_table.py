@@ -31,6 +31,7 @@ from tallymark_files.formats.tables import (
 from tallymark_files.streams.blocks import PIECE_BYTES_MAX, count_lines, pieces
 from tallymark_files.streams.compression import HEAD_BYTES
 from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.values.csv_lines import unguarded
 
 REJECTED_COLUMNS: Final = ("rejected_line", "rejected_reason")  # the first columns of a file of rejected rows
 OPTIONS_COLUMN: Final = "rejected_options"  # the last one: with which options the row's file was loaded
@@ -125,6 +126,8 @@ def dialect_of(head: bytes, delimiter: str | None = None) -> Dialect:
         taken += 1
     begin = skipped + sum(len(line.encode("utf-8", "surrogateescape")) for line in lines[:taken])
     names = rows[found] if found is not None else [""] * max(map(len, rows))
+    if names[:2] == [*REJECTED_COLUMNS]:
+        names = [*map(unguarded, names)]
     names = _with_ends(names, rows[found + 1 :] if found is not None else [])
     spaced = found is not None and 0 < above.count(chosen) == above.count(chosen + " ")
     is_drawn = chosen == "|" and any(map(_DRAWN.fullmatch, lines[: taken + 1]))
@@ -162,7 +165,7 @@ def saved_options(head: bytes) -> str:
     header = next(rows)
     if header[-1] != OPTIONS_COLUMN:
         return ""
-    return next((row[-1] for row in rows if len(row) == len(header) and row[-1]), "")
+    return next((unguarded(row[-1]) for row in rows if len(row) == len(header) and row[-1]), "")
 
 
 def _delimiter_of(lines: Sequence[str]) -> str:
@@ -217,6 +220,7 @@ class CsvTable(Table):
         )
         added = {*REJECTED_COLUMNS, OPTIONS_COLUMN} if dialect.names[:2] == [*REJECTED_COLUMNS] else set()
         self._own = [n for n, name in enumerate(dialect.names) if name not in added]
+        self._is_guarded = bool(added)
         self._has_options = bool(added) and dialect.names[-1] == OPTIONS_COLUMN
         self.header = [dialect.names[n] for n in self._own]
         self.names = [self._columns[n] for n in self._own]
@@ -243,6 +247,8 @@ class CsvTable(Table):
         """Read a piece with pyarrow; None if not every line is a good row."""
         dialect = self._dialect
         if dialect.is_spaced or dialect.is_drawn or len(self._columns) == 1 or data.count(b'"') % 2:
+            return None
+        if self._is_guarded and b"'" in data:
             return None
         try:
             table = pyarrow.csv.read_csv(
@@ -335,6 +341,8 @@ class CsvTable(Table):
                 break
             if not any(field and not field.isspace() for field in fields) or self._is_noise(fields):
                 continue
+            if self._is_guarded:
+                fields = [*map(unguarded, fields)]
             if self._has_options and len(fields) == width - 1:
                 fields.append("")  # a row that had too many or too few fields has no options
             if len(fields) != width:

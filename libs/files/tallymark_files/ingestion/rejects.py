@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import csv
 import filecmp
 from collections.abc import Sequence
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Final
 
 from tallymark_files.formats.csv_table import OPTIONS_COLUMN, REJECTED_COLUMNS
 from tallymark_files.formats.tables import BadRow
 from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.values.csv_lines import csv_line
 
 _FIRST_REJECTS: Final = 5
 
@@ -20,7 +20,7 @@ class Rejects:
     """The file of rejected rows: CSV, with `REJECTED_COLUMNS` before the row's own.
 
     The first rejected row creates it. Bytes that aren't UTF-8 are written unchanged, so that they are refused
-    again when the file is loaded.
+    again when the file is loaded. Loading also removes the apostrophes that guard formulas.
 
     Args:
         path: the file's path.
@@ -46,7 +46,6 @@ class Rejects:
         self._header = header
         self._options = [options] if options else []
         self._file: IO[str] | None = None
-        self._writer: Any = None
 
     def add(self, row: BadRow) -> None:
         """Write a row.
@@ -60,13 +59,13 @@ class Rejects:
         try:
             if self._file is None:
                 self._file = self._open()
-                self._writer = csv.writer(self._file)
                 last = [OPTIONS_COLUMN] * len(self._options)
-                self._writer.writerow([*REJECTED_COLUMNS, *self._header, *last])
+                self._file.write(csv_line([*REJECTED_COLUMNS, *self._header, *last]) + "\r\n")
             reason = row.reason.encode("utf-8", "backslashreplace").decode()
             # Behind too few fields, the options would be one of them.
             last = self._options if len(row.fields) == len(self._header) else []
-            self._writer.writerow([row.line, reason, *row.fields, *last])
+            cells = [str(row.line), reason, *row.fields, *last]
+            self._file.write(csv_line(cells, range(len(cells))) + "\r\n")
         except OSError as error:
             raise self._failed(error) from error
 

@@ -97,10 +97,10 @@ export function table(columns, rows, nothing, file = "", { first = ROWS, isWide 
   return tools.length ? [shown, h("p", { class: "row tools" }, tools)] : shown;
 }
 
-/** Returns a value as a field of a CSV file. A spreadsheet would run a text that begins like a formula: it gets an apostrophe. */
+/** Returns a value as a field of a CSV file. A formula gets an apostrophe, by the rule of the server's `csv_line`. */
 export function field(value, isNumber) {
   let text = savedTextOf(value);
-  if (!isNumber && /^[=+\-@＝＋－＠\t\r]/.test(text)) text = `'${text}`;
+  if (!isNumber) text = text.replace(/^(?='*[\t\r])|(?<=^|[;\t\r\n])(?=[' "]*[=+\-@＝＋－＠])/g, "'");
   return /[",;\t\n\r]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
 }
 
