@@ -163,6 +163,29 @@ async def test_a_customers_own_headers_do_not_disturb_the_gate(site, name, chang
     assert await site.total("acme", len(others)) == len(others)
 
 
+@pytest.mark.parametrize("name", ["nginx", "caddy"])
+async def test_no_other_name_spends_an_accounts_allowance(site, name):
+    names = {
+        "bob ": 401,
+        " bob": 401,
+        "bob\t": 401,
+        "b ob": 200,
+        "bo%62": 200,
+        "bob,": 200,
+        "bobà": 200,
+        "bob\xa0": 200,
+    }
+    end = ";" if name == "nginx" else ""
+    users = "\n".join(f'key-{number} "{one}"{end}' for number, one in enumerate(names))
+    async with site.behind(name, (f"key-of-acme acme{end}", users)) as http:
+        found = {
+            one: (await ask(http, {"X-Api-Key": f"key-{number}"}))[0] for number, one in enumerate(names)
+        }
+    assert found == names
+    assert await site.total("bob", 0) == 0
+    assert {await site.total(one, 1) for one, status in names.items() if status == 200} == {1}
+
+
 @EVERY_PROXY
 async def test_a_proxy_refuses_while_tallymark_is_away(site, name):
     async with site.behind(name, api=f"127.0.0.1:{proxies.free_port()}") as http:

@@ -132,6 +132,16 @@ async def test_a_wrong_sub_request_takes_nothing(proxy, caplog):
     assert caplog.text.count("the gate refuses a proxy's sub-request: this cluster requires a key") == 1
 
 
+async def test_a_name_keeps_the_space_at_its_end(proxy):
+    """Also while a share of the name without that space answers."""
+    await proxy.client.grant("acme ", "api", 1, every="month")
+    count = await proxy.use_a_share()
+    upgrade = {"Connection": "Upgrade", "Upgrade": "websocket"}.items()
+    assert [(await proxy.ask("acme ", headers=more))[0] for more in ((), (), upgrade)] == [200, 429, 429]
+    assert (await proxy.ask("acme\t"))[0] == 400
+    assert await proxy.total(count) == count
+
+
 async def test_without_keys_no_page_can_take(tmp_path):
     async with running(tmp_path) as proxy:
         preflight = {"Origin": "https://other.example", "Access-Control-Request-Method": "GET"}

@@ -94,7 +94,7 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
         With `at`, the result has the billing month that contains that instant.
         """
         asked = BillingGet(
-            await self._client.account_number(account, timeout=timeout),
+            await self._client._number_to_read(account, timeout),
             None if at is None else instant_of_argument(at),
         )
         found = await self._call(asked, BillingResult, timeout)

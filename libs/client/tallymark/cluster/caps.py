@@ -50,7 +50,7 @@ class AsyncCaps:
         Raises:
             NotFoundError: no feature has this code.
         """
-        asked = CapList(await self._client._number_of(account, timeout), feature or "", value, limit)
+        asked = CapList(await self._client._number_to_read(account, timeout), feature or "", value, limit)
         found = await self._client._call_new(checked(asked, "a list of caps"), CapsResult, timeout)
         return [*map(cap_state_of, found.caps)]
 

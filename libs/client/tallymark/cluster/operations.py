@@ -65,7 +65,7 @@ class AsyncOperations:
         Raises:
             UnavailableError: no response within the timeout; call again.
         """
-        number = None if account is None else await self._client._number_of(account, timeout)
+        number = None if account is None else await self._client._number_to_read(account, timeout)
         asked = messages.AuditList(number, key, running)
         while True:
             page = await self._client._call_new(asked, messages.AuditPage, timeout)

@@ -71,7 +71,11 @@ class NameCache:
             self.numbers.clear()
 
     async def learn(
-        self, names: Collection[str], deadline: float, earlier: TallymarkError | None = None
+        self,
+        names: Collection[str],
+        deadline: float,
+        earlier: TallymarkError | None = None,
+        deferred: dict[str, int] | None = None,
     ) -> Learned:
         """Have names registered, and remember their numbers. Each partition is asked once.
 
@@ -80,6 +84,7 @@ class NameCache:
             deadline: on the loop's clock.
             earlier: why the names are unknown after an earlier try; the cause, if the deadline cuts this try
                 short.
+            deferred: if given, the server may leave names unregistered, and their numbers go here.
         """
         refused: dict[str, Refusal] = {}
         asked: list[str] = []
@@ -97,10 +102,17 @@ class NameCache:
         for start in range(0, len(asked), limits.ACCOUNT_NAMES_CALL_MAX):
             part = asked[start : start + limits.ACCOUNT_NAMES_CALL_MAX]
             try:
-                result = await self._ask(AccountNumbers(part, registers=True), deadline, earlier)
+                result = await self._ask(
+                    AccountNumbers(part, registers=True, may_defer=deferred is not None), deadline, earlier
+                )
             except TallymarkError as error:
                 return Learned(refused, error)
             left = {position for item in result.unanswered for position in item.positions}
+            if deferred is not None:
+                deferred.update(
+                    (part[position], result.numbers[position]) for position in result.unregistered
+                )
+                left.update(result.unregistered)
             if result.unanswered:
                 last = _cause(result, earlier)
             for position, (name, number) in enumerate(zip(part, result.numbers, strict=True)):

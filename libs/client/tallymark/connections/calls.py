@@ -23,6 +23,7 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.messages import AccountNumbers, AccountNumbersResult, CallOrder, Message, Topology
+from tallymark_protocol.values.account_names import account_to_read, plain_number
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 
 T = TypeVar("T")
@@ -130,13 +131,16 @@ class AsyncCalls:
             return check_account_id(account)
         return await self.account_number(account, timeout=timeout)
 
+    def _number_to_read(self, account: Account, timeout: float | None) -> Awaitable[int]:
+        return self._number_of(account_to_read(account), timeout)
+
     async def _registered_number(self, account: Account, timeout: float | None) -> int:
         """Return an account's number.
 
         Raises NotFoundError for a name that no account has: it may be misspelt.
         """
         number = await self.account_number(account, timeout=timeout)
-        is_name = isinstance(account, str) and not account.isdecimal()
+        is_name = isinstance(account, str) and plain_number(account) is None
         if (
             is_name
             and (await self._call(AccountNumbers([str(account)]), AccountNumbersResult, timeout)).unregistered

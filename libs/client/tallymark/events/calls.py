@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import ChainMap
 from collections.abc import Awaitable, Collection, Coroutine, Iterable, Mapping, Sequence, Sized
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -442,7 +443,8 @@ class AsyncIngestCalls(AsyncCalls):
         """
         if deadline is None:
             deadline = self._deadline(timeout)
-        prepared = await self._prepared(events, deadline)
+        deferred: dict[str, int] = {}
+        prepared = await self._prepared(events, deadline, deferred)
         # The flights are brief: a late taking event would use up what its caller was refused.
         call = _Call(len(events), None, prepared, 0, FrameType.TAKE, True)
         for flight in call.flights:
@@ -451,11 +453,16 @@ class AsyncIngestCalls(AsyncCalls):
             sent[:] = call.flights
             call.flights = sent
         try:
-            return taken_of(await self._settle(call, deadline), self._server_ns)
+            answers = taken_of(await self._settle(call, deadline), self._server_ns)
         except IngestError:
-            if call.is_settled:  # the receipt has come after the deadline, and before this call ran again
-                return taken_of(call.receipt(), self._server_ns)
-            raise
+            if not call.is_settled:
+                raise
+            # The receipt has come after the deadline, and before this call ran again.
+            answers = taken_of(call.receipt(), self._server_ns)
+        if deferred:  # if this fails, the takes still count, and an account's next take registers its name
+            served = {event.account_id for event, one in zip(events, answers, strict=True) if one.allowed}
+            await self._names.learn([name for name in deferred if name in served], deadline)
+        return answers
 
     async def _resend(self, flight: Flight) -> Receipt:
         """Return the receipt of a single take's flight, which is resumed if necessary. Raises as `ingest`."""
@@ -492,13 +499,19 @@ class AsyncIngestCalls(AsyncCalls):
         deadline = self._deadline(timeout)
         return await self._settle(_Call(len(events), None, await self._prepared(events, deadline)), deadline)
 
-    async def _prepared(self, events: Sequence[Event], deadline: float) -> Prepared:
-        """Prepare events that are sent at once, after the numbers of their accounts are known."""
+    async def _prepared(
+        self, events: Sequence[Event], deadline: float, deferred: dict[str, int] | None = None
+    ) -> Prepared:
+        """Prepare events that are sent at once, after the numbers of their accounts are known.
+
+        `deferred` is as in `NameCache.learn`.
+        """
         self._names.expire()
         prepared = prepare_events(events, self._names.numbers)
         if prepared.unnamed:
-            await self._names.learn(_names_of(prepared.unnamed), deadline)
-            prepared = prepare_events(events, self._names.numbers)
+            await self._names.learn(_names_of(prepared.unnamed), deadline, None, deferred)
+            numbers = self._names.numbers
+            prepared = prepare_events(events, ChainMap(numbers, deferred) if deferred else numbers)
         return prepared
 
     # ------------------------------------------------------------ accounts by name

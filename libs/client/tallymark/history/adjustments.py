@@ -54,7 +54,7 @@ class AsyncAdjustments:
     async def _lines(
         self, metric_code: str, account: Account | None, timeout: float | None, *, only_open: bool = False
     ) -> Sequence[AdjustmentLine]:
-        number = None if account is None else await self._client._number_of(account, timeout)
+        number = None if account is None else await self._client._number_to_read(account, timeout)
 
         async def read(partition: int) -> Sequence[AdjustmentLine]:
             call, found = AdjustmentList(partition, metric_code, number, only_open=only_open), []

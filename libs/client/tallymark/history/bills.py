@@ -16,6 +16,7 @@ from tallymark_protocol.messages import CloseRequest, ClosingResult, QueryBills
 from tallymark_protocol.periods.bill_periods import named_month
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.totals.bill_lines import is_empty
+from tallymark_protocol.values.account_names import account_to_read
 from tallymark_protocol.wire.codec import decode
 
 
@@ -47,7 +48,7 @@ class AsyncBillCalls(AsyncClusterCalls):
             InvalidRequestError: no billing period of the account ends in that month, or two do and neither is
                 the only one with usage or a subscription. `bills` returns both.
         """
-        number = await self._registered_number(account, timeout)
+        number = await self._registered_number(account_to_read(account), timeout)
         asked = QueryBills(months_of_argument(period), number, group_by=_listed(group_by))
         page = await bill_page(self, asked, timeout)
         # A first subscription on the first of a month leaves a bill of a few hours, usually with nothing on
@@ -94,7 +95,7 @@ class AsyncBillCalls(AsyncClusterCalls):
         """
         asked = QueryBills(
             months_of_argument(period),
-            None if account is None else await self._registered_number(account, timeout),
+            None if account is None else await self._registered_number(account_to_read(account), timeout),
             None if metrics is None else _listed(metrics),
             None if features is None else _listed(features),
             _listed(group_by),

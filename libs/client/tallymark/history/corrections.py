@@ -145,7 +145,7 @@ async def voided(
 ) -> AsyncIterator[Voided]:
     """Iterate over an account's events that copies have voided."""
     bounds = instant_of_argument(start), instant_of_argument(end)
-    number = await client._number_of(account, timeout)
+    number = await client._number_to_read(account, timeout)
     asked = QueryEvents(number, *bounds, metric_code, limit=limits.PAGE_EVENTS_MAX, voided=True)
     async for copy in client._events(asked, timeout):
         partition, _, offset = copy.properties.get(voids.PLACE, "-1:-1").partition(":")

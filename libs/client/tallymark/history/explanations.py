@@ -63,7 +63,7 @@ async def explain(
 ) -> Explanation:
     """Say what a total is made of; see `AsyncClient.explain`."""
     spec, closed = months_of_argument(period), None
-    number = await client.account_number(account, timeout=timeout)
+    number = await client._number_to_read(account, timeout)
     is_month = named_month(spec, client._server_ns()) is not None
     if is_month or spec.kind is PeriodKind.LAST_BILLING_PERIOD:
         billed = await line_page(client, number, metric_code, spec, timeout)

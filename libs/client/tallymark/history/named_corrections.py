@@ -201,7 +201,7 @@ class AsyncCorrections:
 
         With `account`, return only those that cover the account's events.
         """
-        number = None if account is None else await self._client._number_of(account, timeout)
+        number = None if account is None else await self._client._number_to_read(account, timeout)
         return await self._find(metric_code, number, "", timeout)
 
     async def _find(

@@ -19,6 +19,7 @@ from tallymark_protocol.errors import InvalidRequestError, NotFoundError
 from tallymark_protocol.messages import QueryStatement, StatementResult
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import to_ns
+from tallymark_protocol.values.account_names import account_to_read
 
 FORMAT: Final = 1
 _DIGEST: Final = "sha256"
@@ -61,7 +62,9 @@ async def make(
 ) -> Statement:
     """Return the statement of a sealed period; see `AsyncClient.statement`."""
     asked = QueryStatement(
-        await client._registered_number(account, timeout), metric_code, months_of_argument(period)
+        await client._registered_number(account_to_read(account), timeout),
+        metric_code,
+        months_of_argument(period),
     )
     found = await client._call_new(asked, StatementResult, timeout, "query")
     return _signed({**found.document, "account": str(account)})

@@ -269,7 +269,7 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         The partition's leader keeps refusals in memory, so they reach back only to the result's `since`.
         Raises the same errors as `entitlement`.
         """
-        asked = RefusalList(await self._number_of(account, timeout), feature)
+        asked = RefusalList(await self._number_to_read(account, timeout), feature)
         return refusals_of(await self._call(asked, RefusalsResult, timeout))
 
     async def grants(
@@ -285,7 +285,7 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         made_grants = sorted((one for one in found.grants if one.offset >= 0), key=lambda one: one.offset)
         # Only the events have the grants' ids. Archive files outside the grants' offsets aren't read.
         asked = QueryEvents(
-            await self._number_of(account, timeout),
+            await self._number_to_read(account, timeout),
             0,
             TIME_END_NS,
             grants_metric(feature),
@@ -296,5 +296,5 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         return [GrantState.of(balance, found.now_ns, made.get(balance.offset)) for balance in made_grants]
 
     async def _balances(self, account: Account, feature: str, timeout: float | None) -> EntitlementResult:
-        number = await self._number_of(account, timeout)
+        number = await self._number_to_read(account, timeout)
         return await self._call(EntitlementCall(number, feature), EntitlementResult, timeout)

@@ -263,13 +263,13 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
 
         With `include_paused`, its paused subscriptions follow.
         """
-        asked = messages.SubscriptionList(await self._number_of(account, timeout))
+        asked = messages.SubscriptionList(await self._number_to_read(account, timeout))
         found = await self._call_new(asked, SubscriptionsResult, timeout)
         return _with_paused(found) if include_paused else _without_paused(found)
 
     async def entitlements(self, account: Account, *, timeout: float | None = None) -> dict[str, Entitlement]:
         """Return an account's `Entitlement` for every feature that the key covers, by the feature's code."""
-        asked = messages.EntitlementList(await self._number_of(account, timeout))
+        asked = messages.EntitlementList(await self._number_to_read(account, timeout))
         found = await self._call_new(asked, EntitlementsResult, timeout)
         return {code: entitlement_of(one) for code, one in found.features.items()}
 

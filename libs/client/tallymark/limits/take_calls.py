@@ -370,7 +370,12 @@ class AsyncTakeCalls(AsyncTrackCalls):
         timeout: float | None = None,
     ) -> Share:
         """Reserve a share under the id `name`. The server chooses its size, and `release` gives it back."""
-        number = await self.account_number(account, timeout=timeout, registers=True)
+        deferred: dict[str, int] = {}  # the events of the share's takes register such a name
+        if isinstance(account, str) and account not in self._names.numbers:
+            await self._names.learn([account], self._deadline(timeout), None, deferred)
+        number = await self.account_number(
+            deferred.get(str(account), account), timeout=timeout, registers=True
+        )
         asked = ShareGet(number, metric_code, name_of(name), wanted, covered)
         share = await self._call_new(asked, Share, timeout)
         if share.granted:

@@ -101,7 +101,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
             if alone:
                 raise InvalidRequestError("`alone` applies to one account: name the account")
             return QuerySums(*asked, consistency=consistency_of(consistency))
-        number = await self._number_of(account, timeout)
+        number = await self._number_to_read(account, timeout)
         return QueryTotals(number, *asked, consistency=consistency_of(consistency), alone=bool(alone))
 
     async def _grouped_result(
@@ -178,7 +178,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         days, the period is the account's billing month. Arguments and errors are as for `query`.
         """
         if isinstance(account_id, str):
-            account_id = await self._number_of(account_id, timeout)
+            account_id = await self._number_to_read(account_id, timeout)
         message = QueryRealtime(check_account_id(account_id), metric_code, consistency_of(consistency))
         deadline = self._deadline(timeout)
         return usage_of(await self._gateways.call(message, QueryResult, deadline, role="query"))
@@ -414,7 +414,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
             InvalidRequestError: `id` isn't a valid event id.
             UnavailableError: no response within the timeout; call again.
         """
-        number = None if account_id is None else await self._number_of(account_id, timeout)
+        number = None if account_id is None else await self._number_to_read(account_id, timeout)
         ids = [] if id is None else event_ids_named(id)
         if id is not None and not ids:
             raise InvalidRequestError(f"no event can have the id {id!r:.80}")
@@ -439,7 +439,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
     ) -> QueryEvents:
         check_page_size(limit)
         return QueryEvents(
-            await self._number_of(account_id, timeout),
+            await self._number_to_read(account_id, timeout),
             instant_of_argument(start),
             instant_of_argument(end),
             metric_code,
@@ -473,7 +473,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         or a gateway rejected. The call scans the log, which can be slow. Raises the same errors as `query`.
         """
         message = QueryEvents(
-            await self._number_of(account_id, timeout),
+            await self._number_to_read(account_id, timeout),
             instant_of_argument(start),
             instant_of_argument(end),
             metric_code,
@@ -510,7 +510,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
             consistency: as for `query`.
             timeout: in seconds, including retries.
         """
-        account = None if account_id is None else await self._number_of(account_id, timeout)
+        account = None if account_id is None else await self._number_to_read(account_id, timeout)
         start_ns = 0 if start is None else instant_of_argument(start)
         end_ns = TIME_END_NS if end is None else instant_of_argument(end)
         message = QueryAlerts(

@@ -14,6 +14,9 @@ class StoreNames(NodeCall, frozen=True, tag="store_names"):
     partition: int
     names: list[str]
     registers: bool = False  # register the names that have no number yet
+    # With `registers`: the names are for takes, so the leader may leave them unregistered. The caller then
+    # registers those whose takes are allowed.
+    may_defer: bool = False
 
 
 class NamesResult(Message, frozen=True):
@@ -21,7 +24,7 @@ class NamesResult(Message, frozen=True):
 
     numbers: list[int]  # by name, in order; of a name that isn't registered: the number that it would get
     refused: dict[int, int] = {}  # by a name's position the `Reason` why it isn't registered
-    unregistered: list[int] = []  # positions of names that aren't registered, where the call registers none
+    unregistered: list[int] = []  # positions of names that aren't registered or refused
 
 
 class StoreNameList(NodeCall, frozen=True, tag="store_name_list"):
@@ -54,6 +57,7 @@ class AccountNumbers(Call, frozen=True, tag="account_numbers"):
 
     names: list[str]
     registers: bool = False  # as in StoreNames
+    may_defer: bool = False  # likewise
 
     rule = Rule(*Right, metrics=Metrics.UNCHECKED, for_customers=True)
 

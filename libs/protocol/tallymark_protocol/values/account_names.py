@@ -6,8 +6,8 @@ number in the same partition: see `numbers_of`. The name's partition contains al
 and that partition's leader registers the name.
 
 A string in canonical decimal form is a number: `"42"` is account 42. A string such as `"042"` or `"+42"` is
-rejected as ambiguous, because a file may use it to mean 42. Every other string is a name. Names are compared
-byte for byte.
+account 42 in a file, and therefore in reads (`account_to_read`). Other calls reject it, because a customer
+"042" would spend the allowance of 42. Every other string is a name. Names are compared byte for byte.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ NAMED_MIN: Final = 2**63  # the least number that a name can have
 _MASK: Final = 2**63 - 1
 _PERSON: Final = b"tallymark.name"
 _NUMERAL: Final = re.compile(r"[+-]?[0-9]+")
+_PADDED: Final = re.compile(r"\+?0{0,40}([0-9]{1,20})")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
@@ -38,9 +39,10 @@ def account_of(text: str) -> int | str:
     """
     if _NUMERAL.fullmatch(text):
         if not text.isdigit() or (text[0] == "0" and text != "0"):
+            advice = "" if (usual := account_to_read(text)) == text else f"write {usual}, or add a prefix: "
             raise InvalidRequestError(
-                f"account {text!r:.60} is neither a number in its usual form nor a name: a name must contain "
-                "characters other than digits"
+                f"account {text!r:.60} is neither a number in its usual form nor a name: {advice}"
+                "a name must contain characters other than digits"
             )
         number = int(text) if len(text) <= 20 else limits.ACCOUNT_ID_MAX + 1
         if number > limits.ACCOUNT_ID_MAX:
@@ -48,6 +50,11 @@ def account_of(text: str) -> int | str:
         return number if number < NAMED_MIN else text
     encode_name(text)
     return text
+
+
+def account_to_read(account: int | str) -> int | str:
+    """Return the account of a call that only reads: "42" for "042" or "+42", and any other as it is."""
+    return found[1] if isinstance(account, str) and (found := _PADDED.fullmatch(account)) else account
 
 
 def plain_number(text: str) -> int | None:

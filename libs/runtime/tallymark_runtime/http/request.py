@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import Callable, Iterator
-from typing import Any, Final
-from urllib.parse import unquote, unquote_plus
+from typing import Any, Final, Self
+from urllib.parse import unquote
 
 from multidict import CIMultiDict
 
 from tallymark_framing.turns import Turns
-from tallymark_protocol.errors import BackpressureError
+from tallymark_protocol.errors import BackpressureError, InvalidRequestError
 from tallymark_runtime.admission.callers import OPEN_CALLERS
 
 _PACKED_BYTES: Final = 16 * 1024  # that are given to zlib at once: it copies what follows each gzip member
@@ -97,13 +97,13 @@ class Request:
         return f"{self.raw_path}?{self.raw_query}" if self.raw_query else self.raw_path
 
     def query(self) -> list[tuple[str, str]]:
-        """Return the names and values of the query parameters, decoded."""
+        """Return the names and values of the query parameters, decoded. Raises as `unescaped`."""
         raw = self.raw_query
         if not raw:
             return []
-        pairs = [item.partition("=")[::2] for item in raw.split("&") if item]
-        if "%" in raw or "+" in raw:
-            return [(unquote_plus(name), unquote_plus(value)) for name, value in pairs]
+        pairs = [item.partition("=")[::2] for item in raw.replace("+", " ").split("&") if item]
+        if "%" in raw:
+            return [(unescaped(name), unescaped(value)) for name, value in pairs]
         return pairs
 
     def evict(self, reason: str) -> None:
@@ -207,3 +207,33 @@ class _Inflater:
             return 16 + zlib.MAX_WBITS
         # Some clients send deflate without zlib's header.
         return zlib.MAX_WBITS if first_byte & 0x0F == zlib.DEFLATED else -zlib.MAX_WBITS
+
+
+def unescaped(text: str) -> str:
+    """Return a part of a URL without its percent escapes.
+
+    Raises:
+        InvalidRequestError: they aren't UTF-8. With replacement characters, different names would be one.
+    """
+    try:
+        return unquote(text, errors="strict")
+    except UnicodeDecodeError:
+        raise InvalidRequestError(f"the percent escapes of {text!r:.60} aren't UTF-8") from None
+
+
+class Trimmed(str):
+    """A header's value without the white space at its end (RFC 9110, 5.5)."""
+
+    __slots__ = ("end",)
+    end: str
+
+    def __new__(cls, sent: str) -> Self:
+        """Trim a value as it was sent."""
+        value = super().__new__(cls, sent.rstrip(" \t"))
+        value.end = sent[len(value) :]
+        return value
+
+
+def untrimmed(value: str) -> str:
+    """Return a header's value with the white space at its end, which may be a part of a name."""
+    return value + value.end if isinstance(value, Trimmed) else value

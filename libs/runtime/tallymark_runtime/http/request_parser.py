@@ -10,7 +10,7 @@ import httptools
 from multidict import CIMultiDict
 
 from tallymark_runtime.http import limits
-from tallymark_runtime.http.request import Request
+from tallymark_runtime.http.request import Request, Trimmed, untrimmed
 
 # The parser skips a body's chunk extensions and trailers without a callback.
 _SILENT_BYTES_MAX: Final = 2 * limits.LINE_BYTES_MAX + 64
@@ -113,7 +113,7 @@ class RequestParser:
         self._parser = httptools.HttpRequestParser(self)
         self._forget_head()
         lines = "".join(
-            f"{name}: {value}\r\n" for name, value in headers.items() if name.lower() != "upgrade"
+            f"{name}: {untrimmed(value)}\r\n" for name, value in headers.items() if name.lower() != "upgrade"
         )
         rest = f" HTTP/{parser.get_http_version()}\r\n{lines}\r\n".encode("utf-8", "surrogateescape")
         return parser.get_method() + b" " + target + rest
@@ -136,7 +136,8 @@ class RequestParser:
             raise _Malformed(_HEAD_TOO_LONG, 431)
         if len(self._headers) >= limits.HEADERS_MAX:
             raise _Malformed(f"there are over {limits.HEADERS_MAX} headers", 431)
-        self._headers.add(name.decode("latin-1"), value.rstrip(b" \t").decode("utf-8", "surrogateescape"))
+        text = value.decode("utf-8", "surrogateescape")
+        self._headers.add(name.decode("latin-1"), Trimmed(text) if text.endswith((" ", "\t")) else text)
 
     def on_headers_complete(self) -> None:
         """Make a request of the head."""

@@ -31,7 +31,7 @@ from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.permissions import Permissions, Right
 from tallymark_protocol.values.keys import KEY_PREFIX
 from tallymark_runtime.cluster.gate_flushes import GateFlushes
-from tallymark_runtime.http.request import Request
+from tallymark_runtime.http.request import Request, untrimmed
 
 PREFIX: Final = "/v1/gate/"
 NAME: Final = f"GET {PREFIX}{{metric}}"  # in telemetry
@@ -313,9 +313,9 @@ def _name_of(request: Request) -> tuple[object, ...]:
     accounts = headers.getall("Tallymark-Account", ())
     return (
         _metric_in(request),
-        headers.get("Tallymark-Properties"),
+        untrimmed(headers.get("Tallymark-Properties", "")),
         headers.get("Tallymark-Otherwise"),
-        *accounts,
+        *map(untrimmed, accounts),
     )
 
 
@@ -327,14 +327,14 @@ def _account(request: Request) -> int | str:
         )
     if not named[0]:
         raise ProblemError(_NO_ACCOUNT)
-    return values.account(named[0])
+    return values.account(untrimmed(named[0]))  # "bob " must not spend what "bob" has
 
 
 def _properties(request: Request) -> dict[str, str]:
     if not (text := request.headers.get("Tallymark-Properties")):
         return {}
     try:
-        pairs = parse_qsl(text, keep_blank_values=True, strict_parsing=True, errors="strict")
+        pairs = parse_qsl(untrimmed(text), keep_blank_values=True, strict_parsing=True, errors="strict")
     except ValueError:
         pairs = []
     if not pairs or len(dict(pairs)) < len(pairs):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any, get_type_hints
-from urllib.parse import unquote
 
 import msgspec
 
@@ -12,6 +11,8 @@ from tallymark_api.requests.route import Route
 from tallymark_api.server.validation_errors import reason_of
 from tallymark_documents.problems import problem
 from tallymark_documents.values import decimal_decoder
+from tallymark_protocol.values.account_names import account_to_read
+from tallymark_runtime.http.request import unescaped
 
 
 class CheckedRoute:
@@ -35,7 +36,7 @@ class CheckedRoute:
         found = {}
         for given, wanted in zip(parts, self._parts, strict=True):
             if wanted.startswith("{"):
-                found[wanted[1:-1]] = unquote(given)
+                found[wanted[1:-1]] = unescaped(given)
             elif given != wanted:
                 return None
         return found
@@ -55,6 +56,8 @@ class CheckedRoute:
                 values.setdefault(name, []).append(text)
             elif name in values:
                 raise problem(400, "invalid_argument", f"the parameter {name!r:.60} is given twice")
+            elif name == "account" and self.route.method == "GET":
+                values[name] = account_to_read(text)
             else:
                 values[name] = int(text) if name in self._whole and _is_whole(text) else text
         try:

@@ -85,7 +85,9 @@ class AccountNames:
         for position, name in enumerate(call.names):
             by_partition.setdefault(self._partition_of(name), []).append(position)
         questions = [
-            StoreNames(partition, [call.names[position] for position in positions], call.registers)
+            StoreNames(
+                partition, [call.names[position] for position in positions], call.registers, call.may_defer
+            )
             for partition, positions in by_partition.items()
         ]
         answers = await asyncio.gather(

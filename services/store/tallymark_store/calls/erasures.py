@@ -100,7 +100,8 @@ class ErasureCalls:
         judged, account = partition.judged, plain_number(call.account)
         if account is None:
             account, _ = judged.names.find(encode_name(call.account), self._partition_count)
-            if not judged.names.ever_had_name(account) and judged.erased.offset_of(account) < 0:
+            is_known = judged.names.ever_had_name(account) or judged.names.name_of(account)
+            if not is_known and judged.erased.offset_of(account) < 0:
                 return AccountsResult([])
         await self._store.wait_committed(partition, judged.names.end, generation)
         return AccountsResult([AccountInfo(account, "")])

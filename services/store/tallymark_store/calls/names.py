@@ -2,6 +2,10 @@
 
 An account number is returned only after the record that registered its name is committed, because a client
 caches the number and sends events under it indefinitely.
+
+Strangers can cause takes under any number of names. Once a partition has 1 % of its limit of names, it
+therefore **defers** the new name of a take: the client uses the number for that take alone, and registers the
+name if the take is allowed. Below 1 %, a new account saves that round trip, and its refusals keep its name.
 """
 
 from __future__ import annotations
@@ -74,12 +78,17 @@ class NameCalls:
                 # For an erased account, return the number without registering the name. The judge then
                 # rejects the account's events.
                 elif not is_known and partition.judged.erased.offset_of(found) < 0:
-                    if partition.restrictions is not None and not known.ever_had_name(found):
-                        refused[position] = int(Reason.MEMORY_FULL)
-                    elif len(known) + len(fresh) < self._names_max:
+                    count = len(known) + len(fresh)
+                    if known.ever_had_name(found):  # its tombstone counts already
                         fresh[found] = name
-                    else:
+                    elif partition.restrictions is not None:
+                        refused[position] = int(Reason.MEMORY_FULL)
+                    elif count >= self._names_max:
                         refused[position] = int(Reason.TOO_MANY_ACCOUNTS)
+                    elif call.may_defer and count >= self._names_max // 100 and known.defer(found, name):
+                        unregistered.append(position)
+                    else:
+                        fresh[found] = name
             numbers.append(found)
         if fresh:
             problem = "account names require all stores in the cluster to run a release that supports them"
@@ -114,6 +123,7 @@ class NameCalls:
         generation = self._store.generation(call.partition)
         known = partition.judged.names
         number, is_known = known.find(encode_name(call.name), self._partition_count)
+        known.drop_deferred(number)
         if is_known:
             self._store.control_records.append_names(partition, NamesChange(forgotten=[number]))
         await self._store.wait_committed(partition, known.end, generation)

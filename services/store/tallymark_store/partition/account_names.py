@@ -34,6 +34,7 @@ Ends = npt.NDArray[np.int64]
 _RECENT_MIN: Final = 4_096  # the dictionary is merged into the arrays when its size exceeds both this
 _RECENT_DIVISOR: Final = 8  # and the size of the arrays divided by this
 _ENTRY_BYTES: Final = 200  # the approximate memory of a name in the dictionary
+_DEFERRED_MAX: Final = 1_024
 _TOMBSTONE: Final = b"\0"  # the first byte of a tombstone; no name contains this byte
 _HASH_PERSONALIZATION: Final = b"tallymark.gone"
 
@@ -104,6 +105,7 @@ class AccountNames:
         self._recent: dict[int, bytes] = {}  # folded names that aren't merged into the arrays yet
         self._pending: deque[tuple[int, NamesChange]] = deque()  # unfolded changes, with their offsets
         self._overlay: dict[int, bytes] = {}  # the names and tombstones that the pending changes set
+        self._deferred: dict[int, bytes] = {}  # the newest last; only in the memory of the store that led
 
     def __len__(self) -> int:
         """Return the number of names and tombstones. A name with a pending change may count twice."""
@@ -141,7 +143,7 @@ class AccountNames:
 
     def name_of(self, number: int) -> str:
         """Return the name of an account number; "" if it has none."""
-        text = self._name_or_tombstone(number)
+        text = self._name_or_tombstone(number) or self._deferred.get(number)
         return "" if text is None or text.startswith(_TOMBSTONE) else text.decode()
 
     def find(
@@ -167,9 +169,27 @@ class AccountNames:
 
     # ------------------------------------------------------------ changes
 
+    def defer(self, number: int, name: bytes) -> bool:
+        """Remember an unregistered name for a while, so that its alerts and refusals have the name.
+
+        Return False if the name has to be registered, because another deferred name has the number.
+        """
+        if self._deferred.pop(number, name) != name:
+            return False
+        self._deferred[number] = name
+        if len(self._deferred) > _DEFERRED_MAX:
+            del self._deferred[next(iter(self._deferred))]
+        return True
+
+    def drop_deferred(self, number: int) -> None:
+        """Forget the deferred name of a number, if it has one."""
+        self._deferred.pop(number, None)
+
     def apply(self, change: NamesChange, offset: int) -> None:
         """Apply the change of the record at `offset` as a pending change. Records come in log order."""
         self._pending.append((offset, change))
+        for number in change.forgotten:
+            self.drop_deferred(number)
         self._overlay.update(self._entries_set_by(change))
 
     def advance(self, end_offset: int) -> None:

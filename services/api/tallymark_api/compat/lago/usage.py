@@ -32,6 +32,7 @@ from tallymark_protocol.periods.boundaries import ALL_TIME, month_of
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS, transitions
 from tallymark_protocol.permissions import Right
+from tallymark_protocol.values.account_names import account_to_read
 
 _ASKED_AT_ONCE: Final = 16
 _GROUP: Final = re.compile(r"(?:filter_by_)?group\[(.+)\]")
@@ -118,7 +119,7 @@ ROUTES = Routes()
     {200: None},
     Permit(
         (Right.READ,),
-        lambda call: [values.account(question_of(call.params).subscription)],
+        lambda call: [values.account(account_to_read(question_of(call.params).subscription))],
         covered_metrics,
     ),
     takes_query=True,
@@ -126,7 +127,7 @@ ROUTES = Routes()
 async def current_usage(context: ApiContext, call: Call) -> Answer:
     """Return the units of a subscription's current billing period."""
     asked = question_of(call.params)
-    account = values.account(asked.subscription)
+    account = values.account(account_to_read(asked.subscription))
     schemas = _chosen(await covered(context, call), asked)
     if asked.is_full and any(schema.agg_type is AggType.TIME_AVERAGE for schema in schemas):
         raise InvalidRequestError(

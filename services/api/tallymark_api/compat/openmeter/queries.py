@@ -24,6 +24,8 @@ from tallymark_protocol.periods.boundaries import MINUTE_NS, day_of, hour_of, mo
 from tallymark_protocol.periods.instants import rfc3339, to_ns
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable, transitions
 from tallymark_protocol.permissions import Right
+from tallymark_protocol.values.account_names import account_to_read
+from tallymark_protocol.values.csv_lines import csv_line
 from tallymark_protocol.values.scale import in_units
 
 SUBJECTS_MAX: Final = 1_000  # asked one by one
@@ -178,7 +180,7 @@ class _Asking:
         """Return the rows of a subject; None: of all together."""
         unit = None if self._asked.window_size is None else _WINDOWS[self._asked.window_size]
         zone = self._asked.window_time_zone
-        account = None if subject is None else values.account(subject)
+        account = None if subject is None else values.account(account_to_read(subject))
         async with self._slots:
             self._check_count()  # the subjects are asked one by one
             found = await self._client.breakdown(
@@ -227,7 +229,7 @@ def _asked(call: Call) -> Question:
 
 def _named(call: Call) -> list[int | str]:
     """Return the accounts that a question names; without any, it is about all."""
-    return [values.account(name) for name in _asked(call).subject]
+    return [values.account(account_to_read(name)) for name in _asked(call).subject]
 
 
 def _meter(call: Call) -> list[str]:
@@ -319,11 +321,7 @@ def _csv(rows: list[Row], groups: Sequence[str]) -> bytes:
         ]
         for row in rows
     ]
-    return "".join(",".join(map(_field, line)) + "\r\n" for line in lines).encode()
-
-
-def _field(text: str) -> str:
-    return '"' + text.replace('"', '""') + '"' if set(text) & set('",\r\n') else text
+    return "".join(csv_line(line, [len(line) - 1]) + "\r\n" for line in lines).encode()
 
 
 @ROUTES.add("GET", "/api/v1/meters/{meter}/subjects", {200: None}, _LISTING, takes_query=True)

@@ -168,6 +168,8 @@ def _read(name: str) -> _Totals:
     """Return the totals of a file. Rows of the same account and time are added up."""
     from tallymark_files.formats.detection import Form, open_table
     from tallymark_node.input_files import input_file
+    from tallymark_protocol.values.account_names import account_to_read
+    from tallymark_protocol.values.csv_lines import unguarded
 
     table = open_table(input_file(name), Form())
     columns = {
@@ -194,6 +196,7 @@ def _read(name: str) -> _Totals:
                 f"a row for {start:.40} has no {columns['account']}: the totals must be by account; in "
                 "OpenMeter, group the query by subject"
             )
+        account = str(account_to_read(unguarded(account)))
         try:
             totals = found.setdefault(_window(start, end), {})
             totals[account] = totals.get(account, Decimal()) + Decimal(value or "0")
