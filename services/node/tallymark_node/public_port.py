@@ -13,7 +13,9 @@ import errno
 import os
 import socket
 import ssl
+import threading
 from collections.abc import AsyncIterator
+from concurrent.futures import Future
 from typing import Final
 
 import msgspec
@@ -41,9 +43,12 @@ class PublicPort:
     def __init__(self, listening: socket.socket, context: ssl.SSLContext | None) -> None:
         self.number: int = listening.getsockname()[1]
         self._socket = listening
-        handlers = Handlers(_answer_starting, _identify, describe_fault=describe_fault)
-        self._server = HttpServer(handlers, Admission(), context, lambda: ANONYMOUS_CALLERS)
-        self._server.serve(listening, is_shared=False)
+        self._leaving: Future[None] = Future()
+        # A thread with its own loop, because the recovery blocks the server's loop.
+        self._thread = threading.Thread(
+            target=asyncio.run, args=(self._answer_until_left(context),), name="public-port", daemon=True
+        )
+        self._thread.start()
 
     def share(self) -> str:
         """Return an address by which `listen` gets its own descriptor of the socket."""
@@ -51,7 +56,18 @@ class PublicPort:
 
     async def leave(self) -> None:
         """Stop answering. New connections wait for the API."""
-        await self._server.shut_down(_LAST_ANSWERS_S)
+        if not self._leaving.done():
+            self._leaving.set_result(None)
+            await asyncio.to_thread(self._thread.join)
+
+    async def _answer_until_left(self, context: ssl.SSLContext | None) -> None:
+        handlers = Handlers(_answer_starting, _identify, describe_fault=describe_fault)
+        server = HttpServer(handlers, Admission(), context, lambda: ANONYMOUS_CALLERS)
+        server.serve(self._socket, is_shared=False)
+        await asyncio.wrap_future(self._leaving)
+        await server.shut_down(_LAST_ANSWERS_S)
+        for connection in list(server.connections):
+            connection.abort()
         await asyncio.sleep(0)  # transports close their sockets in the loop's next iteration
 
 

@@ -7,6 +7,7 @@ import random
 import socket
 import ssl
 from functools import partial
+from http.client import HTTPConnection
 
 import aiohttp
 import msgspec
@@ -347,7 +348,9 @@ async def test_only_health_is_answered_until_the_definitions_are_applied(
     file = file_of("Calls", f'[webhooks.own]\nurl = "{url}/hook"\nsecret_env = "HOOK_SECRET"')
 
     async def prepare(gateway, coordinator):
-        assert await get(f"{url}/healthz") == (200, "alive\n")
+        with contextlib.closing(HTTPConnection("127.0.0.1", unused_tcp_port, timeout=30)) as blocking:
+            blocking.request("GET", "/healthz")  # blocks the server's loop, as a recovery does
+            assert blocking.getresponse().read() == b"alive\n"
         assert await get(f"{url}/readyz") == (503, "not ready\n")
         assert (await get(f"{url}/v1/take", ADMIN, data="{}"))[0] == 503
         await apply_once(file, print, gateway, coordinator)
