@@ -21,9 +21,9 @@ from tallymark_protocol.permissions import UNKNOWN_KEY
 from tallymark_protocol.wire.connection import Connection, Role
 from tallymark_runtime.cluster.catalog import NodeCatalog
 from tallymark_runtime.http.connection import HttpConnection
+from tallymark_runtime.http.relay import Relay
 from tallymark_runtime.http.request import Request
 from tallymark_runtime.http.websocket import ServedWebSocket, accepting_headers
-from tallymark_runtime.network.relay import Relay
 
 NAME: Final = "GET /v1/socket/{role}"  # in telemetry
 ROLES: Final = {socket_route(role): role for role in SOCKET_NAMES}  # by path
