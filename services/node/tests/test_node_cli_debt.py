@@ -1,5 +1,6 @@
 """Debt in the command, the definitions file and the HTTP API."""
 
+import pyarrow.parquet as pq
 import pytest
 
 from tallymark import AggType, Client, Event, MetricSchema
@@ -27,7 +28,7 @@ def test_stated_and_unstated_stay_distinct(client, tally, api, tmp_path):
         assert client.features.get("film").carry_debt is expected
 
 
-def test_entitlements_bills_and_exports_have_debt(client, tally, api):
+def test_entitlements_bills_and_exports_have_debt(client, tally, api, tmp_path):
     tally("features", "create", "video", "--draw", "minutes", "--carry-debt")
     client.ingest(Event("acme", "minutes", 13))
     client.grant("acme", "video", 10)
@@ -37,3 +38,5 @@ def test_entitlements_bills_and_exports_have_debt(client, tally, api):
     assert "10 of the debt of video was paid" in tally("bills", "show", "acme", month).stdout
     header, row = tally("bills", "export", month, "--feature", "video", "--debt").stdout.split()
     assert (header.split(",")[-2:], row.split(",")[-2:]) == (["debt_incurred", "debt_paid"], ["13", "10"])
+    tally("bills", "export", month, "--feature", "video", "--debt", "-o", tmp_path / "debt.parquet")
+    assert pq.read_table(tmp_path / "debt.parquet")["debt_paid"].to_pylist() == [10]

@@ -204,9 +204,9 @@ def _parquet(path: Path, columns: list[str], decimals: int) -> Iterator[Any]:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    from tallymark_documents.exports import FEATURE_COLUMNS, HARD_COLUMN, TOTAL
+    from tallymark_documents.exports import DEBT_COLUMNS, FEATURE_COLUMNS, HARD_COLUMN, TOTAL
 
-    amounts = [*FEATURE_COLUMNS[TOTAL:], HARD_COLUMN] if columns[2] == "feature" else ["total"]
+    amounts = [*FEATURE_COLUMNS[TOTAL:], HARD_COLUMN, *DEBT_COLUMNS] if columns[2] == "feature" else ["total"]
     kinds = {"account_id": pa.uint64(), "events": pa.int64()} | dict.fromkeys(
         amounts, pa.decimal128(38, decimals)
     )
