@@ -29,6 +29,7 @@ from tallymark.cluster.webhooks import AsyncWebhooks
 from tallymark.connections.account_numbers import NameCache
 from tallymark.connections.calls import TIMEOUT_SECONDS_MAX, closed
 from tallymark.connections.credentials import Tls, identity_for
+from tallymark.connections.deferred_names import DeferredNames
 from tallymark.connections.delegation import Delegation
 from tallymark.connections.gateways import Gateways
 from tallymark.events.sender import Sender
@@ -235,6 +236,7 @@ class AsyncClient(
             inside=self._inside,
             delegation=self._delegation,
         )
+        self._deferred_names = DeferredNames(self._names)
         self._sender = Sender(loop, self._rng, self._gateways)
         self._outages = OutageWatch(
             loop, self._gateways.is_overloaded, lambda: 0 if self._tracker is None else self._tracker.finished
@@ -327,6 +329,7 @@ class AsyncClient(
             timeout, is_patient=(is_last and not has_outbox) or is_closing
         )
         await self._unanswered.close(max(deadline - loop.time(), 0.0))
+        await self._deferred_names.finish(max(deadline - loop.time(), 0.0))
         if self._closed or self._loop is None or self._gateways is not gateways:  # another task was quicker
             self._closed |= is_closing
             return 0
@@ -432,6 +435,7 @@ class AsyncClient(
             self._tracker = self._local_takes = self._watcher = None
         if self._loop is not None and not self._closed:
             self._inherited += (self._loop, self._gateways, self._sender, self._readers, self._outages)
+            self._inherited.append(self._deferred_names)
             self._readers = set()
             self._unanswered = UnansweredTakes(self)
             self._gateways.abandon()

@@ -1,5 +1,7 @@
 """Names that customers choose keep their meaning, and strangers' names cost nothing."""
 
+import asyncio
+
 import aiohttp
 import pytest
 
@@ -50,6 +52,7 @@ async def test_only_an_allowed_take_registers_its_name(site):
     assert [one.allowed for one in answers] == [True, False, False]
     await client.grant("taker", "paid_api", 5)
     assert await client.take("taker", "paid")
+    await client._deferred_names.finish(30)
     assert [one.account for one in await client.accounts.page()] == ["ann", "taker"]
     assert [one.account for one in await client.list_alerts("ann")] == ["ann"]
     assert (await client.refusals("bob", "paid_api")).count == 1
@@ -58,12 +61,39 @@ async def test_only_an_allowed_take_registers_its_name(site):
     assert "bob" not in (await ask("/v1/customers?feature=paid_api"))[1]
 
 
+async def test_a_slow_registration_does_not_turn_a_stored_take_into_a_refusal(site):
+    client, ask = site
+    learn, released = client._names.learn, asyncio.Event()
+
+    async def slowly(names, deadline, earlier=None, deferred=None):
+        if deferred is None:
+            await released.wait()
+        return await learn(names, deadline, earlier, deferred)
+
+    client._names.learn = slowly
+    assert await client.take("ann", "free", otherwise=False, timeout=5)
+    released.set()
+    await client.close()
+    assert '"ann"' in (await ask("/v1/accounts"))[1]
+
+
 async def test_takes_keep_to_the_limit_of_names(site):
     client, _ = site
-    answers = [(await client.take_all([Event(f"user-{number}", "free")]))[0] for number in range(50)]
+    answers = []
+    for number in range(50):
+        answers += await client.take_all([Event(f"user-{number}", "free")])
+        await client._deferred_names.finish(30)
     assert sum(map(bool, answers)) == len(await client.accounts.page()) == 16
     await client.accounts.forget("user-0")
     assert await client.take("user-0", "free")
+
+
+async def test_takes_that_pass_the_limit_of_names_together_all_keep_their_names(site):
+    client, _ = site
+    answers = await client.take_all([Event(f"user-{number}", "free") for number in range(50)])
+    await client._deferred_names.finish(30)
+    assert sum(map(bool, answers)) == len(await client.accounts.page()) >= 16
+    assert not (await client.take_all([Event("late", "free")]))[0]
 
 
 async def test_a_padded_number_is_read_as_a_file_loads_it(site):

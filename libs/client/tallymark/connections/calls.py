@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from tallymark import hosts
 from tallymark.connections.account_numbers import Account, NameCache
+from tallymark.connections.deferred_names import DeferredNames
 from tallymark.connections.gateways import Gateways, Role, backoff_seconds
 from tallymark_protocol.errors import (
     ErrorCode,
@@ -48,6 +49,7 @@ class AsyncCalls:
 
     _gateways: Gateways
     _names: NameCache
+    _deferred_names: DeferredNames
     _rng: random.Random
     _loop: asyncio.AbstractEventLoop | None  # None before connect, after a fork, and between two loops
     _timeout: float  # the default of all calls, in seconds

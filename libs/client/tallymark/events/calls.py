@@ -459,9 +459,9 @@ class AsyncIngestCalls(AsyncCalls):
                 raise
             # The receipt has come after the deadline, and before this call ran again.
             answers = taken_of(call.receipt(), self._server_ns)
-        if deferred:  # if this fails, the takes still count, and an account's next take registers its name
+        if deferred:
             served = {event.account_id for event, one in zip(events, answers, strict=True) if one.allowed}
-            await self._names.learn([name for name in deferred if name in served], deadline)
+            self._deferred_names.register(name for name in deferred if name in served)
         return answers
 
     async def _resend(self, flight: Flight) -> Receipt:

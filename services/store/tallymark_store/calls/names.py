@@ -79,7 +79,8 @@ class NameCalls:
                 # rejects the account's events.
                 elif not is_known and partition.judged.erased.offset_of(found) < 0:
                     count = len(known) + len(fresh)
-                    if known.ever_had_name(found):  # its tombstone counts already
+                    # A tombstone counts already. A deferred name was admitted, and may have usage by now.
+                    if known.ever_had_name(found) or (not call.may_defer and known.name_of(found) == text):
                         fresh[found] = name
                     elif partition.restrictions is not None:
                         refused[position] = int(Reason.MEMORY_FULL)
