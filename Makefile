@@ -126,7 +126,7 @@ test-images: $(VENV)/.test
 	@.ci/start-docker .ci/build-images
 
 # pytest doesn't look into tests/containers unless it is told to: everything else runs without an engine.
-integration: $(VENV)/.test kubectl ## images, a cluster of containers, the compose file, and the Kubernetes manifests; needs no registry
+integration: $(VENV)/.test core kubectl $(if $(findstring long,$(or $(TIER),long)),proxies clients) ## the image behind proxies, a cluster of containers, the compose file, and the Kubernetes manifests; needs no registry
 	@.ci/install-docker
 	@.ci/start-docker bash -c '.ci/build-images $(if $(findstring release,$(or $(TIER),release)),--with-release) && exec $(BIN)/python -m pytest $(or $(TESTS),tests/containers) $(if $(TIER),--tier $(TIER))'
 
@@ -155,10 +155,11 @@ etcd: ## install etcd, which tests of clusters run, where there is none
 nginx: ## install nginx, which tests run beside the API, where it isn't there
 	@.ci/install-server nginx nginx-light
 
-proxies: nginx ## install haproxy, Caddy and Traefik too, for the long tests
+proxies: nginx ## install haproxy, Caddy, Traefik and curl too, for the long tests
 	@.ci/install-server caddy caddy
 	@.ci/install-traefik
 	@.ci/install-server haproxy haproxy
+	@.ci/install-server curl curl
 
 network: ## install what tests of cut networks need, where it isn't there
 	@.ci/install-network

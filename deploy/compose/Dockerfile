@@ -1,4 +1,4 @@
-# One image for all roles: `tallymark run --role …`, configured by TALLYMARK_* variables alone.
+# Without arguments the image runs `tallymark serve`; `run --role …` runs a role of a cluster. Variables configure both.
 #
 #   docker build -f deploy/compose/Dockerfile -t tallymark .        (from the repository's root)
 #
@@ -32,11 +32,18 @@ RUN echo 'tallymark:x:10001:10001:Tallymark:/var/lib/tallymark:/usr/sbin/nologin
     && mkdir -p /var/lib/tallymark \
     && chown 10001:10001 /var/lib/tallymark
 COPY --from=build /opt/tallymark /opt/tallymark
-USER tallymark
+# Your definitions, if the repository's root has them. COPY needs one file that exists.
+COPY --chown=10001:10001 LICENSE tallymark.tom[l] /etc/tallymark/
+# With "root", `serve` takes over a volume that the host mounts for root, and then runs as the user tallymark.
+ARG START_USER=tallymark
+USER ${START_USER}
+# No VOLUME is declared: an anonymous volume would hide that the operator has mounted none.
 WORKDIR /var/lib/tallymark
-EXPOSE 7001 7002 7003 7080 9100 9101
+# Only the HTTP port, because hosts and proxies choose their target from this list.
+EXPOSE 7080
 STOPSIGNAL SIGTERM
-# Asks the role itself whether it serves. A store that recovers a long log takes its time.
-HEALTHCHECK --interval=3s --timeout=5s --start-period=60s --retries=5 CMD ["python", "-m", "tallymark_node.health"]
-ENTRYPOINT ["tallymark"]
-CMD ["--help"]
+# Asks the server whether it is ready. A store that recovers a long log takes its time.
+HEALTHCHECK --interval=3s --timeout=5s --start-period=60s --retries=5 CMD ["python", "-I", "-m", "tallymark_node.health"]
+# -I keeps Python from importing modules from the working directory, which is the volume.
+ENTRYPOINT ["python", "-I", "-m", "tallymark_node.container"]
+CMD ["serve"]

@@ -1,24 +1,25 @@
-"""A project that has installed the JavaScript client as its page says, and programs that run in it."""
+"""A project that has installed the JavaScript client as the README says, and programs that run in it."""
 
 import asyncio
 import contextlib
 import os
+import re
+import shlex
 import subprocess
 from pathlib import Path
-
-from tallymark_protocol.release import VERSION
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "clients/js"
 PROGRAMS = Path(__file__).parent / "programs"
 INSTALLED = ROOT / ".clients"  # by `make clients`
+INSTALL = re.search(r"^npm install .*", (ROOT / "README.md").read_text("utf-8"), re.MULTILINE)[0]
 
 
 def install(folder):
     """Make a project in a folder."""
     (folder / "package.json").write_text('{"private": true, "type": "module"}')
-    for command in (["pack", PACKAGE], ["install", "--offline", "--no-audit", f"./tallymark-{VERSION}.tgz"]):
-        subprocess.run(["npm", "--silent", *command], cwd=folder, check=True, capture_output=True)
+    command = INSTALL.replace("path/to/tallymark", shlex.quote(str(ROOT))) + " --offline --no-audit"
+    subprocess.run(["sh", "-c", command], cwd=folder, check=True, capture_output=True)
     return folder
 
 

@@ -24,7 +24,7 @@ from tallymark_protocol.periods.boundaries import ALL_TIME
 from tests.screens.browser import browser
 
 from .conftest import ADMIN
-from .javascript import INSTALLED, PACKAGE, PROGRAMS, ROOT, install, run, started
+from .javascript import INSTALL, INSTALLED, PACKAGE, PROGRAMS, ROOT, install, run, started
 
 pytestmark = pytest.mark.ci
 
@@ -64,6 +64,17 @@ def beside_others():
     """Return a project in which the packages of `make clients` are found, too."""
     with tempfile.TemporaryDirectory(dir=INSTALLED) as folder:
         yield install(Path(folder))
+
+
+async def test_the_readmes_command_makes_a_project_that_builds_without_the_clone(project, tmp_path):
+    """A Docker build has only the project's committed files, and bundlers follow no link out of a project."""
+    assert INSTALL in (ROOT / "docs/reference/javascript.md").read_text()
+    for file in [*project.glob("package*.json"), *project.glob("*.tgz")]:
+        shutil.copy(file, tmp_path)
+    await run("npm", "ci", "--offline", "--no-audit", "--cache", tmp_path / "empty", cwd=tmp_path)
+    assert "clients/js" not in (tmp_path / "package-lock.json").read_text()
+    found = await run("node", "-p", "require.resolve('tallymark')", cwd=tmp_path)
+    assert Path(found.strip()).is_relative_to(tmp_path.resolve())
 
 
 async def test_the_clients_own_tests_pass(address):

@@ -15,7 +15,7 @@ os.environ["TC_HOST"] = "127.0.0.1"
 import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
-pytest.register_assert_rewrite("engine", "manifests", "pods", "rollouts", "smoke")
+pytest.register_assert_rewrite("callers", "deployment", "engine", "manifests", "pods", "rollouts", "smoke")
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -26,6 +26,31 @@ def clean_engine():
     remove_leftovers()
     yield
     remove_leftovers()
+
+
+@pytest.fixture
+def host():
+    """Return a host with an empty volume."""
+    from deployment import Host
+    from engine import connected, remove_leftovers
+
+    with connected() as engine:
+        yield Host(engine)
+    remove_leftovers()
+
+
+@pytest.fixture
+def certificates(tmp_path, monkeypatch):
+    """Return a folder with a certificate for localhost, whose authority all clients trust."""
+    from click.testing import CliRunner
+
+    from tallymark_node.main import cli
+
+    made = CliRunner().invoke(cli, ["cluster", "certificates", str(tmp_path / "tls")])
+    assert made.exit_code == 0, made.output
+    for name in ("TALLYMARK_CA", "NODE_EXTRA_CA_CERTS", "CURL_CA_BUNDLE"):
+        monkeypatch.setenv(name, str(tmp_path / "tls/ca.pem"))
+    return tmp_path / "tls"
 
 
 @pytest.hookimpl(wrapper=True)

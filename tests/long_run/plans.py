@@ -113,7 +113,11 @@ def long_plan(only: str | None = None, minutes: float | None = None) -> Plan:
         if only:
             return Plan("seeds", ["etcd", "network", "compiler"], [seeds])
         # New seeds find the most, so they come first. Many tests wait, so parts outnumber processors.
-        return Plan("long", ["test-tools"], [seeds, Stage(_long_tier(), PROCESSORS + 1)])
+        return Plan(
+            "long",
+            ["test-tools", "test-images"],
+            [seeds, Stage([_containers("long"), *_long_tier()], PROCESSORS + 1)],
+        )
     paths = [(base / only).resolve() for base in (SIM, ROOT / "tests", ROOT)]
     path = next((path for path in paths if ROOT in path.parents and path.exists() and _modules(path)), None)
     if path is None:
@@ -121,9 +125,9 @@ def long_plan(only: str | None = None, minutes: float | None = None) -> Plan:
             f"ONLY={only} names no tests. It takes `seeds`, a profile of the simulator ({', '.join(NAMES)}), "
             "a folder of tests/, a package such as libs/protocol, or a file of tests"
         )
-    if path.is_relative_to(CONTAINERS):
-        raise ValueError("the tests of containers belong to `make test-release ONLY=containers`")
     name = _relative(path)
+    if path.is_relative_to(CONTAINERS):
+        return Plan(name, ["test-images"], [Stage([_containers("quick,ci,long", name)], 1), Stage([], 1)])
     targets = ["test-sim"] if path.is_relative_to(SIM) else ["test-part"]
     if path == POSIX:
         targets.insert(0, "test-posix")
@@ -148,7 +152,7 @@ def release_plan(only: str | None = None) -> Plan:
         "tests/stripe_year": {"first half": "seed1 or seed2", "second half": "not (seed1 or seed2)"},
     }
     parts = [
-        Part("containers", ["make", "integration"]),
+        Part("containers", ["make", "integration", "TIER=release"]),
         Part("soak", ["make", "soak"]),
         Part("portable system calls", ["make", "test-posix"]),
     ]
@@ -160,6 +164,10 @@ def release_plan(only: str | None = None) -> Plan:
     if not chosen:
         raise ValueError(f"ONLY={only} names none of the parts: {'; '.join(part.name for part in parts)}")
     return Plan(f"release {only}" if only else "release", ["test-tools", "pythons"], [Stage(chosen, 1)])
+
+
+def _containers(tiers: str, tests: str = "tests/containers") -> Part:
+    return Part(tests, ["make", "integration", f"TIER={tiers}", f"TESTS={tests}"])
 
 
 def _long_tier() -> list[Part]:

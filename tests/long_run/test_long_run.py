@@ -53,7 +53,9 @@ def test_each_test_module_is_in_one_part_of_the_long_run_which_skips_the_earlier
     modules = modules_of(tests.parts)
     assert modules.keys() == tracked("ls-files", "--cached", "--others", "--exclude-standard")
     assert set(modules.values()) == {1}
-    assert all("--tier=long" in part.command for part in tests.parts)
+    containers, *others = tests.parts
+    assert containers.command == ["make", "integration", "TIER=long", "TESTS=tests/containers"]
+    assert all("--tier=long" in part.command for part in others)
     assert {part.name for part in tests.parts} >= {*SPLITS, *LONGEST}
     assert all(part.is_idle == part.name.startswith("tests/sim") for part in tests.parts)
 
@@ -64,7 +66,7 @@ def test_the_release_run_has_containers_the_soak_and_each_module_of_its_tier():
         "grep", "-lE", r"mark\.release|_for_release\(|further_batches\(|^from hypothesis"
     )
     assert [part.command for part in parts[:3]] == [
-        ["make", one] for one in ("integration", "soak", "test-posix")
+        ["make", *one.split()] for one in ("integration TIER=release", "soak", "test-posix")
     ]
     assert [part.name for part in release_plan("soak").parts] == ["soak"]
     with pytest.raises(ValueError, match="names none of the parts: containers; soak"):
@@ -101,6 +103,7 @@ def test_no_minutes_leave_the_new_seeds_out():
         ("tests/sim/", "tests/sim", len(NAMES) + 1),
         ("integration", "tests/integration", 1),
         ("screens", "tests/screens", 0),
+        ("containers", "tests/containers", 0),
         ("libs/protocol", "libs/protocol", 1),
         ("keys/test_sim_keys.py", "tests/sim/keys/test_sim_keys.py", 1),
     ],

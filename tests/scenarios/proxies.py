@@ -41,8 +41,10 @@ def nginx(folder, port, site):
     return running(port, "nginx", "-p", folder, "-c", "nginx.conf", "-e", "stderr")
 
 
-def caddy(folder, port, site):
-    (folder / "Caddyfile").write_text(f"{{\n admin off\n auto_https off\n default_bind 127.0.0.1\n}}\n{site}")
+def caddy(folder, port, site, options=""):
+    (folder / "Caddyfile").write_text(
+        f"{{\n admin off\n auto_https off\n default_bind 127.0.0.1\n {options}\n}}\n{site}"
+    )
     homes = dict.fromkeys(("HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME"), str(folder))
     return running(port, "caddy", "run", "--config", folder / "Caddyfile", **homes)
 

@@ -190,3 +190,5 @@ async def run_page(
     finally:
         if type(client := names.get("client")).__name__ == "Client":
             await asyncio.to_thread(client.close)
+        if type(provider := names.get("openai")).__name__ == "OpenAI":
+            provider.close()

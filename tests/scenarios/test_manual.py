@@ -28,6 +28,7 @@ PAGES = {
 # The snippets of these pages need more than a server, and have tests of their own.
 TESTED_ELSEWHERE = {
     "guides/run-a-cluster.md": "tests/scenarios/test_deploy_page.py",
+    "guides/deploy.md": "tests/containers/test_containers_deploy.py",
     "guides/grow.md": "tests/scenarios/test_move_page.py",
     "guides/kubernetes.md": "tests/containers/manifests.py",
     "guides/model-calls.md": "tests/models/test_guide.py",

@@ -23,7 +23,7 @@ from tallymark_node.main import cli
 pytestmark = pytest.mark.long
 
 NAME = "usage.example.com"
-GUIDE = Path(__file__).resolve().parents[2] / "docs/reference/access.md"
+GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/deploy.md"
 
 
 @pytest.fixture

@@ -81,6 +81,7 @@ def _check_types(root: Path, source: Sequence[str], exempt: Collection[str], typ
         "lib": ["es2023", "dom", "dom.iterable"],
         "types": types,
         "typeRoots": [str(_MODULES / "@types")],
+        "paths": {"railway/iac": [str(_MODULES / "railway/dist/iac/index.d.ts")]},
         # The option saves seconds, but also skips the declaration files of this repository.
         "skipLibCheck": not any(map(_DECLARATIONS.search, checked)),
     }

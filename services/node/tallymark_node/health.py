@@ -1,8 +1,8 @@
 """The container health check: `python -m tallymark_node.health`.
 
-It requests `/readyz` from the role's telemetry endpoint and prints the response. It runs every few seconds on
-every node, so it imports almost nothing. Exit status: 0 the role is ready; 1 the role isn't ready; 2 no
-address was given; 3 no response.
+It requests `/readyz` and prints the response. In a container that runs `serve`, it asks the public port;
+elsewhere, the telemetry endpoint. It runs every few seconds on every node, so it imports almost nothing.
+Exit status: 0 the role is ready; 1 the role isn't ready; 2 no address was given; 3 no response.
 """
 
 from __future__ import annotations
@@ -11,6 +11,9 @@ import os
 import socket
 import sys
 from collections.abc import Mapping
+from pathlib import Path
+
+from tallymark_node.container import option
 
 TIMEOUT_SECONDS = 4.0
 ANSWER_BYTES_MAX = 64 * 1024
@@ -24,14 +27,14 @@ NO_ANSWER = 3
 _EVERYWHERE = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104
 
 
-def check(address: str, timeout_seconds: float = TIMEOUT_SECONDS) -> tuple[int, str]:
-    """Ask the telemetry endpoint at "host:port" for readiness. Return the exit status and a sentence."""
+def check(address: str, timeout_seconds: float = TIMEOUT_SECONDS, *, tls: bool = False) -> tuple[int, str]:
+    """Ask the server at "host:port" for readiness. Return the exit status and a sentence."""
     host, colon, port = address.rpartition(":")
     if not colon or not port.isdecimal() or int(port) > 65_535:
         return NO_ADDRESS, f"{address!r} is not an address: write HOST:PORT"
     host = host.removeprefix("[").removesuffix("]")
     try:
-        status, body = _get(_EVERYWHERE.get(host, host), int(port), timeout_seconds)
+        status, body = _get(_EVERYWHERE.get(host, host), int(port), timeout_seconds, tls=tls)
     except (OSError, ValueError) as error:
         return NO_ANSWER, f"no answer from {address}: {error}"
     if status == 200:
@@ -39,14 +42,26 @@ def check(address: str, timeout_seconds: float = TIMEOUT_SECONDS) -> tuple[int, 
     return NOT_READY, body or f"status {status}"
 
 
-def _get(host: str, port: int, timeout_seconds: float) -> tuple[int, str]:
+def _encrypted(connection: socket.socket) -> socket.socket:
+    """Start TLS with any certificate: it needn't name the loopback address, and the check sends no secret."""
+    import ssl
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context.wrap_socket(connection)
+
+
+def _get(host: str, port: int, timeout_seconds: float, *, tls: bool) -> tuple[int, str]:
     """Return the status and the body of GET /readyz.
 
     Raises:
         OSError: there is no connection, or no answer in time.
         ValueError: the answer is not HTTP.
     """
-    with socket.create_connection((host, port), timeout_seconds) as connection:
+    with (
+        socket.create_connection((host, port), timeout_seconds) as plain,
+        _encrypted(plain) if tls else plain as connection,
+    ):
         connection.sendall(b"GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         answer = bytearray()
         while len(answer) < ANSWER_BYTES_MAX:
@@ -61,13 +76,34 @@ def _get(host: str, port: int, timeout_seconds: float) -> tuple[int, str]:
     return int(words[1]), body.decode("utf-8", "replace").strip()
 
 
+def address_of(command: list[str], environment: Mapping[str, str]) -> str:
+    """Return where the server that a command line has started answers `/readyz`."""
+    if "serve" not in command:
+        return environment.get("TALLYMARK_TELEMETRY", "")
+    host = option(command, "--host") or environment.get("TALLYMARK_HOST", "")
+    ports = (
+        option(command, "--port"),
+        environment.get("PORT", ""),
+        environment.get("TALLYMARK_API_PORT", ""),
+    )
+    return f"{host}:{next((port for port in map(str.strip, ports) if port.isdecimal()), 7080)}"
+
+
+def _container_command() -> list[str]:
+    """Return the first process's command line. That of an init or a shell includes the server's."""
+    try:
+        return os.fsdecode(Path("/proc/1/cmdline").read_bytes()).replace("\0", " ").split()
+    except OSError:
+        return []
+
+
 def main(arguments: list[str], environment: Mapping[str, str]) -> int:
-    """Check the address in the arguments, or else in TALLYMARK_TELEMETRY. Return the exit status."""
-    address = arguments[0] if arguments else environment.get("TALLYMARK_TELEMETRY", "")
+    """Check the address in the arguments, or else the container's server. Return the exit status."""
+    address = arguments[0] if arguments else address_of(_container_command(), environment)
     if not address:
         status, sentence = NO_ADDRESS, "no address to check: give one, or set TALLYMARK_TELEMETRY"
     else:
-        status, sentence = check(address)
+        status, sentence = check(address, tls=bool(environment.get("TALLYMARK_TLS_CERT")))
     print(sentence, file=sys.stdout if status == READY else sys.stderr)
     return status
 
