@@ -14,7 +14,6 @@ from tallymark_node.config import Settings, load
 from tallymark_node.main import cli
 
 from .browser import browser
-from .test_roles import without
 
 pytestmark = pytest.mark.long
 
@@ -85,4 +84,5 @@ async def test_dev_warns_while_others_need_no_key(tmp_path, hosts):
             assert (WARNING in text) == ("tallymark serve" in text) == bool(hosts)
         await page.run(f"import('/screens/common/api.js').then(({{ key }}) => key.set('{ADMIN}'))")
         await client.keys.require()
-        assert "Sign in" not in await without(page, WARNING)
+        await page.click("Keys")
+        assert WARNING not in await page.text_with("Every request needs a key")

@@ -280,7 +280,7 @@ async def test_a_damaged_private_key_is_not_printed(tmp_path, pems):
             assert damaged[30:50] not in text
 
 
-@pytest.mark.ci
+@pytest.mark.long
 async def test_a_backup_is_taken_beside_the_server_and_restored(tmp_path):
     async def run(*arguments, secret=f"{SECRET}\n"):
         words = ["cluster", *map(str, arguments)]
