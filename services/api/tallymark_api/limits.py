@@ -5,35 +5,43 @@ A request over a limit is refused quickly, so other requests are still served.
 
 from typing import Final
 
-BODY_BYTES_MAX: Final = 16 * 1024 * 1024  # of a request with events, a file or a metric, unpacked
+from tallymark_runtime.system.memory import MIB, by_memory, size_by_memory
+
+# Of a request with events, a file or a metric, unpacked.
+BODY_BYTES_MAX: Final = size_by_memory(4 * MIB, 16 * MIB)
 DOCUMENT_BYTES_MAX: Final = 1024 * 1024  # of any other request
 DOCUMENT_VALUES_MAX: Final = 20_000  # in the JSON of a request, unless its route says otherwise
-BODY_VALUES_MAX: Final = 2_200_000  # in a request with events: 16 MiB of them have fewer
+# In a request with events: `BODY_BYTES_MAX` of them have fewer.
+BODY_VALUES_MAX: Final = size_by_memory(550_000, 2_200_000)
 LAGO_VALUES_MAX: Final = 100_000  # in a batch of Lago's events, which is read in one step
-OTLP_BYTES_MAX: Final = 8 * 1024 * 1024  # of an export, unpacked
-OTLP_VALUES_MAX: Final = 600_000  # of an export: values of JSON, or messages of protobuf
+OTLP_BYTES_MAX: Final = size_by_memory(2 * MIB, 8 * MIB)  # of an export, unpacked
+# Of an export: values of JSON, or messages of protobuf.
+OTLP_VALUES_MAX: Final = size_by_memory(150_000, 600_000)
 OTLP_ATTRIBUTES_MAX: Final = 10_000  # of one resource, scope, point or span
 OTLP_LEVELS_MAX: Final = 2_000  # readings of gauges in an export that become levels
-FILE_ROWS_MAX: Final = 1_000_000  # of a file, which may be packed
+FILE_ROWS_MAX: Final = size_by_memory(200_000, 1_000_000)  # of a file, which may be packed
 FILE_UNPACKED_MAX: Final = 512 * 1024 * 1024  # bytes that a packed file may hold
 FILE_SECONDS: Final = 120.0  # for a file to be read
 FILE_LOAD_SECONDS: Final = 600.0  # for its events to be stored
 FILE_PROCESSOR_SECONDS: Final = 300  # for both, on the processor
-FILE_MEMORY_BYTES: Final = 320 * 1024 * 1024  # of a process that reads a file, for each of its slots
-FILE_SLOTS: Final = 2  # a file takes one, and a large workbook both, as it is in memory as a whole
+# Of a process that reads a file, for each of its slots.
+FILE_MEMORY_BYTES: Final = size_by_memory(200 * MIB, 320 * MIB)
+# A file takes one, and a large workbook both, as it is in memory as a whole.
+FILE_SLOTS: Final = size_by_memory(1, 2)
 WORKBOOK_BYTES: Final = 4 * 1024 * 1024  # from which on a workbook is large
 FILES_WAITING_MAX: Final = 32  # further files get the status 429; see `admission.quotas`
 FILE_WAIT_SECONDS: Final = 60.0  # for a file's turn to come
-FILE_ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024  # of what a process says about a file
+FILE_ANSWER_BYTES_MAX: Final = size_by_memory(8 * MIB, 64 * MIB)  # of what a process says about a file
 FILE_REFUSED_MAX: Final = 1_000  # refused rows that an answer lists
 EVENTS_MAX: Final = 100_000  # of a request
 BODY_SECONDS: Final = 30.0  # for a request's body to arrive
 # Of the requests in progress, whose bodies have arrived; more get the status 429. See `admission.quotas`.
-REQUESTS_MAX: Final = 16_384
-PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
-# A decoded body takes ten times its size, so few large ones are at work at once. The others wait.
+REQUESTS_MAX: Final = by_memory(2_048, 16_384)
+PENDING_BYTES_MAX: Final = by_memory(12 * MIB, 64 * MIB)
+DECODED_SIZE_FACTOR: Final = 12  # a decoded body takes so many times its size
+# Few large bodies are at work at once. The others wait.
 LARGE_BODY_BYTES: Final = 64 * 1024
-LARGE_BODIES_AT_ONCE: Final = 8  # half of them for one caller
+LARGE_BODIES_AT_ONCE: Final = by_memory(2, 8)  # half of them for one caller
 CONNECT_SECONDS: Final = 5.0  # for which the first requests wait for a gateway
 CALL_SECONDS: Final = 25.0  # for the cluster to answer, retries included
 GATE_SECONDS: Final = 1.0  # for which a proxy's sub-request waits for a silent cluster
@@ -44,12 +52,12 @@ GATE_QUOTA_SECONDS: Final = 60  # for which the quota in `RateLimit-Policy` is b
 GATE_QUOTA_WAIT_SECONDS: Final = 0.25  # for the cluster to name it
 GATE_REMEMBERED_MAX: Final = 16_384  # quotas, and kinds of sub-requests
 GATE_CLOSE_SECONDS: Final = 5.0  # for the gate's last takes to be stored
-ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024  # of an answer with many rows
+ANSWER_BYTES_MAX: Final = size_by_memory(16 * MIB, 64 * MIB)  # of an answer with many rows
 ANSWERS_AT_ONCE: Final = 2  # with many rows, that are being made
 ANSWER_WAIT_SECONDS: Final = 25.0  # for the turn to make one
 LONG_BYTES: Final = 64 * 1024  # from which on an answer waits for its reader in the server's memory
 # Of such answers, half of it for one caller; others wait, or get the status 429.
-UNREAD_BYTES_MAX: Final = 64 * 1024 * 1024
+UNREAD_BYTES_MAX: Final = by_memory(16 * MIB, 64 * MIB)
 PAGE_MAX: Final = 10_000  # rows of a page
 SHORT_PAGE: Final = 1_000  # up to which a page doesn't wait for long answers
 VIEW_METRICS_MAX: Final = 50  # of a customer's view

@@ -67,6 +67,8 @@ from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, Serv
 from tallymark_runtime.server.http_hint import HttpGuide
 from tallymark_runtime.stores.connections import StoreConnections
 from tallymark_runtime.system.clock import Clock, SteadyClock
+from tallymark_runtime.system.memory import IS_SMALL
+from tallymark_runtime.system.memory_guard import BATCH_BYTES_MIN, GUARD
 
 _KEY: Final = CallerKind.KEY
 # Charged to a caller for each event of a large read. A store in this process takes that time in later
@@ -219,6 +221,8 @@ class GatewayServer(HandlerBase):
                     frame.request_id,
                     InvalidRequestError("a gateway doesn't accept appends: send them to the leader"),
                 )
+            elif IS_SMALL and len(frame.body) >= BATCH_BYTES_MIN and (error := _memory_refusal(frame)):
+                connection.respond_error(frame.request_id, error)
             elif frame.body.find(OWN_CODE, 0, CODES_END) < 0 or frame.type == FrameType.LOOK_UP:
                 ingest(
                     connection,
@@ -576,6 +580,14 @@ def _as_wire(error: TallymarkError) -> WireError:
         return WireError(int(ErrorCode.CLOSED), True, f"a leader broke the protocol: {error.message}")
     retriable = error.retriable or error.code in {ErrorCode.CLOSED, ErrorCode.TIMEOUT}
     return WireError(int(error.code), retriable, error.message, error.details or None)
+
+
+def _memory_refusal(frame: Frame) -> BackpressureError | None:
+    try:
+        GUARD.check_batch(len(frame.body))
+    except BackpressureError as error:
+        return error.with_traceback(None)  # the traceback would keep the chunk
+    return None
 
 
 async def serve(

@@ -21,6 +21,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.rules.retention import Retention, check_retention
 from tallymark_runtime.coordinator import Coordinator, factory
+from tallymark_runtime.system.memory import MIB, by_memory
 
 ENV_PREFIX = "TALLYMARK_"
 ROLES = ("ingest", "store", "query", "alerts", "api")
@@ -33,6 +34,7 @@ OTHER_VARIABLES = frozenset(
         "TALLYMARK_KEY",
         "TALLYMARK_CA",
         "TALLYMARK_ROLE",
+        "TALLYMARK_MACHINE_MEMORY_BYTES",
         "TALLYMARK_IMAGE",
         "TALLYMARK_WEBHOOK_SECRET",
         "TALLYMARK_SENDER_SECRET",
@@ -124,13 +126,14 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     data_dir: str = "tallymark-data"
     # The store's failure zone. The replicas of a partition are spread over zones.
     zone: str = ""
-    # Memory for all of a store's state. 0: half of the machine or container; -1: no limit. Set
-    # it for each of several stores on one machine.
+    # Memory for all of a store's state. 0: half of the machine or container, or
+    # [less](limits.md#small-machines) below 1 GB; -1: no limit. Set it for each of several stores on one
+    # machine.
     memory_bytes: int = 0
     # How many account names the cluster registers.
     account_names_max: int = 10_000_000
     # The size of a log file. The first two files of a new log have at most 4 and 16 MiB.
-    wal_segment_bytes: int = 64 * 1024 * 1024
+    wal_segment_bytes: int = by_memory(16 * MIB, 64 * MIB)
     # The log size above which writes are refused. 0: as much as the disk holds.
     log_bytes_max: int = 0
     # The longest time between checkpoints. They come sooner when the log has grown by a tenth of their size.
@@ -167,7 +170,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     # no list.
     erasure_list: str = ""
     # How many bytes of requests a gateway holds before it applies back-pressure.
-    pending_bytes_max: int = 64 * 1024 * 1024
+    pending_bytes_max: int = by_memory(20 * MIB, 64 * MIB)
     # The longest time that a request waits to be batched with others.
     coalesce_ms: float = 20.0
     # The `host:port` that Unimeter's clients are told, at most 23 bytes. Empty: `advertise`, or the address

@@ -18,66 +18,27 @@ because a process that ran out of memory would run out again at every start.
 
 from __future__ import annotations
 
-import contextlib
-import os
-import re
-from collections.abc import Sequence
-from pathlib import Path
-
-from tallymark_runtime.system.system_calls import process_facts
-from tallymark_store.control_groups import own_memory_limit_files
+from tallymark_runtime.system.memory import MIB, TOTAL_BYTES, by_memory, size_by_memory
 
 UNBOUNDED = -1  # the value of the setting that means no limit
 SMALL_BYTES = 16 * 1024 * 1024  # below this limit, state is constantly spilled and read back
 UNSPILLABLE_LEAST_BYTES = 64 * 1024 * 1024  # the lowest limit for unspillable state
+# Half of the machine, but a small machine needs most of its memory for code and for work in progress.
+_DEFAULT_BYTES = size_by_memory(80 * MIB, TOTAL_BYTES // 2)
 # Each budget is the spillable memory divided by its divisor.
 _CELLS_DIVISOR = 2
 _IDS_DIVISOR = 4
 _ALERTS_DIVISOR = 8
 _FOOTERS_DIVISOR = 16
 _SPILLABLE_MIN_DIVISOR = 8
+_EXCESS_BYTES_MAX = by_memory(16 * MIB, 128 * MIB)  # over a budget, while a spill is under way
 
 
 def limit_bytes_of(setting: int) -> int | None:
-    """Return the memory limit for a setting: half of the available memory for 0; None for `UNBOUNDED`."""
+    """Return the memory limit for a setting: the default for 0; None for `UNBOUNDED`."""
     if setting < 0:
         return None
-    return setting or available_memory(own_memory_limit_files()) // 2
-
-
-def available_memory(limits: Sequence[str]) -> int:
-    """Return the machine's memory in bytes, or the lowest limit in the cgroup files `limits`."""
-    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    for name in limits:
-        try:
-            text = Path(name).read_text(encoding="ascii").strip()
-        except (OSError, ValueError):
-            continue  # the root cgroup has no such file
-        if text.isdecimal() and int(text) > 0:  # "max" is no limit
-            memory = min(memory, int(text))
-    return memory
-
-
-def machine_memory() -> tuple[int, int]:
-    """Return the memory in use, without the page cache, and the total memory.
-
-    In a container, both values are the container's. Otherwise they are the process's use (0 if the system
-    doesn't report it) and the machine's memory.
-    """
-    return memory_use(own_memory_limit_files(), process_facts("status"))
-
-
-def memory_use(limits: Sequence[str], status: str) -> tuple[int, int]:
-    """Compute `machine_memory` from the cgroup's limit files and the text of /proc/self/status."""
-    size = available_memory(limits)
-    for name in limits:
-        if available_memory([name]) == size < available_memory([]):
-            with contextlib.suppress(OSError):
-                statistics = Path(name).with_name("memory.stat").read_text(encoding="ascii")
-                if found := re.search(r"^(?:anon|total_rss) (\d+)$", statistics, re.MULTILINE):
-                    return int(found[1]), size
-    found = re.search(r"^RssAnon:\s+(\d+) kB$", status, re.MULTILINE)
-    return (1_024 * int(found[1]) if found else 0), size
+    return setting or _DEFAULT_BYTES
 
 
 def small_limit_warning(setting: int) -> str:
@@ -87,7 +48,7 @@ def small_limit_warning(setting: int) -> str:
         return ""
     return (
         f"memory_bytes is {setting}: this little memory makes everything slow, because nearly all data is "
-        f"spilled; set at least {SMALL_BYTES} (16 MiB), 0 for half of the machine's memory, or {UNBOUNDED} "
+        f"spilled; set at least {SMALL_BYTES} (16 MiB), 0 to follow the machine's memory, or {UNBOUNDED} "
         "for no limit"
     )
 
@@ -114,6 +75,14 @@ def spillable_bytes(memory_bytes: int, limit_bytes: int | None, other_bytes: int
     """
     left = memory_bytes if limit_bytes is None else min(limit_bytes - other_bytes, memory_bytes)
     return max(left, memory_bytes // _SPILLABLE_MIN_DIVISOR, 1)
+
+
+def is_spilling_behind(spillable: int, *, cell_bytes: int, id_bytes: int) -> bool:
+    """Return whether cells or event ids exceed their part of the spillable memory by more than is usual."""
+    return (
+        max(cell_bytes - spillable // _CELLS_DIVISOR, id_bytes - spillable // _IDS_DIVISOR)
+        > _EXCESS_BYTES_MAX
+    )
 
 
 def event_id_budget(setting: int) -> int | None:

@@ -33,8 +33,9 @@ from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.disk import Disk
 from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection, welcome_of
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.memory import machine_memory
+from tallymark_runtime.system.memory_guard import GUARD
 from tallymark_runtime.system.tasks import started
-from tallymark_store import memory_budget
 from tallymark_store.config import StoreConfig
 from tallymark_store.dedicated_threads import DedicatedThreads
 from tallymark_store.engine.ports import Ports
@@ -101,7 +102,8 @@ class StoreService(HandlerBase):
             # may block on small syncs.
             threads=functools.partial(WalThreads, syncs_small=hosted is not None),
             offload=self._threads,
-            machine_memory=memory_budget.machine_memory,
+            machine_memory=machine_memory,
+            on_spilling_behind=GUARD.set_spilling_behind,
             moving=moving,
             secrets=secrets,
         )

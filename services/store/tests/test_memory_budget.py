@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tallymark_runtime.system.control_groups import memory_limit_files
+from tallymark_runtime.system.memory import available_memory
 from tallymark_store import memory_budget
-from tallymark_store.control_groups import memory_limit_files
 
 V2_MOUNT = "35 24 0:30 {} {} rw,nosuid shared:9 - cgroup2 cgroup2 rw,nsdelegate\n"
 V1_MOUNT = "40 24 0:35 {} {} rw,nosuid shared:9 - cgroup cgroup rw,{}\n"
@@ -29,7 +30,7 @@ def test_other_settings_get_no_warning(setting: int) -> None:
 
 def test_the_limit_of_a_container_counts(tmp_path: Path) -> None:
     """A control group's limit is used where it is a number below the machine's memory."""
-    machine = memory_budget.available_memory([])
+    machine = available_memory([])
     says = tmp_path / "limit"
     for text, bytes_ in (
         ("1048576\n", 1_048_576),
@@ -38,7 +39,7 @@ def test_the_limit_of_a_container_counts(tmp_path: Path) -> None:
         ("", machine),
     ):
         says.write_text(text)
-        assert memory_budget.available_memory([str(tmp_path / "missing"), str(says)]) == bytes_
+        assert available_memory([str(tmp_path / "missing"), str(says)]) == bytes_
     assert 0 < (memory_budget.limit_bytes_of(0) or 0) <= machine // 2
 
 
@@ -66,11 +67,11 @@ def test_the_lowest_limit_of_all_groups_around_a_service_counts(tmp_path: Path) 
     (tmp_path / "system.slice" / "memory.max").write_text("5000000\n")
     groups = f"0::/{service.relative_to(tmp_path)}\n"
     files = memory_limit_files(groups, V2_MOUNT.format("/", tmp_path))
-    assert memory_budget.available_memory(files) == 3_000_000
+    assert available_memory(files) == 3_000_000
     (service / "memory.high").write_text("2000000\n")
-    assert memory_budget.available_memory(files) == 2_000_000
+    assert available_memory(files) == 2_000_000
     (tmp_path / "system.slice" / "memory.max").write_text("1000000\n")
-    assert memory_budget.available_memory(files) == 1_000_000
+    assert available_memory(files) == 1_000_000
 
 
 @pytest.mark.parametrize(

@@ -22,12 +22,12 @@ from weakref import WeakValueDictionary
 from tallymark_framing.write_turns import turn_of
 from tallymark_runtime.admission.callers import CallerId, CallerKind
 from tallymark_runtime.admission.time_slices import SLICE_S, Scheduler, SlicedCoroutine, TimeSlice, Work
+from tallymark_runtime.system.memory import MIB, by_memory
 from tallymark_runtime.system.process import open_files_max
 from tallymark_runtime.system.system_calls import has_unread_bytes, release_memory
 
 _log = logging.getLogger(__name__)
 
-_MIB: Final = 1024 * 1024
 KEY_SLICE_S: Final = 6 * SLICE_S  # the requests of a busy application fit, and so needn't wait
 # Charged for each byte of a large read: the loop has received and decrypted it unmeasured.
 _BYTE_S: Final = 4e-9
@@ -36,7 +36,7 @@ _FIRST_READ_BYTES_MAX: Final = 1024
 _READ_BYTES_MAX: Final = 8 * 1024
 _KEY_READ_BYTES_MAX: Final = 64 * 1024
 _NEW_BYTES_MAX: Final = 32 * 1024  # a connection that has sent more is no longer new
-_RELEASED_BYTES_MIN: Final = 24 * _MIB  # of buffers, after which their memory goes back to the system
+_RELEASED_BYTES_MIN: Final = 24 * MIB  # of buffers, after which their memory goes back to the system
 _RELEASE_DELAY_S: Final = 0.1  # for the requests of these connections to end
 _CANDIDATES_MAX: Final = 32  # connections that one eviction examines
 # When all callers together have too much, the caller with the highest product of use and weight loses.
@@ -81,8 +81,16 @@ class Limit(NamedTuple):
 
 
 # Every connection is anonymous until it shows a key, and an application may open a thousand at once.
-CONNECTIONS: Final = Limit(total=16_384, key=12_288, token=256, anonymous=2_048)
-BUFFER_BYTES: Final = Limit(total=384 * _MIB, key=128 * _MIB, token=32 * _MIB, anonymous=32 * _MIB)
+CONNECTIONS: Final = Limit(
+    total=by_memory(2_048, 16_384), key=by_memory(1_536, 12_288), token=256, anonymous=2_048
+)
+# A key's limit holds the largest request.
+BUFFER_BYTES: Final = Limit(
+    total=by_memory(40 * MIB, 384 * MIB),
+    key=by_memory(24 * MIB, 128 * MIB),
+    token=by_memory(8 * MIB, 32 * MIB),
+    anonymous=by_memory(8 * MIB, 32 * MIB),
+)
 
 
 def connection_limit(open_files: int) -> Limit:

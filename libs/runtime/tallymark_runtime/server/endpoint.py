@@ -11,6 +11,7 @@ import msgspec
 
 from tallymark_framing.endpoint import Endpoint
 from tallymark_runtime.admission.connections import AdmittedConnection
+from tallymark_runtime.system.memory import MIB, by_memory
 
 _log = logging.getLogger(__name__)
 
@@ -138,8 +139,8 @@ class ServerLimits(msgspec.Struct, frozen=True, kw_only=True):
     # Under way; a node, which calls for many callers, may have `node_calls_max`.
     calls_per_connection_max: int = 256
     node_calls_max: int = 16_384
-    calls_max: int = 4_096  # under way, of all callers but nodes; see `admission.quotas`
-    call_bytes_max: int = 64 * 1024 * 1024  # of these calls
+    calls_max: int = by_memory(1_024, 4_096)  # under way, of all callers but nodes; see `admission.quotas`
+    call_bytes_max: int = by_memory(8 * MIB, 64 * MIB)  # of these calls
     call_timeout_s: float = 120.0  # for calls without a timeout, and the longest for others
     handshake_timeout_s: float = 10.0  # from the connection's start to its HELLO
     frame_timeout_s: float = 60.0  # without a byte, while a frame is incomplete

@@ -8,7 +8,7 @@ Each of these settings removes a measured cost:
   microseconds after each sync, and receipts wait for that.
 - glibc returns large freed blocks to the operating system, and every column array is such a block, so the
   next batch takes a page fault for each new page. If the blocks are kept, splitting a batch takes a third of
-  the time.
+  the time. A small machine keeps few blocks, in one heap for all threads and libraries.
 - Each connection uses a file descriptor, so a server would reach the usual soft limit of 1,024. `tune` raises
   the soft limit to the hard limit.
 - Each full garbage collection scans every object of the compiler and of all modules, which takes tens of
@@ -23,15 +23,17 @@ from __future__ import annotations
 import contextlib
 import faulthandler
 import gc
+import os
 import resource
 import sys
 
 from tallymark_runtime.system import system_calls
+from tallymark_runtime.system.memory import IS_SMALL, MIB, by_memory
 
 SWITCH_INTERVAL_S = 0.0005
 GC_THRESHOLDS = (20_000, 20, 50)  # allocations between collections of the youngest objects, and so on
-KEEP_BYTES = 256 * 1024 * 1024  # freed memory that is kept for the next batch
-_TOP_PAD_BYTES = 16 * 1024 * 1024
+KEEP_BYTES = by_memory(MIB, 256 * MIB)  # freed memory that is kept for the next batch
+_TOP_PAD_BYTES = by_memory(MIB, 16 * MIB)
 
 
 def tune() -> None:
@@ -41,6 +43,10 @@ def tune() -> None:
     system_calls.allow_most_open_files()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     tune_memory()
+    if IS_SMALL:
+        system_calls.share_one_heap()
+        os.environ.setdefault("ARROW_DEFAULT_MEMORY_POOL", "system")  # Arrow's own pool keeps what it frees
+        system_calls.forgo_huge_pages()
 
 
 def open_files_max() -> int:

@@ -164,6 +164,8 @@ def process_facts(name: str) -> str:
 _MAP_NORESERVE: Final = getattr(mmap, "MAP_NORESERVE", 0x4000) if IS_LINUX else 0
 _M_TRIM_THRESHOLD: Final = -1  # of glibc's malloc.h
 _M_TOP_PAD: Final = -2
+_M_ARENA_MAX: Final = -8
+_PR_SET_THP_DISABLE: Final = 41
 _M_MMAP_THRESHOLD: Final = -3
 
 # For `advise`; None where the system has no such advice.
@@ -236,6 +238,18 @@ def keep_freed_memory(kept_bytes: int, *, pad_bytes: int) -> None:
         mallopt(_M_MMAP_THRESHOLD, kept_bytes)
         mallopt(_M_TRIM_THRESHOLD, kept_bytes)
         mallopt(_M_TOP_PAD, pad_bytes)
+
+
+def share_one_heap() -> None:
+    """Have glibc's `malloc` give each thread the memory that other threads have freed."""
+    if (mallopt := getattr(_libc, "mallopt", None)) is not None:
+        mallopt(_M_ARENA_MAX, 1)
+
+
+def forgo_huge_pages() -> None:
+    """Give this process and its children only small pages: a sparse table would take 2 MiB for each shard."""
+    if (prctl := getattr(_libc, "prctl", None)) is not None:
+        prctl(_PR_SET_THP_DISABLE, *map(ctypes.c_ulong, (1, 0, 0, 0)))
 
 
 def release_memory() -> None:

@@ -19,6 +19,7 @@ from tallymark_framing.turns import Turns
 from tallymark_protocol.errors import BackpressureError
 from tallymark_runtime.admission.fair_semaphore import FairSemaphore
 from tallymark_runtime.http import limits as http_limits
+from tallymark_runtime.system.memory_guard import GUARD, READ_BYTES
 
 _encoder: Final = msgspec.json.Encoder()
 _ROWS: Final = 128  # of a piece
@@ -91,7 +92,7 @@ class LongAnswers:
         """Wait until an answer may be made, which the block does.
 
         Raises:
-            BackpressureError: others take too long.
+            BackpressureError: others take too long, or memory is short.
         """
         try:
             async with asyncio.timeout(limits.ANSWER_WAIT_SECONDS):
@@ -99,6 +100,7 @@ class LongAnswers:
         except TimeoutError:
             raise BackpressureError("too many large responses are being built or read") from None
         try:
+            GUARD.check(READ_BYTES)
             yield
         finally:
             self._slots.release(caller)

@@ -35,6 +35,7 @@ from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.cluster.move_switch import Moving
 from tallymark_runtime.http.connection import HttpConnection
 from tallymark_runtime.http.request import BodyError, Request
+from tallymark_runtime.system.memory_guard import GUARD
 
 _CREDENTIALS: Final = (KEY_PREFIX, TOKEN_PREFIX)  # whoever shows one of these is held to it
 _KEYS_MAX: Final = 256  # whose callers are remembered
@@ -140,6 +141,7 @@ class Executor:
                 if len(body) > limits.LARGE_BODY_BYTES and route.values_max is not None:
                     await self._wait_for_slot(caller)
                     has_slot = True
+                    GUARD.check(limits.DECODED_SIZE_FACTOR * len(body))
                     self.identify(request)  # the key may have been revoked during this wait, too
                     permissions, digest = self.permissions_of(request)
                 document = checked.document(body, headers)

@@ -8,8 +8,8 @@ DESCRIPTOR is a socket. For each file the server sends one byte, the number of p
 with two descriptors: a socket for the messages about the file, and the read end of a pipe. When the server
 closes the other end of the pipe, or exits, the operating system kills the process, whatever it is doing.
 
-Where workers can't be forked, the server starts the program for each file, with the number of slots and the
-two descriptors as its arguments.
+Where workers can't be forked, or memory is small, the server starts the program for each file, with the
+number of slots and the two descriptors as its arguments.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def main() -> None:
     importlib.import_module("tallymark_api.uploads.usage_files")
     gc.collect()
     gc.freeze()
-    if not system_calls.CAN_FORK_WORKERS:
+    if len(sys.argv) > 2:
         _read_file(*map(int, sys.argv[1:]))
     control = socket.socket(fileno=int(sys.argv[1]))
     while True:

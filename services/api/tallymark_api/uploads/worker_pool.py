@@ -23,11 +23,14 @@ from tallymark_protocol.errors import BackpressureError, UnavailableError
 from tallymark_runtime.admission.callers import CallerId, CallerKind
 from tallymark_runtime.admission.fair_semaphore import FairSemaphore
 from tallymark_runtime.admission.quotas import Quota
+from tallymark_runtime.system.memory import IS_SMALL, MIB
+from tallymark_runtime.system.memory_guard import GUARD
 from tallymark_runtime.system.system_calls import CAN_FORK_WORKERS
 
 _log = logging.getLogger(__name__)
 
 _CLOSE_SECONDS: Final = 5.0
+_UNTOUCHED_BYTES: Final = 56 * MIB  # of a process's limit: stacks and buffers that its libraries only map
 _WORKBOOKS: Final = (b"PK", b"\xd0\xcf")  # how they begin
 # One process reads one file: threads of libraries, and pools of memory for many, would only cost.
 _SETTINGS: Final = {
@@ -116,7 +119,7 @@ class FileReaders:
         """Return a process for a file, which ends with the block.
 
         Raises:
-            BackpressureError: others have too many files read.
+            BackpressureError: others have too many files read, or memory is short.
         """
         is_large = len(file) > limits.WORKBOOK_BYTES and file.startswith(_WORKBOOKS)
         slots = limits.FILE_SLOTS if is_large else 1
@@ -129,7 +132,10 @@ class FileReaders:
         finally:
             self._waiting.release(caller, 0)
         try:
-            with self._process(slots) as talk:
+            with (
+                GUARD.reserved(slots * limits.FILE_MEMORY_BYTES - _UNTOUCHED_BYTES),
+                self._process(slots) as talk,
+            ):
                 reader, writer = await asyncio.open_connection(sock=talk)
                 try:
                     yield FileReader(reader, writer, slots * limits.FILE_MEMORY_BYTES)
@@ -146,7 +152,7 @@ class FileReaders:
         with contextlib.ExitStack() as ends:
             ends.callback(os.close, life)
             try:
-                if CAN_FORK_WORKERS:
+                if CAN_FORK_WORKERS and not IS_SMALL:  # the program that forks would keep 40 MB
                     self._fork(slots, theirs.fileno(), end)
                 else:
                     ends.callback(_kill, _start([slots], [theirs.fileno(), end]))

@@ -48,10 +48,11 @@ def run_server(
 
     from tallymark_core import CoreMissingError
     from tallymark_runtime.disk import DiskError
-    from tallymark_runtime.system import stop_deadline
+    from tallymark_runtime.system import memory, stop_deadline
     from tallymark_runtime.system.loops import run as run_loop
 
     try:
+        memory.check_variable()
         if settings is not None and not settings.is_production:
             _check_port(settings.host, settings.port)
         has_deadline = role is None and _is_single_process(settings)

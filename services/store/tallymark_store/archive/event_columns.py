@@ -21,6 +21,7 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import DecodingState, Record, SetEntry, TextSpans
 from tallymark_core.library import core
+from tallymark_runtime.system.memory import MIB, by_memory
 from tallymark_store.archive import column_fields as k
 from tallymark_store.archive.lazy_arrow import pa, pc
 from tallymark_store.archive.metric_names import MetricNames
@@ -36,7 +37,7 @@ OPERATIONS: Final = ("none", "add", "remove")
 ID_KINDS: Final = ("text", "bytes", "uuid", "int")
 
 # The most bytes of property sets in one table, in the log's encoding. Typical slices stay below it.
-SETS_BYTES: Final = 64 * 1024 * 1024
+SETS_BYTES: Final = by_memory(8 * MIB, 64 * MIB)
 
 _Word = TypeVar("_Word", bound=np.generic)
 

@@ -29,13 +29,15 @@ import numpy.typing as npt
 
 from tallymark_runtime.disk import ByteArray, Disk, DiskError, File
 from tallymark_runtime.disk.paced import SYNC_BYTES
+from tallymark_runtime.system.memory import MIB, by_memory
 from tallymark_store.archive.event_columns import SORT_KEY, file_schema
 from tallymark_store.archive.lazy_arrow import pa, pc, pq
 from tallymark_store.archive.name_column import NAME_COLUMN, AccountNameLookup, name_field
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 ROW_GROUP_ROWS: Final = 65_536
-ROW_GROUP_BYTES: Final = 32 * 1024 * 1024  # a repeated string counts once; a single row may exceed the limit
+# A repeated string counts once; a single row may exceed the limit.
+ROW_GROUP_BYTES: Final = by_memory(2 * MIB, 32 * MIB)
 FORMAT_VERSION: Final = 1
 BLOCK_BYTES: Final = 64 * 1024  # the bytes before a file's tail have a checksum for each block of this size
 BLOCKS_KEY: Final = "tallymark.block_crc32c"  # the footer's key for these checksums: 8 hex digits each

@@ -27,6 +27,7 @@ import numpy.typing as npt
 
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import ByteArray, Disk, DiskError, FileMissingError
+from tallymark_runtime.system.memory import MIB, by_memory
 from tallymark_store.archive.decoded_columns import DecodedGroup, read_only
 from tallymark_store.archive.lazy_arrow import pa, pq
 from tallymark_store.archive.manifest import Manifest
@@ -44,7 +45,8 @@ from tallymark_store.queries.scan.bucket_plan import overlap_intervals
 
 # The limits for all readers of a store together:
 FILES_MAX: Final = 32  # memory-mapped files; mapping a file again takes 0.1 ms
-INDEXES_MAX_BYTES: Final = 32 * 1024 * 1024  # row group statistics and block checksums: about 20 KB per file
+# Row group statistics and block checksums: about 20 KB per file.
+INDEXES_MAX_BYTES: Final = by_memory(4 * MIB, 32 * MIB)
 # Parsed footers: 1.7 MB for 8 million events. Parsing a footer again takes 1 to 3 ms.
 FOOTERS_MAX_BYTES: Final = 256 * 1024 * 1024
 # Decoded row groups up to this size are cached, because most of their cost is Parquet's setup for each

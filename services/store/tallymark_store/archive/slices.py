@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from tallymark_runtime.disk import Disk
+from tallymark_runtime.system.memory import MIB, by_memory
 from tallymark_store.archive.event_columns import MalformedError, Slice
 from tallymark_store.archive.manifest import file_name
 from tallymark_store.archive.metric_names import MetricNames
@@ -23,8 +24,8 @@ from tallymark_store.queries.scan.record_source import RecordCursor, RecordSourc
 
 # The limits of a slice; a single log record may exceed them. A slice needs about 200 bytes of memory per
 # event.
-SLICE_EVENTS: Final = 500_000  # counts offsets, including rejected events
-SLICE_BYTES: Final = 32 * 1024 * 1024  # bytes of log
+SLICE_EVENTS: Final = by_memory(100_000, 500_000)  # counts offsets, including rejected events
+SLICE_BYTES: Final = by_memory(4 * MIB, 32 * MIB)  # bytes of log
 SLICE_RECORDS: Final = 32_768
 RUN_EVENTS: Final = 65_536  # events decoded per call into the core
 

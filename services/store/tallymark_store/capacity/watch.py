@@ -76,6 +76,7 @@ class CapacityWatch:
         self._memory_bytes = memory_budget.limit_bytes_of(memory_bytes)
         self._set_spillable_bytes = set_spillable_bytes
         self._spawn = spawn
+        self._is_spilling_behind = False  # at the last count
         self._samples = self._saved = Samples()
         self._disk_lock = asyncio.Lock()
         self._measuring: asyncio.Future[None] | None = None  # shared by concurrent status calls
@@ -112,6 +113,7 @@ class CapacityWatch:
             is_late = now_ns - counted_ns >= _COUNT_INTERVAL_NS * idle_factor(len(partitions))
             if (
                 is_late
+                or self._is_spilling_behind
                 or inputs != counted_with
                 or (end - counted_end) * _EVENT_BYTES_MAX > self._free_memory_bytes
             ):
@@ -158,9 +160,12 @@ class CapacityWatch:
             self._samples = msgspec.structs.replace(self._samples, sets_day=self._today() + rules.SETS_DAYS)
         if self._memory_bytes is not None:
             limit = self._memory_bytes if self._samples.has_fitted else self._memory_limits().in_force
-            self._set_spillable_bytes(
-                memory_budget.spillable_bytes(self._memory_bytes, limit, use.unbudgeted_bytes)
+            spillable = memory_budget.spillable_bytes(self._memory_bytes, limit, use.unbudgeted_bytes)
+            self._set_spillable_bytes(spillable)
+            self._is_spilling_behind = memory_budget.is_spilling_behind(
+                spillable, cell_bytes=use.kinds["cells"], id_bytes=use.kinds["event_ids"]
             )
+            self._ports.on_spilling_behind(self._is_spilling_behind)
         self.refused = rules.decide_refusals(use, self._memory_limits(), self.refused)
         if before != (self.refused, self._samples.has_fitted):
             self._spawn(self.check())  # reports the refusal, and saves `has_fitted`

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from tallymark_runtime.system.memory import MIB, by_memory
 from tallymark_store.partition.dedup import DedupIndex
 
 _TABLE_BYTES = 48  # the most memory that an id uses in the in-memory hash table
-_DUE_BYTES_MIN = 48 * 1024 * 1024  # in-memory ids below this size never trigger an early checkpoint
+# In-memory ids below this size never trigger an early checkpoint.
+_DUE_BYTES_MIN = by_memory(12 * MIB, 48 * MIB)
 
 
 class IdBudget:

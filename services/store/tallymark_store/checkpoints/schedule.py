@@ -25,8 +25,11 @@ from typing import Final
 
 import msgspec
 
+from tallymark_runtime.system.memory import MIB, by_memory
+
 STATE_DIVISOR: Final = 10  # a checkpoint is due once the new log is 1/10 of the state's size
-PENDING_BYTES: Final = 64 * 1024 * 1024  # a checkpoint may be due from this size of unwritten month records
+# A checkpoint may be due from this size of unwritten month records.
+PENDING_BYTES: Final = by_memory(8 * MIB, 64 * MIB)
 _SPACING_NS: Final = 60_000_000_000
 _SPACINGS: Final = 60  # the log's size triggers at most this many checkpoints per configured interval
 

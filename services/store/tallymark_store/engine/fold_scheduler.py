@@ -32,6 +32,7 @@ from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.memory import MIB, by_memory
 from tallymark_store.engine.backlog import Backlog
 from tallymark_store.engine.logged_runs import read_run
 from tallymark_store.fold.digests import digest_of
@@ -56,8 +57,8 @@ LAG_EVENTS_MAX = 524_288  # the most lag that a time slice catches up on past it
 EAGER_COMMITS = 8  # after a read had to fold, this many commits are folded without the delay
 # Above the high limit the store stops reading from gateways, until the backlog is below the low limit. Both
 # limits include the ledger's undo log.
-BACKLOG_HIGH_BYTES = 192 * 1024 * 1024
-BACKLOG_LOW_BYTES = 96 * 1024 * 1024
+BACKLOG_HIGH_BYTES = by_memory(16 * MIB, 192 * MIB)
+BACKLOG_LOW_BYTES = BACKLOG_HIGH_BYTES // 2
 _BACKLOG_SMALL_BYTES = 1024 * 1024  # with fewer payload bytes, the undo log can't reach the limits
 
 T = TypeVar("T")

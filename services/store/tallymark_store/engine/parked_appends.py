@@ -16,13 +16,14 @@ from typing import Final, NamedTuple
 
 from tallymark_framing.endpoint import AppendRequest
 from tallymark_protocol.errors import BackpressureError
+from tallymark_runtime.system.memory import MIB, by_memory
 from tallymark_store.engine.ports import Offload
 from tallymark_store.wal.errors import WouldWaitError
 
 # The limits are for all partitions together. A gateway has few appends in flight, but resends them while a
 # disk hangs.
 PARKED_MAX: Final = 1_024
-PARKED_BYTES_MAX: Final = 64 * 1024 * 1024
+PARKED_BYTES_MAX: Final = by_memory(16 * MIB, 64 * MIB)
 
 
 class _ParkedAppend(NamedTuple):

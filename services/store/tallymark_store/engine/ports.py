@@ -80,6 +80,8 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     # Returns the bytes of memory that the process or its container uses, and the bytes that it has in all; 0
     # if unknown. The function reads files, and may block.
     machine_memory: Callable[[], tuple[int, int]] = lambda: (0, 0)
+    # Hears whether much more state is in memory than the budgets allow.
+    on_spilling_behind: Callable[[bool], None] = lambda _: None
     moving: Moving = STAYING  # says when the cluster is closed for a move
 
     def new_id(self) -> str:

@@ -21,6 +21,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.messages import Row, StoreTotals, TotalsResult
 from tallymark_protocol.model import AggType
+from tallymark_runtime.system.memory import size_by_memory
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.metrics.dimensions import C_CODES, C_SLOT
 from tallymark_store.fold.metrics.schemas import SlotPart
@@ -47,6 +48,8 @@ from tallymark_store.queries.stepped_reads import Answer_co, SteppedRead
 IntArray = npt.NDArray[np.int64]
 
 NO_DAYS: Final[IntArray] = np.zeros(0, np.int64)
+# Of one partition's result for a query with groups. Each row takes 2 KB on its way to the caller.
+_GROUPED_ROWS_MAX: Final = size_by_memory(12_500, limits.QUERY_ROWS_MAX)
 _MANY_COMBINATIONS: Final = 2_000  # if there are more, only those of the queried days are resolved
 _BATCH_CELLS: Final = 65_536  # cells processed at a time
 _SHORTEST_DAY_NS: Final = 20 * 3_600 * 10**9  # no time zone transition shortens a day by more
@@ -101,6 +104,10 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         self._incomplete_days = incomplete_days
         self._as_of = fold.applied
         request, agg_type = query.request, query.metric.agg_type
+        # Bills use lists, which must not fail for the size of the machine.
+        self._rows_max = (
+            _GROUPED_ROWS_MAX if request.group_by and not self._is_list else limits.QUERY_ROWS_MAX
+        )
         self._is_single = len(request.buckets) == 1 and not request.group_by
         is_in_period = bool(query.plan[0, BucketPlan.IS_PERIOD]) if len(query.plan) else False
         self._ranks_cells = is_in_period and request.top > 0 and not self._keeps_rows and not cell_parts
@@ -108,7 +115,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         if not self._ranks_cells:
             keeps_accounts = needs_row_per_account(request, agg_type)
             # Without a row for each account, every scan row becomes a result row.
-            rows_max = None if keeps_accounts else limits.QUERY_ROWS_MAX
+            rows_max = None if keeps_accounts else self._rows_max
             self._events = binder.scan(
                 query, None, self._raw_intervals(), keeps_accounts=keeps_accounts, rows_max=rows_max
             )
@@ -287,8 +294,8 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
             indexes = np.intersect1d(indexes, self._combinations_in_days(slot.number, first, end))
         columns = [C_CODES + dimension for dimension in self._query.group_by]
         codes, index = np.unique(combos[indexes][:, columns], axis=0, return_inverse=True)
-        if len(codes) > limits.QUERY_ROWS_MAX:
-            raise too_many_rows(limits.QUERY_ROWS_MAX)
+        if len(codes) > self._rows_max:
+            raise too_many_rows(self._rows_max)
         found = [tuple((v.kind, v.value) for v in map(dimensions.group_value, row)) for row in codes.tolist()]
         groups[indexes] = np.array(self._scan.tables.add_groups(found), np.int64)[index.reshape(-1)]
 
@@ -321,8 +328,8 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         else:
             self._periods.add(omit_excluded(request, self._scan.rows))
             rows = sums_as_rows(self._periods, self._scan.tables.group, counts_accounts=self._is_single)
-        if len(rows) > limits.QUERY_ROWS_MAX:
-            raise too_many_rows(limits.QUERY_ROWS_MAX)
+        if len(rows) > self._rows_max:
+            raise too_many_rows(self._rows_max)
         return TotalsResult(
             rows=rows,
             as_of=self._as_of,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
+from tallymark_runtime.system.memory import MIB, by_memory
 from tallymark_store.fold.billing.correction_steps import Ints
 from tallymark_store.queries.bound_queries import QueryBinder
 from tallymark_store.queries.scan.event_pages import EventsScan
@@ -17,8 +18,8 @@ from tallymark_store.queries.stepped_reads import SteppedRead
 _PAGE_EVENTS: Final = 100_000
 # Less than the rows of an archive's row group, so that a row group becomes a page without being copied.
 _PAGE_VALUES: Final = 60_000
-_PAGE_BYTES: Final = 64 * 1024 * 1024
-_UNIQUES_MAX: Final = 8 << 20
+_PAGE_BYTES: Final = by_memory(8 * MIB, 64 * MIB)
+_UNIQUES_MAX: Final = by_memory(1 << 19, 8 << 20)
 
 
 class Window(NamedTuple):

@@ -26,6 +26,7 @@ import google_crc32c
 import msgspec
 
 from tallymark_runtime.disk import BytesLike, Disk, DiskError, DiskFullError, File
+from tallymark_runtime.system.memory import MIB, by_memory
 from tallymark_store.wal.errors import (
     DamagedError,
     LogBusyError,
@@ -67,7 +68,7 @@ from tallymark_store.wal.reserved_space import (
 )
 from tallymark_store.wal.segments import SegmentStore
 
-BUFFER_BYTES_MAX = 256 * 1024 * 1024  # the limit for appended bytes that aren't synced yet
+BUFFER_BYTES_MAX = by_memory(48 * MIB, 256 * MIB)  # the limit for appended bytes that aren't synced yet
 MARKER_SLACK = 8  # a marker's reserved space allows for this many new partitions
 _DISK_FULL = "the log's disk is full"
 _PADS = tuple(bytes(count) for count in range(8))

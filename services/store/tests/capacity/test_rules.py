@@ -3,6 +3,7 @@
 import pytest
 
 from tallymark_protocol.messages import Capacity, ResourceUse
+from tallymark_runtime.system.memory import available_memory, memory_use
 from tallymark_store import memory_budget
 from tallymark_store.capacity.memory_use import KINDS, MemoryUse
 from tallymark_store.capacity.rules import CAUSES, Limits, capacity_warnings, decide_refusals
@@ -83,6 +84,6 @@ def test_a_container_counts_all_its_processes(tmp_path):
     limit, status = tmp_path / "memory.max", "VmRSS:\t  900 kB\nRssAnon:\t  500 kB\n"
     (tmp_path / "memory.stat").write_text("anon 700000\nfile 9000000\n")
     limit.write_text("1000000\n")
-    assert memory_budget.memory_use([str(limit)], status) == (700_000, 1_000_000)
+    assert memory_use([str(limit)], status) == (700_000, 1_000_000)
     limit.write_text("max\n")
-    assert memory_budget.memory_use([str(limit)], status) == (512_000, memory_budget.available_memory([]))
+    assert memory_use([str(limit)], status) == (512_000, available_memory([]))

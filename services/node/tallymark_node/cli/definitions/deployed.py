@@ -20,6 +20,7 @@ from tallymark_node.cli.definitions.commands import apply_at_start
 from tallymark_node.cli.definitions.entries import EntryError
 from tallymark_node.cli.definitions.file import DefinitionsFile
 from tallymark_node.cli.definitions.server import find_changes
+from tallymark_node.cli.launcher import OWN_CALL_TIMEOUT_S
 from tallymark_node.toml_parsing import parse_toml
 from tallymark_protocol.errors import TallymarkError
 from tallymark_runtime.coordinator import Coordinator
@@ -36,7 +37,8 @@ async def apply_once(
     digest = hashlib.sha256(content).digest()
     applied = await coordinator.get(APPLIED_FILE)
     # As a node, because the server may have no admin key.
-    async with internal.node_client([gateway], identity_of(asyncio.get_running_loop()), str) as client:
+    identity = identity_of(asyncio.get_running_loop())
+    async with internal.node_client([gateway], identity, str, timeout=OWN_CALL_TIMEOUT_S) as client:
         if applied is None or applied.value != digest:
             await apply_at_start(client, file, report)
             await coordinator.put(APPLIED_FILE, digest)

@@ -26,6 +26,7 @@ from tallymark_core.library import ArrayGroup, Structure, core
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import GroupValue
+from tallymark_runtime.system.memory import by_memory
 from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.fold.tables.growing_arrays import Arena
 from tallymark_store.fold.tables.hash_index import STEP_MAX, Index
@@ -44,6 +45,7 @@ assert WIDTH <= STEP_MAX  # one event may add a value for each dimension
 C_SLOT = 0
 C_CODES = 1
 COMBO_FIELDS = 1 + WIDTH
+_CACHED_VALUES_MAX = by_memory(2_000, limits.QUERY_ROWS_MAX)
 
 
 class DimensionArrays(ArrayGroup):
@@ -237,7 +239,7 @@ class Dimensions:
         if found is None:
             _, start, end, _ = self._values.array[code - VALUES].tolist()
             found = GroupValue(0, self._pool.array[start:end].tobytes().decode())
-            if len(self._values_of) >= limits.QUERY_ROWS_MAX:
+            if len(self._values_of) >= _CACHED_VALUES_MAX:
                 self._values_of.clear()
             self._values_of[code] = found
         return found

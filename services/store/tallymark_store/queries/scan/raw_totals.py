@@ -31,6 +31,7 @@ from tallymark_core.library import Structure, core
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
+from tallymark_runtime.system.memory import by_memory, size_by_memory
 from tallymark_store.fold.billing.corrections import NO_OFFSETS
 from tallymark_store.fold.erased_accounts import NOBODY, Erased
 from tallymark_store.fold.rules import FIRST, LogRules
@@ -59,8 +60,9 @@ from tallymark_store.queries.scan.scanned_metric import DimensionTables, ScanMet
 IntArray = npt.NDArray[np.int64]
 
 RUN_EVENTS: Final = 1_000_000  # the events scanned per step of `run`
-UNIQUES_MAX: Final = 3 << 20  # the most distinct values in memory at a time; 48 bytes each
-ROWS_MAX: Final = 16 << 20  # row limit of a scan over all accounts; 96 bytes each
+# The most distinct values in memory at a time; 48 bytes each.
+UNIQUES_MAX: Final = by_memory(1 << 19, 3 << 20)
+ROWS_MAX: Final = size_by_memory(1 << 19, 16 << 20)  # row limit of a scan over all accounts; 96 bytes each
 # Rough costs of reading the archive, as multiples of the cost of one log event. They limit a step's work.
 _ADVANCE_EVENTS: Final = 20_000  # for opening a file, or setting up a row group
 _DECODING_COST: Final = 4  # for each archived event
