@@ -78,7 +78,7 @@ def main(arguments: list[str], environment: Mapping[str, str]) -> None:
             _prepare(Path(folder).resolve(), environment)
         except OSError as error:
             sys.exit(f"error: the data folder {folder} can't be used: {error}")
-    command = Path(sys.executable).with_name("tallymark")
+    command = str(Path(sys.executable).with_name("tallymark"))
     os.execv(command, [command, *arguments])  # noqa: S606
 
 
