@@ -23,6 +23,11 @@ SECONDS_MAX = 5.0
 BATCH = 2_000
 # Programs that signal themselves at a bad moment, and then run the command.
 BAD_MOMENTS = {
+    "the image's entry point": """
+import runpy
+sys.addaudithook(lambda event, _: event == "os.exec" and stop())
+runpy.run_module("tallymark_node.container", run_name="__main__")
+""",
     "an import": """
 sys.addaudithook(lambda event, what: event == "import" and what[0] == "click" and stop())
 """,

@@ -15,6 +15,8 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+from tallymark_node.early_stop import SERVER_COMMANDS, hold_signals
+
 USER_ID = 10001  # of the image's user and group
 HOME = "/var/lib/tallymark"
 _IN_MEMORY = frozenset({"tmpfs", "ramfs"})
@@ -83,4 +85,6 @@ def main(arguments: list[str], environment: Mapping[str, str]) -> None:
 
 
 if __name__ == "__main__":
+    if SERVER_COMMANDS.intersection(sys.argv[1:2]):
+        hold_signals()
     main(sys.argv[1:], os.environ)

@@ -10,9 +10,16 @@ import signal
 from typing import Final
 
 SERVER_COMMANDS: Final = frozenset({"demo", "dev", "run", "serve"})
+_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
 def exit_on_signals() -> None:
     """Let SIGTERM and Ctrl-C end the process with status 0 until the server starts."""
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in _SIGNALS:
         signal.signal(number, lambda *_: os._exit(0))  # an import could swallow SystemExit
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+
+
+def hold_signals() -> None:
+    """Keep these signals pending until `exit_on_signals`. That outlasts an `exec`, which drops handlers."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
