@@ -37,7 +37,7 @@ OPERATIONS: Final = ("none", "add", "remove")
 ID_KINDS: Final = ("text", "bytes", "uuid", "int")
 
 # The most bytes of property sets in one table, in the log's encoding. Typical slices stay below it.
-SETS_BYTES: Final = by_memory(8 * MIB, 64 * MIB)
+SETS_BYTES: Final = by_memory(2 * MIB, 64 * MIB)
 
 _Word = TypeVar("_Word", bound=np.generic)
 
