@@ -123,6 +123,30 @@ async def test_an_outbox_moves_from_dev_to_serve(host, tmp_path):
         assert await total(app, "acme") == 175
 
 
+async def test_local_takes_serve_exactly_the_limit_across_a_deployment_and_a_pause(host, admin, tmp_path):
+    await admin.subscribe("acme", "basic")
+    served = 0
+
+    async def serve(app):
+        nonlocal served
+        while await app.take("acme", "calls", local=True):
+            served += 1
+            await asyncio.sleep(0.001)
+
+    async with host.client(await host.key("app", "ingest"), outbox=tmp_path / "outbox") as app:
+        serving = asyncio.create_task(serve(app))
+        assert await wait_until(lambda: served >= 300)
+        await host.deploy()
+        assert await wait_until(lambda: served >= 700)
+        host.halt()
+        for _ in range(5):
+            assert await app.take("globex", "calls", timeout=0.25, otherwise=True)
+        host.go_on()
+        await serving
+    assert (served, await total(admin, "acme"), await total(admin, "globex")) == (1_000, 1_000, 5)
+    assert (await admin.entitlement("acme", "api")).held == 0
+
+
 @pytest.mark.parametrize("end", ["revoked", "expired", "replaced by a deployment"])
 async def test_no_request_is_free_when_the_key_of_the_middleware_ends(host, admin, tmp_path, end):
     await admin.grant("acme", "api", 10**6, id="plenty")
