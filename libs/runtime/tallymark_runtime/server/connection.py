@@ -444,9 +444,13 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         self._server.calls.release(caller, size)
 
     def _call_failed(self, request_id: int, error: Exception) -> None:
-        if to_wire(error).code == ErrorCode.INTERNAL:
+        wire = to_wire(error)
+        if wire.code == ErrorCode.INTERNAL:
             _log.error("a call failed", exc_info=error, extra={"peer": self.peer_name()})
-        self.respond_error(request_id, error)
+        elif wire.code == ErrorCode.CLOSED and not wire.retriable:
+            # This node has closed its own client. The call may be half done, so its caller must repeat it.
+            wire = WireError(wire.code, True, f"the server is stopping: {wire.message}")
+        self.respond_error(request_id, wire)
 
     async def _run_call(self, request_id: int, call: Call, deadline: float) -> None:
         begun = self._loop.time()
