@@ -130,7 +130,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     # [less](limits.md#small-machines) below 1 GB; -1: no limit. Set it for each of several stores on one
     # machine.
     memory_bytes: int = 0
-    # How many account names the cluster registers.
+    # How many account names the cluster registers. Each partition has an equal part.
     account_names_max: int = 10_000_000
     # The size of a log file. The first two files of a new log have at most 4 and 16 MiB.
     wal_segment_bytes: int = by_memory(16 * MIB, 64 * MIB)

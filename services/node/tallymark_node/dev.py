@@ -40,7 +40,7 @@ from tallymark_runtime.system.randomness import new_random
 from tallymark_store import service as store
 
 _INNER = "127.0.0.1:0"  # where a role listens that only this machine needs to reach
-_SUSPENSION_NS_MAX = 31 * 86_400 * 10**9  # a clock that jumps further ahead is taken to be wrong
+_SUSPENSION_NS_MAX = 86_400 * 10**9  # a clock that jumps further ahead is taken to be wrong
 
 
 class ProcessSlot(msgspec.Struct, frozen=True):
