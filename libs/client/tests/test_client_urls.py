@@ -54,6 +54,7 @@ def test_a_url_keeps_a_proxys_prefix():
         (b"HTTP/1.1 403 Forbidden\r\n\r\n\xff", NotAllowedError, "status 403"),
         (b"HTTP/1.1 308 Moved\r\nLocation: https://b\r\n\r\n", RemoteProtocolError, "here to 'https://b'"),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi", RemoteProtocolError, "URL of a Tallymark server"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n<html>", RemoteProtocolError, "write https://"),
         (b"SSH-2.0\r\n", RemoteProtocolError, "doesn't answer in HTTP"),
         (b"", UnavailableError, "was lost"),
     ],

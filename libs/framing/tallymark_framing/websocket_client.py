@@ -93,6 +93,8 @@ class ClientWebSocket(WebSocket):
             return UnavailableError(text, code=ErrorCode.CLOSED)
         if locations := response.headers.get_all("Location"):
             text += f", and the client follows no redirect, here to {locations[0]!r:.200}"
+        elif status == 400 and not detail and url.startswith("http:"):
+            text += "; if that port has TLS, write https://"
         elif status == 404 or not detail:
             text += "; give the URL of a Tallymark server of this release, without a route"
         return RemoteProtocolError(text)

@@ -142,8 +142,8 @@ async def test_the_apis_certificate_lends_a_websockets_client_no_rights(files, t
                 assert (await client.query(7, "calls", current_month())).total == 1
                 with pytest.raises(NotAllowedError):
                     await client.ingest(Event(7, "calls"))
-            with pytest.raises(UnavailableError):  # the system's authorities haven't signed the certificate
-                await AsyncClient(url, key=key).connect(timeout=0.5)
+            with pytest.raises(UnavailableError, match="private authority set TALLYMARK_CA"):
+                await AsyncClient(url, key=key).connect(timeout=3_600)
 
 
 def test_a_renewed_certificate_is_used_without_a_restart(files, tmp_path):

@@ -65,6 +65,13 @@ _HELLO: Final = Hello(
     PROTOCOL_VERSION_MIN, PROTOCOL_VERSION, "tallymark-python", [DISPLAY_NAMES, REVENUE_SETTINGS]
 )
 
+_NO_TLS: Final = "; this port has no TLS: use neither https:// nor `tls` nor TALLYMARK_CA"
+_TLS_HINTS: Final = {  # by OpenSSL's reason
+    "CERTIFICATE_VERIFY_FAILED": "; check the host name, and for a private authority set TALLYMARK_CA",
+    "WRONG_VERSION_NUMBER": _NO_TLS,
+    "RECORD_LAYER_FAILURE": _NO_TLS,
+}
+
 T = TypeVar("T", bound=Message)
 _log = logging.getLogger("tallymark")
 
@@ -192,8 +199,9 @@ class Gateways(LinkOwner):
 
     def _unreached(self) -> str:
         reason = f": {self.error.message}" if self.error is not None else ""
-        if self._has_urls:
-            hint = "; for a private authority, set TALLYMARK_CA" if "certificate verify" in reason else ""
+        if self._refusal:
+            return f"the server refuses the connection: {self._refusal}"
+        if (hint := _tls_hint(self.error)) or self._has_urls:
             return f"the server couldn't be reached{reason}{hint}"
         # A user whose client never reached a gateway may not have started one.
         hint = "; `tallymark dev` starts a server" if self.topology is None and not self._is_misled else ""
@@ -240,7 +248,9 @@ class Gateways(LinkOwner):
                     self.error = error
                     self.note_error(error)
                     attempt += 1
-                    (strangers.add if isinstance(error, RemoteProtocolError) else strangers.discard)(address)
+                    is_new_url = self._has_urls and self.topology is None
+                    is_wrong = isinstance(error, RemoteProtocolError) or (is_new_url and _tls_hint(error))
+                    (strangers.add if is_wrong else strangers.discard)(address)
                     self._is_misled = strangers.issuperset(addresses)
                     if isinstance(error, NotAllowedError):
                         self._refusal = error.message
@@ -519,6 +529,11 @@ class Gateways(LinkOwner):
         self._node_links.clear()
         self.link = None
         self._connector = self._refresher = self._refreshing = self._clock_watcher = None
+
+
+def _tls_hint(error: TallymarkError | None) -> str:
+    """Return advice if a connection has failed because of TLS settings, which no retry mends."""
+    return _TLS_HINTS.get(str(getattr(error and error.__cause__, "reason", "")), "")
 
 
 def details_repeated(error: TallymarkError) -> bool:
