@@ -3,6 +3,7 @@ names.
 """
 
 import asyncio
+import datetime as dt
 import json
 import re
 import shutil
@@ -18,9 +19,10 @@ from aiohttp.test_utils import TestServer
 
 from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema
 from tallymark_documents.problems import Problem, RefusedEvent
-from tallymark_node import dev
+from tallymark_node import certificates, dev
 from tallymark_node.config import Settings
 from tallymark_protocol.periods.boundaries import ALL_TIME
+from tallymark_runtime.system.clock import RealClock
 from tests.screens.browser import browser
 
 from .conftest import ADMIN
@@ -80,6 +82,16 @@ async def test_the_readmes_command_makes_a_project_that_builds_without_the_clone
 async def test_the_clients_own_tests_pass(address):
     output = await run("node", "test/client.test.js", cwd=PACKAGE, TALLYMARK_URL=address, TALLYMARK_KEY=ADMIN)
     assert re.search(r"\bpass 29\b", output), output
+
+
+async def test_a_wrong_setup_is_told_what_to_do(node, address, tmp_path):
+    async with AsyncClient([node.address], key=ADMIN) as client:
+        await client.keys.require()
+    certificates.make(tmp_path, ["127.0.0.1"], dt.datetime.fromtimestamp(RealClock().now_ns() / 1e9, dt.UTC))
+    output = await run(
+        "node", "test/advice.test.js", cwd=PACKAGE, TALLYMARK_URL=address, CERTIFICATES=str(tmp_path)
+    )
+    assert re.search(r"\bpass 4\b", output), output
 
 
 @pytest.mark.parametrize(

@@ -93,12 +93,12 @@ export class Client {
   #isClosed = false;
   #hasFailed = false; // whether a recorded event has failed since the last flush
 
-  constructor(addresses, { key, fetch, timeoutMs = 30_000, recordTimeoutMs = 600_000, lingerMs = 5, pendingBytesMax = 64 * 2 ** 20, onError = console.error, outbox, outboxBytes, onRefused, waitUntil, ...others } = {}) {
+  constructor(addresses, { key, tls, fetch, timeoutMs = 30_000, recordTimeoutMs = 600_000, lingerMs = 5, pendingBytesMax = 64 * 2 ** 20, onError = console.error, outbox, outboxBytes, onRefused, waitUntil, ...others } = {}) {
     checkNone(others);
     checkNumbers({ timeoutMs, recordTimeoutMs, lingerMs, pendingBytesMax, outboxBytes: outboxBytes ?? 0 });
     if (outboxBytes !== undefined && outbox === undefined) throw invalid("outboxBytes needs an outbox: pendingBytesMax limits the events in memory");
     if (onRefused !== undefined && typeof onRefused !== "function") throw invalid("onRefused must be a function");
-    this.#requests = new Requests(addresses, { key, fetch });
+    this.#requests = new Requests(addresses, { key, tls, fetch });
     this.#queue = new Queue(this.#requests, { lingerMs, pendingBytesMax });
     const report = guarded(onError, console.error);
     this.#keepAlive = newKeepAlive(waitUntil, (ms) => this.#tracker.waitQueued(ms), report);

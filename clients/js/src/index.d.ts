@@ -26,6 +26,8 @@ export type Properties = Record<string, string | number | boolean>;
 export interface ClientOptions {
   /** A key or a customer token. */
   key?: string | undefined;
+  /** `false` says that the network is your own, so the client doesn't warn when the key goes to another machine over plain HTTP. */
+  tls?: false | undefined;
   /** The timeout of each call, including retries. Default: 30 seconds. */
   timeoutMs?: number | undefined;
   /** How long `record` keeps retrying an event. Default: 10 minutes. */

@@ -1,5 +1,6 @@
 // Requests to the HTTP API, repeated at the next address until one has an answer or its time is over.
 
+import { checkEncryption, failureMessage, foreignMessage } from "./advice.js";
 import { fromDocument, newId, toDocument } from "./documents.js";
 import { invalid, TallymarkError, UnavailableError } from "./errors.js";
 
@@ -44,13 +45,14 @@ export class Requests {
   #addressIndex = 0;
   #probing; // the probe that is under way, with its `answer` and its `aborting`
 
-  constructor(addresses, { key, fetch }) {
+  constructor(addresses, { key, tls, fetch }) {
     this.#addresses = [addresses].flat().map((address) => {
       if (typeof address !== "string" || !address) throw invalid('an address is a text such as "http://localhost:7080"');
       return new URL(address.includes("://") ? address : `http://${address}`).href.replace(/\/+$/, "");
     });
     if (!this.#addresses.length) throw invalid("the client needs an address");
     if (key && !/^[ -~]+$/.test(key.trim())) throw invalid("the key has characters that no key has");
+    checkEncryption(this.#addresses, { key, tls });
     this.#headers = key ? { Authorization: `Bearer ${key.trim()}` } : {};
     this.#fetch = fetch ?? ((...request) => globalThis.fetch(...request));
   }
@@ -94,7 +96,7 @@ export class Requests {
       answer = await this.#fetch(address + path, { method, body, headers: { ...this.#headers, ...type, ...headers }, redirect: "manual", signal: aborting.signal });
       text = await answer.text();
     } catch (cause) {
-      throw unavailable(aborting.signal.aborted ? "no answer came in time" : cause.cause?.message || cause.message, { cause }, aborting.signal.aborted);
+      throw unavailable(aborting.signal.aborted ? "no answer came in time" : failureMessage(cause), { cause }, aborting.signal.aborted);
     } finally {
       clearTimeout(timer);
       signal?.removeEventListener("abort", abort);
@@ -102,8 +104,9 @@ export class Requests {
     const { status } = answer;
     const document = parsed(text);
     if (status === 204 || (answer.ok && document instanceof Object)) return document;
-    const message = document?.detail ?? `the answer has the status ${status}, and is not Tallymark's`;
     const problem = typeof document?.code === "string" && typeof document.detail === "string" ? document : undefined; // a proxy's JSON is no problem
+    const lacksKey = status === 401 && problem && !this.#headers.Authorization;
+    const message = lacksKey ? `${problem.detail} (the client has no key: pass it as the option \`key\`)` : document?.detail ?? foreignMessage(address, answer);
     if (!REPEATED.has(status)) throw new TallymarkError(message, { code: document?.code ?? "foreign_answer", status, problem });
     throw Object.assign(unavailable(message, { status, problem }), { retryAfterMs: 1_000 * Number(answer.headers.get("Retry-After")) || 0 });
   }
