@@ -7,6 +7,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from tallymark_protocol.errors import InvalidRequestError
+
+RESTORING: Final = ".restoring"  # the folder in which a restore works, inside an existing data directory
 _MARKER_SUFFIX: Final = ".needed"
 
 
@@ -33,6 +36,20 @@ def holds_store(folder: Path) -> bool:
 def enclosing_data_dir(path: Path) -> Path | None:
     """Return the data directory in which a path lies; None if it lies in none."""
     return next((parent for parent in path.parents if holds_store(store_folder(parent, 1))), None)
+
+
+def enclosed_data_dirs(data_dir: Path) -> list[Path]:
+    """Return the data directories directly inside a folder, except those that are still being made."""
+    return sorted(wal.parent.parent for wal in data_dir.glob("[!.]*/store/wal"))
+
+
+def check_not_restoring(data_dir: Path) -> None:
+    """Raise InvalidRequestError if a restore into a data directory is running, or was cut off."""
+    if (data_dir / RESTORING).exists():
+        raise InvalidRequestError(
+            f"a restore into {data_dir} hasn't finished: wait for it, or empty the folder, including "
+            f"{RESTORING}, and restore again"
+        )
 
 
 def store_count(data_dir: Path) -> int:

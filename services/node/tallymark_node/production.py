@@ -22,6 +22,7 @@ import msgspec
 from tallymark_framing.addresses import join_address
 from tallymark_node import dev, processes, public_port
 from tallymark_node.config import Settings
+from tallymark_node.data_folder import enclosed_data_dirs, holds_store, store_folder
 from tallymark_node.protection import HOW_TO_MAKE_A_KEY, Protection
 from tallymark_node.roles import open_coordinator
 from tallymark_node.served_partitions import wait_served
@@ -66,6 +67,7 @@ async def running(
         TallymarkError, OSError, DiskError: why the server can't start.
     """
     _check_settings(settings)
+    _check_enclosed_data(Path(settings.data_dir))
     host = settings.host if settings.host and settings.is_set("host") else _EVERYWHERE
     settings = msgspec.structs.replace(settings, **_OTHER_PORTS, host=_LOOPBACK, is_production=True)
     protection = Protection(settings, "")
@@ -109,9 +111,28 @@ def _check_settings(settings: Settings) -> None:
             "cluster with `tallymark run`"
         )
     if unused := [name for name in _OTHER_PORTS if getattr(settings, name)]:
-        _log.info("this server has one public port, and doesn't use the settings %s", ", ".join(unused))
+        _log.info(
+            "this server has one public port, and doesn't use the settings %s (the image sets roles_port and "
+            "telemetry for `tallymark run` and `tallymark dev`)",
+            ", ".join(unused),
+        )
     if settings.port and settings.is_set("port") and not settings.is_set("api_port"):
         _log.warning("the setting port is the gateway's port on loopback: PORT chooses the public port")
+
+
+def _check_enclosed_data(data_dir: Path) -> None:
+    """Warn of restored data inside the data folder, and refuse to begin an empty server around such data.
+
+    A server with data of its own starts, because the restore may have been a rehearsal.
+    """
+    if not (enclosed := ", ".join(map(str, enclosed_data_dirs(data_dir)))):
+        return
+    advice = "set TALLYMARK_DATA_DIR to the folder that you want to serve"
+    if not holds_store(store_folder(data_dir, 1)):
+        raise InvalidRequestError(f"{data_dir} has no data of its own, but {enclosed} has data: {advice}")
+    _log.warning(
+        "serving the data in %s, not the data in %s: after a restore, %s", data_dir, enclosed, advice
+    )
 
 
 def _gateway_port(settings: Settings) -> int:

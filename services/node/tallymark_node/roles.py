@@ -18,7 +18,7 @@ from tallymark_ingest import server as ingest
 from tallymark_ingest.config import GatewayConfig, ServerConfig
 from tallymark_ingest.unimeter.calls import UnimeterConfig
 from tallymark_node.config import Settings, open_coordinator_of, sites_of, unimeter_address_of
-from tallymark_node.data_folder import check_formats, store_folders
+from tallymark_node.data_folder import check_formats, check_not_restoring, store_folders
 from tallymark_node.monitor import Monitor
 from tallymark_node.protection import is_exposed
 from tallymark_protocol.errors import UnavailableError
@@ -223,7 +223,9 @@ def open_coordinator(settings: Settings) -> FileCoordinator:
     Raises:
         UnavailableError: another process uses the directory.
         LaterFormatError: a later release has used the directory.
+        InvalidRequestError: a restore into the directory hasn't finished.
     """
+    check_not_restoring(Path(settings.data_dir))
     check_formats(store_folders(Path(settings.data_dir)))  # opening the coordinator rewrites its state
     try:
         return FileCoordinator(Path(settings.data_dir) / "coordinator", RealClock())

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 from tallymark_framing.addresses import join_address
 from tallymark_framing.system_calls import IS_LINUX
 from tallymark_node.config import ROLES, Settings, open_coordinator_of
-from tallymark_node.data_folder import check_formats, store_folder
+from tallymark_node.data_folder import check_formats, check_not_restoring, store_folder
 from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
 from tallymark_node.moved_away import following_move
@@ -94,6 +94,7 @@ async def running(
         )
         monitor.readiness.starting(role)
         if role == "store":
+            check_not_restoring(Path(settings.data_dir))
             check_formats([store_folder(Path(settings.data_dir), 1)])
             embedded = open_coordinator(settings) if settings.coordinator == "embedded" else None
             coordinator = embedded or _remote(settings)

@@ -207,10 +207,13 @@ async def test_events_after_the_backup_can_be_sent_again_though_their_period_has
 
         status = await command("cluster", "status")
         assert status.output.count("restore not ended") == 2
+        status = await command("status")
+        assert (status.exit_code, status.output.count("attention: a restore hasn't been ended")) == (1, 1)
         for _ in range(2):
             ended = await command("cluster", "end-restore", "--json")
             assert (ended.exit_code, json.loads(ended.stdout)) == (0, {"is_ended": True, "open": []})
         assert "restore not ended" not in (await command("cluster", "status")).output
+        assert "end-restore" not in (await command("status")).output
         receipt = await client.ingest(events(6, 2))
         assert receipt.n_duplicates == len(ACCOUNTS)
         assert [rejected.reason.name for rejected in receipt.rejected] == ["PERIOD_SEALED"] * len(ACCOUNTS)

@@ -154,11 +154,11 @@ class NewCluster:
         return revision, items
 
 
-def check_unused(data_dir: Path, verb: str) -> None:
-    """Raise InvalidRequestError unless a data directory is missing or empty. `verb` is for the message."""
+def check_unused(data_dir: Path, verb: str, ignored: tuple[str, ...] = ()) -> None:
+    """Raise InvalidRequestError if a data directory has more than `ignored`. `verb` is for the message."""
     if data_dir.exists() and not data_dir.is_dir():
         raise InvalidRequestError(f"{data_dir} is a file: {verb} into a new folder")
-    if data_dir.exists() and next(data_dir.iterdir(), None) is not None:
+    if data_dir.exists() and any(path.name not in ignored for path in data_dir.iterdir()):
         raise InvalidRequestError(f"{data_dir} is not empty: {verb} into a new folder")
 
 

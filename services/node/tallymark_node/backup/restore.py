@@ -4,9 +4,11 @@ The restored cluster has a new identity (`new_cluster`). Each partition gets the
 archive, the archive under the new replica id. Normal startup recovery does the rest, and the file RESTORED
 tells the server to begin a new history for each partition.
 
-All files are written to a folder next to the data directory, and that folder is renamed last. A data
-directory is therefore complete if it exists. The coordinator's keys go into a file in the directory, or to a
-running coordinator (`keys`).
+A new data directory is written under another name, and renamed last. An existing directory may be a mount
+point, which can't be replaced. Its files are written to the folder `.restoring` inside it, and then moved up.
+No server starts while that folder exists.
+
+The coordinator's keys go into a file in the directory, or to a running coordinator (`keys`).
 
 A file that the backup lacks stays listed in its checkpoint's or archive's manifest. The restored server finds
 it missing, refuses what needs it, and can be repaired.
@@ -33,6 +35,7 @@ from tallymark_node.backup.layout import (
     PartitionBackup,
 )
 from tallymark_node.backup.new_cluster import NewCluster
+from tallymark_node.data_folder import RESTORING
 from tallymark_protocol.chunks.payload import COLUMNS
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_runtime.auth.access import KEYS, KeyRecord
@@ -106,7 +109,9 @@ class Restorer:
         self._target = target
         self._backup = backup
         self._data_dir = data_dir
-        self._work = data_dir.with_name(f".{data_dir.name}.restoring")
+        self._work = (
+            data_dir / RESTORING if data_dir.is_dir() else data_dir.with_name(f".{data_dir.name}{RESTORING}")
+        )
         self._segment_bytes = segment_bytes
         self._secrets = secrets
         self._drops_secrets = drops_secrets
@@ -145,7 +150,7 @@ class Restorer:
 
     def _make_store(self) -> None:
         """Make the store's folder, under a temporary name."""
-        new_cluster.check_unused(self._data_dir, "restore")
+        new_cluster.check_unused(self._data_dir, "restore", ignored=(RESTORING, "lost+found"))
         if self._work.exists():
             shutil.rmtree(self._work)  # left by an interrupted restore
         disk = RealDisk(self._work / "store")
@@ -159,7 +164,15 @@ class Restorer:
             wal.close()
 
     def _publish(self) -> None:
-        new_cluster.publish(self._work, self._data_dir)
+        if self._work.parent != self._data_dir:
+            new_cluster.publish(self._work, self._data_dir)
+            return
+        disk = RealDisk(self._data_dir)
+        for made in sorted(self._work.iterdir()):
+            made.rename(self._data_dir / made.name)
+        disk.sync_dir()  # before a server may start
+        self._work.rmdir()
+        disk.sync_dir()
 
     # ------------------------------------------------------------ one partition
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -25,6 +26,7 @@ from tallymark_node.cli.common import (
     tell,
 )
 from tallymark_node.cli.progress import ProgressLine
+from tallymark_node.data_folder import enclosing_data_dir
 from tallymark_node.output import printable
 from tallymark_protocol.errors import (
     InvalidRequestError,
@@ -182,6 +184,12 @@ def _print_summary(summary: Summary, shown: str) -> None:
 
 
 def _warn_of_backup(summary: Summary, shown: str) -> None:
+    folder = shown.removeprefix("file://")
+    if "://" not in folder and (data_dir := enclosing_data_dir(Path(folder).resolve() / "backups")):
+        tell(
+            f"warning: the backup is inside the data directory {data_dir}, and would be lost with it: back "
+            "up to a bucket, or to a folder on another disk"
+        )
     if summary.plain_secrets:
         tell(
             f"note: the backup contains {summary.plain_secrets:,} secrets of webhooks, senders or customer "

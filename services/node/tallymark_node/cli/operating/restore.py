@@ -22,6 +22,7 @@ from tallymark_node.cli.common import (
 )
 from tallymark_node.cli.operating.backup import incomplete_line, lacking_line
 from tallymark_node.cli.progress import ProgressLine
+from tallymark_node.data_folder import enclosing_data_dir
 from tallymark_node.output import iso
 from tallymark_protocol.errors import (
     InvalidRequestError,
@@ -198,6 +199,7 @@ def restore(
         if restorer.key_names:
             # Somebody may have revoked them after the backup.
             output.line(f"these keys work again: {', '.join(map(output.printable, restorer.key_names))}")
+        output.line("keys that were created after the backup are gone: create them again")
         start = f"`tallymark serve --data-dir {data_dir}`, or `tallymark dev` on that folder"
         if coordinator is not None:
             start = f"the store {settings.node_id} on it first"
@@ -205,6 +207,11 @@ def restore(
         output.line(
             "once applications have resent the events that came after the backup, run `tallymark cluster "
             "end-restore`"
+        )
+    if (enclosing := enclosing_data_dir(data_dir.resolve())) is not None:
+        tell(
+            f"note: a server on {enclosing} serves the old data until you start it with "
+            f"TALLYMARK_DATA_DIR={data_dir.resolve()}. Don't delete {enclosing}, which holds both"
         )
     _warn_of_restore(backup, restorer, f"{without_secrets(target)} --data-dir {data_dir}")
     return STATUS_INCOMPLETE if restorer.lacking else None

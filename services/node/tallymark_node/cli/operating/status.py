@@ -40,6 +40,11 @@ async def _cluster(options: Options, _: AsyncClient) -> _Summary:
     leaderless = [one for one in info.partitions if not one.leader]
     if leaderless:
         problems.append(f"no leader for {named_partitions(leaderless)}; see `tallymark cluster status`")
+    if any(one.restored_ns >= 0 for one in info.partitions):
+        problems.append(
+            "a restore hasn't been ended, so periods aren't sealed: repeat what came after the backup, and "
+            "then run `tallymark cluster end-restore`"
+        )
     served = len(info.partitions) - len(leaderless)
     healthy = len(info.stores) - len(unwell)
     text = f"{healthy} of {len(info.stores)} stores healthy, "
