@@ -107,6 +107,11 @@ class AccountNames:
         self._overlay: dict[int, bytes] = {}  # the names and tombstones that the pending changes set
         self._deferred: dict[int, bytes] = {}  # the newest last; only in the memory of the store that led
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no account has a name, not even a deferred one."""
+        return not len(self) and not self._deferred
+
     def __len__(self) -> int:
         """Return the number of names and tombstones. A name with a pending change may count twice."""
         return len(self._table.numbers) + len(self._recent) + len(self._overlay)

@@ -29,6 +29,8 @@ R = TypeVar("R", Row, EventRecord, AlertRecord, MonthRow, TotalChange, UnpaidRow
 
 def records_with_names(names: AccountNames, records: Sequence[R]) -> list[R]:
     """Return the records with their accounts' names filled in."""
+    if names.is_empty:
+        return list(records)
     return [
         msgspec.structs.replace(record, account=name)
         if record.account_id >= NAMED_MIN and (name := names.name_of(record.account_id))
