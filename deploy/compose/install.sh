@@ -37,7 +37,7 @@ requirements)
     ;;
 dependencies)
     requirements >requirements.txt
-    python3 -m pip install --quiet --no-compile -r requirements.txt
+    python3 -m pip install --progress-bar off --no-compile -r requirements.txt
     compile_modules "$packages" >/dev/null || true # some packages carry files for other versions of Python
     ;;
 tallymark)

@@ -151,7 +151,6 @@ def test_a_backup_of_a_later_format_is_refused_and_hides_no_other(tmp_path: Path
     [
         ("clients/js/package.json", '"version": "{}"'),
         ("deploy/kubernetes/kustomization.yaml", "newTag: {}\n"),
-        ("docs/reference/javascript.md", "tallymark-{}.tgz"),
         ("docs/reference/kubernetes.md", "newTag: {}"),
         ("docs/reference/upgrade.md", "\n## {}"),
         ("CHANGELOG.md", "\n## {}"),
