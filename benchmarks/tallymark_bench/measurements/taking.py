@@ -40,16 +40,16 @@ async def takes(options: Options) -> AsyncIterator[Figure]:
 
 
 async def time_ratio(
-    name: str, call: Call, baseline: Call, *, callers: int, seconds: float, wanted: str
+    name: str, call: Call, baseline: Call, *, callers: int, seconds: float, wanted: str, pairs: int = PAIRS
 ) -> Figure:
     """Return the time of a call as a ratio to that of a baseline.
 
     Their loads alternate, and each runs for `seconds` in all.
     """
     ratios, medians_ms = [], []
-    for _ in range(PAIRS):
+    for _ in range(pairs):
         pair = [
-            await closed_loop(one, callers=callers, seconds=seconds / PAIRS, warm_seconds=0.2)
+            await closed_loop(one, callers=callers, seconds=seconds / pairs, warm_seconds=0.2)
             for one in (baseline, call)
         ]
         ratios.append(pair[0].calls_per_second / pair[1].calls_per_second)
@@ -61,7 +61,7 @@ async def time_ratio(
         batch="1",
         in_flight=str(callers),
         p50=f"{statistics.median(medians_ms):.2f} ms",
-        note=f"median of {PAIRS} pairs, of {min(ratios):.2f} to {max(ratios):.2f}",
+        note=f"median of {pairs} pairs, of {min(ratios):.2f} to {max(ratios):.2f}",
     )
 
 

@@ -12,10 +12,11 @@ import numpy as np
 from tallymark import AsyncClient, Draw, Feature, MetricSchema
 from tallymark_bench.harness import measured_server
 from tallymark_bench.harness.figures import BATCH, Figure, Options
-from tallymark_bench.measurements.taking import time_ratio
+from tallymark_bench.measurements.taking import PAIRS, time_ratio
 from tallymark_protocol.definitions.features import grant_event
 
 _ACCOUNTS: Final = 1_000
+_TAKE_PAIRS: Final = 48  # a shared machine's speed varies by more than the difference
 _LARGE_BATCH: Final = 50_000
 
 
@@ -47,6 +48,7 @@ async def url_calls(options: Options) -> AsyncIterator[Figure]:
                     callers=callers,
                     seconds=options.seconds,
                     wanted=wanted,
+                    pairs=_TAKE_PAIRS if call is _take else PAIRS,
                 )
                 yield msgspec.structs.replace(figure, batch=str(size))
 
