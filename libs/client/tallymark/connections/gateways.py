@@ -476,6 +476,11 @@ class Gateways(LinkOwner):
             if self._closed:
                 link.abort("the client is closed")
                 raise UnavailableError("the connection was lost", code=ErrorCode.CLOSED)
+            welcome = link.connection.welcome
+            if welcome is not None and {role, "ingest"}.isdisjoint(welcome.role.split("+")):
+                # A single server's roles take free ports, so a restart can swap them.
+                link.abort("the topology is outdated")
+                raise UnavailableError(f"{address} has another role than {role}", code=ErrorCode.CLOSED)
             while len(self._node_links) >= NODE_LINKS_MAX:
                 # The topology has changed so often that only old links can be among these.
                 self._node_links.pop(next(iter(self._node_links))).close_transport()

@@ -1,5 +1,6 @@
-"""A call that a gateway has half done when it stops is repeated by its client."""
+"""A client repeats the calls that meet a server's restart."""
 
+import msgspec
 import pytest
 
 from tallymark import AsyncClient, Draw, Feature, MetricSchema
@@ -31,3 +32,15 @@ async def test_a_share_reaches_its_client_although_the_gateway_closes_its_own(tm
         share = await app._share("acme", "calls", "share", 32)
         assert not stops
         assert share.granted == (await app.entitlement("acme", "api")).held == 32
+
+
+@pytest.mark.ci
+async def test_a_query_finds_its_node_when_another_role_has_got_the_port(tmp_path):
+    async with (
+        dev.running(Settings(port=0, data_dir=str(tmp_path))) as node,
+        AsyncClient(node.address) as app,
+    ):
+        await app.metrics.create(MetricSchema(code="calls"))
+        gateways = app._gateways
+        gateways.topology = msgspec.structs.replace(gateways.topology, query=[node.alerts_address])
+        assert (await app.query_realtime(7, "calls")).total == 0
