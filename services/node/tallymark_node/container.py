@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from tallymark_node.early_stop import SERVER_COMMANDS, hold_signals
+from tallymark_runtime.system.system_calls import process_facts
 
 USER_ID = 10001  # of the image's user and group
 HOME = "/var/lib/tallymark"
@@ -54,7 +55,7 @@ def _become_owner(folder: Path) -> None:
 
 def _prepare(folder: Path, environment: Mapping[str, str]) -> None:
     """Make the data folder fit for the server, or exit with the reason why it isn't."""
-    mounts = os.fsdecode(Path("/proc/mounts").read_bytes())
+    mounts = process_facts("mounts")
     if not is_on_volume(folder, mounts) and environment.get("ALLOW_NO_VOLUME") != "true":
         sys.exit(
             f"error: the data folder {folder} is on no volume, so the next deployment would delete all "

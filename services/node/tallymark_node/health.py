@@ -11,9 +11,9 @@ import os
 import socket
 import sys
 from collections.abc import Mapping
-from pathlib import Path
 
 from tallymark_node.container import option
+from tallymark_runtime.system.system_calls import process_facts
 
 TIMEOUT_SECONDS = 4.0
 ANSWER_BYTES_MAX = 64 * 1024
@@ -91,10 +91,7 @@ def address_of(command: list[str], environment: Mapping[str, str]) -> str:
 
 def _container_command() -> list[str]:
     """Return the first process's command line. That of an init or a shell includes the server's."""
-    try:
-        return os.fsdecode(Path("/proc/1/cmdline").read_bytes()).replace("\0", " ").split()
-    except OSError:
-        return []
+    return process_facts("cmdline", 1).replace("\0", " ").split()
 
 
 def main(arguments: list[str], environment: Mapping[str, str]) -> int:

@@ -148,10 +148,10 @@ def has_unread_bytes(descriptor: int) -> bool:
         return False
 
 
-def process_facts(name: str) -> str:
-    """Return a file of proc(5) about this process, such as `mountinfo`; "" where the system has none."""
+def process_facts(name: str, process: int | str = "self") -> str:
+    """Return a file of proc(5) about a process, such as `mountinfo`; "" where the system has none."""
     try:
-        with open(f"/proc/self/{name}", encoding="utf-8", errors="replace") as file:
+        with open(f"/proc/{process}/{name}", encoding="utf-8", errors="replace") as file:
             return file.read()
     except OSError:
         return ""
