@@ -12,13 +12,13 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from deployment import ADMIN_KEY, GUIDE, IDLE_SECONDS, PROXIES, behind, is_ready, shell
-from engine import BASE_IMAGE, IMAGE, LABEL, ROOT, now_s, wait_until
+from deployment import ADMIN_KEY, GUIDE, IDLE_SECONDS, PROXIES, Host, behind, is_ready, shell
+from engine import BASE_IMAGE, IMAGE, LABEL, ROOT, connected, now_s, wait_until
 from tests.clients.javascript import INSTALLED, PACKAGE, install
 from tests.models.conftest import providers  # noqa: F401
 from tests.scenarios.snippets import blocks_of, run_in_process, run_page
 
-from tallymark import AsyncClient
+from tallymark import AsyncClient, Event, MetricSchema
 from tallymark_node import dev
 from tallymark_node.config import Settings
 
@@ -101,6 +101,45 @@ async def test_an_image_as_the_hosts_build_it_brings_its_definitions(host, clone
     await host.wait_ready()
     async with AsyncClient(f"http://127.0.0.1:{host.port}", key=ADMIN_KEY) as client:
         assert (await client.take("acme", "calls")).left == 999
+
+
+async def test_the_recipes_for_a_backup_a_restore_and_a_redeployment(host, tmp_path):
+    """The test changes the names, the folder and the port, and builds no image."""
+    with connected() as engine:
+        restored = Host(engine).volume
+    name, backups, url = f"recipes-{host.port}", tmp_path / "backups", f"http://127.0.0.1:{host.port}"
+    (tmp_path / "secrets.env").write_text(
+        f"TALLYMARK_ADMIN_KEY={ADMIN_KEY}\nTALLYMARK_CLUSTER_SECRET={ADMIN_KEY[::-1]}\n"
+    )
+
+    async def run(words: str, volume: str = host.volume) -> None:
+        (lines,) = [text for _, text in blocks_of(page_of("reference/serve.md")) if words in text]
+        for pattern, ours in (
+            (r"^docker build.*|^17 .* root " + ("|^sudo " if os.getuid() == 0 else ""), ""),
+            ("--name tallymark", f"--name {name} --label {LABEL}=1 -v {backups}:/backups"),
+            ("(stop|rm|exec) tallymark", rf"\1 {name}"),
+            ("/mnt/backups/tallymark", str(backups)),
+            (" tallymark(?=$| cluster restore)", f" {IMAGE}"),
+            (":7080:", f":{host.port}:"),
+            ("tallymark-production", volume),
+            ("tallymark-restored", restored),
+        ):
+            lines = re.sub(pattern, ours, lines)
+        await shell(lines, tmp_path)
+
+    host.deploy(name=name)
+    async with AsyncClient(url, key=ADMIN_KEY, timeout=120) as client:
+        await client.metrics.create(MetricSchema(code="calls"))
+        await client.ingest(Event("acme", "calls"))
+        await run("install -d")
+        await run("docker stop")
+        await client.ingest(Event("acme", "calls"))
+        await run("docker exec")
+        await client.ingest(Event("acme", "calls"))
+    await run("cluster restore")
+    await run("docker stop", restored)
+    async with AsyncClient(url, key=ADMIN_KEY, timeout=120) as client:
+        assert (await client.query_realtime("acme", "calls")).total == 2
 
 
 @pytest.fixture(params=PROXIES)

@@ -66,7 +66,7 @@ class Server:
     Attributes:
         address: the gateway's address; it stays the same.
         store: the store's address in the present life.
-        api: the HTTP API's address in the present life.
+        api_address: the HTTP API's address in the present life.
         starts: the seconds of each start up to its `ready` line.
     """
 
@@ -76,7 +76,7 @@ class Server:
         self.environment = ENVIRONMENT | {"TALLYMARK_API_PORT": str(own_port(7080))} | (environment or {})
         self.address = ""
         self.store = ""
-        self.api = ""
+        self.api_address = ""
         self.starts: list[float] = []
         self.recycled: set[int] = set()  # partitions whose log no longer begins at 0
         self._host = own_host()
@@ -133,7 +133,7 @@ class Server:
         self.starts.append(time.perf_counter() - begun)
         names = dict(word.split("=", 1) for word in line.split()[1:])
         self.address, self.store = names["gateway"], names["store"]
-        self.api = names["api"].partition("://")[2]
+        self.api_address = names["api"].partition("://")[2]
         self._port = int(self.address.rsplit(":", 1)[1])
 
     async def die_writing(self, pattern: str, steps: int) -> None:

@@ -120,8 +120,8 @@ async def begin_endless_work(server, stack):
     stack.push_async_callback(stop_tasks, asyncio.ensure_future(anext(alerts)))
     head = b"POST /v1/%s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n"
     file = gzip.compress(b"customer,at,gb\n" + b"acme,2026-11-01,5\n" * 900_000, 1)
-    await send(server.api, head % (b"events", 100))
-    await send(server.api, head % (b"files?name=usage", len(file)) + file)
+    await send(server.api_address, head % (b"events", 100))
+    await send(server.api_address, head % (b"files?name=usage", len(file)) + file)
     await send(server.address, b"\x10")
     assert await wait_until(psutil.Process(server.pid).children)
 

@@ -177,14 +177,16 @@ async def run_page(
                 await run_javascript(program, node.api_address, folder, package)
                 program = ""
             if kind == "python":
-                await run_python(text, node.address, names)
+                ours = text.replace('Client("http://localhost:7080', f'Client("http://{node.api_address}')
+                await run_python(ours, node.address, names)
             elif kind == "csv":
                 (folder / "november.csv").write_text(text, encoding="utf-8")
             elif kind == "sh":
                 for line in filter(None, text.splitlines()):
                     await asyncio.to_thread(run_curl, line, node.api_address, folder)
             elif kind == "console":
-                for line in filter(None, text.splitlines()):
+                ours = text.replace("--server http://localhost:7080", f"--server http://{node.api_address}")
+                for line in filter(None, ours.splitlines()):
                     if line != "$ tallymark dev" and " run --role " not in line:  # those start servers
                         await command(line.removeprefix("$ "), node.address, folder)
     finally:
