@@ -1,7 +1,7 @@
 """`tallymark serve` fits 512 MB: it refuses what is too much, and never runs out of memory.
 
 With `-s` the test prints the figures of the guide "Size a server". Each load comes on top of the earlier
-loads' state. What counts is the memory that the kernel can't reclaim, of all the server's processes.
+loads' state. The test counts the memory that the kernel can't reclaim, of all the server's processes.
 """
 
 import asyncio

@@ -90,7 +90,7 @@ def address_of(command: list[str], environment: Mapping[str, str]) -> str:
 
 
 def _container_command() -> list[str]:
-    """Return the first process's command line. That of an init or a shell includes the server's."""
+    """Return the first process's command line. An init or a shell has the server's command in it."""
     return process_facts("cmdline", 1).replace("\0", " ").split()
 
 
