@@ -163,6 +163,20 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     # [deleted](retention.md). 0: all.
     retain_months: int = 0
 
+    # --- Backups
+    # A bucket such as `s3://bucket/folder`, or a folder on another disk, to which the server
+    # [backs itself up](backups.md). It needs the cluster secret. Empty: off.
+    backup_url: str = ""
+    # Answer a change only once the bucket has it, so that a lost disk loses nothing. Only for a single server
+    # with one process.
+    backup_wait: bool = False
+    # The longest time that a change waits for its upload.
+    backup_interval_s: float = 1.0
+    # For how many days every moment can be restored. The newest state is always kept.
+    backup_keep_days: int = 30
+    # The writer whose bucket this server takes over. A start that needs this setting prints its value.
+    backup_replaces: str = ""
+
     # --- Gateways
     # Close each bill this many days after its end. 0: only by hand.
     close_after_days: int = 0
@@ -278,6 +292,8 @@ _BOUNDS: dict[str, tuple[float, float]] = {
     "account_names_max": (0, 2**40),
     "close_after_days": (0, limits.CLOSE_AFTER_DAYS_MAX),
     "pending_bytes_max": (1, 2**62),
+    "backup_interval_s": (0.1, 86_400.0),
+    "backup_keep_days": (1, 36_500),
     "coalesce_ms": (0.0, 10_000.0),
     "webhook_retry_s": (0.001, 3_600.0),
     "sender_interval_s": (0.01, 3_600.0),
@@ -288,7 +304,14 @@ _BOUNDS: dict[str, tuple[float, float]] = {
 _ORIGIN = re.compile(r"https?://[a-z0-9.-]+(:[0-9]{1,5})?")
 # The key travels in a header, so only this machine may be reached without TLS.
 _STRIPE_URL = re.compile(r"(https://[a-z0-9.-]+|http://(localhost|127\.0\.0\.1))(:[0-9]{1,5})?/?")
-_TRIMMED = ("admin_key", "cluster_secret", "stripe_key", "stripe_webhook_secret")
+_TRIMMED = (
+    "admin_key",
+    "backup_url",
+    "backup_replaces",
+    "cluster_secret",
+    "stripe_key",
+    "stripe_webhook_secret",
+)
 _KINDS = {int: "whole number", float: "number", str: "text"}
 _BOOLEANS = {"true": True, "1": True, "false": False, "0": False}
 
@@ -431,7 +454,14 @@ def _check_stripe(settings: Settings) -> None:
         )
 
 
+def _check_backup(settings: Settings) -> None:
+    for name in ("backup_wait", "backup_interval_s", "backup_keep_days", "backup_replaces"):
+        if settings.is_set(name) and not settings.backup_url:
+            raise InvalidRequestError(f"{name} needs backup_url, the bucket for the backup")
+
+
 def _check_texts(settings: Settings) -> None:
+    _check_backup(settings)
     _check_stripe(settings)
     if settings.cluster_secret and settings.cluster_secret_file:
         raise InvalidRequestError("set cluster_secret or cluster_secret_file, not both")

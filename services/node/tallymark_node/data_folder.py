@@ -10,6 +10,7 @@ from typing import Final
 from tallymark_protocol.errors import InvalidRequestError
 
 RESTORING: Final = ".restoring"  # the folder in which a restore works, inside an existing data directory
+RECOVERED: Final = ".recovered"  # what a start has restored from its bucket, until that is moved up
 _MARKER_SUFFIX: Final = ".needed"
 
 
@@ -45,6 +46,10 @@ def enclosed_data_dirs(data_dir: Path) -> list[Path]:
 
 def check_not_restoring(data_dir: Path) -> None:
     """Raise InvalidRequestError if a restore into a data directory is running, or was cut off."""
+    if (data_dir / RECOVERED).exists():
+        raise InvalidRequestError(
+            f"a restore into {data_dir} hasn't finished: start the server with its backup_url"
+        )
     if (data_dir / RESTORING).exists():
         raise InvalidRequestError(
             f"a restore into {data_dir} hasn't finished: wait for it, or empty the folder, including "

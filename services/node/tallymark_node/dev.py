@@ -19,6 +19,7 @@ from tallymark_api import instance as api
 from tallymark_framing.addresses import join_address, split_address
 from tallymark_framing.local_connections import reachable_locally
 from tallymark_ingest import server as ingest
+from tallymark_node.backup.continuous.service import ContinuousBackup, opened
 from tallymark_node.config import ROLES, Settings
 from tallymark_node.data_folder import holds_store, outbox_folder, store_count, store_folder
 from tallymark_node.dev_clock import do_due_work, open_clock
@@ -68,6 +69,8 @@ class Node:
         open_api: lets the API of `tallymark serve` take connections.
         coordinator: of the server.
         grpc_address: of gRPC health and administration; "" without them.
+        backup: the continuous backup, if there is one.
+        ending: when one of these is set, the server must be stopped. Its stop raises the reason.
     """
 
     def __init__(
@@ -82,7 +85,10 @@ class Node:
         moving: MoveCatalog,
         coordinator: Coordinator,
         grpc_address: str = "",
+        backup: ContinuousBackup | None = None,
     ) -> None:
+        self.backup = backup
+        self.ending = () if backup is None else (backup.ending,)
         self.coordinator = coordinator
         self.open_api = http.accept
         self.monitor = monitor
@@ -153,9 +159,14 @@ def _role_addresses(settings: Settings, offset: int) -> tuple[Settings, str]:
 
 @contextlib.asynccontextmanager
 async def running(
-    settings: Settings, report: Callable[[str], None] = lambda _: None, api_address: str = ""
+    settings: Settings,
+    report: Callable[[str], None] = lambda _: None,
+    api_address: str = "",
+    check_folder: Callable[[], Awaitable[None]] | None = None,
 ) -> AsyncIterator[Node]:
     """Start the coordinator and all roles; stop them at the end. `api_address` overrides the settings.
+
+    `check_folder` is awaited before the roles start, and after any restore from `backup_url`.
 
     Raises:
         TallymarkError, OSError, DiskError: why a role can't start.
@@ -171,14 +182,19 @@ async def running(
         join_address(settings.host, settings.port),
         api_address or api_listen(settings, report),
     )
-    coordinator = open_coordinator(settings)
-    try:
-        settings = await with_stored_name(settings, coordinator)
-    except BaseException:
-        await coordinator.close()
-        raise
-    async with roles_running(settings, slot, coordinator, report) as node:
-        yield node
+    async with contextlib.AsyncExitStack() as stack:
+        backup = await stack.enter_async_context(opened(settings, report)) if settings.backup_url else None
+        if check_folder is not None:
+            await check_folder()
+        coordinator = open_coordinator(settings)
+        try:
+            settings = await with_stored_name(settings, coordinator)
+        except BaseException:
+            await coordinator.close()
+            raise
+        yield await stack.enter_async_context(
+            roles_running(settings, slot, coordinator, report, backup=backup)
+        )
 
 
 @contextlib.asynccontextmanager
@@ -188,6 +204,8 @@ async def roles_running(
     coordinator: FileCoordinator | RemoteCoordinator,
     report: Callable[[str], None],
     drained: Callable[[], Awaitable[None]] | None = None,
+    *,
+    backup: ContinuousBackup | None = None,
 ) -> AsyncIterator[Node]:
     """Start all roles; stop them at the end, the gateway first, and close the coordinator.
 
@@ -197,6 +215,7 @@ async def roles_running(
         coordinator: this process's own, or its parent's.
         report: takes sentences for the operator.
         drained: awaited at the end, between the stop of the gateway and the stop of the store.
+        backup: copies the store and this process's own coordinator.
 
     Raises:
         TallymarkError, OSError, DiskError: why a role can't start.
@@ -248,6 +267,11 @@ async def roles_running(
         )
         stack.push_async_callback(stores.close)
         monitor.watch_store(stores)
+        if backup is not None:
+            assert isinstance(coordinator, FileCoordinator), "only a single process has such a backup"
+            await stack.enter_async_context(
+                backup.copying(settings, stores.node.log_feed, coordinator, protection)
+            )
         starter = RoleStarter(stack, monitor, clock, rng, for_callers, moving)
         told, listen = _role_addresses(settings, slot.number)
         queries = await starter.start_query(told, monitor.counted("query", fenced), listen)
@@ -269,6 +293,8 @@ async def roles_running(
         gateway.api_port = split_address(http.address)[1]
         grpc = await stack.enter_async_context(grpc_served(settings, monitor.readiness, gateway, for_callers))
         stack.callback(monitor.stopping)
+        if backup is not None:
+            stack.callback(backup.copier.begin_stop)
         if gateway.test_clock is not None and alerting is not None:
             work = partial(do_due_work, clock, stores, gateway, alerting, http)
             if failure := await gateway.test_clock.start(work):
@@ -277,4 +303,6 @@ async def roles_running(
             warn_if_open(settings, keys, report, "for production, run `tallymark serve`")
         failed = (stores.failed, *coordinator_failed)
         alerts_address = "" if alerting is None else alerting.address
-        yield Node(gateway, queries, stores, alerts_address, http, failed, monitor, moving, coordinator, grpc)
+        yield Node(
+            gateway, queries, stores, alerts_address, http, failed, monitor, moving, coordinator, grpc, backup
+        )

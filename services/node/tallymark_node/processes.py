@@ -67,6 +67,7 @@ class Server(NamedTuple):
     moving: MoveCatalog
     coordinator: Coordinator
     open_api: Callable[[], None]  # lets the workers of `tallymark serve` take the API's connections
+    ending: tuple[asyncio.Event, ...] = ()  # as in `dev.Node`
 
 
 class _CoordinatorHandler(HandlerBase):

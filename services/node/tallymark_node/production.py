@@ -3,7 +3,7 @@
 The start has these steps. Only health checks are answered before the last step.
 
 1. The public port opens.
-2. The data folder is checked, and marked as requiring keys.
+2. The data folder is restored from `backup_url` if it is empty, checked, and marked as requiring keys.
 3. The roles start on loopback, and recover.
 4. The caller of `running` applies definitions.
 5. The API takes the public port over.
@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -72,20 +73,27 @@ async def running(
     settings = msgspec.structs.replace(settings, **_OTHER_PORTS, host=_LOOPBACK, is_production=True)
     protection = Protection(settings, "")
     has_admin_key = bool(protection.admin_keys())
-    if not has_admin_key and not (Path(settings.data_dir) / "coordinator").exists():
+    if (
+        not has_admin_key
+        and not settings.backup_url
+        and not (Path(settings.data_dir) / "coordinator").exists()
+    ):
         raise InvalidRequestError(_NO_KEY.format(settings.data_dir))  # before a folder is created
     count = processes.process_count(settings)
     async with contextlib.AsyncExitStack() as stack:
         port = await stack.enter_async_context(
             public_port.opened(host, settings.api_port, protection.context)
         )
-        await _close_folder(settings, has_admin_key=has_admin_key)
+        close_folder = partial(_close_folder, settings, has_admin_key=has_admin_key)
         settings = msgspec.structs.replace(settings, port=_gateway_port(settings))
         server: dev.Node | processes.Server
         if count > 1:
+            await close_folder()
             server = await stack.enter_async_context(processes.running(settings, count, report, port.share()))
         else:
-            server = await stack.enter_async_context(dev.running(settings, report, port.share()))
+            server = await stack.enter_async_context(
+                dev.running(settings, report, port.share(), close_folder)
+            )
         await wait_served(server.address)
         if prepare is not None:
             await prepare(server.address, server.coordinator)

@@ -73,7 +73,8 @@ class Protection:
             self._shown,
         )
 
-    def _secrets(self) -> list[str]:
+    def secrets(self) -> list[str]:
+        """Return the current cluster secrets, beginning with the secret that this node shows."""
         if self._secret_file is not None:
             return self._secret_file.secrets
         return self._fixed_secrets
@@ -86,18 +87,18 @@ class Protection:
             problem = f"must be ASCII without spaces or line breaks, and can't start with {TOKEN_PREFIX}"
         elif len(key) < _ADMIN_KEY_CHARACTERS_MIN or _is_pattern(key):
             problem = f"could be guessed: it needs at least {_ADMIN_KEY_CHARACTERS_MIN} random characters"
-        elif key in self._secrets():
+        elif key in self.secrets():
             problem = "must differ from the cluster secret"
         else:
             return
         raise InvalidRequestError(f"the admin key {problem}. {HOW_TO_MAKE_A_KEY}")
 
     def _shown(self) -> str:
-        return next(iter(self._secrets()), "")
+        return next(iter(self.secrets()), "")
 
     def _mark(self) -> str:
         """Return the marks by which nodes are told apart that don't know each other; see `Node.mark`."""
-        known = [secret.encode() for secret in self._secrets()]
+        known = [secret.encode() for secret in self.secrets()]
         if self._authority:
             known = [read_pem(self._authority)]
         return ",".join(
@@ -125,7 +126,7 @@ class Protection:
 
     def _accept(self) -> None:
         for access in self._accesses:
-            access.accept(self.admin_keys(), self._secrets())
+            access.accept(self.admin_keys(), self.secrets())
 
     async def keep_new(self) -> None:
         """Look at the files of certificates, secrets and keys now and then, for ever, and use what is new."""

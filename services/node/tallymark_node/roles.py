@@ -230,11 +230,16 @@ def open_coordinator(settings: Settings) -> FileCoordinator:
     try:
         return FileCoordinator(Path(settings.data_dir) / "coordinator", RealClock())
     except UnavailableError:
-        raise UnavailableError(
-            f"a server already runs on the data in {settings.data_dir}: use it, stop it, or choose another "
-            "folder",
-            retriable=False,
-        ) from None
+        raise folder_in_use(settings) from None
+
+
+def folder_in_use(settings: Settings) -> UnavailableError:
+    """Return the error for a data directory that another process has locked."""
+    return UnavailableError(
+        f"a server already runs on the data in {settings.data_dir}: use it, stop it, or choose another "
+        "folder",
+        retriable=False,
+    )
 
 
 def lease_coordinator(settings: Settings, monitor: Monitor, identity: Identity) -> Callable[[], Coordinator]:

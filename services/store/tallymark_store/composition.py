@@ -57,6 +57,7 @@ from tallymark_store.engine.store import Store, StoreData
 from tallymark_store.pins import Pins
 from tallymark_store.replicas.backups import Backups
 from tallymark_store.replicas.hosted import HostedReplicas
+from tallymark_store.replicas.log_feed import LogFeed
 from tallymark_store.replicas.pin_sets import PinSets
 from tallymark_store.replicas.placement import Placement
 from tallymark_store.replicas.snapshots import Snapshots
@@ -89,6 +90,7 @@ class StoreParts(NamedTuple):
     placement: Placement
     snapshots: Snapshots
     backups: Backups
+    log_feed: LogFeed
     spilling: Spilling
     capacity: CapacityWatch
     checkpointer: Checkpointer
@@ -190,6 +192,7 @@ def compose(
         ),
         snapshots=snapshots,
         backups=backups,
+        log_feed=LogFeed(files, opened.disk, partition_count),
         spilling=spilling,
         capacity=capacity,
         checkpointer=checkpointer,

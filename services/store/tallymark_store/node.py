@@ -26,6 +26,7 @@ from tallymark_store.engine.derived_metrics import DerivedMetrics
 from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.store import Store
 from tallymark_store.hand_over import hand_over
+from tallymark_store.replicas.log_feed import LogFeed
 from tallymark_store.replication.background import Background
 from tallymark_store.startup import OpenedData, check_revision, open_data_directory
 
@@ -250,6 +251,11 @@ class StoreNode:
             UnavailableError: it does not run yet, or its log has failed.
         """
         return self._running_parts().store
+
+    @property
+    def log_feed(self) -> LogFeed:
+        """The store's log, for a continuous backup. Raises as `store`."""
+        return self._running_parts().log_feed
 
     def _running_parts(self) -> StoreParts:
         if self.parts is None or self.failed.is_set():

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
@@ -67,10 +67,13 @@ class MemoryCoordinator(Coordinator):
 
     Attributes:
         failed: set when the coordinator has failed for good, and the process must end.
+        before_visible: if set, gets each written state before anybody sees it. Its error fails the mutations,
+            which may still come back with the next start.
     """
 
     def __init__(self, clock: Clock) -> None:
         self.failed = asyncio.Event()
+        self.before_visible: Callable[[Image], Awaitable[None]] | None = None
         self._clock = clock
         self._start(CoordinatorState())
 
@@ -90,6 +93,10 @@ class MemoryCoordinator(Coordinator):
     def revision(self) -> int:
         """The revision of the last written change."""
         return self._state.revision
+
+    def image(self) -> Image:
+        """Return the state that readers see."""
+        return self._state.image()
 
     async def get(self, key: bytes) -> KeyValue | None:
         """Read one key; see the port."""
@@ -175,7 +182,9 @@ class MemoryCoordinator(Coordinator):
                         _fail(mutation.future, error)
                 if work.revision != self._state.revision:
                     try:
-                        await self._persist(work.image())
+                        await self._persist(image := work.image())
+                        if self.before_visible is not None:
+                            await self.before_visible(image)
                     except TallymarkError as error:
                         for mutation in group:
                             _fail(mutation.future, error)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from obstore.exceptions import AlreadyExistsError, BaseError, PermissionDeniedError
 
-from tallymark_runtime.object_stores.targets import READ_BYTES
+from tallymark_runtime.object_stores.targets import MARKER, MARKER_TEXT, READ_BYTES
 from tallymark_runtime.system.randomness import secret_bytes
 
 if TYPE_CHECKING:
@@ -33,10 +33,6 @@ if TYPE_CHECKING:
 
 PART_BYTES: Final = 8 * 1024 * 1024  # of an upload in parts; services take 10,000 parts of an object
 PARTS_MAX: Final = 2  # are sent at a time: with the part that gathers, an upload takes up to 32 MiB of memory
-MARKER: Final = "conditional-write.txt"
-_MARKER_TEXT: Final = (
-    b"Tallymark writes this object only where there is none, to see whether the store heeds that.\n"
-)
 _CLAIM: Final = ".claim"  # at the end of the name of an object by which a writer claims a name
 _NO_BUCKET: Final = ("NoSuchBucket", "ContainerNotFound")  # codes of errors: S3's and Google's, and Azure's
 
@@ -109,9 +105,10 @@ class BucketTarget:
                     "the object store doesn't support conditional writes, so names are claimed with separate "
                     "marker objects"
                 )
-        return self._create(name, data) if self._heeds_conditions else self._claim(name, data)
+        return self.add_exclusively(name, data) if self._heeds_conditions else self._claim(name, data)
 
-    def _create(self, name: str, data: bytes) -> bool:
+    def add_exclusively(self, name: str, data: bytes) -> bool:
+        """Write an object on the condition that there is none. Some services ignore the condition."""
         with _reached(self._store):
             try:
                 self._sending.put(name, data, mode="create", use_multipart=False)
@@ -125,11 +122,13 @@ class BucketTarget:
         Some services ignore the condition, and others refuse every write that has one.
         """
         try:
-            return not (self._create(MARKER, _MARKER_TEXT) and self._create(MARKER, _MARKER_TEXT))
+            return not (
+                self.add_exclusively(MARKER, MARKER_TEXT) and self.add_exclusively(MARKER, MARKER_TEXT)
+            )
         except OSError:
             with _reached(self._store):
                 # Raises where nothing can be written.
-                self._store.put(MARKER, _MARKER_TEXT, use_multipart=False)
+                self._store.put(MARKER, MARKER_TEXT, use_multipart=False)
             return False
 
     def _claim(self, name: str, data: bytes) -> bool:
@@ -169,6 +168,12 @@ class BucketTarget:
     def names(self, folder: str) -> list[str]:
         """Return the names in a folder."""
         return sorted(name.removeprefix(f"{folder}/") for name in self._list(folder))
+
+    def folders(self, folder: str) -> list[str]:
+        """Return the names of the folders in a folder."""
+        with _reached(self._store):
+            found = self._store.list_with_delimiter(folder)["common_prefixes"]
+        return sorted(path.rstrip("/").rpartition("/")[2] for path in found)
 
     def _list(self, folder: str) -> dict[str, int]:
         """Return the sizes of a folder's objects, by their whole names."""

@@ -15,13 +15,17 @@ import os
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, runtime_checkable
 
 from tallymark_framing.system_calls import sync_file, sync_folder
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.system.randomness import secret_bytes
 
 READ_BYTES: Final = 4 * 1024 * 1024
+MARKER: Final = "conditional-write.txt"
+MARKER_TEXT: Final = (
+    b"Tallymark writes this object only where there is none, to see whether the store heeds that.\n"
+)
 _DEAD_S: Final = 3600  # without a write: the file's writer is dead
 _PRIVATE_FOLDER: Final = "coordinator"  # of a backup: its objects have secrets, and are for this user alone
 
@@ -73,6 +77,19 @@ class Target(Protocol):
 
     def delete(self, name: str) -> None:
         """Remove an object, if it is there. Raises OSError."""
+        ...
+
+
+@runtime_checkable
+class ConditionalTarget(Target, Protocol):
+    """A target that can be a log with one writer."""
+
+    def add_exclusively(self, name: str, data: bytes) -> bool:
+        """Like `add`, in one atomic step: a name is either free, or has its whole object."""
+        ...
+
+    def folders(self, folder: str) -> list[str]:
+        """Return the sorted names of a folder's folders. Some may be empty."""
         ...
 
 
@@ -139,6 +156,21 @@ class FolderTarget:
         finally:
             claim.unlink()
 
+    def add_exclusively(self, name: str, data: bytes) -> bool:
+        """Write an object, unless the name is taken. The file system must have hard links."""
+        path = self._root / name
+        writer = _FolderWriter(path)
+        try:
+            writer.write(data)
+            return writer.link()
+        finally:
+            writer.abort()
+
+    def folders(self, folder: str) -> list[str]:
+        """Return the names of the folders in a folder."""
+        path = self._root / folder
+        return sorted(entry.name for entry in path.iterdir() if entry.is_dir()) if path.is_dir() else []
+
     def read(self, name: str) -> Iterator[bytes]:
         """Return an object's bytes, piece by piece."""
         with (self._root / name).open("rb") as file:
@@ -180,6 +212,18 @@ class _FolderWriter:
             self.abort()
             raise
         sync_folder(self._path.parent)
+
+    def link(self) -> bool:
+        """Give the object its name, unless that is taken."""
+        self._file.flush()
+        sync_file(self._file.fileno())
+        try:
+            os.link(self._temporary, self._path)
+        except FileExistsError:
+            return False
+        finally:
+            sync_folder(self._path.parent)
+        return True
 
     def abort(self) -> None:
         self._temporary.unlink(missing_ok=True)  # first: on a full disk closing fails
@@ -235,6 +279,19 @@ class MemoryTarget:
             self.objects[name] = data
             return True
 
+    def add_exclusively(self, name: str, data: bytes) -> bool:
+        """Write an object, unless the name is taken."""
+        return self.add(name, data)
+
+    def folders(self, folder: str) -> list[str]:
+        """Return the names of the folders in a folder."""
+        return sorted({name.partition("/")[0] for name in self._inside(folder) if "/" in name})
+
+    def _inside(self, folder: str) -> list[str]:
+        return [
+            name.removeprefix(f"{folder}/") for name in list(self.objects) if name.startswith(f"{folder}/")
+        ]
+
     def check_capacity(self, more_bytes: int) -> None:
         """Refuse bytes that there is no space for. Raises OSError."""
         if self._capacity_bytes is None:
@@ -252,8 +309,7 @@ class MemoryTarget:
 
     def names(self, folder: str) -> list[str]:
         """Return the names in a folder."""
-        inside = [name.removeprefix(f"{folder}/") for name in self.objects if name.startswith(f"{folder}/")]
-        return sorted(name for name in inside if "/" not in name)
+        return sorted(name for name in self._inside(folder) if "/" not in name)
 
     def delete(self, name: str) -> None:
         """Remove an object."""

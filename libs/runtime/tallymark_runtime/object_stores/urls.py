@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_runtime.object_stores.targets import ArrowTarget, FolderTarget, Target
+from tallymark_runtime.object_stores.targets import ArrowTarget, ConditionalTarget, FolderTarget, Target
 
 _BUCKETS: Final = frozenset({"s3", "gs", "gcs", "abfs", "abfss"})  # schemes of URLs
 
@@ -38,3 +38,11 @@ def open_target(location: str, inside: str = "", *, tell: Callable[[str], None] 
 
         return open_bucket(location, inside, tell=tell)
     return ArrowTarget(location, inside)
+
+
+def open_conditional_target(location: str) -> ConditionalTarget:
+    """Open a folder or a bucket. Raises InvalidRequestError for any other location."""
+    target = open_target(location)
+    if not isinstance(target, ConditionalTarget):
+        raise InvalidRequestError("a continuous backup needs conditional writes: choose a bucket or a folder")
+    return target

@@ -49,6 +49,11 @@ def seal(items: list[KeyValue], secret: str, cluster_id: str) -> list[KeyValue]:
     ]
 
 
+def proof(secret: str, cluster_id: str) -> bytes:
+    """Return bytes by which a cluster's secret is recognised, even if it has encrypted no record."""
+    return _cipher(secret, cluster_id).encrypt(b"proof", None)
+
+
 def is_sealed(items: list[KeyValue]) -> bool:
     """Return whether secrets are encrypted."""
     return any(item.value.startswith(_SEALED) for item in items)

@@ -21,6 +21,7 @@ from tallymark_runtime.system.clock import RealClock
 
 DRAIN_S: Final = 2.5
 EXIT_S: Final = 4.0
+_CLOSING_S: Final = 0.4  # for closing files and reporting, after the last step
 _GRACE_S_MIN: Final = 0.1  # for work that doesn't hang, after other work has used up the time
 _EXIT_NOTE: Final = b"stopped without waiting for the work under way; all acknowledged events are on disk\n"
 
@@ -50,6 +51,11 @@ def enforce() -> Callable[[], None]:
 def within_deadline(wanted_s: float) -> float:
     """Return how long to wait for work under way: `wanted_s`, or less if the process must stop sooner."""
     return min(wanted_s, max(DRAIN_S - _elapsed_s(), _GRACE_S_MIN)) if _signals_ns else wanted_s
+
+
+def before_exit(wanted_s: float) -> float:
+    """Return how long to wait for the stop's last step: `wanted_s`, or less if the process exits sooner."""
+    return min(wanted_s, max(EXIT_S - _CLOSING_S - _elapsed_s(), 0.0)) if _signals_ns else wanted_s
 
 
 def _elapsed_s() -> float:

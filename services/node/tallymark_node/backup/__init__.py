@@ -1,5 +1,6 @@
 """Backup and restore of a cluster.
 
+    continuous    the continuous backup of a server with one process
     cuts          a consistent point in time across the coordinator and all partitions
     writer        writes a backup of one cut
     reuse         reads back the objects that a backup reuses
@@ -8,6 +9,7 @@
     history       finds a cluster's backups
     layout        the objects of a backup, and their names in the target
     restore       creates a data directory from a backup
+    store_restore writes a backup's partitions to a store's folder
     new_cluster   the new cluster that a restore or a move creates
     keys          writes a restored cluster's keys to a running coordinator
 

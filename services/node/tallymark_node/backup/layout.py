@@ -227,7 +227,7 @@ def _checked_json(data: bytes) -> bytes | None:
 def load_checked(target: Target, name: str, kind: type[T]) -> T | None:
     """Return a record of `encode_checked`, or None if it is missing or damaged. Raises OSError."""
     try:
-        text = _checked_json(b"".join(_read(target, name)))
+        text = _checked_json(b"".join(read_pieces(target, name)))
         return None if text is None else msgspec.json.decode(text, type=kind)
     except (DamagedObjectError, msgspec.DecodeError):
         return None
@@ -342,7 +342,7 @@ def read_object(target: Target, name: str, size: int, crc32c: int) -> Iterator[b
         OSError: the target can't be read.
     """
     found = crc = 0
-    for data in _read(target, name):
+    for data in read_pieces(target, name):
         found += len(data)
         crc = google_crc32c.extend(crc, data)
         yield data
@@ -352,7 +352,8 @@ def read_object(target: Target, name: str, size: int, crc32c: int) -> Iterator[b
         )
 
 
-def _read(target: Target, name: str) -> Iterator[bytes]:
+def read_pieces(target: Target, name: str) -> Iterator[bytes]:
+    """Yield an object's bytes. Raises DamagedObjectError (it is missing, or has a bad sector), OSError."""
     try:
         yield from target.read(name)
     except FileNotFoundError:

@@ -52,11 +52,12 @@ class NewCluster:
     """Writes everything that a new cluster needs apart from the partitions' data.
 
     Args:
-        cluster: the cluster's constants. Its id is replaced.
+        cluster: the cluster's constants.
         node_id: the id of the only node.
         rng: generates ids.
         is_separate: whether clients treat the new cluster as unrelated, and so don't send it the events that
             they queued for the old cluster.
+        keeps_id: whether the new cluster continues the old cluster's history, under the same id.
 
     Attributes:
         cluster: the new cluster's constants.
@@ -65,12 +66,19 @@ class NewCluster:
     """
 
     def __init__(
-        self, cluster: Cluster, node_id: str, rng: random.Random, *, is_separate: bool = False
+        self,
+        cluster: Cluster,
+        node_id: str,
+        rng: random.Random,
+        *,
+        is_separate: bool = False,
+        keeps_id: bool = False,
     ) -> None:
         self._node_id = node_id
         self._rng = rng
         origin_id = "" if is_separate else cluster.lasting_id
-        self.cluster = msgspec.structs.replace(cluster, cluster_id=self._new_id(), origin_id=origin_id)
+        renamed = msgspec.structs.replace(cluster, cluster_id=self._new_id(), origin_id=origin_id)
+        self.cluster = cluster if keeps_id else renamed
         self.copy_ids = {number: self._new_id() for number in range(cluster.partition_count)}
         self.seen = 0
 
@@ -168,3 +176,13 @@ def publish(made: Path, data_dir: Path) -> None:
         data_dir.rmdir()
     made.rename(data_dir)
     RealDisk(data_dir.parent).sync_dir()
+
+
+def move_up(made: Path) -> None:
+    """Durably move a finished data directory's contents to its parent. Raises OSError, DiskError."""
+    disk = RealDisk(made.parent)
+    for path in sorted(made.iterdir()):
+        path.rename(made.parent / path.name)
+    disk.sync_dir()  # before a server may start
+    made.rmdir()
+    disk.sync_dir()

@@ -260,7 +260,7 @@ async def _dev(settings: Settings, data_dir: Path, file: DefinitionsFile | None,
         settle()
         click.echo(f"ready {node.addresses(settings)} data={data_dir}")
         _end_once_moved(node.moving, print_progress)
-        return await until(stop, node.failed)
+        return await until(stop, node.failed, also=node.ending)
 
 
 async def _serve(settings: Settings, file: DefinitionsFile | None, stop: asyncio.Event) -> int:
@@ -274,7 +274,7 @@ async def _serve(settings: Settings, file: DefinitionsFile | None, stop: asyncio
         settle()
         click.echo(f"ready api={url} gateway={server.address} data={data_dir}")
         _end_once_moved(server.moving, print_progress)
-        return await until(stop, server.failed, logging.getLogger(__name__).error)
+        return await until(stop, server.failed, logging.getLogger(__name__).error, server.ending)
 
 
 async def _apply(settings: Settings, address: str, file: DefinitionsFile | None) -> None:

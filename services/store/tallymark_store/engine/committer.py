@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import msgspec
@@ -59,6 +59,7 @@ class Committer:
         flush_due: whether `_flush` is scheduled.
         reads_in_progress: the number of unfinished reads. The event loop never syncs the log itself while
             there are any.
+        on_synced: if set, gets each sync in place of `Replicating.synced` (`replicas.log_feed`).
     """
 
     replicating: Replicating
@@ -76,6 +77,7 @@ class Committer:
         self.pending: defaultdict[int, deque[PendingResponse]] = defaultdict(deque)
         self.flush_due = False
         self.reads_in_progress = 0
+        self.on_synced: Callable[[Mapping[int, tuple[int, int]]], None] | None = None
         self._wal = wal
         self._partitions = partitions
         self._folding = folding
@@ -140,12 +142,18 @@ class Committer:
                 group = self._synced.popleft()
                 for number, end in group.log_ends.items():
                     ends[number] = (group.number, end)
-            self.replicating.synced(ends)
+            (self.on_synced or self.replicating.synced)(ends)
             self._synced_s = self._loop.time()
             if self._marker_timer is None:
                 self._marker_timer = self._loop.call_later(MARKER_DELAY_S, self._write_marker_if_idle)
         if self._progress.waiters:
             self._progress.notify()
+
+    def count_syncs(self, ends: Mapping[int, tuple[int, int]]) -> None:
+        """Tell the replicas of syncs that `on_synced` has held back."""
+        if ends and not self._halted:
+            with self._turn:
+                self.replicating.synced(ends)
 
     def _write_marker_if_idle(self) -> None:
         idle_s = self._loop.time() - self._synced_s

@@ -13,7 +13,11 @@ from tallymark_store.replication.driver import Replicating
 
 
 class LedPartitions:
-    """Looks up the partitions that this store leads: `serving` for reads, and `leading` for writes."""
+    """Looks up the partitions that this store leads: `serving` for reads, and `leading` for writes.
+
+    Attributes:
+        refusal: while not empty, the reason why no partition is served.
+    """
 
     def __init__(
         self,
@@ -24,6 +28,7 @@ class LedPartitions:
         clock: Clock,
         moving: Moving,
     ) -> None:
+        self.refusal = ""
         self._partitions = partitions
         self._replicating = replicating
         self._replicas = replicating.replicas
@@ -41,6 +46,8 @@ class LedPartitions:
         """
         if self._moving.is_closed and not also_closed:
             raise UnavailableError(self._moving.refusal().message)
+        if self.refusal:
+            raise UnavailableError(self.refusal)
         partition = self._partitions.get(number)
         if partition is not None and (error := partition.error) is not None:
             raise UnavailableError(error.message, code=error.code, retriable=error.retriable)
@@ -56,7 +63,13 @@ class LedPartitions:
             BackpressureError: the log still has no space for the epoch's first record.
         """
         partition = self._partitions.get(number)
-        if partition is None or partition.error is not None or partition.epoch == 0 or self._moving.is_closed:
+        if (
+            partition is None
+            or partition.error is not None
+            or partition.epoch == 0
+            or self._moving.is_closed
+            or self.refusal
+        ):
             partition = self.serving(number)  # raises the matching error
         if partition.epoch_due:
             self._records.start_epoch(partition, partition.epoch)

@@ -349,6 +349,13 @@ class Store:
         self.folding.schedule_fold()
         self.progress.notify()
 
+    def refuse(self, reason: str) -> None:
+        """Refuse all calls for a reason, and leave the uncommitted appends in doubt. "" ends the refusal."""
+        self._led.refusal = reason
+        if reason:
+            for number in self.partitions:
+                self.committer.fail_uncommitted(number)
+
     def discarded(self, partition: Partition, copy_id: str) -> None:
         """Discard a replica's state, and register a new, empty replica under the replica id `copy_id`."""
         number = partition.partition

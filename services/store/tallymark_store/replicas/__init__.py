@@ -5,6 +5,7 @@
     damage               takes a replica out of service when a read finds damage
     pin_sets             pins a partition's files while another store or a backup reads them
     backups              the store's side of `tallymark cluster backup`
+    log_feed             the store's side of a continuous backup
     packed_records       the format of log records in a backup
     snapshots            decides which snapshots are sent and accepted
     snapshot_sender      offers a snapshot, and sends its pieces

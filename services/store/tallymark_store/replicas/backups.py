@@ -290,7 +290,7 @@ class Backups:
             found = self._store.wal.read(number, offset)
             if found is None:
                 raise _log_gone_error(number)
-            packed = pack_record(found[0], found[1].tobytes())
+            packed = pack_record(*found)
             part = packed[skip : skip + left]
             parts.append(part)
             left -= len(part)

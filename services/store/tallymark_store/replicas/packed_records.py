@@ -19,29 +19,31 @@ from typing import Final
 import google_crc32c
 
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_store.wal import RecordMeta
+from tallymark_store.wal import RecordMeta, Wal
+from tallymark_store.wal.format import INTERNAL_KINDS, ByteArray
 
 _HEAD: Final = struct.Struct("<IIIB7xqqqqq")
+HEADER_BYTES: Final = _HEAD.size
+_SYNC_BYTES: Final = 8 * 1024 * 1024  # of the log between two syncs
 
 
-def pack_record(meta: RecordMeta, payload: bytes) -> bytes:
-    """Return a record's header followed by its payload."""
-    packed = bytearray(
-        _HEAD.pack(
-            0,
-            len(payload),
-            meta.count,
-            meta.kind,
-            meta.epoch,
-            meta.base_offset,
-            meta.append_ns,
-            meta.min_time_ns,
-            meta.max_time_ns,
-        )
+def pack_record(meta: RecordMeta, payload: bytes | ByteArray) -> bytes:
+    """Return a record's header followed by its payload, which must be read-only."""
+    head = _HEAD.pack(
+        0,
+        len(payload),
+        meta.count,
+        meta.kind,
+        meta.epoch,
+        meta.base_offset,
+        meta.append_ns,
+        meta.min_time_ns,
+        meta.max_time_ns,
+    )[4:]
+    crc: int = google_crc32c.extend(google_crc32c.value(head), payload)
+    return b"".join(
+        (crc.to_bytes(4, "little"), head, payload if isinstance(payload, bytes) else payload.data)
     )
-    packed += payload
-    packed[:4] = int(google_crc32c.value(bytes(packed[4:]))).to_bytes(4, "little")
-    return bytes(packed)
 
 
 def unpack_records(partition: int, data: memoryview) -> Iterator[tuple[RecordMeta, bytes]]:
@@ -61,3 +63,24 @@ def unpack_records(partition: int, data: memoryview) -> Iterator[tuple[RecordMet
         meta = RecordMeta(partition, kind, epoch, base, count, append_ns, low, high)
         yield meta, bytes(data[at + _HEAD.size : end])
         at = end
+
+
+def append_packed(wal: Wal, partition: int, data: bytes, *, skip_below: int = 0) -> None:
+    """Append packed records to a partition's log, except those below an offset. The caller syncs last.
+
+    Raises:
+        RemoteProtocolError: a record is damaged, or doesn't begin at the log's end.
+    """
+    for meta, payload in unpack_records(partition, memoryview(data)):
+        if meta.base_offset < skip_below:
+            continue
+        if meta.base_offset != wal.log_end(partition):
+            raise RemoteProtocolError(
+                f"the backup of partition {partition} has a record at offset {meta.base_offset}, but the "
+                f"previous record ends at {wal.log_end(partition)}"
+            )
+        if meta.count == 0 or meta.kind in INTERNAL_KINDS:
+            raise RemoteProtocolError(f"the backup of partition {partition} has an invalid record")
+        wal.append(meta, [payload])
+        if wal.buffer_bytes >= _SYNC_BYTES:
+            wal.sync_all()

@@ -31,7 +31,7 @@ from tallymark_store.wal.format import (
     salt_of,
     segment_name,
 )
-from tallymark_store.wal.partition_index import PartitionIndex
+from tallymark_store.wal.partition_index import PartitionIndex, Row
 from tallymark_store.wal.recovery import Recovered, Recovery, WalStart, recover
 from tallymark_store.wal.segments import SegmentStore
 from tallymark_store.wal.writer import BUFFER_BYTES_MAX, Group, WalWriter
@@ -193,6 +193,11 @@ class Wal(WalWriter):
             waiting = self._unsynced.get((location.segment, location.position))
         if waiting is not None:
             return waiting
+        meta, payload = self.read_synced(partition, location)
+        return meta, (payload,)
+
+    def read_synced(self, partition: int, location: Row) -> tuple[RecordMeta, ByteArray]:
+        """Like `read_record`, for a synced record. It doesn't use the index, which may change meanwhile."""
         try:
             data = self.segments.map(location.segment)
         except FileMissingError as error:
@@ -213,7 +218,7 @@ class Wal(WalWriter):
         payload = data[start : start + location.length]
         if len(payload) != location.length or google_crc32c.extend(salt, payload) != header.payload_crc:
             raise self._damaged(partition, location.segment, location.position, "its checksum is wrong")
-        return header.meta, (payload,)
+        return header.meta, payload
 
     @staticmethod
     def _damaged(partition: int, segment: int, position: int, what: str) -> DamagedError:

@@ -130,7 +130,8 @@ def restore(
     server starts on it, and refuses only what needs those files.
     """
     from tallymark_node.backup import layout
-    from tallymark_node.backup.restore import DamagedFileObjectError, Restorer
+    from tallymark_node.backup.restore import Restorer
+    from tallymark_node.backup.store_restore import DamagedFileObjectError
     from tallymark_node.config import load
     from tallymark_node.protection import cluster_secrets
     from tallymark_runtime.coordinator.factory import is_etcd

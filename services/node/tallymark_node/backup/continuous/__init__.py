@@ -1,0 +1,15 @@
+"""The continuous backup of a server with one process (ADR 68).
+
+    service       wires the modules below to a real server
+    start         decides whether a folder is served, restored from the bucket, or refused
+    directory     the data directory, as a start needs it
+    replay        restores a full backup and the increments after it
+    full_backups  takes full backups when they are due
+    copier        copies the running server's changes
+    claims        one writer's right to add increments
+    folder_mark   the file that says which increments a folder contains
+    chain         the increments in a bucket
+    increments    the format of an increment
+
+Only `service` and `directory` know the real machine, so the simulator runs all other modules.
+"""

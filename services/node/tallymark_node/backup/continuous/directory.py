@@ -1,0 +1,81 @@
+"""A real data directory, as the start of a server with a continuous backup needs it (`start.Directory`).
+
+A restore works in the subfolder `.recovering`, renames it to `.recovered`, and moves its contents up. The
+next start finishes a restore that got as far as the renaming, and discards any other.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from tallymark_node.backup.new_cluster import move_up
+from tallymark_node.data_folder import RECOVERED, holds_store, store_folder
+from tallymark_runtime.cluster.records import Cluster
+from tallymark_runtime.coordinator.local import write_image
+from tallymark_runtime.coordinator.state import Image
+from tallymark_runtime.disk import Disk, RealDisk
+
+_RECOVERING: Final = ".recovering"
+_DATA: Final = ("store", "coordinator")
+
+
+def finish_restore(path: Path) -> None:
+    """Move the files of a complete restore up, if a start was cut off before it had done so."""
+    if (path / RECOVERED).exists():
+        move_up(path / RECOVERED)
+
+
+class DataDirectory:
+    """The directory at `path`, whose coordinator has `cluster`. `report` takes sentences for the operator."""
+
+    def __init__(self, path: Path, cluster: Cluster | None, report: Callable[[str], None]) -> None:
+        self._path = path
+        self._cluster = cluster
+        self._report = report
+        self._work = path / _RECOVERING
+
+    def has_data(self) -> bool:
+        """Return whether it has a log, or a coordinator with a cluster."""
+        return self._cluster is not None or holds_store(store_folder(self._path, 1))
+
+    def cluster(self) -> Cluster | None:
+        """Return its coordinator's cluster."""
+        return self._cluster
+
+    def store(self) -> Disk:
+        """Return the store's folder."""
+        return RealDisk(store_folder(self._path, 1))
+
+    def begin_restore(self) -> Disk:
+        """Return an empty folder for the restored store."""
+        if self._work.exists():
+            shutil.rmtree(self._work)
+        return RealDisk(store_folder(self._work, 1))
+
+    def publish(self, image: Image) -> None:
+        """Make the restored data the directory's."""
+        assert not self.has_data(), "a restore replaces no data"
+        write_image(self._work / "coordinator", image)
+        RealDisk(self._work).sync_dir()
+        for name in _DATA:
+            if (self._path / name).exists():
+                shutil.rmtree(self._path / name)
+        self._work.rename(self._path / RECOVERED)
+        RealDisk(self._path).sync_dir()
+        finish_restore(self._path)
+
+    async def set_aside(self) -> None:
+        """Move all data to a new subfolder."""
+        earlier = [int(path.name) for path in self._path.glob("set-aside/*") if path.name.isdecimal()]
+        aside = self._path / "set-aside" / str(max(earlier, default=0) + 1)
+        disk = RealDisk(aside)
+        for name in _DATA:
+            if (self._path / name).exists():
+                (self._path / name).rename(aside / name)
+        disk.sync_dir()
+        RealDisk(self._path).sync_dir()
+        self._cluster = None
+        self._report(f"warning: the folder's earlier data is in {aside}")

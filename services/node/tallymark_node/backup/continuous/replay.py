@@ -1,0 +1,115 @@
+"""Restores the state of an increment: its full backup, and then the records and keys of the increments."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from tallymark_node.backup import layout
+from tallymark_node.backup.continuous import increments
+from tallymark_node.backup.continuous.chain import Chain, in_order
+from tallymark_node.backup.continuous.increments import Contents, Increment
+from tallymark_node.backup.layout import Backup, DamagedObjectError
+from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_runtime.coordinator import KeyValue
+from tallymark_runtime.system.memory import MIB, by_memory
+from tallymark_store.dedicated_threads import wait_despite_cancel
+from tallymark_store.engine.ports import Offload
+from tallymark_store.replicas.log_feed import end_of
+from tallymark_store.replicas.packed_records import append_packed
+from tallymark_store.wal import Wal
+
+READS_MAX: Final = by_memory(32, 64)  # increments that are read at a time
+_PART_READS_MAX: Final = by_memory(4, 16)
+_BATCH_BYTES: Final = 8 * MIB  # of records between two syncs
+
+
+async def load_base(chain: Chain, contents: Contents) -> Backup:
+    """Return the manifest of a state's full backup. Raises RemoteProtocolError, OSError."""
+    name = layout.manifest_name(contents.base.backup)
+    try:
+        backup = await chain.request(layout.load_manifest, chain.target, contents.base.backup)
+    except FileNotFoundError:
+        raise DamagedObjectError(f"the backup's object {name} is missing") from None
+    if (backup.taken_ns, backup.cluster) != (contents.base.taken_ns, contents.cluster):
+        raise DamagedObjectError(f"the backup's object {name} was replaced by another backup")
+    return backup
+
+
+class Replay:
+    """Appends the records of increments to the log of a restored full backup.
+
+    Args:
+        chain: has the increments.
+        contents: names the full backup.
+        wal: the restored log.
+        offload: runs the writes to the log.
+    """
+
+    def __init__(self, chain: Chain, contents: Contents, wal: Wal, offload: Offload) -> None:
+        self._chain = chain
+        self._wal = wal
+        self._offload = offload
+        self._number = contents.base.after  # of the last increment that was replayed
+        # The first increments overlap the full backup.
+        self._base_ends = [wal.log_end(number) for number in range(len(contents.ends))]
+        self._keys: dict[bytes, KeyValue] | None = None  # None until an increment has had all keys
+        self._batch: list[tuple[int, bytes]] = []
+        self._batch_bytes = 0
+
+    async def up_to(self, last: Increment) -> list[KeyValue]:
+        """Replay up to an increment, and return its keys, still encrypted. A later call goes on from there.
+
+        Raises:
+            RemoteProtocolError: an increment is damaged or missing.
+            LaterFormatError, OSError, DiskError: as their names say.
+        """
+        numbers = range(self._number + 1, last.number + 1)
+        async with in_order(map(self._chain.read, numbers), READS_MAX) as found:
+            async for increment in found:
+                self._apply_keys(increment)
+                await self._apply_records(increment)
+        await self._write_batch()
+        self._number = last.number
+        ends = tuple(
+            end_of(self._wal, number, self._wal.log_end(number)) for number in range(len(self._base_ends))
+        )
+        if self._keys is None or last.contents is None or ends != last.contents.ends:
+            raise increments.damaged(last.number, "the objects before it don't add up to its state")
+        return [self._keys[key] for key in sorted(self._keys)]
+
+    def _apply_keys(self, increment: Increment) -> None:
+        if increment.has_all_keys:
+            self._keys = {}
+        if self._keys is not None:
+            self._keys.update((item.key, item) for item in increment.keys)
+            for key in increment.deleted_keys:
+                self._keys.pop(key, None)
+
+    async def _apply_records(self, increment: Increment) -> None:
+        for records in increment.records:
+            await self._add(records.partition, records.data)
+        if increment.parts:
+            reads = (self._chain.read_part(increment, part) for part in increment.parts)
+            async with in_order(reads, _PART_READS_MAX) as found:
+                for part in increment.parts:
+                    await self._add(part.partition, await anext(found))
+
+    async def _add(self, partition: int, data: bytes) -> None:
+        if partition >= len(self._base_ends):
+            raise RemoteProtocolError(
+                f"the backup has records of a partition {partition}, which doesn't exist"
+            )
+        self._batch.append((partition, data))
+        self._batch_bytes += len(data)
+        if self._batch_bytes >= _BATCH_BYTES:
+            await self._write_batch()
+
+    async def _write_batch(self) -> None:
+        batch, self._batch, self._batch_bytes = self._batch, [], 0
+        await wait_despite_cancel(self._offload(self._write, batch))
+
+    def _write(self, batch: Iterable[tuple[int, bytes]]) -> None:
+        for partition, data in batch:
+            append_packed(self._wal, partition, data, skip_below=self._base_ends[partition])
+        self._wal.sync_all()

@@ -1,0 +1,170 @@
+"""Wires the continuous backup to a server with one process.
+
+`opened` comes before the server opens its folder, and `ContinuousBackup.copying` between the start of the
+store and the start of the roles that callers reach.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Final
+
+from tallymark_node.backup.continuous.chain import Chain
+from tallymark_node.backup.continuous.claims import ReplacedError, Writer
+from tallymark_node.backup.continuous.copier import BACKLOG_BYTES_MAX, Copier, CopierConfig
+from tallymark_node.backup.continuous.directory import DataDirectory, finish_restore
+from tallymark_node.backup.continuous.full_backups import FullBackups
+from tallymark_node.backup.continuous.increments import WriterState
+from tallymark_node.backup.continuous.replay import READS_MAX
+from tallymark_node.backup.continuous.start import Options, Start
+from tallymark_node.config import Settings
+from tallymark_node.protection import Protection, cluster_secrets
+from tallymark_node.roles import folder_in_use, open_coordinator
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_runtime.cluster.records import CLUSTER, Cluster, decode_value, read_cluster
+from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.disk import DiskError, RealDisk
+from tallymark_runtime.object_stores.targets import without_secrets
+from tallymark_runtime.object_stores.urls import open_conditional_target
+from tallymark_runtime.system.clock import RealClock
+from tallymark_runtime.system.randomness import new_random
+from tallymark_runtime.system.stop_deadline import before_exit
+from tallymark_runtime.system.tasks import stop_tasks
+from tallymark_store.dedicated_threads import DedicatedThreads
+from tallymark_store.engine.ports import Offload
+from tallymark_store.replicas.log_feed import LogFeed
+
+_log = logging.getLogger(__name__)
+
+_LOCK: Final = ".backup.lock"
+_DISK_THREADS: Final = 2
+_FINISH_S: Final = 10.0
+
+
+class ContinuousBackup:
+    """The backup of a folder that is fit to be served.
+
+    Attributes:
+        ending: set when the process must end. Leaving `copying` then raises the reason.
+        copier, full_backups: exist during `copying`.
+    """
+
+    copier: Copier
+    full_backups: FullBackups
+
+    def __init__(self, writer: Writer, offload: Offload) -> None:
+        self.ending = asyncio.Event()
+        self._writer = writer
+        self._offload = offload
+
+    @contextlib.asynccontextmanager
+    async def copying(
+        self, settings: Settings, feed: LogFeed, coordinator: MemoryCoordinator, protection: Protection
+    ) -> AsyncIterator[None]:
+        """Copy the server's changes. Other roles may run only within the block.
+
+        Raises:
+            TallymarkError: the server was replaced, or its stop couldn't be written to the bucket.
+        """
+        config = CopierConfig(
+            cluster=await read_cluster(coordinator),
+            node_id=settings.node_id,
+            waits=settings.backup_wait,
+            interval_s=settings.backup_interval_s,
+            secrets=protection.secrets,
+            backlog_bytes_max=min(BACKLOG_BYTES_MAX, settings.log_bytes_max // 4 or BACKLOG_BYTES_MAX),
+        )
+        clock, claim = RealClock(), self._writer.newest
+        copier = self.copier = Copier(
+            config, self._writer, feed, coordinator, clock=clock, offload=self._offload
+        )
+        self.full_backups = FullBackups(
+            copier, coordinator, secrets=config.secrets, clock=clock, rng=new_random()
+        )
+        copier.start()
+        tasks = [asyncio.create_task(self.full_backups.run()), asyncio.create_task(self._on_end(config))]
+        try:
+            if config.waits or (claim is not None and claim.state is WriterState.STARTING):
+                await copier.wait_copied()
+            if copier.error is None:
+                yield
+        finally:
+            has_finished = await copier.finish(before_exit(_FINISH_S))
+            error = copier.error
+            await stop_tasks(*tasks)
+            await copier.close()
+        if error is not None:
+            raise UnavailableError(error.message, retriable=False)
+        if not has_finished:
+            raise UnavailableError(
+                "the bucket of backup_url may lack the last changes, which are only in the data folder: keep "
+                "the folder, and start the server on it again "
+                f"({copier.problem or 'the bucket is too slow'})",
+                retriable=False,
+            )
+
+    async def _on_end(self, config: CopierConfig) -> None:
+        await self.copier.ended.wait()
+        if config.waits and isinstance(self.copier.error, ReplacedError):
+            # If the process ended, its host might start it on an empty disk, which would take the bucket.
+            _log.warning("%s: this server refuses all calls until it is stopped", self.copier.error.message)
+        else:
+            self.ending.set()
+
+
+@contextlib.asynccontextmanager
+async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIterator[ContinuousBackup]:
+    """Make the data folder fit to be served, which may restore it, or wait for another server's stop.
+
+    Raises:
+        TallymarkError, DiskError: why the server can't start.
+    """
+    secrets = cluster_secrets(settings)
+    if not secrets:
+        raise InvalidRequestError(
+            "backup_url needs the cluster secret, which encrypts your other secrets in the bucket: set "
+            "TALLYMARK_CLUSTER_SECRET, and keep a copy of it. `openssl rand -hex 32` makes a good secret"
+        )
+    target, path = open_conditional_target(settings.backup_url), Path(settings.data_dir)
+    with contextlib.ExitStack() as stack:
+        disk = RealDisk(path)
+        try:
+            disk.lock(_LOCK)  # a second start on this folder must not take the bucket from the first
+        except DiskError:
+            raise folder_in_use(settings) from None
+        stack.callback(disk.unlock)
+        requests = stack.enter_context(contextlib.closing(DedicatedThreads(READS_MAX, "bucket")))
+        offload = stack.enter_context(contextlib.closing(DedicatedThreads(_DISK_THREADS, "backup")))
+        finish_restore(path)
+        start = Start(
+            Chain(target, requests),
+            DataDirectory(path, await _stored_cluster(settings), report),
+            Options(
+                settings.backup_wait, settings.backup_replaces, lambda: secrets, settings.wal_segment_bytes
+            ),
+            rng=new_random(),
+            offload=offload,
+            report=report,
+        )
+        try:
+            writer = await start.run()
+        except OSError as error:
+            raise UnavailableError(
+                f"the server can't start without its backup at {without_secrets(settings.backup_url)}: "
+                f"{error}",
+                retriable=False,
+            ) from error
+        yield ContinuousBackup(writer, offload)
+
+
+async def _stored_cluster(settings: Settings) -> Cluster | None:
+    coordinator = open_coordinator(settings)
+    try:
+        item = await coordinator.get(CLUSTER)
+        return None if item is None else decode_value(Cluster, item)
+    finally:
+        await coordinator.close()

@@ -1,0 +1,275 @@
+"""Decides at a server's start whether its folder is served, restored from the bucket, or refused.
+
+    the folder                   the bucket                      the start
+    is empty                     is empty                        begins a new server
+    is empty                     has all that was acknowledged   restores
+    is empty                     may lack acknowledged changes   waits; with `backup_replaces`, restores
+    contains the newest increment, or the bucket has none        serves the folder
+    lacks the newest increment                                   refuses; with `backup_replaces`, sets the
+                                                                 folder aside and restores
+    was made by `cluster restore` or a move                      refuses; with `backup_replaces`, serves the
+                                                                 folder as a new history
+    is of another cluster                                        refuses
+
+An unreachable bucket ends the start, unless the folder has written to a bucket before, and the server doesn't
+wait for its bucket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, NamedTuple, Protocol
+
+from tallymark_node.backup import layout
+from tallymark_node.backup.continuous.chain import Chain
+from tallymark_node.backup.continuous.claims import ClaimRule, ReplacedError, Writer
+from tallymark_node.backup.continuous.folder_mark import FolderMark
+from tallymark_node.backup.continuous.increments import Contents, Increment, WriterState
+from tallymark_node.backup.continuous.replay import Replay, load_base
+from tallymark_node.backup.layout import DamagedObjectError
+from tallymark_node.backup.new_cluster import NewCluster
+from tallymark_node.backup.store_restore import StoreRestorer
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_runtime.cluster.records import Cluster
+from tallymark_runtime.coordinator.state import Image
+from tallymark_runtime.disk import Disk
+from tallymark_runtime.recovery import encryption
+from tallymark_store.dedicated_threads import wait_despite_cancel
+from tallymark_store.engine.ports import Offload
+
+CONTACT_S: Final = 5.0  # a server that can serve without its bucket waits this long for it
+POLL_S: Final = 2.0  # between two looks whether another server has stopped
+_POLLS_PER_REPORT: Final = 30
+_VARIABLE: Final = "TALLYMARK_BACKUP_REPLACES"
+
+
+class Directory(Protocol):
+    """A data directory that no server uses. Calls raise OSError and DiskError."""
+
+    def has_data(self) -> bool:
+        """Return whether it has a log, or a coordinator with a cluster."""
+        ...
+
+    def cluster(self) -> Cluster | None:
+        """Return its coordinator's cluster."""
+        ...
+
+    def store(self) -> Disk:
+        """Return the store's folder."""
+        ...
+
+    def begin_restore(self) -> Disk:
+        """Return an empty folder, which becomes the store's only with `publish`."""
+        ...
+
+    def publish(self, image: Image) -> None:
+        """Make the restored folder the store's, and give the coordinator a state, both or neither."""
+        ...
+
+    async def set_aside(self) -> None:
+        """Move all data out of the way, and tell the operator."""
+        ...
+
+
+class Options(NamedTuple):
+    """The settings that a start needs."""
+
+    waits: bool  # `backup_wait`
+    replaces: str  # `backup_replaces`
+    secrets: Callable[[], Sequence[str]]  # returns the cluster secrets; the first is for encrypting
+    segment_bytes: int
+
+
+class _BucketChangedError(Exception):
+    """The bucket changed between a decision and the claim, so the start decides again."""
+
+
+class Start:
+    """One start of a server. `offload` runs disk operations, and `report` tells the operator."""
+
+    def __init__(
+        self,
+        chain: Chain,
+        directory: Directory,
+        options: Options,
+        *,
+        rng: random.Random,
+        offload: Offload,
+        report: Callable[[str], None],
+    ) -> None:
+        self._chain = chain
+        self._directory = directory
+        self._options = options
+        self._rng = rng
+        self._offload = offload
+        self._report = report
+
+    async def run(self) -> Writer:
+        """Make the folder fit to be served, and return its writer.
+
+        The writer has claimed the bucket, unless the server may start without the bucket.
+
+        Raises:
+            TallymarkError: why the server must not start.
+            OSError, DiskError: the bucket or the disk has failed.
+        """
+        if self._directory.has_data():
+            try:
+                return await self._with_data()
+            except ReplacedError as error:
+                newest = await self._chain.newest()
+                if newest is None or newest.contents is None or newest.writer != self._options.replaces:
+                    raise InvalidRequestError(error.message) from None
+                await self._directory.set_aside()
+        while True:
+            with contextlib.suppress(_BucketChangedError):
+                return await self._without_data(await self._wait_until_free())
+
+    def _writer(self, mark: FolderMark, rule: ClaimRule) -> Writer:
+        return Writer(self._chain, f"writer-{self._rng.getrandbits(64):016x}", mark, rule, self._offload)
+
+    def _check_secret(self, contents: Contents | None) -> None:
+        if contents is not None and not any(
+            encryption.proof(secret, contents.cluster.cluster_id) == contents.secret_proof
+            for secret in self._options.secrets()
+        ):
+            raise InvalidRequestError(
+                "the backup at backup_url is encrypted with another cluster secret, and nothing was written "
+                "there: give that secret in TALLYMARK_CLUSTER_SECRET"
+            )
+
+    # ------------------------------------------------------------ a folder with data
+
+    async def _with_data(self) -> Writer:
+        mark = FolderMark(self._directory.store())
+        may_serve_alone = bool(mark.numbers) and not self._options.waits
+        rule = partial(self._rule_with_data, self._directory.cluster(), mark, is_unmarked=not mark.exists)
+        writer = self._writer(mark, rule)
+        try:
+            async with asyncio.timeout(CONTACT_S if may_serve_alone else None):
+                await writer.claim()
+        except (OSError, DamagedObjectError) as error:
+            if not may_serve_alone:
+                raise
+            self._report(
+                f"warning: starting without the bucket of backup_url: {str(error) or 'it does not answer'}"
+            )
+        return writer
+
+    def _rule_with_data(
+        self, cluster: Cluster | None, mark: FolderMark, newest: Increment | None, *, is_unmarked: bool
+    ) -> WriterState:
+        if newest is None:
+            return WriterState.AHEAD
+        contents = newest.contents
+        if cluster is not None and contents is not None and cluster.lasting_id != contents.cluster.lasting_id:
+            raise InvalidRequestError(
+                "the bucket of backup_url has the backup of another server, and nothing was written there: "
+                "give each server a backup_url of its own"
+            )
+        self._check_secret(contents)
+        if cluster is not None and mark.contains(newest):
+            is_copied = self._options.waits and newest.state is not WriterState.AHEAD
+            return WriterState.STARTING if is_copied else WriterState.AHEAD
+        is_new_history = is_unmarked and contents is not None and cluster not in {None, contents.cluster}
+        if contents is not None and not is_new_history:
+            raise ReplacedError(
+                f"the bucket of backup_url has data that this folder lacks, up to {_time_of(contents)}: the "
+                "folder is an old copy, or another server has replaced this server. To serve the bucket's "
+                f"data here, stop any other server, and start with {_VARIABLE}={newest.writer}. The folder's "
+                "data is then set aside. To serve the folder as it is, give it a new backup_url"
+            )
+        if newest.writer != self._options.replaces:
+            raise InvalidRequestError(
+                "the bucket of backup_url has another history than this folder. Give the folder a new "
+                f"backup_url. Or stop any other server, and start with {_VARIABLE}={newest.writer}: the "
+                "folder's data then becomes the bucket's newest state"
+            )
+        return WriterState.AHEAD
+
+    # ------------------------------------------------------------ an empty folder
+
+    def _is_free(self, newest: Increment | None) -> bool:
+        """Return whether an empty server may take the bucket. Raises InvalidRequestError if it never may."""
+        if newest is None:
+            return True
+        self._check_secret(newest.contents)
+        if newest.contents is None and newest.state is not WriterState.STARTING:
+            raise _nothing_to_continue()
+        return newest.state is not WriterState.AHEAD or newest.writer == self._options.replaces
+
+    async def _wait_until_free(self) -> Increment | None:
+        polls, reported = 0, ""
+        while not self._is_free(newest := await self._chain.newest()):
+            assert newest is not None and newest.contents is not None, "else it is free or refused"  # noqa: PT018
+            if newest.writer != reported or polls % _POLLS_PER_REPORT == 0:
+                self._report(
+                    "warning: waiting, because the server that writes to backup_url hasn't stopped, and may "
+                    "have data that the bucket lacks. The bucket has its data up to "
+                    f"{_time_of(newest.contents)}. If that server and its disk are gone, start with "
+                    f"{_VARIABLE}={newest.writer}"
+                )
+            polls, reported = polls + 1, newest.writer
+            await asyncio.sleep(POLL_S)
+        return newest
+
+    def _rule_without_data(self, expected: Contents | None, newest: Increment | None) -> WriterState:
+        found = None if newest is None else newest.contents
+        if not self._is_free(newest) or (found and found.cluster) != (expected and expected.cluster):
+            raise _BucketChangedError
+        return WriterState.STARTING
+
+    async def _without_data(self, newest: Increment | None) -> Writer:
+        if newest is not None and newest.contents is not None:
+            return await self._restore(newest, newest.contents)
+        full_backups = await self._chain.request(layout.numbers, self._chain.target)
+        if newest is None and full_backups:
+            raise _nothing_to_continue()
+        writer = self._writer(FolderMark(self._directory.store()), partial(self._rule_without_data, None))
+        await writer.claim()
+        self._report("the folder and the bucket of backup_url are empty: starting a new server")
+        return writer
+
+    async def _restore(self, newest: Increment, contents: Contents) -> Writer:
+        """Restore, then claim, then catch up: a server that is being replaced serves during the download."""
+        self._report("restoring from the bucket of backup_url")
+        backup = await load_base(self._chain, contents)
+        disk = self._directory.begin_restore()
+        writer = self._writer(FolderMark(disk), partial(self._rule_without_data, contents))
+        new = NewCluster(contents.cluster, contents.node_id, self._rng, keeps_id=True)
+        restorer = StoreRestorer(self._chain.target, backup, new.copy_ids, skips_damaged=True)
+        with contextlib.closing(new.open_log(disk, self._options.segment_bytes)) as wal:
+            await wait_despite_cancel(self._offload(restorer.restore, disk, wal))
+            replay = Replay(self._chain, contents, wal, self._offload)
+            await replay.up_to(newest)
+            claim = await writer.claim()
+            assert claim.contents is not None, "the rule has checked it"
+            if claim.contents.base != contents.base:  # the increments up to the new base may have a gap
+                raise _BucketChangedError
+            keys = await replay.up_to(claim)
+            new.end_log(disk, wal)
+        keys = encryption.unseal(keys, self._options.secrets(), contents.cluster.cluster_id)
+        revision, items = new.keys(keys, claim.contents.revision)
+        self._directory.publish(Image(revision, 1, items))
+        writer.mark = FolderMark(self._directory.store())
+        for file in restorer.lacking:
+            self._report(f"warning: partition {file.partition} lacks the file {file.name}: {file.reason}")
+        self._report(f"restored the data up to {_time_of(claim.contents)}")
+        return writer
+
+
+def _time_of(contents: Contents) -> str:
+    return rfc3339(contents.cut_ns - contents.cut_ns % 10**6)
+
+
+def _nothing_to_continue() -> InvalidRequestError:
+    return InvalidRequestError(
+        "the folder is empty, and the bucket of backup_url belongs to a server, but has no continuous backup "
+        "of it. Run `tallymark cluster restore` with that URL first. For a new, empty server, choose another "
+        "backup_url"
+    )
