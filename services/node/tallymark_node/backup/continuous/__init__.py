@@ -4,6 +4,7 @@
     start         decides whether a folder is served, restored from the bucket, or refused
     directory     the data directory, as a start needs it
     replay        restores a full backup and the increments after it
+    moments       finds the increment of a time
     full_backups  takes full backups when they are due
     copier        copies the running server's changes
     claims        one writer's right to add increments
