@@ -108,7 +108,7 @@ test-posix: $(VENV)/.test etcd network core ## the quick tests and 25 kills unde
 test-part: $(VENV)/.test etcd core ## the tests in TESTS=…, up to the tier `long`
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) $(TESTS) --tier $(or $(TIER),quick,ci,long)
 
-test-tools: $(VENV)/.test $(VENV)/.docs etcd proxies network systemd browser node compiler peers aarch64 go-cache otel monitors hosts releases core ## install all that the tiers `ci` and `long` need outside containers
+test-tools: $(VENV)/.test $(VENV)/.docs etcd proxies seaweedfs network systemd browser node compiler peers aarch64 go-cache otel monitors hosts releases core ## install all that the tiers `ci` and `long` need outside containers
 
 catching-seeds: $(VENV)/.test core compiler ## note for each deliberate defect a seed that catches it, which its test tries first
 	TALLYMARK_RECORD_SEEDS=1 $(PYTEST) -n $(or $(WORKERS),2) tests/sim -k is_caught
@@ -160,6 +160,10 @@ proxies: nginx ## install haproxy, Caddy, Traefik and curl too, for the long tes
 	@.ci/install-traefik
 	@.ci/install-server haproxy haproxy
 	@.ci/install-server curl curl
+
+.PHONY: seaweedfs
+seaweedfs: ## install SeaweedFS, the S3 server of the long tests and of `make bench-bucket`
+	@.ci/install-seaweedfs
 
 network: ## install what tests of cut networks need, where it isn't there
 	@.ci/install-network

@@ -26,12 +26,12 @@ SIM, CONTAINERS, POSIX, STRIPE_YEAR = (
 )
 # By folder, the targets of make that install what its tests need besides etcd.
 TOOLS = {
-    "benchmarks": ["peers"],
+    "benchmarks": ["peers", "seaweedfs"],
     "libs/core": ["compiler", "aarch64"],
     "services/node": ["systemd"],
     "tests/clients": ["node", "go-cache", "otel", "aarch64"],
     "tests/hosts": ["hosts"],
-    "tests/integration": ["network", "releases"],
+    "tests/integration": ["network", "releases", "seaweedfs"],
     "tests/models": ["node", "monitors", "clients"],
     "tests/scenarios": ["node", "proxies"],
     "tests/screens": ["browser"],

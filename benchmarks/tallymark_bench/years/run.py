@@ -27,6 +27,8 @@ _SIZES: Final = (measurements.MEMORY, measurements.CHECKPOINT, measurements.BACK
 _TIMES: Final = (measurements.CLOSING, measurements.LATE_EVENT, measurements.FIRST_SCREEN)
 _DEPARTED: Final = "accounts that have left"
 _PEAK: Final = "peak memory while the months went by, MB"
+# Years pass in minutes, so the archive must not wait for the machine's clock.
+_LIVING: Final = {"archive_interval_seconds": 10, "test_clock": f"{month_name(1)}-01T01:00:00Z"}
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,12 +52,10 @@ class Result(msgspec.Struct):
 async def live(plan: Plan, folder: Path) -> Result:
     """Live through the months, in a new data folder."""
     data, business, result = folder / "data", Business(plan.accounts, plan.months), Result()
-    # Years pass in minutes, so the archive must not wait for the machine's clock.
-    living = {"archive_interval_seconds": 10, "test_clock": f"{month_name(1)}-01T01:00:00Z", **plan.settings}
     measuring = {"checkpoint_interval_seconds": DAY_S, "archive_interval_seconds": DAY_S, **plan.settings}
     done, writes = 0, None
     for month in sorted({one for one in _MEASURED_MONTHS if one < plan.months} | {plan.months}):
-        async with running(data, **living) as server:
+        async with running(data, **_LIVING | plan.settings) as server:
             if not done:
                 await business.define(server.client)
                 await business.sign_up(server.client, 1)
@@ -90,6 +90,21 @@ async def live(plan: Plan, folder: Path) -> Result:
         result.others["written a day at one event a second, GB"] = await writes / 1e9
         result.others["that plus 24 checkpoints, GB"] = (await writes + 24 * hourly) / 1e9
     return result
+
+
+async def fill(data: Path, *, accounts: int, months: int) -> list[int]:
+    """Live through months in a new data folder, without measuring. Return the active accounts."""
+    business = Business(accounts, months)
+    async with running(data, **_LIVING) as server:
+        await business.define(server.client)
+        await business.sign_up(server.client, 1)
+        for month in range(1, months + 1):
+            await _live_month(server, business, month, is_measured=False)
+            await business.correct(server.client, month)
+            await business.sign_up(server.client, month + 1)
+            click.echo(f"month {month} is closed", err=True)
+        await server.wait_quiet()
+    return [business.account(one) for one in business.active]
 
 
 async def _live_month(server: Server, business: Business, month: int, *, is_measured: bool) -> float:
