@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import random
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Final
@@ -30,7 +31,7 @@ from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.disk import DiskError, RealDisk
 from tallymark_runtime.object_stores.targets import without_secrets
 from tallymark_runtime.object_stores.urls import open_conditional_target
-from tallymark_runtime.system.clock import RealClock
+from tallymark_runtime.system.clock import Clock, RealClock
 from tallymark_runtime.system.randomness import new_random
 from tallymark_runtime.system.stop_deadline import before_exit
 from tallymark_runtime.system.tasks import stop_tasks
@@ -56,10 +57,12 @@ class ContinuousBackup:
     copier: Copier
     full_backups: FullBackups
 
-    def __init__(self, writer: Writer, offload: Offload) -> None:
+    def __init__(self, writer: Writer, offload: Offload, *, clock: Clock, rng: random.Random) -> None:
         self.ending = asyncio.Event()
         self._writer = writer
         self._offload = offload
+        self._clock = clock
+        self._rng = rng
 
     @contextlib.asynccontextmanager
     async def copying(
@@ -78,12 +81,12 @@ class ContinuousBackup:
             secrets=protection.secrets,
             backlog_bytes_max=min(BACKLOG_BYTES_MAX, settings.log_bytes_max // 4 or BACKLOG_BYTES_MAX),
         )
-        clock, claim = RealClock(), self._writer.newest
+        clock, claim = self._clock, self._writer.newest
         copier = self.copier = Copier(
             config, self._writer, feed, coordinator, clock=clock, offload=self._offload
         )
         self.full_backups = FullBackups(
-            copier, coordinator, secrets=config.secrets, clock=clock, rng=new_random()
+            copier, coordinator, secrets=config.secrets, clock=clock, rng=self._rng
         )
         copier.start()
         tasks = [asyncio.create_task(self.full_backups.run()), asyncio.create_task(self._on_end(config))]
@@ -158,7 +161,7 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
                 f"{error}",
                 retriable=False,
             ) from error
-        yield ContinuousBackup(writer, offload)
+        yield ContinuousBackup(writer, offload, clock=RealClock(), rng=new_random())
 
 
 async def _stored_cluster(settings: Settings) -> Cluster | None:
