@@ -1,6 +1,7 @@
 """The image's entry point. It prepares the data folder for `serve`, and then becomes the `tallymark` command.
 
-- A data folder outside a volume is refused: the host would delete it at the next deployment.
+- A data folder outside a volume is refused: the host would delete it at the next deployment. With
+  `backup_wait` the folder is only a cache, and needs no volume.
 - Some hosts mount volumes for root alone. If the container starts as root, the image's user gets the data
   folder, and the server runs as that user.
 
@@ -40,6 +41,14 @@ def is_on_volume(folder: Path, mounts: str) -> bool:
     return next((kinds[path] not in _IN_MEMORY for path in below_root if path in kinds), False)
 
 
+def keeps_data(folder: Path, mounts: str, environment: Mapping[str, str]) -> bool:
+    """Return whether all acknowledged data outlasts the container, in the data folder or in the backup."""
+    backup = environment.get("TALLYMARK_BACKUP_URL", "").strip().removeprefix("file://")
+    waits = environment.get("TALLYMARK_BACKUP_WAIT", "").lower() in {"true", "1"}
+    is_backed_up = waits and ("://" in backup or is_on_volume(Path(backup).resolve(), mounts))
+    return is_backed_up or is_on_volume(folder, mounts)
+
+
 def _become_owner(folder: Path) -> None:
     """Give a folder with all its files to the image's user, and become that user."""
     folder.mkdir(parents=True, exist_ok=True)
@@ -56,10 +65,11 @@ def _become_owner(folder: Path) -> None:
 def _prepare(folder: Path, environment: Mapping[str, str]) -> None:
     """Make the data folder fit for the server, or exit with the reason why it isn't."""
     mounts = process_facts("mounts")
-    if not is_on_volume(folder, mounts) and environment.get("ALLOW_NO_VOLUME") != "true":
+    if not keeps_data(folder, mounts, environment) and environment.get("ALLOW_NO_VOLUME") != "true":
         sys.exit(
             f"error: the data folder {folder} is on no volume, so the next deployment would delete all "
-            f"usage. Mount a volume there (Docker: -v tallymark:{folder}). For data that you will throw "
+            f"usage. Mount a volume there (Docker: -v tallymark:{folder}). Or set TALLYMARK_BACKUP_URL to a "
+            "bucket, and TALLYMARK_BACKUP_WAIT=true. For data that you will throw "
             "away, set the variable ALLOW_NO_VOLUME=true"
         )
     if os.getuid() == 0:

@@ -118,17 +118,17 @@ class FolderTarget:
     """A folder of this machine."""
 
     def __init__(self, root: Path) -> None:
-        self._root = root
+        self.root = root
         self._tidied: set[Path] = set()  # folders in which this target has removed dead writers' files
 
     def size(self, name: str) -> int | None:
         """Return the size of an object; None where there is none."""
-        path = self._root / name
+        path = self.root / name
         return path.stat().st_size if path.is_file() else None
 
     def create(self, name: str) -> Writer:
         """Begin an object."""
-        path = self._root / name
+        path = self.root / name
         writer = _FolderWriter(path)
         if path.parent not in self._tidied:
             self._tidied.add(path.parent)
@@ -140,7 +140,7 @@ class FolderTarget:
 
         A writer that dies here may leave the name taken, without an object.
         """
-        path = self._root / name
+        path = self.root / name
         _make_folders(path.parent)
         # A hard link to the finished file would do without, but not every file system has them.
         claim = path.with_name(f".{path.name}.claim")
@@ -158,7 +158,7 @@ class FolderTarget:
 
     def add_exclusively(self, name: str, data: bytes) -> bool:
         """Write an object, unless the name is taken. The file system must have hard links."""
-        path = self._root / name
+        path = self.root / name
         writer = _FolderWriter(path)
         try:
             writer.write(data)
@@ -168,25 +168,25 @@ class FolderTarget:
 
     def folders(self, folder: str) -> list[str]:
         """Return the names of the folders in a folder."""
-        path = self._root / folder
+        path = self.root / folder
         return sorted(entry.name for entry in path.iterdir() if entry.is_dir()) if path.is_dir() else []
 
     def read(self, name: str) -> Iterator[bytes]:
         """Return an object's bytes, piece by piece."""
-        with (self._root / name).open("rb") as file:
+        with (self.root / name).open("rb") as file:
             while data := file.read(READ_BYTES):
                 yield data
 
     def names(self, folder: str) -> list[str]:
         """Return the names in a folder."""
-        path = self._root / folder
+        path = self.root / folder
         if not path.is_dir():
             return []
         return sorted(entry.name for entry in path.iterdir() if entry.is_file())
 
     def delete(self, name: str) -> None:
         """Remove an object."""
-        (self._root / name).unlink(missing_ok=True)
+        (self.root / name).unlink(missing_ok=True)
 
 
 class _FolderWriter:

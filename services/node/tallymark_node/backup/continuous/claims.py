@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import errno
 from collections.abc import Callable
 from typing import Final
@@ -10,10 +12,11 @@ from tallymark_node.backup.continuous import increments
 from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.backup.continuous.folder_mark import FolderMark
 from tallymark_node.backup.continuous.increments import Increment, WriterState
-from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_runtime.object_stores.targets import write_object
 from tallymark_store.engine.ports import Offload
 
+ABANDONED_S: Final = 60.0
 _RACES_MAX: Final = 500
 
 # Gets the newest increment. Returns the state of the claim that follows it, or raises why none may.
@@ -93,3 +96,13 @@ class Writer:
         """Raise ReplacedError if a successor keeps losing the race for the next number. Raises OSError."""
         if await self.chain.has(increments.replaced_name(self.name)):
             raise ReplacedError
+
+    async def wait_abandoned(self) -> None:
+        """Wait until a successor has stopped, as after a failed deployment, and nobody has followed it."""
+        seen = None
+        while True:
+            with contextlib.suppress(OSError, TallymarkError):
+                before, seen = seen, await self.chain.newest()
+                if seen is not None and seen == before and seen.state is WriterState.STOPPED:
+                    return
+            await asyncio.sleep(ABANDONED_S)

@@ -177,7 +177,7 @@ class Copier:
         self._feed.attach(self._on_change)
         self._check_folder()
         self._coordinator.before_visible = self._on_written
-        works = (self._copy, self._watch_successors, self._watch_backlog)
+        works = (self._copy, self._watch_successors, self._watch_backlog, self._watch_secret)
         self._tasks = [asyncio.create_task(self._ending_on_error(work)) for work in works]
 
     def begin_stop(self) -> None:
@@ -420,6 +420,14 @@ class Copier:
                 seen = self.writer.newest
                 with contextlib.suppress(OSError):
                     await self.writer.check_not_asked_to_stop()
+
+    async def _watch_secret(self) -> None:
+        """Have the keys encrypted with a new cluster secret, even if nothing else changes."""
+        secret = self._config.secrets()[0]
+        while True:
+            await asyncio.sleep(_TICK_S)
+            if secret != (secret := self._config.secrets()[0]):
+                self._on_change()
 
     async def _watch_backlog(self) -> None:
         while not self._has_stopped:

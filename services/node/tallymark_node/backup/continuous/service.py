@@ -23,13 +23,14 @@ from tallymark_node.backup.continuous.increments import WriterState
 from tallymark_node.backup.continuous.replay import READS_MAX
 from tallymark_node.backup.continuous.start import Options, Start
 from tallymark_node.config import Settings
+from tallymark_node.data_folder import holds_store, store_folder
 from tallymark_node.protection import Protection, cluster_secrets
 from tallymark_node.roles import folder_in_use, open_coordinator
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_runtime.cluster.records import CLUSTER, Cluster, decode_value, read_cluster
 from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.disk import DiskError, RealDisk
-from tallymark_runtime.object_stores.targets import without_secrets
+from tallymark_runtime.object_stores.targets import FolderTarget, without_secrets
 from tallymark_runtime.object_stores.urls import open_conditional_target
 from tallymark_runtime.system.clock import Clock, RealClock
 from tallymark_runtime.system.randomness import new_random
@@ -115,8 +116,9 @@ class ContinuousBackup:
         if config.waits and isinstance(self.copier.error, ReplacedError):
             # If the process ended, its host might start it on an empty disk, which would take the bucket.
             _log.warning("%s: this server refuses all calls until it is stopped", self.copier.error.message)
-        else:
-            self.ending.set()
+            await self._writer.wait_abandoned()
+            _log.warning("the server that took over has stopped, and no other has followed: exiting")
+        self.ending.set()
 
 
 @contextlib.asynccontextmanager
@@ -133,6 +135,8 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
             "TALLYMARK_CLUSTER_SECRET, and keep a copy of it. `openssl rand -hex 32` makes a good secret"
         )
     target, path = open_conditional_target(settings.backup_url), Path(settings.data_dir)
+    if isinstance(target, FolderTarget):
+        _check_backup_folder(target.root, path)
     with contextlib.ExitStack() as stack:
         disk = RealDisk(path)
         try:
@@ -162,6 +166,19 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
                 retriable=False,
             ) from error
         yield ContinuousBackup(writer, offload, clock=RealClock(), rng=new_random())
+
+
+def _check_backup_folder(folder: Path, data_dir: Path) -> None:
+    if folder.resolve().is_relative_to(data_dir.resolve()):
+        raise InvalidRequestError(
+            "backup_url lies in the data folder, and would be lost with it: choose a bucket such as "
+            "s3://bucket/folder, or a folder on another disk"
+        )
+    if not folder.parent.is_dir() and not holds_store(store_folder(data_dir, 1)):
+        # The backup's disk may not be mounted, so the backup isn't known to be empty.
+        raise InvalidRequestError(
+            f"backup_url lies in {folder.parent}, which doesn't exist: mount or create it"
+        )
 
 
 async def _stored_cluster(settings: Settings) -> Cluster | None:
