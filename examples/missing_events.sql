@@ -10,7 +10,7 @@
 --   tallymark ingest missing.jsonl --metric-column metric --account account --value value --time time_ns --time-unit ns --id id --operation operation --sums count --property region=dimensions.region
 --
 -- Load the file before applications resend anything: then no event counts twice, however often you load the file. The file contains
--- no loads, grants, voids or amendments; docs/guides/back-up-and-restore.md has the other steps, and ends the restore.
+-- no loads, grants, voids or amendments; docs/reference/backups.md has the other steps, and ends the restore.
 --
 -- - An event that is loaded without one of its properties never gets that property, and the application's retry is a conflict.
 -- - Ids that were bytes, UUIDs or numbers are strings in the file, so an application's retries of these events aren't recognised.

@@ -106,18 +106,18 @@ async def test_an_image_as_the_hosts_build_it_brings_its_definitions(host, clone
 async def test_the_recipes_for_a_backup_a_restore_and_a_redeployment(host, tmp_path):
     """The test changes the names, the folder and the port, and builds no image."""
     with connected() as engine:
-        restored = Host(engine).volume
+        empty, restored = Host(engine).volume, Host(engine).volume
     name, backups, url = f"recipes-{host.port}", tmp_path / "backups", f"http://127.0.0.1:{host.port}"
     (tmp_path / "secrets.env").write_text(
         f"TALLYMARK_ADMIN_KEY={ADMIN_KEY}\nTALLYMARK_CLUSTER_SECRET={ADMIN_KEY[::-1]}\n"
     )
 
-    async def run(words: str, volume: str = host.volume) -> None:
+    async def run(words: str, volume: str = host.volume) -> str:
         (lines,) = [text for _, text in blocks_of(page_of("reference/serve.md")) if words in text]
         for pattern, ours in (
-            (r"^docker build.*|^17 .* root " + ("|^sudo " if os.getuid() == 0 else ""), ""),
+            (r"^docker build.*" + ("|^sudo " if os.getuid() == 0 else ""), ""),
             ("--name tallymark", f"--name {name} --label {LABEL}=1 -v {backups}:/backups"),
-            ("(stop|rm|exec) tallymark", rf"\1 {name}"),
+            ("(stop|rm) tallymark", rf"\1 {name}"),
             ("/mnt/backups/tallymark", str(backups)),
             (" tallymark(?=$| cluster restore)", f" {IMAGE}"),
             (":7080:", f":{host.port}:"),
@@ -125,7 +125,7 @@ async def test_the_recipes_for_a_backup_a_restore_and_a_redeployment(host, tmp_p
             ("tallymark-restored", restored),
         ):
             lines = re.sub(pattern, ours, lines)
-        await shell(lines, tmp_path)
+        return await shell(lines, tmp_path)
 
     host.deploy(name=name)
     async with AsyncClient(url, key=ADMIN_KEY, timeout=120) as client:
@@ -134,9 +134,11 @@ async def test_the_recipes_for_a_backup_a_restore_and_a_redeployment(host, tmp_p
         await run("install -d")
         await run("docker stop")
         await client.ingest(Event("acme", "calls"))
-        await run("docker exec")
-        await client.ingest(Event("acme", "calls"))
-    await run("cluster restore")
+        await run("docker stop", empty)
+        assert (await client.query_realtime("acme", "calls")).total == 2
+    printed = await run("cluster restore")
+    with (tmp_path / "secrets.env").open("a") as variables:
+        print(re.search(r"TALLYMARK_BACKUP_REPLACES=[\w-]+", printed)[0], file=variables)
     await run("docker stop", restored)
     async with AsyncClient(url, key=ADMIN_KEY, timeout=120) as client:
         assert (await client.query_realtime("acme", "calls")).total == 2

@@ -165,7 +165,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     # --- Backups
     # A bucket such as `s3://bucket/folder`, or a folder on another disk, to which the server
-    # [backs itself up](backups.md). It needs the cluster secret. Empty: off.
+    # [backs itself up](continuous-backup.md). It needs the cluster secret. Empty: off.
     backup_url: str = ""
     # Answer a change only once the bucket has it, so that a lost disk loses nothing. Only for a single server
     # with one process.

@@ -1,7 +1,7 @@
 """The newest backup, served from another folder: whole by itself, and equal to the first server once later
 calls are made again.
 
-These calls are made again as docs/guides/back-up-and-restore.md says.
+These calls are made again as docs/reference/backups.md says.
 """
 
 import json

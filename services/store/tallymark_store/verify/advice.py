@@ -9,7 +9,7 @@ from typing import Final
 
 _RESTORE: Final = (
     "restore the newest backup into a new directory, and keep this one: later events can be resent from "
-    "its archive (docs/guides/back-up-and-restore.md)"
+    "its archive (docs/reference/backups.md)"
 )
 
 REPAIR: Final = (
