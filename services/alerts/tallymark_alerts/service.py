@@ -137,6 +137,7 @@ class AlertsService(HandlerBase):
             clock,
             rng,
             self.webhooks.owners.falls_here,
+            backup=guard.backup,
         )
         self._erasures = Erasures(coordinator, config.partition_count, self._forget_name)
         self._subscribers = Quota(

@@ -30,6 +30,8 @@ class ApiConfig(msgspec.Struct, frozen=True, kw_only=True):
     brand_color: str = ""  # of a customer's page, as CSS has it
     brand_logo: str = ""  # the path of a picture for that page
     outbox: str = ""  # the folder in which the gate's takes wait; "": the cluster decides each take
+    # `backup_wait`: the cluster decides each take, and `outbox` only has what an earlier process has left.
+    has_backup_wait: bool = False
     version: str = ""
     waits: bool = False  # whether the HTTP server is loaded only when somebody connects
     is_held: bool = False  # whether connections wait until `ApiInstance.accept` is called

@@ -45,6 +45,7 @@ LARGE_BODIES_AT_ONCE: Final = by_memory(2, 8)  # half of them for one caller
 CONNECT_SECONDS: Final = 5.0  # for which the first requests wait for a gateway
 CALL_SECONDS: Final = 25.0  # for the cluster to answer, retries included
 GATE_SECONDS: Final = 1.0  # for which a proxy's sub-request waits for a silent cluster
+GATE_BACKUP_WAIT_SECONDS: Final = 3.0  # the same with `backup_wait`, where a take may need several uploads
 # Of an account within a second, from which on the gate asks for a share. For fewer takes, shares cost the
 # server more than they save.
 GATE_SHARE_TAKES_MIN: Final = 5

@@ -242,9 +242,12 @@ class ApiService:
             self.stripe,
             isinstance(self._clock, TestClock),
         )
-        outbox = self._config.outbox or None
+        waits = self._config.has_backup_wait
+        outbox = (self._config.outbox or None) if has_takes or not waits else None
         taking = internal.node_client(addresses, identity, self._nodes.inside, outbox=outbox, sibling=client)
-        self._gate = gate.Gate(self._around, taking, self._flushes, self._clock.monotonic_ns)
+        self._gate = gate.Gate(
+            self._around, taking, self._flushes, self._clock.monotonic_ns, has_backup_wait=waits
+        )
         if self.stripe is not None:
             self.stripe.start(client)
         self._connected.set()

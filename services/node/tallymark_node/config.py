@@ -458,6 +458,11 @@ def _check_backup(settings: Settings) -> None:
     for name in ("backup_wait", "backup_interval_s", "backup_keep_days", "backup_replaces"):
         if settings.is_set(name) and not settings.backup_url:
             raise InvalidRequestError(f"{name} needs backup_url, the bucket for the backup")
+    if settings.backup_wait and settings.api_outbox:
+        raise InvalidRequestError(
+            "with backup_wait the gate has no outbox, which a lost disk would take along: remove api_outbox. "
+            "If that folder has files, first move it to `api-outbox` in the data folder"
+        )
 
 
 def _check_texts(settings: Settings) -> None:

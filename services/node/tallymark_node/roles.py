@@ -131,6 +131,7 @@ def api_config(
         brand_color=settings.api_brand_color,
         brand_logo=settings.api_brand_logo,
         outbox=settings.api_outbox,
+        has_backup_wait=settings.backup_wait,
         version=VERSION,
         # Stripe is compared even if nobody connects, and a logo that can't be read must stop the start.
         waits=waits and not stripe.key and not settings.api_brand_logo and not settings.is_production,

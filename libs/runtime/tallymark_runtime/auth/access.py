@@ -78,6 +78,7 @@ from tallymark_protocol.values.keys import TOKEN_PREFIX, TokenClaims, claims_of,
 from tallymark_protocol.wire.frames import Frame
 from tallymark_runtime.admission.callers import ANONYMOUS_CALLERS, NODES, OPEN_CALLERS, CallerId, CallerKind
 from tallymark_runtime.admission.connections import Admission
+from tallymark_runtime.cluster.backup_port import NO_BACKUP, BackupPort
 from tallymark_runtime.cluster.catalog import Catalog
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, KeyValue
@@ -472,11 +473,12 @@ def _is_among(given: bytes, known: Iterable[bytes]) -> bool:
 
 
 class Guard(NamedTuple):
-    """What a server asks of its callers."""
+    """The conditions on which a server answers its callers."""
 
     access: Access | None = None  # decides who may make which request; None: everybody may make all
     context: ssl.SSLContext | None = None  # encrypts the connections; None: they aren't
     admission: Admission | None = None  # of the process; None: the server has its own
+    backup: BackupPort = NO_BACKUP  # of the process
 
     def stranger(self) -> CallerId:
         """Return for whom a new connection counts."""

@@ -44,6 +44,7 @@ from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import Message, SenderCall
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.release import VERSION
+from tallymark_runtime.cluster.backup_port import NO_BACKUP, BackupPort
 from tallymark_runtime.cluster.catalog import RecordCatalog
 from tallymark_runtime.cluster.records import SENDERS
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, unchanged
@@ -87,6 +88,7 @@ class Senders:
         falls_here: returns whether this instance runs a sender.
         make_usage: creates a sender's usage reader; None: use a client of the cluster.
         make_outlet: makes the way to a sender's endpoint; None: over HTTP.
+        backup: has each plan before its report is sent.
 
     Attributes:
         running: this instance's reporters, by sender.
@@ -106,6 +108,7 @@ class Senders:
         *,
         make_usage: Callable[[str, Sender], Awaitable[SenderUsage]] | None = None,
         make_outlet: Callable[[str, Sender], Outlet] | None = None,
+        backup: BackupPort = NO_BACKUP,
     ) -> None:
         self.running: dict[str, Reporter] = {}
         self.reports = 0
@@ -116,6 +119,7 @@ class Senders:
         self._clock = clock
         self._rng = rng
         self._falls_here = falls_here
+        self._backup = backup
         self._client = _LazyClient(coordinator)
         self._make_usage = make_usage or self._cluster_usage
         self._make_outlet = make_outlet or _HttpOutlets(allow_private=config.allow_private)
@@ -247,6 +251,7 @@ class Senders:
                                 known.invoices_ns or sender.start_ns,
                                 known.pauses,
                             ),
+                            backup=self._backup,
                         )
                         self.running[sender_id] = reporter
                         loop = asyncio.get_running_loop()

@@ -115,16 +115,24 @@ class Gate:
             take that waited in memory would be lost with the process.
         flushes: names the accounts that are about to be erased.
         monotonic_ns: the time.
+        has_backup_wait: whether commits wait for a bucket. No take then goes into the client's outbox.
     """
 
     def __init__(
-        self, context: ApiContext, client: AsyncClient, flushes: GateFlushes, monotonic_ns: Callable[[], int]
+        self,
+        context: ApiContext,
+        client: AsyncClient,
+        flushes: GateFlushes,
+        monotonic_ns: Callable[[], int],
+        *,
+        has_backup_wait: bool = False,
     ) -> None:
         self._context = context
         self._client = client
         self._flushes = flushes
         internal.configure_gate(client, share_takes_min=limits.GATE_SHARE_TAKES_MIN)
-        self._has_outbox = internal.has_outbox(client)
+        self._has_outbox = internal.has_outbox(client) and not has_backup_wait
+        self._has_backup_wait = has_backup_wait
         self._monotonic_ns = monotonic_ns
         # By account and feature: until when the entry holds, and all that the account has in its window, if
         # that is known.
@@ -240,9 +248,10 @@ class Gate:
         if self._has_outbox:
             otherwise = otherwise and not self._awaits_erasure(take.account)
             return await internal.take_beside_shares(client, take, otherwise, timeout)
-        return await internal.take_one(
-            client, take, False, timeout, internal.patience(client, False, timeout)
-        )
+        patience = internal.patience(client, False, timeout)
+        if self._has_backup_wait:  # the deadline stays, which is within the timeouts of proxies
+            patience = msgspec.structs.replace(patience, timeout_s=limits.GATE_BACKUP_WAIT_SECONDS)
+        return await internal.take_one(client, take, False, timeout, patience)
 
     async def _terms_of(self, request: Request, permissions: Permissions) -> _Terms:
         check_rights(permissions, _PERMIT)

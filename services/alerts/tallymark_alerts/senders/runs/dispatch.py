@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 from collections.abc import Callable
 from typing import Final, NamedTuple
@@ -12,6 +13,7 @@ from tallymark_alerts.senders.report_log import PlannedReport
 from tallymark_alerts.senders.runs.pace import Pace
 from tallymark_alerts.senders.tally import Tally
 from tallymark_protocol.limits import SENDER_RESEND_NS
+from tallymark_runtime.cluster.backup_port import BackupPort
 from tallymark_runtime.system.clock import Clock, TestClock
 from tallymark_runtime.system.tasks import wait_event
 
@@ -26,6 +28,9 @@ SUSPECTS_MAX: Final = 2  # accounts that are left after failures, to see whether
 # Before a further attempt for a customer whom another call concerns; doubled with each one.
 BUSY_NS: Final = 100 * 10**6
 _JITTER: Final = 0.2
+BACKUP_WAIT_S: Final = 60.0  # for the bucket to get a plan; the plan is then withdrawn
+BACKUP_NOTED_S: Final = 5.0  # a sender's status names a backup that is this far behind
+_BACKUP_NOTE: Final = "reports wait for the backup, which is behind: see `tallymark status`"
 
 
 class Suspension(NamedTuple):
@@ -46,6 +51,7 @@ class Dispatch:
         outlet: the way to the endpoint.
         clock: the time.
         rng: for jitter.
+        backup: of the server.
 
     Attributes:
         pace: how fast the sender may go.
@@ -57,7 +63,12 @@ class Dispatch:
     """
 
     def __init__(
-        self, identify: Callable[[PlannedReport], str], outlet: Outlet, clock: Clock, rng: random.Random
+        self,
+        identify: Callable[[PlannedReport], str],
+        outlet: Outlet,
+        clock: Clock,
+        rng: random.Random,
+        backup: BackupPort,
     ) -> None:
         self.pace = Pace()
         self.stopped = ""
@@ -70,6 +81,8 @@ class Dispatch:
         self._clock = clock
         self._patience_ns = _TEST_PATIENCE_NS if isinstance(clock, TestClock) else PATIENCE_NS
         self._rng = rng
+        self._backup = backup
+        self._backup_waits: list[asyncio.Timeout] = []
         self._tally = Tally()
         self._holds: dict[int, Suspension] = {}
         self._suspects: dict[int, Suspension] = {}  # accounts that have failed, and may be all that does
@@ -77,17 +90,42 @@ class Dispatch:
         self._taken_ns = 0  # when the last report was sent that the endpoint has taken
         self._ending = asyncio.Event()  # set once nothing more will be sent
 
+    @property
+    def notes(self) -> list[str]:
+        """What delays the reports, apart from the endpoint."""
+        return [_BACKUP_NOTE] if self._backup.overdue_s >= BACKUP_NOTED_S else []
+
     def begin(self, tally: Tally, *, is_paused: bool) -> None:
         """Begin a run, whose tally gets to know what is refused."""
         self._tally = tally
         self._suspects.clear()
-        is_paused = is_paused or self._ending.is_set()
+        is_paused = is_paused or self._ending.is_set() or self._backup.overdue_s >= BACKUP_WAIT_S
         self.is_halted = is_paused or self.pace.wait_ns(self._clock.now_ns()) > self._patience_ns
 
     def end(self) -> None:
         """Send nothing more, in this run and in all others."""
         self.is_halted = True
         self._ending.set()
+        for wait in self._backup_waits:
+            if not wait.expired():
+                wait.reschedule(0)
+
+    async def wait_backed_up(self) -> bool:
+        """Wait until the bucket has the report log's entries so far, or else halt the run and return False.
+
+        A server that is restored without a plan would report the plan's usage again, perhaps as part of
+        another amount, or after the endpoint has forgotten the identifier.
+        """
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(None) as wait:
+                self._backup_waits.append(wait)
+                try:
+                    if await self._backup.wait_copied(0 if self.is_halted else BACKUP_WAIT_S):
+                        return True
+                finally:
+                    self._backup_waits.remove(wait)
+        self.is_halted = True
+        return False
 
     def is_old(self, plan: PlannedReport) -> bool:
         """Return whether the endpoint may have taken a report and forgotten its identifier."""

@@ -46,6 +46,7 @@ from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.periods.boundaries import hour_of
 from tallymark_protocol.periods.instants import Period
 from tallymark_protocol.periods.zones import ZoneTable
+from tallymark_runtime.cluster.backup_port import NO_BACKUP, BackupPort
 from tallymark_runtime.system.clock import Clock
 
 FEW: Final = 50  # accounts that are asked for one by one; of more, all are read at once
@@ -77,6 +78,7 @@ class Reporter:
         clock: the time.
         rng: for jitter.
         progress: up to when an earlier process has followed the endpoint.
+        backup: has each plan before its report is sent.
 
     Attributes:
         tally: what the last scan of all accounts has found, less what was reported since. It is complete at
@@ -96,6 +98,8 @@ class Reporter:
         clock: Clock,
         rng: random.Random,
         progress: Progress = Progress(),  # noqa: B008 - it can't change
+        *,
+        backup: BackupPort = NO_BACKUP,
     ) -> None:
         self.tally = Tally()
         self.trouble = ""
@@ -109,7 +113,7 @@ class Reporter:
         self._clock = clock
         self._stops = ClockStops(sender, zone)
         self._surveyor = Surveyor(sender, zone, usage)
-        self._dispatch = Dispatch(self._identifier, outlet, clock, rng)
+        self._dispatch = Dispatch(self._identifier, outlet, clock, rng, backup)
         self._feedback = self._kind.feedback(
             FeedbackSources(sender_id, sender, zone, usage, outlet, customers, progress)
         )
@@ -134,7 +138,7 @@ class Reporter:
     @property
     def notes(self) -> list[str]:
         """What people should know, though reports go on."""
-        return self._feedback.notes
+        return [*self._feedback.notes, *self._dispatch.notes]
 
     @property
     def reports(self) -> int:
@@ -482,7 +486,7 @@ class Reporter:
             return []
         written = await self._usage.write([(plan, Step.PLANNED) for plan in plans])
         steps: list[tuple[PlannedReport, Step]] = []
-        is_well = await self._feedback.credits_fit(plans)
+        is_well = await self._dispatch.wait_backed_up() and await self._feedback.credits_fit(plans)
         for plan, one in zip(plans, written, strict=True):
             if one is not Written.STORED:
                 # Another instance has planned the hour at the same time, or an operation has changed the
@@ -558,6 +562,8 @@ class Reporter:
             return False
         if await self._usage.write([(plan, Step.ADOPTED)]) == [Written.CONFLICT]:
             return False  # the process that planned it has withdrawn it
+        if not await self._dispatch.wait_backed_up():
+            return False
         if (payers := self._usage.payers(account_id)) is not None:
             plan = plan._replace(payer=payers.of(plan))
         resent_ns = self._clock.now_ns()

@@ -1,6 +1,7 @@
 """The continuous backup of a server with one process (ADR 68).
 
     service       wires the modules below to a real server
+    port          shows the backup to the roles
     start         decides whether a folder is served, restored from the bucket, or refused
     directory     the data directory, as a start needs it
     replay        restores a full backup and the increments after it
