@@ -13,7 +13,7 @@ import pytest
 from tallymark import AsyncClient
 from tallymark_node import dev
 from tallymark_node.backup import layout, reuse, writer
-from tallymark_node.backup.repair_source import RepairSource
+from tallymark_node.backup.continuous.repair_source import RepairSource
 from tallymark_node.cli.common import failure
 from tallymark_protocol.errors import ErrorCode, ServerError, UnavailableError
 from tallymark_protocol.messages import BackupPlan, StoreBackup

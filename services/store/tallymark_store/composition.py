@@ -37,6 +37,7 @@ from tallymark_store.calls.threshold_watch import ThresholdWatch
 from tallymark_store.calls.withdrawals import WithdrawalCalls
 from tallymark_store.capacity.watch import CapacityWatch
 from tallymark_store.checkpoints.checkpointer import Checkpointer
+from tallymark_store.checkpoints.damaged_files import DamagedFiles
 from tallymark_store.checkpoints.erasure_purge import Purger
 from tallymark_store.checkpoints.file_verifier import FileVerifier
 from tallymark_store.checkpoints.id_budget import IdBudget
@@ -192,7 +193,7 @@ def compose(
         ),
         snapshots=snapshots,
         backups=backups,
-        log_feed=LogFeed(files, opened.disk, partition_count),
+        log_feed=LogFeed(files, opened.disk, partition_count, DamagedFiles(files, verifier, opened.disk)),
         spilling=spilling,
         capacity=capacity,
         checkpointer=checkpointer,

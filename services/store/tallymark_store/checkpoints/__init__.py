@@ -29,6 +29,7 @@ While the store is serving:
     partition_checkpoint    takes the checkpoint of one partition
     snapshot_publisher      publishes an installed snapshot as the replica's newest checkpoint
     file_verifier           verifies all files now and then, and damaged files again and again
+    damaged_files           puts a backup's copies in the place of damaged files
     log_recycler            drops the part of the log that checkpoints and archives cover
     erasure_purge           removes the data of erased accounts from the store's files
     id_spiller              spills event ids (`id_budget`); `id_merger` merges their files

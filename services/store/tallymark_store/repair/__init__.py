@@ -1,5 +1,6 @@
 """Repairs the damaged files of a stopped store, for `tallymark check data --repair`.
 
+    inspection         looks for damage before a start
     store_repair       repairs one store's folder
     context            what one partition's repair works with, and its results
     checkpoint_repair  repairs a checkpoint's files, each from the best source

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from tallymark_protocol.limits import TIME_FUTURE_NS_MAX
+from tallymark_runtime.disk import Disk
 from tallymark_store.archive import incoming_archive, manifest_check
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.manifest import Manifest
@@ -34,7 +35,7 @@ _ERASED_BELOW = 0  # a damaged file may be any other file, so every erasure remo
 _NO_STATE = "the partition's checkpoint must be repaired first"
 
 
-def repair_archive(context: RepairContext, state: Partition | None, copy_id: str) -> None:
+def repair_archive(context: RepairContext, state: Partition | None, copy_id: str, scratch: Disk) -> None:
     """Repair a partition's archive, and record a result for each damaged file. Raises DiskError.
 
     Args:
@@ -42,6 +43,7 @@ def repair_archive(context: RepairContext, state: Partition | None, copy_id: str
         state: the replica as of its checkpoint or later, or None if it can't be restored. It is folded
             further if the archive reaches further. Without it, only copies of the same bytes are restored.
         copy_id: the replica's id.
+        scratch: an empty folder, on which a backup's log fits.
     """
     disk, number = context.folder("archive"), context.number
     log_start = context.wal.partitions[number].log_start
@@ -55,7 +57,7 @@ def repair_archive(context: RepairContext, state: Partition | None, copy_id: str
     manifest, problem = found.manifest, found.problem
     if not problem and manifest is not None and manifest.files and manifest.end_offset < log_start:
         problem = "the archive ends before the log begins"
-    sources = EventSources(context)
+    sources = EventSources(context, scratch)
     sources.remove_temporary_files()
     if problem:
         _repair_manifest(context, sources, state, manifest or Manifest(number, copy_id), problem)

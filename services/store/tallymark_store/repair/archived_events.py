@@ -1,4 +1,4 @@
-"""Writes ranges of an archive again, from the log and from the archives in backups.
+"""Writes ranges of an archive again, from the log and from the archives and logs in backups.
 
 Those sources may be older than an erasure or than retention. Each new file is therefore redacted, and lacks
 every event that the archive's manifest may count as dropped.
@@ -15,6 +15,8 @@ import numpy.typing as npt
 import pyarrow as pa
 from msgspec.structs import replace
 
+from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_runtime.disk import Disk
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.cut import RowCopyWriter, row_groups
 from tallymark_store.archive.manifest import ArchiveError, Manifest
@@ -27,8 +29,10 @@ from tallymark_store.archive.slices import plan_slice
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.archived_files import ArchiveFile, Dropped
 from tallymark_store.queries.scan.record_source import WalSource
+from tallymark_store.repair.backup_replay import earlier_log
 from tallymark_store.repair.context import BackedUpPartition, RepairContext, download
 from tallymark_store.verify.archived_files import log_tables
+from tallymark_store.wal import Wal
 
 Range = tuple[int, int]  # offsets [start, end)
 
@@ -46,13 +50,14 @@ class Recovered(NamedTuple):
 
 
 class EventSources:
-    """The log and the backups of one partition. Methods raise DiskError.
+    """The log and the backups of one partition. `scratch` is an empty folder. Methods raise DiskError.
 
     Attributes:
         backups: this cluster's backups that have an archive, each with its manifest; the newest first.
     """
 
-    def __init__(self, context: RepairContext) -> None:
+    def __init__(self, context: RepairContext, scratch: Disk) -> None:
+        self._scratch = scratch
         self._context = context
         self._disk = context.folder("archive")
         self.backups: list[tuple[BackedUpPartition, Manifest]] = []
@@ -69,25 +74,50 @@ class EventSources:
         `state` must have folded these offsets. `dropped` has the events that must not return.
         """
         writer = _Writer(self._context, state, dropped, rewritten)
-        number, log = self._context.number, WalSource(self._context.wal, self._context.number)
-        origins, names = [], MetricNames(state.fold.schemas)
-        for start, end in manifests.subtract_ranges(ranges, [(0, log.log_start)]):
-            origins = ["the log"]
-            at = start
-            while at < end and (planned := plan_slice(log, at, end)) is not None:
-                slices = log_tables(log, names, number, at, planned.end_offset)
-                writer.write(at, planned.end_offset, (table for _, tables in slices for table in tables))
-                at = planned.end_offset
-            assert at == end, "an archive file ends between two records"
-        missing = manifests.subtract_ranges(ranges, [(log.log_start, 2**63)])
+        names = MetricNames(state.fold.schemas)
+        found = self._copy_from_log(self._context.wal, names, ranges, writer)
+        origins, missing = ["the log"] if found else [], manifests.subtract_ranges(ranges, found)
         for backup, manifest in self.backups:
             found = self._copy_from(backup, manifest, missing, writer)
             if found:
                 origins.append(backup.label)
                 missing = manifests.subtract_ranges(missing, found)
                 writer.lacking += manifests.dropped_within(manifest.dropped, found)
+        for backup in self._context.backups:
+            if found := self._copy_from_backup_log(backup, names, missing, writer):
+                origins.append(f"the log of {backup.label}")
+                missing = manifests.subtract_ranges(missing, found)
         more = [replace(item, is_at_most=True) for item in writer.lacking]
         return Recovered(writer.files, missing, manifests.merge_dropped(dropped, more), origins)
+
+    def _copy_from_log(
+        self, wal: Wal, names: MetricNames, wanted: Sequence[Range], writer: _Writer
+    ) -> list[Range]:
+        """Write the wanted events from a log's start on, and return their ranges."""
+        number, log = self._context.number, WalSource(wal, self._context.number)
+        found = manifests.subtract_ranges(wanted, [(0, log.log_start)])
+        for start, end in found:
+            at = start
+            while at < end and (planned := plan_slice(log, at, end)) is not None:
+                slices = log_tables(log, names, number, at, planned.end_offset)
+                writer.write(at, planned.end_offset, (table for _, tables in slices for table in tables))
+                at = planned.end_offset
+            assert at == end, "an archive file ends between two records"
+        return found
+
+    def _copy_from_backup_log(
+        self, backup: BackedUpPartition, names: MetricNames, wanted: list[Range], writer: _Writer
+    ) -> list[Range]:
+        """Do the same with a backup's log, if the store's log continues it."""
+        log, index = backup.log, self._context.wal.partitions[self._context.number]
+        if log is None or not wanted or wanted[-1][1] <= log.start or log.end < index.log_start:
+            return []
+        with contextlib.ExitStack() as stack:
+            try:
+                wal = stack.enter_context(earlier_log(log, index, self._scratch))
+            except (OSError, RemoteProtocolError):
+                return []  # this backup is damaged, too
+            return [] if wal is None else self._copy_from_log(wal, names, wanted, writer)
 
     def _copy_from(
         self, backup: BackedUpPartition, manifest: Manifest, wanted: list[Range], writer: _Writer

@@ -60,8 +60,7 @@ def replay_backup(
             for name in replaced:
                 context.keep("checkpoints", name, erased_below)
             _install(manifest, folder, context.folder("checkpoints"))
-        for used in (folder.at("wal"), folder):
-            checkpoint.remove(used, used.list())
+        checkpoint.remove(folder, folder.list())
         if manifest is not None:
             return backup.label
     return ""
@@ -79,9 +78,8 @@ def _continued_checkpoint(
         return _downloaded(backup, manifest, folder)
     if log is None or not log.start <= offset < index.log_start <= log.end:
         return None
-    wal, _ = open_wal(folder.at("wal"), new_log_id=bytes(16), config=WalConfig(segment_bytes=_SYNC_BYTES))
-    with contextlib.closing(wal):
-        if not _copy_log(log, index, wal):
+    with earlier_log(log, index, folder.at("wal")) as wal:
+        if wal is None:
             return None
         partition = Partition(index.partition, dedup_window_ns=dedup_window_ns, indexes=wal.partitions)
         if manifest is not None:
@@ -92,6 +90,20 @@ def _continued_checkpoint(
         replay(wal, partition)
         later = [one for one in WalLog(wal, index.partition).memberships() if one.offset >= offset]
         return take_checkpoint(folder, partition, manifest, later)
+
+
+@contextlib.contextmanager
+def earlier_log(log: BackedUpLog, index: PartitionIndex, scratch: Disk) -> Iterator[Wal | None]:
+    """Provide a backup's log up to the start of the store's log; None if the two logs don't join there.
+
+    `scratch` is an empty folder. Raises DiskError, and as `BackedUpLog.records`.
+    """
+    wal, _ = open_wal(scratch, new_log_id=bytes(16), config=WalConfig(segment_bytes=_SYNC_BYTES))
+    try:
+        yield wal if _copy_log(log, index, wal) else None
+    finally:
+        wal.close()
+        checkpoint.remove(scratch, scratch.list())
 
 
 def _ends_record(index: PartitionIndex, offset: int, epoch: int, append_ns: int) -> bool:

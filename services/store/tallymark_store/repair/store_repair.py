@@ -95,7 +95,7 @@ def _repair_partition(context: RepairContext, inputs: RepairInputs, copy_id: str
 
     repair = CheckpointRepair(context, inputs.scratch.at(str(context.number)), inputs.dedup_window_ns)
     repair.copy()
-    repair_archive(context, repair.state, copy_id)
+    repair_archive(context, repair.state, copy_id, inputs.scratch.at("log"))
     repair.recount(events_of)
     repair.list_losses()
     if not _has_other_members(context):

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import merge_policy
 from tallymark_store.archive.manifest import Manifest
@@ -47,7 +48,7 @@ def repair(
     context = RepairContext(
         disk or world.driver.disk, "", world.driver.wal, 0, backups, accepts_loss=accepts_loss
     )
-    repair_archive(context, world.driver.partitions[0], "first")
+    repair_archive(context, world.driver.partitions[0], "first", MemoryDisk())
     return context.results
 
 

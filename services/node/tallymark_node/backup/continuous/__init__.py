@@ -2,6 +2,9 @@
 
     service       wires the modules below to a real server
     port          shows the backup to the roles
+    folder_repair repairs a damaged folder before a start
+    repair_source offers full backups and increments to a repair
+    mender        fetches a running server's damaged files
     start         decides whether a folder is served, restored from the bucket, or refused
     directory     the data directory, as a start needs it
     replay        restores a full backup and the increments after it
@@ -13,5 +16,5 @@
     chain         the increments in a bucket
     increments    the format of an increment
 
-Only `service` and `directory` know the real machine, so the simulator runs all other modules.
+Only `service`, `directory` and `folder_repair` know the real machine, so the simulator runs the rest.
 """

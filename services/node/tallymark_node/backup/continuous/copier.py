@@ -20,6 +20,7 @@ from tallymark_node.backup.continuous import increments
 from tallymark_node.backup.continuous.chain import in_order
 from tallymark_node.backup.continuous.claims import ReplacedError, Writer
 from tallymark_node.backup.continuous.increments import Base, Contents, Increment, Part, Records, WriterState
+from tallymark_node.backup.continuous.mender import check_new_base, lacking_in
 from tallymark_node.backup.layout import Backup, DamagedObjectError
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_runtime.cluster.move_switch import OF_NODES
@@ -139,16 +140,18 @@ class Copier:
             async with asyncio.timeout(timeout_s):
                 while self._copied < wanted and self.error is None:
                     await self._progress.wait()
-        return self._copied >= wanted
+        return self._copied >= wanted and not self._feed.given_up
 
     async def rebase(self, take: Callable[[], Coroutine[Any, Any, Backup]]) -> Backup:
         """Take a full backup, and make it the base of later increments. One call at a time, after the claim.
 
         Raises:
-            UnavailableError: the bucket didn't keep up with the log, or the copier has ended.
+            UnavailableError: the bucket didn't keep up with the log, the backup would lack a file that the
+                bucket can rebuild, or the copier has ended.
             Exception: as `take`.
         """
         assert self.writer.newest is not None, "only the bucket's writer takes full backups"
+        await self._check_new_base(self._feed.damage.names())
         after = self.writer.newest.number
         if self.has_gap:
             self._feed.keep([end.offset for end in self._feed.cut().ends])
@@ -156,6 +159,7 @@ class Copier:
         await asyncio.gather(taking, return_exceptions=True)
         if not taking.cancelled():
             backup = taking.result()
+            await self._check_new_base(lacking_in(backup))
             self._full = (backup, after)
             self._on_change()
             self._awaited = self._changes
@@ -165,6 +169,10 @@ class Copier:
             if self.contents is not None and self.contents.base.taken_ns == backup.taken_ns:
                 return backup
         raise UnavailableError("the full backup was given up, because the bucket didn't keep up with the log")
+
+    async def _check_new_base(self, lacking: set[tuple[int, str]]) -> None:
+        if self.contents is not None and not self.has_gap:
+            await check_new_base(self.writer.chain, self.contents, lacking)
 
     # ------------------------------------------------------------ start and end
 
@@ -340,7 +348,7 @@ class Copier:
         cut, keys, changes, full = self._feed.cut(), self._keys, self._changes, self._full
         revision, cut_ns, base = self._revision, self._clock.now_ns(), self._next_base(previous)
         serving = WriterState.WAITING if config.waits else WriterState.AHEAD
-        state = WriterState.STOPPED if self._is_finishing else serving
+        state = WriterState.STOPPED if self._is_finishing and not self._feed.given_up else serving
         ranges = self._feed.ranges(starts, cut, PART_BYTES)
         self._cut_s, self._uncut_s = self._loop.time(), None
         try:
@@ -348,6 +356,11 @@ class Copier:
         except DamagedError as error:
             if config.waits:
                 raise  # a full backup would wait for commits, and commits for the full backup
+            if not self.has_gap and self._feed.give_up(error, starts[error.partition]):
+                _log.error("the backup goes on without this partition's later records: %s", error.message)
+                self._full = None
+                self._notify()
+                return
             _log.warning("the backup goes on with a full backup: %s", error.message)
             self._is_unreadable, self._full = True, None
             self._notify()
@@ -375,7 +388,9 @@ class Copier:
         )
         # The number may be taken by an attempt whose answer was lost, so every attempt has the same bytes.
         await self._with_retries(lambda: self.writer.add(increment))
-        self._bucket_keys, self._copied, self._uncopied_s = keys, changes, self._uncut_s
+        self._bucket_keys, self._copied = keys, changes
+        if not self._feed.given_up:
+            self._uncopied_s = self._uncut_s
         if full is not None:
             self._full, self._is_unreadable = None, False
         self._on_contact(self._cut_s)

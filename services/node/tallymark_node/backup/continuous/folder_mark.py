@@ -36,6 +36,7 @@ class FolderMark:
 
     Attributes:
         exists: whether the folder has ever written to a bucket, or tried to.
+        is_damaged: whether a slot was missing or unreadable when the file was opened.
         numbers: the highest increment that the folder contains of each recent writer, the latest writer last.
     """
 
@@ -43,7 +44,9 @@ class FolderMark:
         self._disk = disk
         self.exists = NAME in disk.list()
         data = read_file(disk, NAME) if self.exists else b""
-        newest = max(_decode(data), _decode(data[_SLOT_BYTES:]), key=lambda slot: slot.sequence)
+        slots = data[:_SLOT_BYTES], data[_SLOT_BYTES:]
+        self.is_damaged = any(slot != bytes(_SLOT_BYTES) and not _decode(slot).sequence for slot in slots)
+        newest = max(map(_decode, slots), key=lambda slot: slot.sequence)
         self._sequence = newest.sequence
         self.numbers = newest.numbers
 

@@ -18,8 +18,10 @@ from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.backup.continuous.claims import ReplacedError, Writer
 from tallymark_node.backup.continuous.copier import BACKLOG_BYTES_MAX, Copier, CopierConfig
 from tallymark_node.backup.continuous.directory import DataDirectory, finish_restore
+from tallymark_node.backup.continuous.folder_repair import FolderRepair
 from tallymark_node.backup.continuous.full_backups import FullBackups
 from tallymark_node.backup.continuous.increments import WriterState
+from tallymark_node.backup.continuous.mender import Mender
 from tallymark_node.backup.continuous.replay import READS_MAX
 from tallymark_node.backup.continuous.start import Options, Start
 from tallymark_node.config import Settings
@@ -91,6 +93,7 @@ class ContinuousBackup:
         )
         copier.start()
         tasks = [asyncio.create_task(self.full_backups.run()), asyncio.create_task(self._on_end(config))]
+        tasks.append(asyncio.create_task(Mender(self._writer.chain, feed.damage).run()))
         try:
             if config.waits or (claim is not None and claim.state is WriterState.STARTING):
                 await copier.wait_copied()
@@ -147,12 +150,15 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
         requests = stack.enter_context(contextlib.closing(DedicatedThreads(READS_MAX, "bucket")))
         offload = stack.enter_context(contextlib.closing(DedicatedThreads(_DISK_THREADS, "backup")))
         finish_restore(path)
+        chain = Chain(target, requests)
+        options = Options(
+            settings.backup_wait, settings.backup_replaces, lambda: secrets, settings.wal_segment_bytes
+        )
+        await FolderRepair(path, chain, options, report).run()
         start = Start(
-            Chain(target, requests),
+            chain,
             DataDirectory(path, await _stored_cluster(settings), report),
-            Options(
-                settings.backup_wait, settings.backup_replaces, lambda: secrets, settings.wal_segment_bytes
-            ),
+            options,
             rng=new_random(),
             offload=offload,
             report=report,

@@ -45,7 +45,7 @@ from tallymark_store.engine.ports import Offload
 CONTACT_S: Final = 5.0  # a server that can serve without its bucket waits this long for it
 POLL_S: Final = 2.0  # between two looks whether another server has stopped
 _POLLS_PER_REPORT: Final = 30
-_VARIABLE: Final = "TALLYMARK_BACKUP_REPLACES"
+VARIABLE: Final = "TALLYMARK_BACKUP_REPLACES"
 
 
 class Directory(Protocol):
@@ -133,16 +133,6 @@ class Start:
     def _writer(self, mark: FolderMark, rule: ClaimRule) -> Writer:
         return Writer(self._chain, f"writer-{self._rng.getrandbits(64):016x}", mark, rule, self._offload)
 
-    def _check_secret(self, contents: Contents | None) -> None:
-        if contents is not None and not any(
-            encryption.proof(secret, contents.cluster.cluster_id) == contents.secret_proof
-            for secret in self._options.secrets()
-        ):
-            raise InvalidRequestError(
-                "the backup at backup_url is encrypted with another cluster secret, and nothing was written "
-                "there: give that secret in TALLYMARK_CLUSTER_SECRET"
-            )
-
     # ------------------------------------------------------------ a folder with data
 
     async def _with_data(self) -> Writer:
@@ -172,22 +162,22 @@ class Start:
                 "the bucket of backup_url has the backup of another server, and nothing was written there: "
                 "give each server a backup_url of its own"
             )
-        self._check_secret(contents)
+        check_secret(contents, self._options.secrets())
         if cluster is not None and mark.contains(newest):
             is_copied = self._options.waits and newest.state is not WriterState.AHEAD
             return WriterState.STARTING if is_copied else WriterState.AHEAD
         is_new_history = is_unmarked and contents is not None and cluster not in {None, contents.cluster}
         if contents is not None and not is_new_history:
             raise ReplacedError(
-                f"the bucket of backup_url has data that this folder lacks, up to {_time_of(contents)}: the "
+                f"the bucket of backup_url has data that this folder lacks, up to {time_of(contents)}: the "
                 "folder is an old copy, or another server has replaced this server. To serve the bucket's "
-                f"data here, stop any other server, and start with {_VARIABLE}={newest.writer}. The folder's "
+                f"data here, stop any other server, and start with {VARIABLE}={newest.writer}. The folder's "
                 "data is then set aside. To serve the folder as it is, give it a new backup_url"
             )
         if newest.writer != self._options.replaces:
             raise InvalidRequestError(
                 "the bucket of backup_url has another history than this folder. Give the folder a new "
-                f"backup_url. Or stop any other server, and start with {_VARIABLE}={newest.writer}: the "
+                f"backup_url. Or stop any other server, and start with {VARIABLE}={newest.writer}: the "
                 "folder's data then becomes the bucket's newest state"
             )
         return WriterState.AHEAD
@@ -198,7 +188,7 @@ class Start:
         """Return whether an empty server may take the bucket. Raises InvalidRequestError if it never may."""
         if newest is None:
             return True
-        self._check_secret(newest.contents)
+        check_secret(newest.contents, self._options.secrets())
         if newest.contents is None and newest.state is not WriterState.STARTING:
             raise _nothing_to_continue()
         return newest.state is not WriterState.AHEAD or newest.writer == self._options.replaces
@@ -211,8 +201,8 @@ class Start:
                 self._report(
                     "warning: waiting, because the server that writes to backup_url hasn't stopped, and may "
                     "have data that the bucket lacks. The bucket has its data up to "
-                    f"{_time_of(newest.contents)}. If that server and its disk are gone, start with "
-                    f"{_VARIABLE}={newest.writer}"
+                    f"{time_of(newest.contents)}. If that server and its disk are gone, start with "
+                    f"{VARIABLE}={newest.writer}"
                 )
             polls, reported = polls + 1, newest.writer
             await asyncio.sleep(POLL_S)
@@ -259,11 +249,23 @@ class Start:
         writer.mark = FolderMark(self._directory.store())
         for file in restorer.lacking:
             self._report(f"warning: partition {file.partition} lacks the file {file.name}: {file.reason}")
-        self._report(f"restored the data up to {_time_of(claim.contents)}")
+        self._report(f"restored the data up to {time_of(claim.contents)}")
         return writer
 
 
-def _time_of(contents: Contents) -> str:
+def check_secret(contents: Contents | None, secrets: Sequence[str]) -> None:
+    """Raise InvalidRequestError if none of the cluster secrets decrypts a state."""
+    if contents is not None and not any(
+        encryption.proof(secret, contents.cluster.cluster_id) == contents.secret_proof for secret in secrets
+    ):
+        raise InvalidRequestError(
+            "the backup at backup_url is encrypted with another cluster secret, and nothing was written "
+            "there: give that secret in TALLYMARK_CLUSTER_SECRET"
+        )
+
+
+def time_of(contents: Contents) -> str:
+    """Return the time of a state, for messages."""
     return rfc3339(contents.cut_ns - contents.cut_ns % 10**6)
 
 

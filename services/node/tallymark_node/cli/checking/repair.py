@@ -34,7 +34,7 @@ def repair_folder(
         Failure: the URL has no backup.
         DiskError, OSError: the folder can't be written, or the backups can't be listed.
     """
-    from tallymark_node.backup.repair_source import RepairSource
+    from tallymark_node.backup.continuous.repair_source import RepairSource
     from tallymark_runtime.disk import RealDisk
     from tallymark_runtime.object_stores.targets import without_secrets
     from tallymark_runtime.object_stores.urls import open_target
