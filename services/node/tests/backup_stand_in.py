@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import random
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 
 import google_crc32c
 import msgspec
@@ -66,9 +68,9 @@ class StandIn:
 
     def prune(self, number: int, day: float, keep_days: int = 30) -> Pruned:
         now_ns = int(day * DAY_NS)
-        return prune(
-            self.target, number, keep_ns=keep_days * DAY_NS, now_ns=now_ns, rng=random.Random(number)
-        )
+        run = prune(self.target, number, keep_ns=keep_days * DAY_NS, now_ns=now_ns, rng=random.Random(number))
+        with ThreadPoolExecutor(1) as thread:  # a target's hooks call this too
+            return thread.submit(asyncio.run, run).result()
 
     async def back_up_and_prune(self, day: float, keep_days: int = 30) -> Pruned:
         return self.prune((await self.back_up(day)).number, day, keep_days)

@@ -70,14 +70,17 @@ def open_bucket(url: str, inside: str = "", *, tell: Callable[[str], None] = lam
         retry = {"max_retries": _RETRIES, "retry_timeout": _RETRY_MAX, **location.retry}
         prefix = "/".join(part for part in (location.folder, inside) if part) or None
 
-        def connect(**timeouts: str) -> BucketStore:
+        def connect(settings: dict[str, Any], **timeouts: str) -> BucketStore:
             http = {**location.http, **timeouts}
             return location.client(
-                location.bucket, prefix=prefix, client_options=http, retry_config=retry, **location.settings
+                location.bucket, prefix=prefix, client_options=http, retry_config=retry, **settings
             )
 
+        in_bulk = {name: value for name, value in location.settings.items() if name != "disable_bulk_delete"}
         return BucketTarget(
-            connect(timeout="1h", read_timeout=_PAUSE_MAX), connect(timeout=_SENDING_MAX), tell=tell
+            connect(location.settings, timeout="1h", read_timeout=_PAUSE_MAX),
+            connect(in_bulk, timeout=_SENDING_MAX),
+            tell=tell,
         )
     except (ValueError, OSError, BaseError) as error:
         sentence = str(error).split("\n\n", 1)[0]

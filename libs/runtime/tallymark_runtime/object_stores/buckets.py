@@ -16,7 +16,7 @@ import contextlib
 import errno
 import queue
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from obstore.exceptions import AlreadyExistsError, BaseError, PermissionDeniedError
@@ -63,7 +63,8 @@ class BucketTarget:
 
     Args:
         store: a client whose names begin there.
-        sending: a client for the same location that waits longer for an answer: it sends contents.
+        sending: a client for the same location that waits longer for an answer: it sends contents, and
+            bulk deletions.
         tell: told in a sentence if the service knows no conditional writes.
     """
 
@@ -186,6 +187,16 @@ class BucketTarget:
         """Remove an object."""
         with contextlib.suppress(FileNotFoundError), _reached(self._store):
             self._store.delete(name)
+
+    def delete_all(self, folder: str, names: Sequence[str]) -> None:
+        """Remove objects, in bulk if the service can."""
+        paths = [f"{folder}/{name}" for name in names]
+        for store in (self._sending, self._store):  # on S3, the second makes a request for each object
+            with contextlib.suppress(OSError), _reached(store):
+                store.delete(paths)
+                return
+        for path in paths:  # Google and Azure stop at an object that is missing
+            self.delete(path)
 
 
 def _is_claim(other: str, name: str) -> bool:

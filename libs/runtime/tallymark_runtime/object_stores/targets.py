@@ -13,7 +13,7 @@ import contextlib
 import errno
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, Protocol, runtime_checkable
 
@@ -90,6 +90,10 @@ class ConditionalTarget(Target, Protocol):
 
     def folders(self, folder: str) -> list[str]:
         """Return the sorted names of a folder's folders. Some may be empty."""
+        ...
+
+    def delete_all(self, folder: str, names: Sequence[str]) -> None:
+        """Remove objects of a folder with few requests. Raises OSError."""
         ...
 
 
@@ -187,6 +191,13 @@ class FolderTarget:
     def delete(self, name: str) -> None:
         """Remove an object."""
         (self.root / name).unlink(missing_ok=True)
+
+    def delete_all(self, folder: str, names: Sequence[str]) -> None:
+        """Remove objects, and their folder if it is empty then."""
+        for name in names:
+            self.delete(f"{folder}/{name}")
+        with contextlib.suppress(OSError):
+            (self.root / folder).rmdir()
 
 
 class _FolderWriter:
@@ -314,6 +325,11 @@ class MemoryTarget:
     def delete(self, name: str) -> None:
         """Remove an object."""
         self.objects.pop(name, None)
+
+    def delete_all(self, folder: str, names: Sequence[str]) -> None:
+        """Remove objects."""
+        for name in names:
+            self.objects.pop(f"{folder}/{name}", None)
 
 
 class _MemoryWriter:

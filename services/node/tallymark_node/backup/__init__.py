@@ -7,6 +7,7 @@
     pruning       deletes old backups, and the objects that no backup lists
     deletions     protects a running backup's objects from pruning
     history       finds a cluster's backups
+    requests      makes a target's calls from the event loop
     layout        the objects of a backup, and their names in the target
     restore       creates a data directory from a backup
     store_restore writes a backup's partitions to a store's folder

@@ -9,20 +9,25 @@ writes first and reads afterwards::
 If the manifest is written before the announcement, pruning finds it and spares its objects. Otherwise the
 backup finds the announcement, or finds that the object is gone. The backup then withdraws its manifest and
 starts over, storing announced objects under other names. Nobody waits, so a killed command blocks nobody.
+
+An object that a finished backup lists is safe while that backup's manifest exists. A server therefore checks
+only its previous manifest and its new objects, however many objects the target has.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterator
+from collections.abc import AsyncIterator, Collection
 from typing import Final
 
 import msgspec
 
-from tallymark_node.backup import layout
+from tallymark_node.backup import layout, requests
 from tallymark_runtime.object_stores.targets import Target, write_object
+from tallymark_store.engine.ports import Offload
 
 _FOLDER: Final = "deletions"
+_LOOKS_PER_LISTING: Final = 16  # up to this many objects of a folder are cheaper to look up than to list
 _ABANDONED_NS: Final = 7 * 86_400 * 10**9  # the age at which an announcement's command counts as dead
 
 
@@ -30,14 +35,16 @@ class _Announcement(msgspec.Struct, frozen=True):
     objects: list[str]
 
 
-@contextlib.contextmanager
-def announcing(target: Target, objects: list[str], *, now_ns: int, token: str) -> Iterator[None]:
+@contextlib.asynccontextmanager
+async def announcing(
+    target: Target, objects: list[str], offload: Offload, *, now_ns: int, token: str
+) -> AsyncIterator[None]:
     """Announce that the block may delete these objects. `token` is unique to the caller. Raises OSError."""
     name = f"{_FOLDER}/{now_ns:020d}-{token}.json"
-    write_object(target, name, layout.encode_checked(_Announcement(objects)))
+    await offload(write_object, target, name, layout.encode_checked(_Announcement(objects)))
     yield
     # After an error the announcement stays, because a deletion that timed out may still take effect.
-    target.delete(name)
+    await offload(target.delete, name)
 
 
 def announced(target: Target) -> set[str]:
@@ -50,11 +57,15 @@ def announced(target: Target) -> set[str]:
     return found
 
 
-def endangered(target: Target, objects: Collection[str]) -> set[str]:
-    """Return those of the objects that are announced or gone. Raises OSError."""
-    found = announced(target)  # first: an announcement ends only after its objects are gone
-    existing = layout.list_objects(target, {layout.folder_of(name) for name in objects})
-    return {name for name in objects if name in found or name not in existing}
+async def is_endangered(target: Target, objects: Collection[str], offload: Offload) -> bool:
+    """Return whether any of the objects is announced or gone. Raises OSError."""
+    # First: an announcement ends only after its objects are gone.
+    if not (await offload(announced, target)).isdisjoint(objects):
+        return True
+    folders = {layout.folder_of(name) for name in objects}
+    if len(objects) > _LOOKS_PER_LISTING * len(folders):
+        objects = set(objects) - await requests.list_objects(target, folders, offload)
+    return None in await requests.for_each(lambda name: offload(target.size, name), sorted(objects))
 
 
 def remove_abandoned(target: Target, now_ns: int) -> None:

@@ -129,6 +129,8 @@ class Backup(msgspec.Struct, frozen=True):
     items: BackupObject  # the coordinator's keys, MessagePack
     partitions: tuple[PartitionBackup, ...]
     turn: int = 0  # says which of the reused objects this backup has read (`reuse`)
+    is_base: bool = False  # whether increments may build on it, so that only their server may delete it
+    secret_proof: str = ""  # `encryption.proof` of the cluster secret, in hex; "": unknown, or no secret
 
     @property
     def objects(self) -> dict[str, int]:
@@ -186,6 +188,11 @@ def folder_of(name: str) -> str:
 def size_of(name: str) -> int:
     """Return the length that an object's name states."""
     return int(name.rpartition("/")[2].split("-")[1])
+
+
+def crc32c_of(name: str) -> int:
+    """Return the checksum that an object's name states."""
+    return int(name.rpartition("/")[2].split("-")[0], 16)
 
 
 def object_folders(partition_count: int) -> set[str]:

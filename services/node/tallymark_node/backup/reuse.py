@@ -7,18 +7,21 @@ An ended month is stored once, so one flipped bit would spoil every later backup
 - the cluster's previous backup doesn't list it. Such an object may have missed its turn, for example while
   another replica was the leader.
 - the backup has so far read less than `READ_BYTES_MIN`, or less than a seventh of the reused bytes.
+
+A server verifies its objects apart from its backups. Its backups reuse `trusted` objects without a request.
 """
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
+from collections.abc import Collection
 from typing import Final
 
-from tallymark_node.backup import layout
+from tallymark_node.backup import requests
 from tallymark_node.backup.layout import Backup
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_runtime.object_stores.targets import Target
+from tallymark_store.engine.ports import Offload
 
 TURNS: Final = 7
 READ_BYTES_MIN: Final = 1024**3
@@ -31,6 +34,8 @@ class ReuseCheck:
         target: holds the objects.
         previous: the cluster's newest backup, if it has one.
         reads_all: whether to read every object.
+        offload: runs the target's calls.
+        trusted: objects that are known to be intact.
 
     Attributes:
         turn: this backup's turn, in `[0, TURNS)`.
@@ -39,8 +44,18 @@ class ReuseCheck:
             backup lists them.
     """
 
-    def __init__(self, target: Target, previous: Backup | None, *, reads_all: bool) -> None:
+    def __init__(
+        self,
+        target: Target,
+        previous: Backup | None,
+        *,
+        reads_all: bool,
+        offload: Offload,
+        trusted: Collection[str] = (),
+    ) -> None:
         self._target = target
+        self._offload = offload
+        self._trusted = trusted
         self._listed = {} if previous is None else previous.objects
         self._reads_all = reads_all
         self._intact: set[str] = set()  # read or written by this backup: a new cut doesn't read them again
@@ -55,7 +70,9 @@ class ReuseCheck:
 
         Raises OSError if the target can't be asked for the object's size.
         """
-        found = await asyncio.to_thread(self._target.size, name)
+        if name in self._trusted and not must_read:
+            return True
+        found = await self._offload(self._target.size, name)
         if found != size:
             if found is not None or name in self._listed:
                 self.damaged.add(name)
@@ -68,10 +85,7 @@ class ReuseCheck:
         self._read_bytes += size
         self.read.add(name)
         try:
-            # Piece by piece, so that an interruption doesn't wait for a large object.
-            pieces = layout.read_object(self._target, name, size, crc32c)
-            while await asyncio.to_thread(next, pieces, None) is not None:
-                pass
+            await requests.verify_object(self._target, name, size, crc32c, self._offload)
         except (RemoteProtocolError, OSError):
             self.damaged.add(name)
             return False

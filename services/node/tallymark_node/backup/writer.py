@@ -1,8 +1,7 @@
 """Writes a backup of a running cluster.
 
-A backup contains the keys and partitions of one cut (`cuts`). The partitions are read one at a time. All logs
-are read first, because a store can't drop any part of its log until then. If a store fails during the backup,
-the writer takes a new cut.
+A backup contains the keys and partitions of one cut (`cuts`). All logs are read first, because a store can't
+drop any part of its log until then. If a store fails during the backup, the writer takes a new cut.
 
 Objects that already exist in the target aren't copied again, unless `reuse` finds them damaged. A file's name
 identifies its content. The log is read from where the log of the cluster's newest backup ends, provided that
@@ -20,13 +19,13 @@ import hashlib
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import google_crc32c
 import msgspec
 
 from tallymark_node.backup import deletions, history, layout
-from tallymark_node.backup.cuts import Cut, Cutter, PinSet, UnstableClusterError
+from tallymark_node.backup.cuts import PIECE_BYTES, Cut, Cutter, PinSet, UnstableClusterError
 from tallymark_node.backup.layout import (
     Backup,
     BackupObject,
@@ -35,6 +34,7 @@ from tallymark_node.backup.layout import (
     LogPart,
     PartitionBackup,
 )
+from tallymark_node.backup.requests import REQUESTS_MAX, for_each
 from tallymark_node.backup.reuse import ReuseCheck
 from tallymark_protocol.errors import (
     ErrorCode,
@@ -48,8 +48,11 @@ from tallymark_runtime.cluster.records import Cluster, read_cluster
 from tallymark_runtime.coordinator import Coordinator, KeyValue
 from tallymark_runtime.object_stores.targets import Target, write_object
 from tallymark_runtime.recovery import encryption
+from tallymark_runtime.system.memory import by_memory
 from tallymark_store.checkpoints.checkpoint import Manifest, files_of
-from tallymark_store.replicas.packed_records import unpack_records
+from tallymark_store.engine.ports import Offload
+from tallymark_store.replicas.backups import ARCHIVE_NOT_OPEN
+from tallymark_store.replicas.packed_records import pack_record, unpack_records
 
 T = TypeVar("T")
 
@@ -59,6 +62,7 @@ CUTS_MAX: Final = 8  # attempts at a cut, with growing pauses
 ATTEMPTS: Final = 5  # at reading one partition's log or files within a cut
 MANIFESTS_MAX: Final = 3  # attempts at a manifest whose objects no other command deletes
 RETRY_S: Final = 0.5  # the first pause
+_LARGE_COPIES_MAX: Final = by_memory(1, 4)  # logs or large files at a time; each takes up to 32 MiB
 
 
 class Incomplete(msgspec.Struct, frozen=True):
@@ -92,6 +96,15 @@ class Summary(msgspec.Struct):
     plain_secrets: int = 0  # how many records, such as webhooks, have unencrypted secrets
 
 
+class ServerOptions(NamedTuple):
+    """How a server takes its own backups: often, and with several requests at a time."""
+
+    offload: Offload  # runs the target's calls
+    is_base: bool  # as in `Backup`
+    trusted: Backup | None = None  # the server's last backup, whose objects are reused without a request
+    damaged: frozenset[str] = frozenset()  # the objects of that backup that aren't trusted
+
+
 class BackupWriter:
     """Writes one backup.
 
@@ -104,6 +117,7 @@ class BackupWriter:
         secret: the cluster secret, which encrypts the other secrets; "" leaves them unencrypted.
         timeout_s: the timeout of each call.
         progress: called with a description of the current step.
+        server: None for a command.
     """
 
     def __init__(
@@ -117,7 +131,13 @@ class BackupWriter:
         secret: str = "",
         timeout_s: float = 30.0,
         progress: Callable[[str], None] = lambda _: None,
+        server: ServerOptions | None = None,
     ) -> None:
+        self._options = server or ServerOptions(asyncio.to_thread, is_base=False)
+        self._offload = self._options.offload
+        self._width = 1 if server is None else REQUESTS_MAX
+        self._copies = asyncio.Semaphore(self._width)
+        self._large_copies = asyncio.Semaphore(_LARGE_COPIES_MAX)
         self._target = target
         self._coordinator = coordinator
         self._cutter = Cutter(coordinator, rng, digests=digests, timeout_s=timeout_s)
@@ -125,7 +145,7 @@ class BackupWriter:
         self._progress = progress
         self._verifies_all = verifies_all
         self._summary = Summary()
-        self._reuse = ReuseCheck(target, None, reads_all=verifies_all)  # until the previous backup is known
+        self._reuse = ReuseCheck(target, None, reads_all=verifies_all, offload=self._offload)
         self._announced: set[str] = set()  # the objects that another command is deleting
         self._logs: dict[int, tuple[LogPart, ...]] = {}  # by partition: the log objects in the target
         self._written: set[str] = set()  # names of objects
@@ -145,26 +165,36 @@ class BackupWriter:
 
     async def _run(self, now_ns: int) -> Summary:
         cluster = await read_cluster(self._coordinator)
-        previous = await asyncio.to_thread(
+        trusted = self._options.trusted
+        previous = trusted or await self._offload(
             next, history.cluster_backups(self._target, cluster.cluster_id), None
         )
+        intact = set() if trusted is None else trusted.objects.keys() - self._options.damaged
         if previous is not None:
             self._logs = {part.partition: part.log for part in previous.partitions}
-            self._reuse = ReuseCheck(self._target, previous, reads_all=self._verifies_all)
+            self._reuse = ReuseCheck(
+                self._target, previous, reads_all=self._verifies_all, offload=self._offload, trusted=intact
+            )
+        self._reuse.damaged |= self._options.damaged
         for _ in range(MANIFESTS_MAX):
-            self._announced = await asyncio.to_thread(deletions.announced, self._target)
+            self._announced = await self._offload(deletions.announced, self._target)
             backup = await self._copy_cluster(cluster, now_ns)
-            published = await asyncio.to_thread(self._publish, backup)
+            needed = backup.objects.keys() - intact
+            if trusted is not None and intact:
+                needed.add(layout.manifest_name(trusted.number))
+            published = await self._publish(backup, needed)
             if published is not None:
                 return self._summarize(backup, *published)
+            intact.clear()  # also for `_reuse`
             self._progress("starting over: objects of this backup were deleted")
         raise ServerError("no backup was made: its objects were deleted from the target during every attempt")
 
     async def _copy_cluster(self, cluster: Cluster, now_ns: int) -> Backup:
         """Store the objects of one cut, and return the manifest that lists them."""
         cut, partitions = await self._read(cluster.partition_count)
-        items = cut.items
+        items, proof = cut.items, b""
         if self._secret:
+            proof = await asyncio.to_thread(encryption.proof, self._secret, cluster.cluster_id)
             items = await asyncio.to_thread(encryption.seal, items, self._secret, cluster.cluster_id)
         else:
             self._summary.plain_secrets = encryption.count(items)
@@ -177,22 +207,24 @@ class BackupWriter:
             items=await self._keys(items),
             partitions=tuple(partitions),
             turn=self._reuse.turn,
+            is_base=self._options.is_base,
+            secret_proof=proof.hex(),
         )
 
-    def _publish(self, backup: Backup) -> tuple[int, int] | None:
+    async def _publish(self, backup: Backup, needed: set[str]) -> tuple[int, int] | None:
         """Write the manifest, as `layout.write_manifest` does. Return None if objects are being deleted."""
         # Only the second check is conclusive. The first one avoids a manifest that a kill would leave behind.
-        if deletions.endangered(self._target, backup.objects):
+        if await deletions.is_endangered(self._target, needed, self._offload):
             return None
-        number, manifest_bytes = layout.write_manifest(self._target, backup)
+        number, manifest_bytes = await self._offload(layout.write_manifest, self._target, backup)
         try:
-            if not deletions.endangered(self._target, backup.objects):
+            if not await deletions.is_endangered(self._target, needed, self._offload):
                 return number, manifest_bytes
         except OSError:
             with contextlib.suppress(OSError):
-                self._target.delete(layout.manifest_name(number))
+                await self._offload(self._target.delete, layout.manifest_name(number))
             raise
-        self._target.delete(layout.manifest_name(number))
+        await self._offload(self._target.delete, layout.manifest_name(number))
         return None
 
     def _summarize(self, backup: Backup, number: int, manifest_bytes: int) -> Summary:
@@ -232,6 +264,9 @@ class BackupWriter:
         for attempt in range(CUTS_MAX):
             try:
                 async with self._cutter.cut(partition_count) as cut:
+                    is_early = any(one.plan.archive_problem == ARCHIVE_NOT_OPEN for one in cut.pin_sets)
+                    if is_early and attempt < CUTS_MAX - 1:
+                        raise UnstableClusterError("an archive isn't open yet")
                     return cut, await self._read_partitions(cut)
             except UnavailableError as error:
                 if attempt == CUTS_MAX - 1:
@@ -244,17 +279,19 @@ class BackupWriter:
 
     async def _read_partitions(self, cut: Cut) -> list[PartitionBackup]:
         self._summary.damaged_at_store = []
-        for pin_set in cut.pin_sets:
-            log = await self._with_retries(
-                cut, pin_set, partial(self._log, pin_set, self._logs.get(pin_set.number, ()))
-            )
-            self._logs[pin_set.number] = tuple(log)
+
+        async def read_log(pin_set: PinSet) -> None:
+            read = partial(self._log, pin_set, self._logs.get(pin_set.number, ()))
+            self._logs[pin_set.number] = tuple(await self._with_retries(cut, pin_set, read))
             await pin_set.release_log()
-        found = []
-        for pin_set in cut.pin_sets:
-            found.append(await self._with_retries(cut, pin_set, partial(self._partition, cut, pin_set)))
+
+        async def read_files(pin_set: PinSet) -> PartitionBackup:
+            found = await self._with_retries(cut, pin_set, partial(self._partition, cut, pin_set))
             await pin_set.end()
-        return found
+            return found
+
+        await for_each(read_log, cut.pin_sets, min(self._width, _LARGE_COPIES_MAX))
+        return await for_each(read_files, cut.pin_sets, self._width)
 
     async def _with_retries(self, cut: Cut, pin_set: PinSet, read: Callable[[], Awaitable[T]]) -> T:
         """Read from a pin set, with retries. A retry is safe, because the pinned state doesn't change."""
@@ -290,25 +327,15 @@ class BackupWriter:
             if file.kind == "archive" and not plan.archive_problem:
                 files.append(file)
         stored: dict[str, list[BackupObject]] = {"checkpoint": [], "archive": []}
-        lacking, damaged = [], []
-        for file in files:
-            try:
-                stored[file.kind].append(await self._file(pin_set, file))
-            except _FileDamagedError as error:
-                if not layout.is_dispensable(file.name):
-                    # The store replaces the file with a new checkpoint, which only a new cut pins.
-                    raise UnstableClusterError(
-                        f"no backup was made: partition {number} can't be restored without its damaged file "
-                        f"{file.name}: {error.message}",
-                        code=ErrorCode.PARTITION_DAMAGED,
-                        retriable=False,
-                    ) from error
-                lacking.append(LackingFile(file.name, file.kind, error.message))
-            else:
-                if file.damage:
-                    damaged.append(DamagedFile(number, file.name, file.kind, file.damage))
-            cut.check()
-        self._summary.damaged_at_store += damaged
+        lacking = []
+        copies = await for_each(partial(self._file_or_lack, cut, pin_set), files, self._width)
+        for file, copy in zip(files, copies, strict=True):
+            if isinstance(copy, LackingFile):
+                lacking.append(copy)
+                continue
+            stored[file.kind].append(copy)
+            if file.damage:
+                self._summary.damaged_at_store.append(DamagedFile(number, file.name, file.kind, file.damage))
         return PartitionBackup(
             partition=number,
             end=plan.log_end,
@@ -321,6 +348,22 @@ class BackupWriter:
             archive_problem=plan.archive_problem,
             lacking=tuple(lacking),
         )
+
+    async def _file_or_lack(self, cut: Cut, pin_set: PinSet, file: BackupFile) -> BackupObject | LackingFile:
+        cut.check()
+        try:
+            async with self._large_copies if file.bytes > PIECE_BYTES else self._copies:
+                return await self._file(pin_set, file)
+        except _FileDamagedError as error:
+            if layout.is_dispensable(file.name):
+                return LackingFile(file.name, file.kind, error.message)
+            # The store replaces the file with a new checkpoint, which only a new cut pins.
+            raise UnstableClusterError(
+                f"no backup was made: partition {pin_set.number} can't be restored without its damaged file "
+                f"{file.name}: {error.message}",
+                code=ErrorCode.PARTITION_DAMAGED,
+                retriable=False,
+            ) from error
 
     async def _file(self, pin_set: PinSet, file: BackupFile) -> BackupObject:
         """Reuse or store a file's object. Raises _FileDamagedError if neither side has an intact copy."""
@@ -335,7 +378,7 @@ class BackupWriter:
         return BackupObject(name, file.name, file.bytes, file.crc32c)
 
     async def _copy_file(self, pin_set: PinSet, file: BackupFile, name: str) -> None:
-        writer = await asyncio.to_thread(self._target.create, name)
+        writer = await self._offload(self._target.create, name)
         try:
             position = crc = 0
             while position < file.bytes:
@@ -348,15 +391,15 @@ class BackupWriter:
                 if not data:
                     raise _FileDamagedError(f"it ends at byte {position} of {file.bytes}")
                 crc = google_crc32c.extend(crc, data)
-                await asyncio.to_thread(writer.write, data)
+                await self._offload(writer.write, data)
                 position += len(data)
                 self._progress(f"partition {pin_set.number}: {file.name}, {position} of {file.bytes} bytes")
             if (position, crc) != (file.bytes, file.crc32c):
                 raise _FileDamagedError("its length or its checksum is wrong")
         except BaseException:
-            await asyncio.to_thread(writer.abort)
+            await self._offload(writer.abort)
             raise
-        await asyncio.to_thread(writer.commit)  # some targets upload only on commit
+        await self._offload(writer.commit)  # some targets upload only on commit
         self._note_written(name)
 
     # ------------------------------------------------------------ objects
@@ -372,7 +415,7 @@ class BackupWriter:
         """Reuse or write an object with these bytes, and return the object's name."""
         found = self._object_name(kind, name, crc32c, len(data))
         if not await self._reuse.check(found, len(data), crc32c):
-            await asyncio.to_thread(write_object, self._target, found, data)
+            await self._offload(write_object, self._target, found, data)
             self._note_written(found)
         return found
 
@@ -391,12 +434,15 @@ class BackupWriter:
                 retriable=False,
             )
         kept = await self._reusable_parts(pin_set, earlier)
-        offset = kept[-1].end if kept else plan.log_start
-        parts, skip = list(kept), 0
-        data = bytearray()
+        if kept and kept[0].start < plan.log_start:  # the records that the log has dropped may be erased
+            kept[:1] = await self._copy_log(pin_set, plan.log_start, kept[0].end)
+        return kept + await self._copy_log(pin_set, kept[-1].end if kept else plan.log_start, plan.log_end)
+
+    async def _copy_log(self, pin_set: PinSet, start: int, end: int) -> list[LogPart]:
+        number, offset, skip = pin_set.number, start, 0
+        parts, data = [], bytearray()
         first: BackupPiece | None = None  # the first piece of the current object
-        start = offset
-        while offset < plan.log_end:
+        while offset < end:
             piece = await pin_set.read("", offset, skip=skip)
             if not piece.data:
                 raise UnavailableError(
@@ -405,8 +451,12 @@ class BackupWriter:
             first = first or piece
             data += piece.data
             offset, skip = piece.next_offset, piece.next_skip
-            self._progress(f"partition {number}: log, offset {offset} of {plan.log_end}")
-            if skip == 0 and (len(data) >= PART_BYTES or offset >= plan.log_end):
+            self._progress(f"partition {number}: log, offset {offset} of {end}")
+            if (offset, skip) > (end, 0):
+                records = unpack_records(number, memoryview(data)[: len(data) - skip])
+                data = bytearray().join(pack_record(*one) for one in records if one[0].base_offset < end)
+                offset, skip = end, 0
+            if skip == 0 and (len(data) >= PART_BYTES or offset >= end):
                 parts.append(await self._part(number, bytes(data), start, offset, first))
                 data, first, start = bytearray(), None, offset
         return parts

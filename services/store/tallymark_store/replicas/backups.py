@@ -45,6 +45,7 @@ from tallymark_store.replicas.pin_sets import PinLimits, PinnedFile, PinSet, Pin
 from tallymark_store.wal import DamagedError
 
 PIECE_BYTES_MAX: Final = 4 * 1024 * 1024
+ARCHIVE_NOT_OPEN: Final = "it is not open yet"  # an `archive_problem` that passes soon after a start
 _TOKEN_CHARACTERS_MAX: Final = 64
 # A store may lead all partitions, and a backup pins all of them at once. The limit allows for four backups,
 # including killed ones whose pins haven't expired.
@@ -183,7 +184,7 @@ class Backups:
         """Return why the backup can't include the partition's archive, or "" if it needs no archive."""
         if self._archiving.archiver is not None:
             return self._archiving.archiver.archives.problem(number) or (
-                "it is not open yet" if start > 0 else ""
+                ARCHIVE_NOT_OPEN if start > 0 else ""
             )
         names = await self._offload(self._disk.at("archive").at(folder(number)).list)
         if start == 0 or not {archives.NAME, archives.LACKS} & set(names):

@@ -10,6 +10,8 @@
     replay        restores a full backup and the increments after it
     moments       finds the increment of a time
     full_backups  takes full backups when they are due
+    upkeep        verifies the bucket, and has it expire
+    expiry        deletes the increments that no kept moment needs
     copier        copies the running server's changes
     claims        one writer's right to add increments
     folder_mark   the file that says which increments a folder contains

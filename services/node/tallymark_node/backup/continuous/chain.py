@@ -29,7 +29,7 @@ class Chain:
 
     def __init__(self, target: ConditionalTarget, offload: Offload) -> None:
         self.target = target
-        self._offload = offload
+        self.offload = offload
         self._timeout_s = TIMEOUT_S
 
     async def request(self, call: Callable[..., T], *args: object) -> T:
@@ -37,7 +37,7 @@ class Chain:
         timeout_s = self._timeout_s
         try:
             async with asyncio.timeout(timeout_s):
-                result: T = await self._offload(call, *args)
+                result: T = await self.offload(call, *args)
         except TimeoutError:
             self._timeout_s = min(2 * timeout_s, _TIMEOUT_S_MAX)  # the line may only be slow
             raise OSError(errno.EIO, f"the bucket didn't answer within {timeout_s:.0f} s") from None
@@ -52,6 +52,15 @@ class Chain:
                 if found := await self._descending(self.target.names, f"{outer}/{thousand:03d}", 3):
                     return (million * PER_FOLDER + thousand) * PER_FOLDER + found[0]
         return 0
+
+    async def folders_up_to(self, number: int) -> list[int]:
+        """Return the first number of each folder of increments up to a number, in ascending order."""
+        found = []
+        for million in await self._descending(self.target.folders, INCREMENTS, 6):
+            if million * PER_FOLDER**2 <= number:
+                thousands = await self._descending(self.target.folders, f"{INCREMENTS}/{million:06d}", 3)
+                found += [(million * PER_FOLDER + thousand) * PER_FOLDER for thousand in thousands]
+        return sorted(first for first in found if first <= number)
 
     async def _descending(self, listing: Callable[[str], list[str]], folder: str, digits: int) -> list[int]:
         names = await self.request(listing, folder)

@@ -1,4 +1,8 @@
-"""Takes a full backup whenever the increments need a new base, so that a restore reads few of them."""
+"""Takes a full backup whenever the increments need a new base, so that a restore reads few of them.
+
+Even an idle server takes one each day. Erasures and retention rewrite files without a record in the log, and
+the old files can expire only after a full backup has the new files.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from typing import Final
 
 from tallymark_node.backup import layout
 from tallymark_node.backup.continuous.copier import Copier
+from tallymark_node.backup.continuous.upkeep import Newest, Upkeep
 from tallymark_node.backup.layout import Backup
 from tallymark_node.backup.writer import BackupWriter
 from tallymark_protocol.errors import TallymarkError
@@ -17,6 +22,7 @@ from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.memory import MIB
+from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
 
@@ -24,6 +30,9 @@ _log = logging.getLogger(__name__)
 INCREMENTS_MAX: Final = 10_000
 BYTES_MAX: Final = 512 * MIB
 AGE_NS_MAX: Final = 86_400 * 10**9
+# Full backups that are due by size take at most a tenth of the time, up to `_OVERDUE` times that size.
+_OVERDUE: Final = 4
+_REST_PER_WORK: Final = 9
 _LOOK_S: Final = 1.0
 _RETRY_S_MAX: Final = 60.0
 
@@ -32,7 +41,7 @@ class FullBackups:
     """The full backups of one writer.
 
     Attributes:
-        problem: why the last full backup has failed; "" if it hasn't.
+        upkeep: verifies the bucket, and deletes what has expired.
     """
 
     def __init__(
@@ -41,45 +50,76 @@ class FullBackups:
         coordinator: Coordinator,
         *,
         secrets: Callable[[], Sequence[str]],
+        keep_days: int,
         clock: Clock,
         rng: random.Random,
     ) -> None:
-        self.problem = ""
+        self.upkeep = Upkeep(copier.writer.chain, keep_days, clock, rng)
+        self._failure = ""  # of the last full backup
+        self._rested_ns = 0  # in monotonic time
         self._copier = copier
         self._coordinator = coordinator
         self._secrets = secrets
         self._clock = clock
         self._rng = rng
 
+    @property
+    def problem(self) -> str:
+        """Why full backups, verification or expiry need the operator's attention; "" if they don't."""
+        return "; ".join(filter(None, (self.upkeep.problem, self._failure)))
+
     async def run(self) -> None:
-        """Take full backups until the copier has ended."""
+        """Take full backups, and look after the bucket, until the copier has ended."""
+        looking = asyncio.create_task(
+            self.upkeep.run(lambda: None if self._copier.problem else self._newest())
+        )
         pause_s = _LOOK_S
-        while self._copier.error is None:
-            if self._is_due():
-                try:
-                    await self._copier.rebase(self._take)
-                except (TallymarkError, OSError) as error:
-                    _log.warning("a full backup has failed: %s", error)
-                    self.problem, pause_s = str(error), min(2 * pause_s, _RETRY_S_MAX)
-                else:
-                    self.problem, pause_s = "", _LOOK_S
-            await asyncio.sleep(pause_s)
+        try:
+            while self._copier.error is None:
+                if self._is_due():
+                    await self._rebase()
+                    pause_s = min(2 * pause_s, _RETRY_S_MAX) if self._failure else _LOOK_S
+                await asyncio.sleep(pause_s)
+        finally:
+            await stop_tasks(looking)
+
+    async def _rebase(self) -> None:
+        began_ns = self._clock.monotonic_ns()
+        try:
+            self.upkeep.after_backup(await self._copier.rebase(self._take))
+        except Exception as error:
+            self._failure = f"a full backup has failed: {error}"
+            _log.warning("%s", self._failure, exc_info=not isinstance(error, TallymarkError | OSError))
+        else:
+            now_ns = self._clock.monotonic_ns()
+            self._failure, self._rested_ns = "", now_ns + _REST_PER_WORK * (now_ns - began_ns)
+
+    def _newest(self) -> Newest | None:
+        increment, contents = self._copier.writer.newest, self._copier.contents
+        if increment is None or contents is None:
+            return None
+        return Newest(increment, contents.base.backup, contents.base.taken_ns)
 
     def _is_due(self) -> bool:
         newest, contents = self._copier.writer.newest, self._copier.contents
         if newest is None or self._copier.problem:
             return False
+        is_rested = self._clock.monotonic_ns() >= self._rested_ns
         return (
             contents is None
             or self._copier.has_gap
+            or bool(self.upkeep.damage or self._failure)
             or contents.base.data_format < DATA_FORMAT
             or newest.number - contents.base.after >= INCREMENTS_MAX
-            or contents.bytes_after_base >= BYTES_MAX
-            or (contents.bytes_after_base > 0 and self._clock.now_ns() - contents.base.taken_ns >= AGE_NS_MAX)
+            or contents.bytes_after_base >= BYTES_MAX * (1 if is_rested else _OVERDUE)
+            or abs(self._clock.now_ns() - contents.base.taken_ns) >= AGE_NS_MAX
         )
 
     async def _take(self) -> Backup:
         chain = self._copier.writer.chain
-        writer = BackupWriter(chain.target, self._coordinator, self._rng, secret=self._secrets()[0])
+        options = await self.upkeep.before_backup(self._newest(), is_base=True)
+        writer = BackupWriter(
+            chain.target, self._coordinator, self._rng, secret=self._secrets()[0], server=options
+        )
         summary = await writer.run(self._clock.now_ns())
         return await chain.request(layout.load_manifest, chain.target, summary.number)

@@ -27,6 +27,7 @@ from tallymark_runtime.data_format import check_format
 from tallymark_store.replicas.log_feed import LogEnd
 
 INCREMENTS: Final = "increments"
+REPLACED: Final = "replaced"
 PER_FOLDER: Final = 1_000
 _MAGIC: Final = b"TMINCREM"
 _HEAD: Final = struct.Struct("<8sII")
@@ -110,7 +111,7 @@ def part_name(number: int, writer: str, serial: int) -> str:
 
 def replaced_name(writer: str) -> str:
     """Return the name of the object that asks a writer to stop."""
-    return f"replaced/{writer}"
+    return f"{REPLACED}/{writer}"
 
 
 def encode(increment: Increment) -> bytes:

@@ -46,6 +46,7 @@ _log = logging.getLogger(__name__)
 
 _LOCK: Final = ".backup.lock"
 _DISK_THREADS: Final = 2
+_REPORT_S: Final = 15.0
 _FINISH_S: Final = 10.0
 
 
@@ -89,14 +90,21 @@ class ContinuousBackup:
             config, self._writer, feed, coordinator, clock=clock, offload=self._offload
         )
         self.full_backups = FullBackups(
-            copier, coordinator, secrets=config.secrets, clock=clock, rng=self._rng
+            copier,
+            coordinator,
+            secrets=config.secrets,
+            keep_days=settings.backup_keep_days,
+            clock=clock,
+            rng=self._rng,
         )
         copier.start()
         tasks = [asyncio.create_task(self.full_backups.run()), asyncio.create_task(self._on_end(config))]
         tasks.append(asyncio.create_task(Mender(self._writer.chain, feed.damage).run()))
         try:
             if config.waits or (claim is not None and claim.state is WriterState.STARTING):
-                await copier.wait_copied()
+                while not await copier.wait_copied(_REPORT_S) and copier.error is None:
+                    reason = copier.problem or self.full_backups.problem or "the upload is still running"
+                    _log.warning("the server can't serve until the bucket has its data: %s", reason)
             if copier.error is None:
                 yield
         finally:

@@ -155,8 +155,7 @@ async def backup(
     _warn_of_backup(summary, shown)
     pruned = None
     if keep_seconds is not None:
-        # Not in a thread, which Ctrl-C couldn't end. The loop has no other work left.
-        pruned = prune(
+        pruned = await prune(
             storage,
             summary.number,
             keep_ns=keep_seconds * 10**9,
