@@ -346,6 +346,10 @@ bench-archive: $(VENV)/.server ## a store with EVENTS=… in its archive; needs 
 bench-years: $(VENV)/.server ## ten years of a small business on the test clock; OPTIONS=--help lists other sizes
 	$(BIN)/python -m tallymark_bench.years.run $(OPTIONS)
 
+.PHONY: bench-bucket
+bench-bucket: $(VENV)/.server core seaweedfs ## what the continuous backup costs callers; OPTIONS=--help lists the other measurements
+	$(BIN)/python -m tallymark_bench.bucket.run $(or $(OPTIONS),rates)
+
 bench-alerts: $(VENV)/.server etcd ## how soon alerts of a cluster are there, and how many an instance hands out
 	$(BIN)/tallymark bench --alerts
 

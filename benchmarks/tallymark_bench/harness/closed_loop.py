@@ -102,3 +102,19 @@ async def alternating_loop(
         )
         for taken, stored in zip(map(sorted, times), events, strict=True)
     ]
+
+
+def time_calls(
+    call: Callable[[str], object], accounts: Sequence[str], seconds: float, pause_s: float
+) -> list[int]:
+    """Make a blocking call for the accounts in turn. Return the nanoseconds of each call."""
+    clock, times = time.perf_counter_ns, list[int]()
+    end = clock() + seconds * 1e9
+    while clock() < end or len(times) < len(accounts):
+        account = accounts[len(times) % len(accounts)]
+        began = clock()
+        call(account)
+        times.append(clock() - began)
+        if pause_s:
+            time.sleep(pause_s)
+    return times

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import statistics
-import time
 from collections.abc import Callable, Iterator, Sequence
 
 import click
@@ -18,6 +17,7 @@ from redis import Redis
 
 from tallymark import Allowance, Client, Draw, Event, Feature, MetricSchema
 from tallymark_bench.harness import measured_server
+from tallymark_bench.harness.closed_loop import time_calls
 from tallymark_bench.peers.comparison import ROUNDS
 from tallymark_bench.peers.private_server import private_folder
 from tallymark_bench.peers.redis_system import running_redis
@@ -56,20 +56,6 @@ def table(times: Sequence[CallTime]) -> tuple[tuple[str, ...], list[tuple[str, .
     ]
 
 
-def _time(call: Callable[[str], object], seconds: float, pause_s: float) -> list[int]:
-    """Return the nanoseconds of each call."""
-    clock, times = time.perf_counter_ns, list[int]()
-    end = clock() + seconds * 1e9
-    while clock() < end or len(times) < len(_ACCOUNTS):
-        account = _ACCOUNTS[len(times) % len(_ACCOUNTS)]
-        began = clock()
-        call(account)
-        times.append(clock() - began)
-        if pause_s:
-            time.sleep(pause_s)
-    return times
-
-
 @contextlib.contextmanager
 def _client() -> Iterator[Client]:
     with (
@@ -95,8 +81,8 @@ def _rounds(client: Client, redis: Redis, seconds: float) -> list[CallTime]:
         figures: dict[str, list[tuple[float, ...]]] = {name: [] for name in calls}
         for _ in range(ROUNDS):
             for name, (call, _) in calls.items():
-                made[name] += len(_time(call, _WARM_S, pause_s))
-                times = _time(call, seconds / ROUNDS, pause_s)
+                made[name] += len(time_calls(call, _ACCOUNTS, _WARM_S, pause_s))
+                times = time_calls(call, _ACCOUNTS, seconds / ROUNDS, pause_s)
                 made[name] += len(times)
                 client.flush()
                 cuts = statistics.quantiles(times, n=100)
