@@ -9,6 +9,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
+
 from tallymark_alerts import service as alerts
 from tallymark_api import instance as api
 from tallymark_api.config import ApiConfig, StripeConfig
@@ -89,6 +91,12 @@ def store_config(settings: Settings, listen: str) -> store.StoreConfig:
 
 def gateway_config(settings: Settings, cluster: Cluster, listen: str) -> ServerConfig:
     """Return the settings of a gateway."""
+    core = GatewayConfig(
+        pending_bytes_max=settings.pending_bytes_max, coalesce_ns_max=int(settings.coalesce_ms * 1e6)
+    )
+    if settings.backup_wait:
+        # An append stays in flight until its upload ends. A queued append would miss the next upload.
+        core = msgspec.structs.replace(core, appends_in_flight_max=64)
     return ServerConfig(
         node_id=settings.node_id,
         partition_count=cluster.partition_count,
@@ -100,9 +108,7 @@ def gateway_config(settings: Settings, cluster: Cluster, listen: str) -> ServerC
         advertise=settings.advertise,
         erasure_list=settings.erasure_list,
         close_after_days=settings.close_after_days,
-        core=GatewayConfig(
-            pending_bytes_max=settings.pending_bytes_max, coalesce_ns_max=int(settings.coalesce_ms * 1e6)
-        ),
+        core=core,
         unimeter=UnimeterConfig(
             address=unimeter_address_of(settings), counted_lists=settings.unimeter_lists == "counted"
         ),
