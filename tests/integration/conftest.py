@@ -7,7 +7,14 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 pytest.register_assert_rewrite(
-    "alerts_load", "webhook_receivers", "cluster", "cluster_load", "ledger", "network", "server"
+    "alerts_load",
+    "bucket_load",
+    "webhook_receivers",
+    "cluster",
+    "cluster_load",
+    "ledger",
+    "network",
+    "server",
 )
 
 

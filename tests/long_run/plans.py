@@ -40,6 +40,7 @@ TOOLS = {
 # The test modules of a package, of a folder of tests/, or of a profile are one part. These patterns take
 # modules out of the folders that would be too long for one part.
 SPLITS = {
+    "tests/integration, bucket": ["test_bucket.py"],
     "tests/integration, clusters": ["test_cluster_*", "test_moves.py", "test_upgrade.py"],
     "tests/integration, kills": ["test_kill*", "*_killed.py", "test_processes.py"],
     "tests/integration, greedy callers": ["test_body_budgets.py", "test_greedy_*", "test_heavy_*"],
@@ -51,6 +52,7 @@ LONGEST = [
     "tests/integration, kills",
     "tests/integration, greedy callers",
     "tests/integration, clusters",
+    "tests/integration, bucket",
     "services/node",
     "tests/integration",
     "tests/clients",

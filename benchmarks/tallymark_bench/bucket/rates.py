@@ -146,8 +146,8 @@ def _local_ratio(
             stack.enter_context(_turn(server))
             outbox = stack.enter_context(tempfile.TemporaryDirectory())
             clients[server] = stack.enter_context(Client(server.address, outbox=outbox))
-        for server in (waiting, plain):
-            time_calls(partial(call, clients[server]), _NAMES, 3 * _TURN_S, 0.001)
+        for server, seconds in ((waiting, 5 * _TURN_S), (plain, 3 * _WARM_S)):  # the clients get their shares
+            time_calls(partial(call, clients[server]), _NAMES, seconds, 0.001)
         for server in [plain, waiting] * 5 * pairs:
             times_ns[server] += time_calls(partial(call, clients[server]), _NAMES, _TURN_S / 20, 0.001)
     without, with_wait = (

@@ -1,0 +1,174 @@
+"""Real servers with a real S3 server, 50 ms away: they lose disks under load, and replace each other."""
+
+import asyncio
+import contextlib
+import datetime as dt
+import random
+import re
+import shutil
+import statistics
+import time
+
+import pytest
+from bucket_load import Callers
+from deployed import ADMIN, Deployed
+from server import wait_until
+
+from tallymark import AsyncClient
+from tallymark_bench.bucket.proxy import proxy
+from tallymark_bench.bucket.seaweed import bucket_url, seaweed
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1_200)]
+
+KILLS = 25
+DEPLOYMENTS = 3
+INTERVAL_S = 1.0  # the default of `backup_interval_s`
+UPLOAD_S_MAX = 1.0  # on a busy machine
+SETTINGS = {
+    "cluster_secret": "the secret of this test's cluster",
+    "webhook_allow_private": "true",
+    "sender_interval_s": 1,
+    "poll_us": 0,
+    # The log is trimmed while it is copied.
+    "wal_segment_bytes": 1 << 20,
+    "checkpoint_interval_seconds": 1,
+    "archive_interval_seconds": 1,
+}
+# Full backups are due often, so that kills hit them, and restores begin with checkpoints and archives.
+PROGRAM = """
+import runpy
+from tallymark_node.backup.continuous import full_backups
+full_backups.INCREMENTS_MAX = 20
+runpy.run_module("tallymark_node.main", run_name="__main__")
+"""
+
+
+class Host(Deployed):
+    """A server with a bucket."""
+
+    def spawn(self):
+        program = self.data.with_name("program.py")
+        program.write_text(PROGRAM)
+        self.command = [self.command[0], str(program), "serve"]
+        super().spawn()
+
+    async def wait_said(self, pattern):
+        """Wait for a message of the present life, and return the pattern's group."""
+        assert await wait_until(lambda: re.search(pattern, self.output())), self.output()
+        return re.search(pattern, self.output())[1]
+
+
+@pytest.fixture(scope="module")
+def bucket_port():
+    with seaweed() as port, proxy(port) as distant:
+        yield distant.port
+
+
+@pytest.fixture
+def new_host(tmp_path, bucket_port):
+    """Make servers with empty folders and the same `backup_url`."""
+    hosts = []
+
+    def make(*, waits):
+        folder = tmp_path / f"host-{len(hosts)}"
+        folder.mkdir()
+        hosts.append(host := Host(folder, ""))
+        host.log = folder.with_suffix(".log")
+        host.set(
+            **SETTINGS, backup_url=bucket_url(bucket_port, tmp_path.name), backup_wait=str(waits).lower()
+        )
+        return host
+
+    yield make
+    for host in hosts:
+        host.kill()
+
+
+@pytest.fixture
+async def callers():
+    made = Callers()
+    async with made.stripe_server:
+        yield made
+
+
+@pytest.mark.parametrize("waits", [True, False], ids=["backup_wait", "backup_interval"])
+async def test_25_dead_disks_under_load(new_host, callers, waits):
+    """With `backup_wait` nothing is lost. Without it, only what came after the time that the start names."""
+    host, rng = new_host(waits=waits), random.Random(1)
+    await host.start()
+    async with host.client() as client:
+        await callers.define(client)
+        assert await host.stop() == 0
+        shutil.rmtree(host.data)
+        await host.start()
+        async with callers.calling(client):
+            for kill in range(KILLS):
+                await callers.wait_served()
+                await asyncio.sleep(8 if kill % 10 == 5 else rng.uniform(0, 1 if waits else 2))
+                host.kill()
+                killed = time.time_ns() / 1e9
+                shutil.rmtree(host.data)
+                if not waits:
+                    host.spawn()
+                    host.set(backup_replaces=await host.wait_said(r"TALLYMARK_BACKUP_REPLACES=([\w-]+)\W"))
+                    host.kill()
+                await host.start()
+                restored = dt.datetime.fromisoformat(await host.wait_said(r"restored the data up to (\S+Z)"))
+                if not waits:
+                    callers.gaps.append((restored.timestamp(), killed))
+    async with host.client() as client:
+        lost = await callers.check(client)
+    gaps_s = [end - start for start, end in callers.gaps] or [0]
+    print(f"lost {len(lost)} of {len(callers.told)} facts; the longest gap has {max(gaps_s):.2f} s")
+    assert bool(lost) != waits
+    assert statistics.median(gaps_s) < INTERVAL_S
+    assert max(gaps_s) < INTERVAL_S + UPLOAD_S_MAX
+    assert await host.stop() == 0
+
+
+@contextlib.asynccontextmanager
+async def balancer(hosts):
+    """Pass each new connection to the last of the hosts, and yield the URL for that."""
+
+    async def copy(reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            while data := await reader.read(1 << 16):
+                writer.write(data)
+                await writer.drain()
+
+    async def connect(reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            answers, requests = await asyncio.open_connection(hosts[-1].host, hosts[-1].port)
+            await asyncio.gather(copy(reader, requests), copy(answers, writer))
+
+    async with await asyncio.start_server(connect, "127.0.0.1", 0) as server:
+        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+
+
+@pytest.mark.parametrize("waits", [True, False], ids=["backup_wait", "backup_interval"])
+async def test_overlapping_deployments_lose_nothing(new_host, callers, waits):
+    """The new server starts on an empty folder while the old server is under load."""
+    hosts = [new_host(waits=waits)]
+    await hosts[0].start()
+    async with balancer(hosts) as url, AsyncClient(url, key=ADMIN) as client:
+        await callers.define(client)
+        async with callers.calling(client):
+            for _ in range(DEPLOYMENTS):
+                await callers.wait_served()
+                old, new = hosts[-1], new_host(waits=waits)
+                new.spawn()
+                if waits:
+                    await new.wait_ready()
+                    hosts.append(new)
+                    await old.wait_said("(refuses all calls)")
+                    assert (await old.request("GET", "/readyz"))[0] == 503
+                    await callers.wait_served()  # callers leave the old server by themselves
+                    await old.stop()
+                else:
+                    await new.wait_said("(waiting, because)")
+                    await callers.wait_served()
+                    assert await old.stop() == 0
+                    await new.wait_ready()
+                    hosts.append(new)
+        assert await callers.check(client) == []
+    assert await hosts[-1].stop() == 0
