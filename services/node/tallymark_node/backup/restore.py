@@ -24,7 +24,7 @@ from tallymark_node.backup.layout import (
     Backup,
 )
 from tallymark_node.backup.new_cluster import NewCluster
-from tallymark_node.backup.store_restore import StoreRestorer
+from tallymark_node.backup.store_restore import DOWNLOADS_MAX, StoreRestorer
 from tallymark_node.data_folder import RESTORING
 from tallymark_runtime.auth.access import KEYS, KeyRecord
 from tallymark_runtime.cluster.records import decode_value
@@ -90,7 +90,12 @@ class Restorer:
         self._drops_secrets = drops_secrets
         self._new = NewCluster(backup.cluster, node_id, rng, is_separate=is_separate)
         self._store = StoreRestorer(
-            target, backup, self._new.copy_ids, skips_damaged=skips_damaged, progress=progress
+            target,
+            backup,
+            self._new.copy_ids,
+            skips_damaged=skips_damaged,
+            downloads_max=DOWNLOADS_MAX,
+            progress=progress,
         )
         self.digests = self._store.digests
         self.lacking = self._store.lacking

@@ -6,7 +6,12 @@ it missing, refuses what needs it, and can be repaired.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import contextlib
+from collections import deque
+from collections.abc import Callable, Generator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from typing import Final, TypeVar
 
 import msgspec
 import numpy as np
@@ -17,12 +22,14 @@ from tallymark_node.backup.layout import (
     BackupObject,
     DamagedFile,
     DamagedObjectError,
+    LogPart,
     PartitionBackup,
 )
 from tallymark_protocol.chunks.payload import COLUMNS
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_runtime.disk import Disk
 from tallymark_runtime.object_stores.targets import Target
+from tallymark_runtime.system.memory import by_memory
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.listed_files import verified
 from tallymark_store.checkpoints.loader import restore as restore_checkpoint
@@ -31,6 +38,11 @@ from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.packed_records import append_packed
 from tallymark_store.wal import Wal
+
+T = TypeVar("T")
+Item = TypeVar("Item")
+
+DOWNLOADS_MAX: Final = by_memory(8, 24)  # each takes up to 16 MiB of memory
 
 
 class DamagedFileObjectError(DamagedObjectError):
@@ -45,6 +57,7 @@ class StoreRestorer:
         backup: the backup's manifest.
         copy_ids: the new replica ids, by partition.
         skips_damaged: whether to go on without a dispensable file whose object is damaged or missing.
+        downloads_max: how many objects are read at a time. With 1, no thread is started.
         progress: called with a description of the current step.
 
     Attributes:
@@ -60,12 +73,14 @@ class StoreRestorer:
         copy_ids: Mapping[int, str],
         *,
         skips_damaged: bool,
+        downloads_max: int,
         progress: Callable[[str], None] = lambda _: None,
     ) -> None:
         self._target = target
         self._backup = backup
         self._copy_ids = copy_ids
         self._skips_damaged = skips_damaged
+        self._downloads_max = downloads_max
         self._progress = progress
         self.digests: dict[int, str] = {}
         self.lacking = backup.lacking
@@ -102,33 +117,37 @@ class StoreRestorer:
             # segments. Its log starts at the checkpoint.
             manifest = self._manifest(part)
             wal.reset(number, manifest.offset, epoch=manifest.epoch, append_ns=manifest.last_append_ns)
-        for index, piece in enumerate(part.log):
-            self._progress(f"partition {number}: log, {index + 1} of {len(part.log)}")
-            data = b"".join(layout.read_object(self._target, piece.object, piece.bytes, piece.crc32c))
-            if index == 0 and piece.start > 0:
-                wal.reset(number, piece.start, epoch=piece.start_epoch, append_ns=piece.start_append_ns)
-            append_packed(wal, number, data)
-            wal.sync_all()
+        if part.log and (first := part.log[0]).start > 0:
+            wal.reset(number, first.start, epoch=first.start_epoch, append_ns=first.start_append_ns)
+        with contextlib.closing(_map_ahead(self._read, part.log, self._downloads_max)) as pieces:
+            for index, data in enumerate(pieces):
+                self._progress(f"partition {number}: log, {index + 1} of {len(part.log)}")
+                append_packed(wal, number, data)
+                wal.sync_all()
         return wal.log_end(number)
+
+    def _read(self, piece: LogPart) -> bytes:
+        return b"".join(layout.read_object(self._target, piece.object, piece.bytes, piece.crc32c))
 
     def _lacking_names(self, part: PartitionBackup, kind: str) -> set[str]:
         """Return the names of a partition's lacking files of one kind."""
         return {file.name for file in self.lacking if file.partition == part.partition and file.kind == kind}
 
     def _copy_files(self, disk: Disk, number: int, kind: str, items: Sequence[BackupObject]) -> None:
-        for item in items:
-            self._progress(f"partition {number}: {item.name}")
-            try:
-                self._copy(disk, item)
-            except DamagedObjectError as error:
+        with contextlib.closing(_map_ahead(partial(self._copy, disk), items, self._downloads_max)) as errors:
+            for item, error in zip(items, errors, strict=True):
+                self._progress(f"partition {number}: {item.name}")
+                if error is None:
+                    continue
                 if not layout.is_dispensable(item.name):
-                    raise
+                    raise error
                 if not self._skips_damaged:
                     raise DamagedFileObjectError(error.message) from error
                 disk.remove(item.name)
                 self.lacking.append(DamagedFile(number, item.name, kind, error.message))
 
-    def _copy(self, disk: Disk, item: BackupObject) -> None:
+    def _copy(self, disk: Disk, item: BackupObject) -> DamagedObjectError | None:
+        """Write an object to its file. Return the error if the object is damaged or missing."""
         file = disk.create(item.name)
         try:
             position = 0
@@ -136,8 +155,11 @@ class StoreRestorer:
                 file.write(position, [data])
                 position += len(data)
             file.sync()
+        except DamagedObjectError as error:
+            return error
         finally:
             file.close()
+        return None
 
     def _manifest(self, part: PartitionBackup) -> checkpoint.Manifest:
         try:
@@ -211,3 +233,18 @@ class StoreRestorer:
                 f"the restored state of partition {part.partition} differs from the state in the backup at "
                 f"offset {part.end}"
             )
+
+
+def _map_ahead(call: Callable[[Item], T], items: Sequence[Item], width: int) -> Generator[T, None, None]:
+    """Like `map`, with up to `width` calls at a time in threads. Closing waits for those calls."""
+    if width == 1:
+        yield from map(call, items)
+        return
+    running: deque[Future[T]] = deque()
+    with ThreadPoolExecutor(width, "download") as threads:
+        for item in items:
+            running.append(threads.submit(call, item))
+            if len(running) == width:
+                yield running.popleft().result()
+        while running:
+            yield running.popleft().result()

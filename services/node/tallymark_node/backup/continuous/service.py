@@ -24,6 +24,7 @@ from tallymark_node.backup.continuous.increments import WriterState
 from tallymark_node.backup.continuous.mender import Mender
 from tallymark_node.backup.continuous.replay import READS_MAX
 from tallymark_node.backup.continuous.start import Options, Start
+from tallymark_node.backup.store_restore import DOWNLOADS_MAX
 from tallymark_node.config import Settings
 from tallymark_node.data_folder import holds_store, store_folder
 from tallymark_node.protection import Protection, cluster_secrets
@@ -160,7 +161,11 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
         finish_restore(path)
         chain = Chain(target, requests)
         options = Options(
-            settings.backup_wait, settings.backup_replaces, lambda: secrets, settings.wal_segment_bytes
+            settings.backup_wait,
+            settings.backup_replaces,
+            lambda: secrets,
+            settings.wal_segment_bytes,
+            DOWNLOADS_MAX,
         )
         await FolderRepair(path, chain, options, report).run()
         start = Start(

@@ -83,6 +83,7 @@ class Options(NamedTuple):
     replaces: str  # `backup_replaces`
     secrets: Callable[[], Sequence[str]]  # returns the cluster secrets; the first is for encrypting
     segment_bytes: int
+    downloads_max: int = 1  # as in `StoreRestorer`
 
 
 class _BucketChangedError(Exception):
@@ -232,7 +233,13 @@ class Start:
         disk = self._directory.begin_restore()
         writer = self._writer(FolderMark(disk), partial(self._rule_without_data, contents))
         new = NewCluster(contents.cluster, contents.node_id, self._rng, keeps_id=True)
-        restorer = StoreRestorer(self._chain.target, backup, new.copy_ids, skips_damaged=True)
+        restorer = StoreRestorer(
+            self._chain.target,
+            backup,
+            new.copy_ids,
+            skips_damaged=True,
+            downloads_max=self._options.downloads_max,
+        )
         with contextlib.closing(new.open_log(disk, self._options.segment_bytes)) as wal:
             await wait_despite_cancel(self._offload(restorer.restore, disk, wal))
             replay = Replay(self._chain, contents, wal, self._offload)
