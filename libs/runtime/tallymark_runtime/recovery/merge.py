@@ -243,11 +243,7 @@ class Merge:
             self._drop(item.key)
             name = item.key.partition(b"/")[2]
             if item.key.startswith(WEBHOOKS):
-                for prefix in _OF_WEBHOOK:
-                    self._drop(prefix + name, prefix=prefix + name + b"/")
-                left = self._under(WEBHOOKS)
-                total = {"count": len(left), "bytes": sum(len(one.value) for one in left)}
-                self._put(_WEBHOOK_TOTAL, msgspec.msgpack.encode(total))
+                self.drop_webhook(name)
                 self.notes.append(f"the webhook {name.decode()} is lost, as {_WHY_LOST}: create it again")
             elif item.key.startswith(SENDERS):
                 self._drop(SENDER_STATES + name)
@@ -257,6 +253,15 @@ class Merge:
                 )
             else:
                 self.notes.append("all customer tokens are revoked, as their secret is lost: issue new ones")
+
+    def drop_webhook(self, name: bytes) -> None:
+        """Drop a webhook, and the records that belong to it."""
+        self._drop(WEBHOOKS + name)
+        for prefix in _OF_WEBHOOK:
+            self._drop(prefix + name, prefix=prefix + name + b"/")
+        left = self._under(WEBHOOKS)
+        total = {"count": len(left), "bytes": sum(len(one.value) for one in left)}
+        self._put(_WEBHOOK_TOTAL, msgspec.msgpack.encode(total))
 
     def pause_senders(self) -> None:
         """Pause the senders, so that nothing is billed before the operator has read the notes."""

@@ -371,6 +371,12 @@ def read_pieces(target: Target, name: str) -> Iterator[bytes]:
         raise DamagedObjectError(f"the backup's object {name} can't be read: {error.strerror}") from error
 
 
+def load_items(target: Target, backup: Backup) -> list[KeyValue]:
+    """Return a backup's coordinator keys, still encrypted. Raises RemoteProtocolError, OSError."""
+    item = backup.items
+    return decode_items(b"".join(read_object(target, item.object, item.bytes, item.crc32c)))
+
+
 def decode_items(data: bytes) -> list[KeyValue]:
     """Decode the coordinator's keys of a backup. Raises RemoteProtocolError."""
     try:

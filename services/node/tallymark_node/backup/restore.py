@@ -13,30 +13,50 @@ The coordinator's keys go into a file in the directory, or to a running coordina
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import random
 import shutil
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
+from typing import Final, NamedTuple
 
 from tallymark_node.backup import layout, new_cluster
+from tallymark_node.backup.continuous.chain import Chain
+from tallymark_node.backup.continuous.moments import Moment
+from tallymark_node.backup.continuous.replay import Replay
 from tallymark_node.backup.keys import check_free, write_keys
 from tallymark_node.backup.layout import (
     Backup,
 )
 from tallymark_node.backup.new_cluster import NewCluster
+from tallymark_node.backup.revocations import LaterState, with_revocations
 from tallymark_node.backup.store_restore import DOWNLOADS_MAX, StoreRestorer
-from tallymark_node.data_folder import RESTORING
+from tallymark_node.data_folder import BACKUP_LOCK, RECOVERING, RESTORING, SET_ASIDE
+from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.auth.access import KEYS, KeyRecord
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, KeyValue
-from tallymark_runtime.coordinator.local import write_image
+from tallymark_runtime.coordinator.local import read_image, write_image
 from tallymark_runtime.coordinator.state import Image
-from tallymark_runtime.disk import Disk, RealDisk
+from tallymark_runtime.disk import Disk, DiskError, RealDisk
 from tallymark_runtime.object_stores.targets import Target
 from tallymark_runtime.recovery import encryption
 from tallymark_runtime.recovery.erased import requested_in, with_erasures
 from tallymark_store.engine import histories
 from tallymark_store.wal import Wal
+
+_IGNORED: Final = (RESTORING, "lost+found")
+# What a start with `backup_url` leaves in a folder for which it has restored nothing.
+_OF_A_START: Final = (BACKUP_LOCK, RECOVERING, SET_ASIDE, "coordinator", "api-outbox")
+
+
+class Increments(NamedTuple):
+    """The increments from a full backup up to a moment."""
+
+    chain: Chain
+    last: Moment
+    keys: list[KeyValue]  # of that moment, still encrypted
 
 
 class Restorer:
@@ -55,11 +75,14 @@ class Restorer:
         is_separate: as in `NewCluster`.
         skips_damaged: whether to go on without a dispensable file whose object is damaged or missing.
         erased: accounts to erase at the first start, in addition to those that the backup has as erased.
+        increments: to replay after the backup.
+        later: a later state, whose erasures and revocations hold.
         progress: called with a description of the current step.
 
     Attributes:
         digests, lacking: as in `StoreRestorer`.
         key_names: the names of the access keys that are valid again after the restore.
+        revocations: a sentence for each revocation that `later` has.
         erased: all accounts that the restored cluster erases.
     """
 
@@ -77,10 +100,15 @@ class Restorer:
         is_separate: bool = False,
         skips_damaged: bool = False,
         erased: Collection[int] = (),
+        increments: Increments | None = None,
+        later: LaterState | None = None,
         progress: Callable[[str], None] = lambda _: None,
     ) -> None:
         self._target = target
         self._backup = backup
+        self._increments = increments
+        self._later = later
+        self._revision = backup.revision if increments is None else increments.last.contents.revision
         self._data_dir = data_dir
         self._work = (
             data_dir / RESTORING if data_dir.is_dir() else data_dir.with_name(f".{data_dir.name}{RESTORING}")
@@ -100,6 +128,7 @@ class Restorer:
         self.digests = self._store.digests
         self.lacking = self._store.lacking
         self.key_names: list[str] = []
+        self.revocations: list[str] = []
         self.erased = set(erased)
 
     def restore(self) -> None:
@@ -111,7 +140,9 @@ class Restorer:
             DiskError, OSError: a disk operation failed. No data directory is created.
         """
         stored = self._stored_keys()  # fail early: creating the store may take hours
-        self._make_store()
+        with self._making_store() as wal:
+            if self._increments is not None:
+                asyncio.run(self._replay(wal))
         revision, items = self._keys(stored)
         write_image(self._work / "coordinator", Image(revision, 1, items))
         self._publish()
@@ -123,19 +154,49 @@ class Restorer:
         """
         _, items = self._keys(self._stored_keys())
         await check_free(coordinator, items)  # fail early: creating the store may take hours
-        self._make_store()
+        with self._making_store() as wal:
+            await self._replay(wal)
         await write_keys(coordinator, items, seen=self._new.seen, now_ns=now_ns)
         self._publish()
 
-    def _make_store(self) -> None:
-        """Make the store's folder, under a temporary name."""
-        new_cluster.check_unused(self._data_dir, "restore", ignored=(RESTORING, "lost+found"))
+    async def _replay(self, wal: Wal) -> None:
+        if self._increments is not None:
+            chain, last, _ = self._increments
+            await Replay(chain, last.contents, wal, asyncio.to_thread).up_to(last.increment)
+
+    def _clear_folder(self) -> None:
+        """Remove what a start without data has left. Raises InvalidRequestError if the folder is in use."""
+        folder, ignored = self._data_dir, _IGNORED
+        if not (folder / BACKUP_LOCK).exists():
+            new_cluster.check_unused(folder, "restore", ignored)
+            return
+        disk = RealDisk(folder)
+        try:
+            disk.lock(BACKUP_LOCK)
+        except DiskError:
+            raise InvalidRequestError(f"a server is running or waiting on {folder}: stop it first") from None
+        try:
+            image = read_image(folder / "coordinator")
+            new_cluster.check_unused(
+                folder, "restore", ignored if image and image.items else ignored + _OF_A_START
+            )
+            for name in (RECOVERING, "coordinator"):
+                if (folder / name).exists():
+                    shutil.rmtree(folder / name)
+        finally:
+            disk.unlock()
+
+    @contextlib.contextmanager
+    def _making_store(self) -> Iterator[Wal]:
+        """Make the store's folder, under a temporary name. The block may append to the backup's log."""
+        self._clear_folder()
         if self._work.exists():
             shutil.rmtree(self._work)  # left by an interrupted restore
         disk = RealDisk(self._work / "store")
         wal = self._new.open_log(disk, self._segment_bytes)
         try:
             self._store.restore(disk, wal)
+            yield wal
             self._new.end_log(disk, wal)
             self._write_restored(disk, wal)
         finally:
@@ -164,20 +225,22 @@ class Restorer:
 
     def _stored_keys(self) -> list[KeyValue]:
         """Return the backup's coordinator keys, with their secrets decrypted or dropped."""
-        item = self._backup.items
-        data = b"".join(layout.read_object(self._target, item.object, item.bytes, item.crc32c))
-        items = layout.decode_items(data)
+        items = self._increments.keys if self._increments else layout.load_items(self._target, self._backup)
         if self._drops_secrets:
-            return self._with_erasures(encryption.without(items))
-        return self._with_erasures(encryption.unseal(items, self._secrets, self._backup.cluster.cluster_id))
+            items = encryption.without(items)
+        else:
+            items = encryption.unseal(items, self._secrets, self._backup.cluster.cluster_id)
+        if self._later is not None:
+            items, self.revocations = with_revocations(items, self._later, self._revision)
+        return self._with_erasures(items)
 
     def _with_erasures(self, items: list[KeyValue]) -> list[KeyValue]:
         """Return the keys with all erasures requested anew, and erased accounts removed elsewhere."""
         requested = dict.fromkeys(self.erased, self._backup.taken_ns) | requested_in(items)
         self.erased = set(requested)
-        return with_erasures(items, requested, self._backup.revision)
+        return with_erasures(items, requested, self._revision)
 
     def _keys(self, stored: list[KeyValue]) -> tuple[int, list[KeyValue]]:
         """Return the new cluster's revision and keys, as `NewCluster.keys` does."""
         self.key_names = [decode_value(KeyRecord, key).name for key in stored if key.key.startswith(KEYS)]
-        return self._new.keys(stored, self._backup.revision)
+        return self._new.keys(stored, self._revision)

@@ -43,7 +43,17 @@ from tallymark_store.whole_files import read_file
 
 _CLUSTER_ID = re.compile(rb"[0-9a-f]{32}")
 _STORE_FILES = frozenset(
-    {REPLICAS, RESTORED, _CLUSTER_FILE, "LOCK", "COORDINATOR", reserved.NAME, "CAPACITY", "CAPACITY.new"}
+    {
+        REPLICAS,
+        RESTORED,
+        _CLUSTER_FILE,
+        "LOCK",
+        "BACKUP",
+        "COORDINATOR",
+        reserved.NAME,
+        "CAPACITY",
+        "CAPACITY.new",
+    }
 )
 # Opening a log may create a segment, which the overlay keeps in memory.
 _SCRATCH_LOG = WalConfig(segment_bytes=1 << 20)

@@ -12,13 +12,12 @@ from pathlib import Path
 from typing import Final
 
 from tallymark_node.backup.new_cluster import move_up
-from tallymark_node.data_folder import RECOVERED, holds_store, store_folder
+from tallymark_node.data_folder import RECOVERED, RECOVERING, holds_store, store_folder
 from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.coordinator.local import write_image
 from tallymark_runtime.coordinator.state import Image
 from tallymark_runtime.disk import Disk, RealDisk
 
-_RECOVERING: Final = ".recovering"
 _DATA: Final = ("store", "coordinator")
 
 
@@ -35,7 +34,7 @@ class DataDirectory:
         self._path = path
         self._cluster = cluster
         self._report = report
-        self._work = path / _RECOVERING
+        self._work = path / RECOVERING
 
     def has_data(self) -> bool:
         """Return whether it has a log, or a coordinator with a cluster."""

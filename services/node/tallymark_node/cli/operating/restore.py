@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,6 +13,7 @@ import click
 import msgspec
 
 from tallymark_node import output
+from tallymark_node.cli import parse
 from tallymark_node.cli.common import (
     STATUS_INCOMPLETE,
     STATUS_REFUSED,
@@ -34,6 +37,8 @@ from tallymark_protocol.errors import (
 if TYPE_CHECKING:
     from tallymark_node.backup.layout import Backup
     from tallymark_node.backup.restore import Restorer
+    from tallymark_node.backup.revocations import LaterState
+    from tallymark_node.backup.selection import Selected, Selector
     from tallymark_runtime.object_stores.targets import Target
 
 
@@ -50,7 +55,13 @@ if TYPE_CHECKING:
     "number",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Number of the backup to restore. [default: the newest]",
+    help="Number of the backup to restore. [default: the newest state]",
+)
+@click.option(
+    "--at",
+    metavar="TIME",
+    help="Restore a continuous backup's last moment at or before this time, such as "
+    "2026-11-30T14:05:00+01:00. Without a zone, the time is in UTC.",
 )
 @click.option("--node-id", help="Id of the node that receives the data. [default: the setting `node_id`]")
 @click.option(
@@ -95,6 +106,7 @@ def restore(
     target: str,
     data_dir: Path | None,
     number: int | None,
+    at: str | None,
     node_id: str | None,
     coordinator: str | None,
     coordinator_prefix: str | None,
@@ -109,6 +121,10 @@ def restore(
     TARGET is the folder or URL that holds the backups. Whatever the old cluster's shape, the directory
     contains a new cluster with one replica of each partition. Start `tallymark serve`, or a single store with
     an embedded coordinator, on the directory afterwards.
+
+    If TARGET is a server's `backup_url`, the command restores its newest state, or the moment of --at.
+    Accounts that were erased later stay erased, and revoked keys stay revoked. The command never writes to
+    TARGET.
 
     With --coordinator, the directory is for the first store of a new cluster on etcd. No key in etcd may
     start with the setting `coordinator_prefix` yet. Start that store, then start the other stores with empty
@@ -129,9 +145,8 @@ def restore(
     Exit status 4 means that the directory was created without some files, which standard error lists. The
     server starts on it, and refuses only what needs those files.
     """
-    from tallymark_node.backup import layout
     from tallymark_node.backup.restore import Restorer
-    from tallymark_node.backup.store_restore import DamagedFileObjectError
+    from tallymark_node.backup.selection import selector_of
     from tallymark_node.config import load
     from tallymark_node.protection import cluster_secrets
     from tallymark_runtime.coordinator.factory import is_etcd
@@ -143,47 +158,44 @@ def restore(
 
     if data_dir is None and not only_list:
         raise click.UsageError("give --data-dir DIR for the new data directory, or --list to see the backups")
+    if at is not None and (number is not None or only_list):
+        raise click.UsageError("--at goes with neither --backup nor --list")
     progress = ProgressLine()
     try:
         storage = open_target(target)
-        known = layout.numbers(storage)
-        if only_list:
-            _list(target, storage, known, as_json=options.as_json)
-            return None
-        assert data_dir is not None, "the options were checked"
-        if not known or (number is not None and number not in known):
-            raise NotFoundError(f"there is no {'such ' if known else ''}backup in {without_secrets(target)}")
-        backup = (
-            layout.load_newest(storage, known) if number is None else layout.load_manifest(storage, number)
-        )
-        given = {"node_id": node_id, "coordinator": coordinator, "coordinator_prefix": coordinator_prefix}
-        settings = load(None, os.environ, given | {"erasure_list": erasure_list})
-        if coordinator is not None and not is_etcd(coordinator):
-            raise InvalidRequestError(f"--coordinator must be etcd://…, not {coordinator!r}")
-        restorer = Restorer(
-            storage,
-            backup,
-            data_dir,
-            node_id=settings.node_id,
-            rng=new_random(),
-            segment_bytes=settings.wal_segment_bytes,
-            secrets=cluster_secrets(settings),
-            drops_secrets=drops_secrets,
-            is_separate=is_separate,
-            skips_damaged=skips_damaged,
-            erased=_erased_accounts(settings.erasure_list),
-            progress=progress,
-        )
-        if coordinator is None:
-            restorer.restore()
-        else:
-            asyncio.run(_restore_into(restorer, coordinator, settings.coordinator_prefix))
-    except layout.DamagedObjectError as error:
-        advice = "select another backup with --backup N (--list shows them)"
-        if isinstance(error, DamagedFileObjectError):
-            advice = f"restore without this file with --skip-damaged, or {advice}"
-        more = f"{advice}; if the cluster still runs, back it up with --verify first"
-        raise failure(error, more=more) from error
+        with selector_of(storage) as selector, _advising(selector):
+            if only_list:
+                _list(target, storage, selector, as_json=options.as_json)
+                return None
+            assert data_dir is not None, "the options were checked"
+            selected = _select(target, storage, selector, number, at)
+            given = {"node_id": node_id, "coordinator": coordinator, "coordinator_prefix": coordinator_prefix}
+            settings = load(None, os.environ, given | {"erasure_list": erasure_list})
+            if coordinator is not None and not is_etcd(coordinator):
+                raise InvalidRequestError(f"--coordinator must be etcd://…, not {coordinator!r}")
+            later = asyncio.run(selector.later_state(selected, cluster_secrets(settings)))
+            restorer = Restorer(
+                storage,
+                selected.backup,
+                data_dir,
+                node_id=settings.node_id,
+                rng=new_random(),
+                segment_bytes=settings.wal_segment_bytes,
+                secrets=cluster_secrets(settings),
+                drops_secrets=drops_secrets,
+                is_separate=is_separate,
+                skips_damaged=skips_damaged,
+                erased=_erased_accounts(settings.erasure_list),
+                increments=selected.increments,
+                later=later,
+                progress=progress,
+            )
+            if coordinator is None:
+                restorer.restore()
+            else:
+                asyncio.run(_restore_into(restorer, coordinator, settings.coordinator_prefix))
+            may_replace = not (is_separate or coordinator)
+            writer = selector.writer_to_replace(selected, cluster_secrets(settings)) if may_replace else None
     except TallymarkError as error:
         raise failure(error) from error
     except (DiskError, OSError, CheckpointError) as error:
@@ -191,31 +203,117 @@ def restore(
     finally:
         progress.end()
     if options.as_json:
-        found = {"backup": backup.number, "data_dir": str(data_dir), "keys": restorer.key_names}
-        counts = {"erased_accounts": len(restorer.erased), "lacking": msgspec.to_builtins(restorer.lacking)}
-        output.document({**_document(backup), **found, **counts})
+        output.document(_result(selected, restorer, data_dir) | {"backup_replaces": writer})
     else:
-        if restorer.erased:
-            output.line(f"erased accounts: {len(restorer.erased):,}; the first start erases them again")
-        if restorer.key_names:
-            # Somebody may have revoked them after the backup.
-            output.line(f"these keys work again: {', '.join(map(output.printable, restorer.key_names))}")
-        output.line("keys that were created after the backup are gone: create them again")
         start = f"`tallymark serve --data-dir {data_dir}`, or `tallymark dev` on that folder"
         if coordinator is not None:
             start = f"the store {settings.node_id} on it first"
-        output.line(f"{_told(backup)} is in {data_dir}: start {start}")
-        output.line(
-            "once applications have resent the events that came after the backup, run `tallymark cluster "
-            "end-restore`"
-        )
+        _print_result(selected, restorer, f"is in {data_dir}: start {start}")
+        if writer is not None:
+            output.line(
+                "give the restored server a new backup_url; or stop the old server, and begin a new history "
+                f"in this backup with TALLYMARK_BACKUP_REPLACES={writer}"
+            )
+        elif selector.last is not None:
+            output.line("give the restored server a new backup_url")
+    _warn_of_later_changes(selector, later)
     if (enclosing := enclosing_data_dir(data_dir.resolve())) is not None:
         tell(
             f"note: a server on {enclosing} serves the old data until you start it with "
             f"TALLYMARK_DATA_DIR={data_dir.resolve()}. Don't delete {enclosing}, which holds both"
         )
-    _warn_of_restore(backup, restorer, f"{without_secrets(target)} --data-dir {data_dir}")
+    _warn_of_restore(selected.backup, restorer, f"{without_secrets(target)} --data-dir {data_dir}")
     return STATUS_INCOMPLETE if restorer.lacking else None
+
+
+def _select(target: str, storage: Target, selector: Selector, number: int | None, at: str | None) -> Selected:
+    from tallymark_node.backup import layout
+    from tallymark_node.backup.selection import Selected
+    from tallymark_runtime.object_stores.targets import without_secrets
+    from tallymark_runtime.system.clock import RealClock
+
+    known = selector.numbers
+    if not known or (number is not None and number not in known):
+        raise NotFoundError(f"there is no {'such ' if known else ''}backup in {without_secrets(target)}")
+    if number is not None:
+        return Selected(layout.load_manifest(storage, number))
+    if at is not None:
+        return asyncio.run(selector.at(parse.instant_ns(at), now_ns=RealClock().now_ns()))
+    return asyncio.run(selector.newest())
+
+
+@contextlib.contextmanager
+def _advising(selector: Selector) -> Iterator[None]:
+    """Add the ways on to the error of a damaged object."""
+    from tallymark_node.backup.layout import DamagedObjectError
+    from tallymark_node.backup.store_restore import DamagedFileObjectError
+
+    try:
+        yield
+    except DamagedObjectError as error:
+        advice = asyncio.run(selector.way_out(error)) or (
+            "select another backup with --backup N (--list shows them); if the cluster still runs, back it "
+            "up with --verify first"
+        )
+        if isinstance(error, DamagedFileObjectError):
+            advice = f"restore without this file with --skip-damaged, or {advice}"
+        raise failure(error, more=advice) from error
+
+
+def _result(selected: Selected, restorer: Restorer, data_dir: Path) -> dict[str, object]:
+    backup, increments, next_ns = selected
+    ends = [part.end for part in backup.partitions]
+    if increments is not None:
+        ends = [end.offset for end in increments.last.contents.ends]
+    return _document(backup) | {
+        "backup": backup.number,
+        "moment": iso(None if increments is None else increments.last.cut_ns),
+        "next_moment": iso(next_ns),
+        "ends": ends,
+        # As in a manifest, so that examples/missing_events.sql reads either.
+        "partitions": [{"partition": number, "end": end} for number, end in enumerate(ends)],
+        "data_dir": str(data_dir),
+        "keys": restorer.key_names,
+        "revocations": restorer.revocations,
+        "erased_accounts": len(restorer.erased),
+        "lacking": msgspec.to_builtins(restorer.lacking),
+    }
+
+
+def _print_result(selected: Selected, restorer: Restorer, where: str) -> None:
+    if restorer.erased:
+        output.line(f"erased accounts: {len(restorer.erased):,}; the first start erases them again")
+    for sentence in restorer.revocations:
+        output.line(output.printable(sentence))
+    if restorer.key_names:
+        # Somebody may have revoked them after the target's newest state.
+        output.line(f"these keys work again: {', '.join(map(output.printable, restorer.key_names))}")
+    output.line("keys that were created after the backup are gone: create them again")
+    if selected.increments is None:
+        output.line(f"{_told(selected.backup)} {where}")
+    else:
+        output.line(f"the state of {iso(selected.increments.last.cut_ns)} {where}")
+        output.line(
+            "the backup has no later state"
+            if selected.next_ns is None
+            else f"the backup's next state is of {iso(selected.next_ns)}: no change between the two is restored"
+        )
+    output.line(
+        "once applications have resent the events that came after the backup, run `tallymark cluster "
+        "end-restore`"
+    )
+
+
+def _warn_of_later_changes(selector: Selector, later: LaterState | None) -> None:
+    from tallymark_node.backup.continuous.increments import WriterState
+
+    if problem := selector.problem.message if selector.problem else later and later.problem:
+        tell(f"warning: some later erasures and revocations may be missing, so repeat them: {problem}")
+    if selector.last is not None and selector.last.increment.state is not WriterState.STOPPED:
+        tell(
+            "note: the backup's server hasn't stopped. Under a new backup_url, repeat its erasures and "
+            f"revocations after {iso(selector.last.cut_ns)}"
+        )
 
 
 def _warn_of_restore(backup: Backup, restorer: Restorer, repair_arguments: str) -> None:
@@ -263,11 +361,12 @@ async def _restore_into(restorer: Restorer, url: str, prefix: str) -> None:
         await coordinator.close()
 
 
-def _list(target: str, storage: Target, known: list[int], *, as_json: bool) -> None:
+def _list(target: str, storage: Target, selector: Selector, *, as_json: bool) -> None:
     """List the backups. A damaged backup hides no others, but makes the status 1."""
     from tallymark_node.backup import layout
     from tallymark_runtime.data_format import LaterFormatError
 
+    known, first, last = selector.numbers, asyncio.run(selector.first()), selector.last
     if not known and "://" not in target and not Path(target).is_dir():
         raise NotFoundError(f"there is no folder {target}")
     backups: list[Backup] = []
@@ -279,8 +378,13 @@ def _list(target: str, storage: Target, known: list[int], *, as_json: bool) -> N
             damaged.append(error.message)
         except LaterFormatError as error:
             click.echo(f"warning: backup {number} isn't listed: {error.message}", err=True)
+    if isinstance(selector.problem, LaterFormatError):
+        tell(f"warning: the continuous backup isn't listed: {selector.problem.message}")
+    elif selector.problem is not None:
+        damaged.append(selector.problem.message)
+    kept = {"from": iso(first.cut_ns), "to": iso(last.cut_ns)} if first and last else None
     if as_json:
-        output.document({"backups": [_document(backup) for backup in backups], "damaged": damaged})
+        output.document({"backups": [_document(one) for one in backups], "moments": kept, "damaged": damaged})
     else:
         has_several = len({backup.cluster.cluster_id for backup in backups}) > 1
         for backup in backups:
@@ -289,6 +393,8 @@ def _list(target: str, storage: Target, known: list[int], *, as_json: bool) -> N
                 output.line(f"    {incomplete_line(part.partition, part.archive_problem, part.raw_start)}")
             for file in backup.lacking:
                 output.line(f"    {lacking_line(file)}")
+        if kept:
+            output.line(f"--at restores the moments from {kept['from']} to {kept['to']}")
         for sentence in damaged:
             output.line(sentence)
     if damaged:

@@ -1,0 +1,99 @@
+"""Reads what a bucket has of a moment without restoring it. Calls raise OSError and LaterFormatError."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from typing import Final
+
+from tallymark_node.backup import layout
+from tallymark_node.backup.continuous import increments, moments
+from tallymark_node.backup.continuous.chain import Chain, in_order
+from tallymark_node.backup.continuous.increments import Increment
+from tallymark_node.backup.continuous.moments import Moment
+from tallymark_node.backup.continuous.replay import READS_MAX, load_base
+from tallymark_node.backup.layout import DamagedObjectError
+from tallymark_node.backup.revocations import LaterState
+from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_runtime.coordinator import KeyValue
+from tallymark_runtime.recovery import encryption
+
+_PART_READS_MAX: Final = 8  # increments whose parts are checked at a time
+
+
+async def keys_at(chain: Chain, moment: Moment) -> tuple[list[KeyValue], str]:
+    """Return a moment's encrypted keys, and the error of an increment whose changes they lack, or "".
+
+    Raises:
+        RemoteProtocolError: the increment with all keys is damaged, and so is the full backup.
+    """
+
+    async def read(number: int) -> Increment | str:
+        try:
+            return await chain.read(number)
+        except DamagedObjectError as error:
+            return error.message
+
+    keys: dict[bytes, KeyValue | None] = {}  # None: deleted
+    problem = ""
+    async with in_order(map(read, range(moment.number, moment.contents.base.after, -1)), READS_MAX) as found:
+        async for one in found:
+            if isinstance(one, str):
+                problem = one
+                continue
+            for item in one.keys:
+                keys.setdefault(item.key, item)
+            for key in one.deleted_keys:
+                keys.setdefault(key, None)
+            if one.has_all_keys:
+                break
+        else:
+            base = await load_base(chain, moment.contents)
+            for item in await chain.request(layout.load_items, chain.target, base):
+                keys.setdefault(item.key, item)
+    return [kept for key in sorted(keys) if (kept := keys[key]) is not None], problem
+
+
+async def later_state(chain: Chain, moment: Moment, secrets: Sequence[str]) -> LaterState:
+    """Return a moment's keys, for their erasures and revocations. Raises as `keys_at`."""
+    items, problem = await keys_at(chain, moment)
+    cluster_id = moment.contents.cluster.cluster_id
+    return LaterState(moment.cut_ns, encryption.reveal(items, secrets, cluster_id, []), problem)
+
+
+async def way_out(chain: Chain, number: int, error: RemoteProtocolError) -> str:
+    """Return what an operator can restore, after the restore of an increment has failed with an error."""
+    first = await moments.oldest(chain, number)
+    while first and (moment := await moments.last_readable(chain, number, above=first.number - 1)):
+        number = await _intact_up_to(chain, moment, error)
+        if number == moment.number:
+            return (
+                "restore the last moment before the damage: run `tallymark cluster restore` with "
+                f"--at {rfc3339(moment.cut_ns)}"
+            )
+    return "select a full backup from `tallymark cluster restore --list`: no earlier moment is intact"
+
+
+async def _intact_up_to(chain: Chain, moment: Moment, error: RemoteProtocolError) -> int:
+    """Return a moment's number if its objects are intact, and otherwise the number to try next."""
+
+    async def is_intact(number: int) -> bool:
+        with contextlib.suppress(DamagedObjectError):
+            increment = await chain.read(number)
+            for part in increment.parts:
+                await chain.read_part(increment, part)
+            return True
+        return False
+
+    intact = moment.contents.base.after
+    try:
+        base = await load_base(chain, moment.contents)
+    except RemoteProtocolError:
+        return intact
+    if any(name in error.message for name in base.objects):  # full backups share objects
+        return intact
+    async with in_order(map(is_intact, range(intact + 1, moment.number + 1)), _PART_READS_MAX) as found:
+        while await anext(found, False):
+            intact += 1
+    return intact - (increments.name_of(intact) in error.message)

@@ -1,0 +1,180 @@
+"""Selects what `tallymark cluster restore` restores: a full backup, or a moment of a continuous backup.
+
+It only reads the target.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from tallymark_node.backup import layout
+from tallymark_node.backup.continuous import increments, moments, states
+from tallymark_node.backup.continuous.chain import Chain
+from tallymark_node.backup.continuous.moments import Moment
+from tallymark_node.backup.continuous.replay import READS_MAX, load_base
+from tallymark_node.backup.history import cluster_backups, readable_backups
+from tallymark_node.backup.layout import Backup, DamagedObjectError
+from tallymark_node.backup.restore import Increments
+from tallymark_node.backup.revocations import LaterState
+from tallymark_protocol.errors import InvalidRequestError, NotFoundError, RemoteProtocolError
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_runtime.data_format import LaterFormatError
+from tallymark_runtime.object_stores.targets import ConditionalTarget, Target
+from tallymark_runtime.recovery import encryption
+from tallymark_store.checkpoints.checkpoint import Manifest
+from tallymark_store.dedicated_threads import DedicatedThreads
+
+
+class Selected(NamedTuple):
+    """A state to restore."""
+
+    backup: Backup
+    increments: Increments | None = None
+    next_ns: int | None = None  # the time of the next kept moment
+
+
+class Selector:
+    """The states in a target. Call `load` first. Calls raise TallymarkError and OSError.
+
+    Attributes:
+        numbers: of the full backups.
+        last: the newest readable moment.
+        problem: why the target's newest state can't be read; None if it can.
+    """
+
+    def __init__(self, target: Target, chain: Chain | None) -> None:
+        self.numbers = layout.numbers(target)
+        self.last: Moment | None = None
+        self.problem: DamagedObjectError | LaterFormatError | None = None
+        self._target = target
+        self._chain = chain
+        self._tried = 0  # the number of the selected increment
+
+    async def load(self) -> None:
+        """Find the newest moment."""
+        if self._chain is None or not (number := await self._chain.newest_number()):
+            return
+        try:
+            self.last = await moments.last_readable(self._chain, number)
+            await self._chain.read(number)
+        except (DamagedObjectError, LaterFormatError) as error:
+            self.problem = error  # the full backups are still restorable
+
+    async def first(self) -> Moment | None:
+        """Return the oldest kept moment."""
+        return await moments.oldest(self._chain, self.last.number) if self._chain and self.last else None
+
+    async def newest(self) -> Selected:
+        """Select the newest state. Never falls back to an older state."""
+        if self._newer_backup():
+            return Selected(layout.load_newest(self._target, self.numbers))
+        if self.problem is not None:
+            self._tried = self.last.number if self.last else 0
+            raise self.problem
+        if self.last is None:
+            return Selected(layout.load_newest(self._target, self.numbers))
+        return await self._select(self.last, None)
+
+    async def at(self, time_ns: int, *, now_ns: int) -> Selected:
+        """Select the last moment at or before a time."""
+        first, asked = await self.first(), rfc3339(time_ns)
+        others = "select a full backup with --backup N (--list shows them)"
+        if self._chain is None or first is None or self.last is None:
+            raise self.problem or NotFoundError(
+                f"--at needs a continuous backup, and there is none: {others}"
+            )
+        if time_ns < first.cut_ns:
+            raise NotFoundError(f"{asked} isn't kept: the oldest moment is --at {rfc3339(first.cut_ns)}")
+        if time_ns > max(now_ns, self.last.cut_ns):
+            raise InvalidRequestError(f"{asked} is in the future: give the time with its zone, or omit --at")
+        before, after = await moments.around(self._chain, time_ns, first, self.last)
+        if before.cut_ns < time_ns:
+            if after is None and self._newer_backup():
+                raise NotFoundError(
+                    f"the continuous backup ends with --at {rfc3339(before.cut_ns)}; or {others}"
+                )
+            if self.problem if after is None else after.number > before.number + 1:
+                self._tried = before.number
+                name = increments.name_of(before.number + 1)
+                raise DamagedObjectError(f"the backup's object {name} is damaged or missing")
+        return await self._select(before, None if after is None else after.cut_ns)
+
+    async def _select(self, moment: Moment, next_ns: int | None) -> Selected:
+        assert self._chain is not None, "it has a moment"
+        self._tried = moment.number
+        keys, problem = await states.keys_at(self._chain, moment)
+        if problem:
+            raise DamagedObjectError(problem)
+        backup = await load_base(self._chain, moment.contents)
+        return Selected(backup, Increments(self._chain, moment, keys), next_ns)
+
+    def _newer_backup(self) -> Backup | None:
+        return None if self.last is None else backup_after(self._target, self.last)
+
+    async def later_state(self, selected: Selected, secrets: Sequence[str]) -> LaterState | None:
+        """Return the newest state of the selected cluster; None if that is the selected state."""
+        cluster, last = selected.backup.cluster, self.last
+        if self._chain and last and last.contents.cluster.lasting_id == cluster.lasting_id:
+            newest = self._newer_backup()
+        else:
+            last, newest = None, next(cluster_backups(self._target, cluster.cluster_id), None)
+        try:
+            if newest is not None and newest.number != selected.backup.number:
+                items = layout.load_items(self._target, newest)
+                return LaterState(
+                    newest.taken_ns, encryption.reveal(items, secrets, newest.cluster.cluster_id, [])
+                )
+            if newest is None and self._chain and last and last.number != self._tried:
+                return await states.later_state(self._chain, last, secrets)
+        except RemoteProtocolError as error:
+            self.problem = DamagedObjectError(error.message)
+        return None
+
+    def writer_to_replace(self, selected: Selected, secrets: Sequence[str]) -> str | None:
+        """Return the writer after which the restored server can begin a new history; None if it can't."""
+        if self.last is None or self.problem is not None:
+            return None
+        increment, contents = self.last
+        proofs = [encryption.proof(secret, contents.cluster.cluster_id) for secret in secrets]
+        is_own = contents.cluster.lasting_id == selected.backup.cluster.lasting_id
+        return increment.writer if is_own and contents.secret_proof in proofs else None
+
+    async def way_out(self, error: DamagedObjectError) -> str:
+        """Return which moment can be restored in place of the selected one; "" if none was selected."""
+        return await states.way_out(self._chain, self._tried, error) if self._chain and self._tried else ""
+
+
+@contextlib.contextmanager
+def selector_of(target: Target) -> Iterator[Selector]:
+    """Yield the loaded selector of a target. No event loop may be running."""
+    with contextlib.closing(DedicatedThreads(READS_MAX, "bucket")) as threads:
+        selector = Selector(target, Chain(target, threads) if isinstance(target, ConditionalTarget) else None)
+        asyncio.run(selector.load())
+        yield selector
+
+
+def backup_after(target: Target, last: Moment) -> Backup | None:
+    """Return the newest full backup that goes beyond the last increment, as with several processes."""
+    contents = last.contents
+    for backup in readable_backups(target):
+        if backup.number <= contents.base.backup:
+            break
+        if backup.taken_ns <= last.cut_ns or backup.cluster.lasting_id != contents.cluster.lasting_id:
+            continue
+        # Every start has a higher epoch. A replaced server may finish a backup, but under its old epoch.
+        if backup.cluster != contents.cluster or any(
+            _last_epoch(part) > end.epoch for part, end in zip(backup.partitions, contents.ends, strict=True)
+        ):
+            return backup
+    return None
+
+
+def _last_epoch(part: layout.PartitionBackup) -> int:
+    if part.log:
+        return part.log[-1].end_epoch
+    return msgspec.msgpack.decode(part.checkpoint, type=Manifest).epoch if part.checkpoint else 0
