@@ -19,6 +19,7 @@
 -- - New usage that reused a voided event's id has an id such as `again 1:91` in the file. If the voided event is newer than the
 --   backup, an application's retry of the new usage counts twice.
 -- - If a metric was deleted and created again under the same code, also filter the rows by `metric_uid`.
+-- - For a moment of a continuous backup, `backup` is a file with the output of `tallymark --json cluster restore --at …`.
 -- - With `archive_url`, use the statement for `files` from the section on remote storage in docs/reference/archive.md.
 SET VARIABLE old_directory = 'old';
 SET VARIABLE backup = '/backups/tallymark/backups/00000012.json';

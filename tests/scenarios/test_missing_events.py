@@ -213,7 +213,8 @@ async def test_names_ids_and_the_order_of_changes_survive(tmp_path: Path) -> Non
         await client.ingest([Event("acme", "sum", 1), Event("acme", "users", "padded ")])
         assert (await client.query("acme", "later", current_month())).total == 1
         await node._store.archiver.archive_all()
-    await command("restore", str(tmp_path / "target"), "--data-dir", str(tmp_path / "new"))
+    said = await command("restore", str(tmp_path / "target"), "--data-dir", str(tmp_path / "new"), "--json")
+    (tmp_path / "target/backups/00000001.json").write_text(said)  # the script reads this like a manifest
     async with dev.running(settings_of(tmp_path / "new")) as node, AsyncClient([node.address]) as client:
         await resend(node, tmp_path, stored_before=created)
         assert {

@@ -5,10 +5,13 @@ import contextlib
 from typing import NamedTuple
 from unittest import mock
 
+from click.testing import CliRunner
+
 from tallymark import AggType, AsyncClient, Event, MetricSchema
 from tallymark_node import dev, production
 from tallymark_node.backup.continuous import service
 from tallymark_node.config import load
+from tallymark_node.main import cli
 from tallymark_protocol.periods.boundaries import ALL_TIME
 
 ADMIN = "B0jrphAPOY7pg92AN0c9MN4yecczLMdwnx4O+A1KF/k="
@@ -76,3 +79,13 @@ async def until(is_done):
     async with asyncio.timeout(30):
         while not is_done():  # noqa: ASYNC110
             await asyncio.sleep(0.005)
+
+
+async def command(*arguments, status=0, secret=SECRET):
+    """Run `tallymark`, and return its output. The status None stands for any."""
+    env = {"TALLYMARK_CLUSTER_SECRET": secret, "TALLYMARK_KEY": ADMIN}
+    result = await asyncio.to_thread(
+        CliRunner().invoke, cli, list(map(str, arguments)), env=env, catch_exceptions=False
+    )
+    assert status in {None, result.exit_code}, result.output
+    return result.output

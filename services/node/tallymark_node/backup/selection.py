@@ -13,8 +13,9 @@ from typing import NamedTuple
 import msgspec
 
 from tallymark_node.backup import layout
-from tallymark_node.backup.continuous import increments, moments, states
+from tallymark_node.backup.continuous import moments, states
 from tallymark_node.backup.continuous.chain import Chain
+from tallymark_node.backup.continuous.increments import Increment
 from tallymark_node.backup.continuous.moments import Moment
 from tallymark_node.backup.continuous.replay import READS_MAX, load_base
 from tallymark_node.backup.history import cluster_backups, readable_backups
@@ -43,12 +44,14 @@ class Selector:
 
     Attributes:
         numbers: of the full backups.
+        head: the newest increment, if it is readable. Under scheduled backups, it has no state.
         last: the newest readable moment.
         problem: why the target's newest state can't be read; None if it can.
     """
 
     def __init__(self, target: Target, chain: Chain | None) -> None:
         self.numbers = layout.numbers(target)
+        self.head: Increment | None = None
         self.last: Moment | None = None
         self.problem: DamagedObjectError | LaterFormatError | None = None
         self._target = target
@@ -61,7 +64,7 @@ class Selector:
             return
         try:
             self.last = await moments.last_readable(self._chain, number)
-            await self._chain.read(number)
+            self.head = await self._chain.read(number)
         except (DamagedObjectError, LaterFormatError) as error:
             self.problem = error  # the full backups are still restorable
 
@@ -94,14 +97,15 @@ class Selector:
             raise InvalidRequestError(f"{asked} is in the future: give the time with its zone, or omit --at")
         before, after = await moments.around(self._chain, time_ns, first, self.last)
         if before.cut_ns < time_ns:
-            if after is None and self._newer_backup():
-                raise NotFoundError(
-                    f"the continuous backup ends with --at {rfc3339(before.cut_ns)}; or {others}"
-                )
-            if self.problem if after is None else after.number > before.number + 1:
+            has_hole = self.problem is not None if after is None else after.number > before.number + 1
+            if has_hole:
                 self._tried = before.number
-                name = increments.name_of(before.number + 1)
-                raise DamagedObjectError(f"the backup's object {name} is damaged or missing")
+                await self._chain.read(before.number + 1)  # raises, unless scheduled backups began there
+            if has_hole or (after is None and self._newer_backup()):
+                raise NotFoundError(
+                    f"the continuous backup wasn't running at {asked}: give --at {rfc3339(before.cut_ns)}, "
+                    f"or {others}"
+                )
         return await self._select(before, None if after is None else after.cut_ns)
 
     async def _select(self, moment: Moment, next_ns: int | None) -> Selected:
@@ -114,6 +118,10 @@ class Selector:
         return Selected(backup, Increments(self._chain, moment, keys), next_ns)
 
     def _newer_backup(self) -> Backup | None:
+        if self.head is not None and self.head.contents is None:
+            newest = next(readable_backups(self._target), None)
+            if newest and self.last and newest.number > self.last.contents.base.backup:
+                return newest
         return None if self.last is None else backup_after(self._target, self.last)
 
     async def later_state(self, selected: Selected, secrets: Sequence[str]) -> LaterState | None:
@@ -137,12 +145,11 @@ class Selector:
 
     def writer_to_replace(self, selected: Selected, secrets: Sequence[str]) -> str | None:
         """Return the writer after which the restored server can begin a new history; None if it can't."""
-        if self.last is None or self.problem is not None:
-            return None
-        increment, contents = self.last
+        if self.head is None or (contents := self.head.contents) is None:
+            return None if self.head is None else self.head.writer
         proofs = [encryption.proof(secret, contents.cluster.cluster_id) for secret in secrets]
         is_own = contents.cluster.lasting_id == selected.backup.cluster.lasting_id
-        return increment.writer if is_own and contents.secret_proof in proofs else None
+        return self.head.writer if is_own and contents.secret_proof in proofs else None
 
     async def way_out(self, error: DamagedObjectError) -> str:
         """Return which moment can be restored in place of the selected one; "" if none was selected."""

@@ -137,7 +137,10 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "cluster replace": ["store-3 --with store-4"],
     "cluster run": ["--role store --config store.toml"],
     "cluster backup": ["/backups/tallymark", "s3://bucket/tallymark --keep 30d"],
-    "cluster restore": ["/backups/tallymark --data-dir restored"],
+    "cluster restore": [
+        "/backups/tallymark --data-dir restored",
+        "s3://acme-backups/tallymark --at 2026-11-30T14:05:00Z --data-dir restored",
+    ],
     "cluster end-restore": [""],
     "cluster operations": ["--running", "--account acme"],
     "cluster recover": ["--coordinator etcd://10.0.0.1:2379"],

@@ -8,6 +8,9 @@
     start         decides whether a folder is served, restored from the bucket, or refused
     directory     the data directory, as a start needs it
     replay        restores a full backup and the increments after it
+    new_history   gives a restored folder the bucket's last erasures and revocations
+    former_archives  deletes the files of earlier writers at `archive_url`
+    states        reads a moment's keys, and finds the last moment before damage
     moments       finds the increment of a time
     full_backups  takes full backups when they are due
     upkeep        verifies the bucket, and has it expire
@@ -18,5 +21,6 @@
     chain         the increments in a bucket
     increments    the format of an increment
 
-Only `service`, `directory` and `folder_repair` know the real machine, so the simulator runs the rest.
+Only `service`, `directory`, `folder_repair`, `new_history` and `former_archives` know the real machine, so
+the simulator runs the rest.
 """

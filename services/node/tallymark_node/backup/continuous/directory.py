@@ -11,8 +11,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.backup.new_cluster import move_up
-from tallymark_node.data_folder import RECOVERED, RECOVERING, holds_store, store_folder
+from tallymark_node.data_folder import (
+    RECOVERED,
+    RECOVERING,
+    SET_ASIDE,
+    holds_store,
+    outbox_folder,
+    store_folder,
+)
 from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.coordinator.local import write_image
 from tallymark_runtime.coordinator.state import Image
@@ -28,9 +36,22 @@ def finish_restore(path: Path) -> None:
 
 
 class DataDirectory:
-    """The directory at `path`, whose coordinator has `cluster`. `report` takes sentences for the operator."""
+    """The directory at `path`, whose coordinator has `cluster`.
 
-    def __init__(self, path: Path, cluster: Cluster | None, report: Callable[[str], None]) -> None:
+    `report` takes sentences for the operator. `chain` is its bucket, and `waits` the setting `backup_wait`.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        cluster: Cluster | None,
+        report: Callable[[str], None],
+        chain: Chain,
+        *,
+        waits: bool,
+    ) -> None:
+        self._chain = chain
+        self._waits = waits
         self._path = path
         self._cluster = cluster
         self._report = report
@@ -66,10 +87,36 @@ class DataDirectory:
         RealDisk(self._path).sync_dir()
         finish_restore(self._path)
 
+    def _next_aside(self) -> Path:
+        earlier = (path.parent.name for path in self._path.glob(f"{SET_ASIDE}/*/store"))
+        return self._path / SET_ASIDE / str(max(map(int, filter(str.isdecimal, earlier)), default=0) + 1)
+
+    async def _save_lost(self, aside: Path) -> str:
+        from tallymark_node.backup.set_aside.export import save_lost  # late: few starts need it
+
+        return await save_lost(self._chain, self._path, aside, waits=self._waits)
+
+    async def save_for_successor(self) -> str:
+        """Save what the bucket lacks, and return how to bring it to the server that has the bucket."""
+        advice, outbox = await self._save_lost(self._next_aside()), outbox_folder(self._path)
+        if any(path.stat().st_size for path in outbox.glob("*-outbox*")):
+            advice += (
+                f". The gate's takes wait in {outbox}: move its files to the other server's {outbox.name}"
+            )
+        return advice
+
+    def warn_of_set_aside(self) -> None:
+        """Remind the operator of data that was set aside."""
+        if any(self._path.glob(f"{SET_ASIDE}/*")):
+            self._report(
+                f"warning: {self._path / SET_ASIDE} has personal data and secrets, and no erasure reaches "
+                "it: delete it once you have loaded what you need"
+            )
+
     async def set_aside(self) -> None:
-        """Move all data to a new subfolder."""
-        earlier = [int(path.name) for path in self._path.glob("set-aside/*") if path.name.isdecimal()]
-        aside = self._path / "set-aside" / str(max(earlier, default=0) + 1)
+        """Move all data to a new subfolder. The gate's outbox stays, and the restored server sends it."""
+        aside = self._next_aside()
+        advice = await self._save_lost(aside)
         disk = RealDisk(aside)
         for name in _DATA:
             if (self._path / name).exists():
@@ -77,4 +124,4 @@ class DataDirectory:
         disk.sync_dir()
         RealDisk(self._path).sync_dir()
         self._cluster = None
-        self._report(f"warning: the folder's earlier data is in {aside}")
+        self._report(f"warning: the folder's earlier data is in {aside}. {advice}")

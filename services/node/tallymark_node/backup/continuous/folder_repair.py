@@ -117,7 +117,8 @@ class FolderRepair:
                 "folder's data is then set aside, and the bucket's data is restored"
             )
         self._report(f"warning: the folder is damaged, so the bucket's data takes its place: {why}")
-        await DataDirectory(self._path, contents.cluster, self._report).set_aside()
+        waits = self._options.waits
+        await DataDirectory(self._path, contents.cluster, self._report, self._chain, waits=waits).set_aside()
 
     def _repair_files(self, cluster: Cluster, found: Findings) -> None:
         from tallymark_store.repair.store_repair import RepairInputs, repair_store  # it loads Arrow

@@ -5,28 +5,44 @@ The old server may have run on after `tallymark cluster restore`. Only the folde
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable
 
 from tallymark_node.backup.continuous import states
-from tallymark_node.backup.continuous.chain import Chain
+from tallymark_node.backup.continuous.claims import Writer
 from tallymark_node.backup.continuous.moments import Moment
-from tallymark_node.backup.revocations import with_revocations
+from tallymark_node.backup.revocations import LaterState, with_revocations
 from tallymark_node.backup.selection import backup_after
+from tallymark_node.config import Settings
+from tallymark_node.protection import cluster_secrets
+from tallymark_node.roles import open_coordinator
 from tallymark_runtime.catalogs.erasures import ERASURES
-from tallymark_runtime.cluster.records import CLUSTER
+from tallymark_runtime.cluster.records import CLUSTER, Cluster
 from tallymark_runtime.coordinator import Coordinator, Put
 
 
 async def take_revocations(
-    chain: Chain, claim: Moment, coordinator: Coordinator, secrets: Sequence[str]
-) -> list[str]:
-    """Change the coordinator of a folder that isn't served yet, and return sentences for the operator.
+    settings: Settings, writer: Writer, cluster: Cluster | None, report: Callable[[str], None]
+) -> None:
+    """Change the coordinator of a folder with `cluster`, if its writer has claimed another history.
 
     A repeat changes nothing. Raises OSError, TallymarkError.
     """
-    if await chain.request(backup_after, chain.target, claim):
-        return []  # the increments are older than the backups that the restore has read
-    later = await states.later_state(chain, claim, secrets)
+    chain, claim = writer.chain, writer.newest
+    if claim is None or claim.contents is None or cluster in {None, claim.contents.cluster}:
+        return
+    last = Moment(claim, claim.contents)
+    if await chain.request(backup_after, chain.target, last):
+        return  # the increments are older than the backups that the restore has read
+    later = await states.later_state(chain, last, cluster_secrets(settings))
+    coordinator = open_coordinator(settings)
+    try:
+        for sentence in await _apply(coordinator, later):
+            report(sentence)
+    finally:
+        await coordinator.close()
+
+
+async def _apply(coordinator: Coordinator, later: LaterState) -> list[str]:
     stored = {item.key: item for item in (await coordinator.range(b"")).items}
     items, notes = with_revocations(list(stored.values()), later, stored[CLUSTER].create_revision)
     for key in sorted(stored.keys() - {item.key for item in items}, reverse=True):

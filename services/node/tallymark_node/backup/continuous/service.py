@@ -19,14 +19,16 @@ from tallymark_node.backup.continuous.claims import ReplacedError, Writer
 from tallymark_node.backup.continuous.copier import BACKLOG_BYTES_MAX, Copier, CopierConfig
 from tallymark_node.backup.continuous.directory import DataDirectory, finish_restore
 from tallymark_node.backup.continuous.folder_repair import FolderRepair
+from tallymark_node.backup.continuous.former_archives import delete_former
 from tallymark_node.backup.continuous.full_backups import FullBackups
 from tallymark_node.backup.continuous.increments import WriterState
 from tallymark_node.backup.continuous.mender import Mender
+from tallymark_node.backup.continuous.new_history import take_revocations
 from tallymark_node.backup.continuous.replay import READS_MAX
-from tallymark_node.backup.continuous.start import Options, Start
+from tallymark_node.backup.continuous.start import BehindError, Options, Start
 from tallymark_node.backup.store_restore import DOWNLOADS_MAX
 from tallymark_node.config import Settings
-from tallymark_node.data_folder import holds_store, store_folder
+from tallymark_node.data_folder import BACKUP_LOCK, holds_store, store_folder
 from tallymark_node.protection import Protection, cluster_secrets
 from tallymark_node.roles import folder_in_use, open_coordinator
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
@@ -45,7 +47,6 @@ from tallymark_store.replicas.log_feed import LogFeed
 
 _log = logging.getLogger(__name__)
 
-_LOCK: Final = ".backup.lock"
 _DISK_THREADS: Final = 2
 _REPORT_S: Final = 15.0
 _FINISH_S: Final = 10.0
@@ -101,6 +102,8 @@ class ContinuousBackup:
         copier.start()
         tasks = [asyncio.create_task(self.full_backups.run()), asyncio.create_task(self._on_end(config))]
         tasks.append(asyncio.create_task(Mender(self._writer.chain, feed.damage).run()))
+        if settings.archive_url:
+            tasks.append(asyncio.create_task(delete_former(settings, copier, coordinator)))
         try:
             if config.waits or (claim is not None and claim.state is WriterState.STARTING):
                 while not await copier.wait_copied(_REPORT_S) and copier.error is None:
@@ -113,6 +116,8 @@ class ContinuousBackup:
             error = copier.error
             await stop_tasks(*tasks)
             await copier.close()
+        if isinstance(error, ReplacedError):
+            raise error
         if error is not None:
             raise UnavailableError(error.message, retriable=False)
         if not has_finished:
@@ -152,7 +157,7 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
     with contextlib.ExitStack() as stack:
         disk = RealDisk(path)
         try:
-            disk.lock(_LOCK)  # a second start on this folder must not take the bucket from the first
+            disk.lock(BACKUP_LOCK)  # a second start on this folder must not take the bucket from the first
         except DiskError:
             raise folder_in_use(settings) from None
         stack.callback(disk.unlock)
@@ -168,9 +173,10 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
             DOWNLOADS_MAX,
         )
         await FolderRepair(path, chain, options, report).run()
+        directory = DataDirectory(path, await _stored_cluster(settings), report, chain, waits=options.waits)
         start = Start(
             chain,
-            DataDirectory(path, await _stored_cluster(settings), report),
+            directory,
             options,
             rng=new_random(),
             offload=offload,
@@ -178,13 +184,21 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
         )
         try:
             writer = await start.run()
+            await take_revocations(settings, writer, directory.cluster(), report)
+        except BehindError as error:
+            raise BehindError(f"{error.message}. {await directory.save_for_successor()}") from None
         except OSError as error:
             raise UnavailableError(
                 f"the server can't start without its backup at {without_secrets(settings.backup_url)}: "
                 f"{error}",
                 retriable=False,
             ) from error
-        yield ContinuousBackup(writer, offload, clock=RealClock(), rng=new_random())
+        directory.warn_of_set_aside()
+        try:
+            yield ContinuousBackup(writer, offload, clock=RealClock(), rng=new_random())
+        except ReplacedError as error:  # the store and the coordinator are closed by now
+            advice = await directory.save_for_successor()
+            raise UnavailableError(f"{error.message}. {advice}", retriable=False) from None
 
 
 def _check_backup_folder(folder: Path, data_dir: Path) -> None:

@@ -7,7 +7,8 @@
     contains the newest increment, or the bucket has none        serves the folder
     lacks the newest increment                                   refuses; with `backup_replaces`, sets the
                                                                  folder aside and restores
-    was made by `cluster restore` or a move                      refuses; with `backup_replaces`, serves the
+    was moved from the newest state                              serves the folder as a new history
+    was made by `cluster restore`                                refuses; with `backup_replaces`, serves the
                                                                  folder as a new history
     is of another cluster                                        refuses
 
@@ -30,6 +31,8 @@ from tallymark_node.backup.continuous.claims import ClaimRule, ReplacedError, Wr
 from tallymark_node.backup.continuous.folder_mark import FolderMark
 from tallymark_node.backup.continuous.increments import Contents, Increment, WriterState
 from tallymark_node.backup.continuous.replay import Replay, load_base
+from tallymark_node.backup.continuous.states import way_out
+from tallymark_node.backup.history import is_foreign
 from tallymark_node.backup.layout import DamagedObjectError
 from tallymark_node.backup.new_cluster import NewCluster
 from tallymark_node.backup.store_restore import StoreRestorer
@@ -40,6 +43,7 @@ from tallymark_runtime.coordinator.state import Image
 from tallymark_runtime.disk import Disk
 from tallymark_runtime.recovery import encryption
 from tallymark_store.dedicated_threads import wait_despite_cancel
+from tallymark_store.engine import histories
 from tallymark_store.engine.ports import Offload
 
 CONTACT_S: Final = 5.0  # a server that can serve without its bucket waits this long for it
@@ -86,6 +90,10 @@ class Options(NamedTuple):
     downloads_max: int = 1  # as in `StoreRestorer`
 
 
+class BehindError(InvalidRequestError):
+    """The folder lacks data that the bucket has."""
+
+
 class _BucketChangedError(Exception):
     """The bucket changed between a decision and the claim, so the start decides again."""
 
@@ -119,13 +127,20 @@ class Start:
             TallymarkError: why the server must not start.
             OSError, DiskError: the bucket or the disk has failed.
         """
+        try:
+            return await self._run()
+        except DamagedObjectError as error:
+            advice = await way_out(self._chain, await self._chain.newest_number(), error)
+            raise DamagedObjectError(f"{error.message}; {advice}") from None
+
+    async def _run(self) -> Writer:
         if self._directory.has_data():
             try:
                 return await self._with_data()
             except ReplacedError as error:
                 newest = await self._chain.newest()
                 if newest is None or newest.contents is None or newest.writer != self._options.replaces:
-                    raise InvalidRequestError(error.message) from None
+                    raise BehindError(error.message) from None
                 await self._directory.set_aside()
         while True:
             with contextlib.suppress(_BucketChangedError):
@@ -138,8 +153,13 @@ class Start:
 
     async def _with_data(self) -> Writer:
         mark = FolderMark(self._directory.store())
-        may_serve_alone = bool(mark.numbers) and not self._options.waits
-        rule = partial(self._rule_with_data, self._directory.cluster(), mark, is_unmarked=not mark.exists)
+        cluster = self._directory.cluster()
+        if cluster and not mark.exists and await self._chain.request(is_foreign, self._chain.target, cluster):
+            raise _of_another_server()
+        # A restored folder first needs the bucket's erasures and revocations.
+        is_restored = histories.NAME in self._directory.store().list()
+        may_serve_alone = bool(mark.numbers) and not self._options.waits and not is_restored
+        rule = partial(self._rule_with_data, cluster, mark, is_unmarked=not mark.exists)
         writer = self._writer(mark, rule)
         try:
             async with asyncio.timeout(CONTACT_S if may_serve_alone else None):
@@ -159,10 +179,7 @@ class Start:
             return WriterState.AHEAD
         contents = newest.contents
         if cluster is not None and contents is not None and cluster.lasting_id != contents.cluster.lasting_id:
-            raise InvalidRequestError(
-                "the bucket of backup_url has the backup of another server, and nothing was written there: "
-                "give each server a backup_url of its own"
-            )
+            raise _of_another_server()
         check_secret(contents, self._options.secrets())
         if cluster is not None and mark.contains(newest):
             is_copied = self._options.waits and newest.state is not WriterState.AHEAD
@@ -175,7 +192,7 @@ class Start:
                 f"data here, stop any other server, and start with {VARIABLE}={newest.writer}. The folder's "
                 "data is then set aside. To serve the folder as it is, give it a new backup_url"
             )
-        if newest.writer != self._options.replaces:
+        if newest.writer != self._options.replaces and not _was_moved_from(cluster, contents):
             raise InvalidRequestError(
                 "the bucket of backup_url has another history than this folder. Give the folder a new "
                 f"backup_url. Or stop any other server, and start with {VARIABLE}={newest.writer}: the "
@@ -274,6 +291,21 @@ def check_secret(contents: Contents | None, secrets: Sequence[str]) -> None:
 def time_of(contents: Contents) -> str:
     """Return the time of a state, for messages."""
     return rfc3339(contents.cut_ns - contents.cut_ns % 10**6)
+
+
+def _was_moved_from(cluster: Cluster | None, contents: Contents | None) -> bool:
+    """Return whether a cluster's last move began with exactly this state, so that it lacks nothing of it."""
+    if cluster is None or contents is None or not cluster.moves:
+        return False
+    ends = tuple(end.offset for end in contents.ends)
+    return cluster.moves[:-1] == contents.cluster.moves and cluster.moves[-1].ends == ends
+
+
+def _of_another_server() -> InvalidRequestError:
+    return InvalidRequestError(
+        "the bucket of backup_url has the backup of another server, and nothing was written there: give each "
+        "server a backup_url of its own"
+    )
 
 
 def _nothing_to_continue() -> InvalidRequestError:

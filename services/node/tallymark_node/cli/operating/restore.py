@@ -214,7 +214,7 @@ def restore(
                 "give the restored server a new backup_url; or stop the old server, and begin a new history "
                 f"in this backup with TALLYMARK_BACKUP_REPLACES={writer}"
             )
-        elif selector.last is not None:
+        elif selector.head or selector.last:
             output.line("give the restored server a new backup_url")
     _warn_of_later_changes(selector, later)
     if (enclosing := enclosing_data_dir(data_dir.resolve())) is not None:
@@ -296,7 +296,7 @@ def _print_result(selected: Selected, restorer: Restorer, where: str) -> None:
         output.line(
             "the backup has no later state"
             if selected.next_ns is None
-            else f"the backup's next state is of {iso(selected.next_ns)}: no change between the two is restored"
+            else f"the next state is of {iso(selected.next_ns)}: no change between the two is restored"
         )
     output.line(
         "once applications have resent the events that came after the backup, run `tallymark cluster "
@@ -309,7 +309,12 @@ def _warn_of_later_changes(selector: Selector, later: LaterState | None) -> None
 
     if problem := selector.problem.message if selector.problem else later and later.problem:
         tell(f"warning: some later erasures and revocations may be missing, so repeat them: {problem}")
-    if selector.last is not None and selector.last.increment.state is not WriterState.STOPPED:
+    if (
+        selector.last is not None
+        and selector.head
+        and selector.head.contents
+        and selector.head.state is not WriterState.STOPPED
+    ):
         tell(
             "note: the backup's server hasn't stopped. Under a new backup_url, repeat its erasures and "
             f"revocations after {iso(selector.last.cut_ns)}"

@@ -1,0 +1,6 @@
+"""Saves what a folder has and its bucket lacks, after another server has taken the bucket.
+
+export         writes the events as an outbox, lists the other changes, and says how to load them
+folder_events  reads the events of a stopped store, from its archive and its log
+fork           finds where the folder's history leaves the bucket's
+"""

@@ -1,0 +1,310 @@
+"""Writes the events that a bucket lacks as an outbox's kept files, and lists the other lost changes.
+
+An outbox keeps the types of ids, and scaled values. `tallymark outbox resend` sends it only to the same
+cluster, and refuses events whose ids that cluster may have forgotten.
+
+::
+
+    set-aside/1/lost/events           events with their senders' ids
+    set-aside/1/lost/without-ids      events whose retries no server can recognise
+    set-aside/1/lost/unacknowledged   in place of both, if the server had `backup_wait`
+    set-aside/1/lost/changes.txt      all else
+    set-aside/1/lost/summary.json     `_Summary`
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import re
+import shlex
+import shutil
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from tallymark.tracking.entries import Tracked
+from tallymark.tracking.file_names import cluster_label
+from tallymark.tracking.kept_files import line_of
+from tallymark_node.backup.continuous.chain import Chain
+from tallymark_node.backup.continuous.folder_mark import FolderMark
+from tallymark_node.backup.set_aside.folder_events import PartitionEvents, Row, open_log
+from tallymark_node.backup.set_aside.fork import Fork, find
+from tallymark_node.data_folder import store_folder
+from tallymark_node.output import many, printable
+from tallymark_protocol.definitions import voids
+from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.messages import AuditEntry
+from tallymark_protocol.metric_kinds import AUDIT_CODE, MetricKind, is_internal, kind_of
+from tallymark_protocol.model import EventSource, OperationType
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.rules import audit
+from tallymark_runtime.catalogs.operations import RECORDS, OperationRecord
+from tallymark_runtime.cluster.records import (
+    CLUSTER,
+    FORMER_SOURCES,
+    METRICS,
+    SOURCES,
+    Cluster,
+    decode_value,
+    metric_of,
+)
+from tallymark_runtime.coordinator import KeyValue
+from tallymark_runtime.coordinator.local import read_image
+from tallymark_runtime.disk import Disk, RealDisk
+from tallymark_runtime.recovery.erased import requested_in
+from tallymark_store.dedicated_threads import wait_despite_cancel
+from tallymark_store.whole_files import write_synced
+
+_log = logging.getLogger(__name__)
+
+_SUMMARY: Final = "summary.json"
+_CHANGES: Final = "changes.txt"
+_FILE_LINES: Final = 50_000  # a resend reads a whole file
+_PLACE: Final = re.compile(r"the event at ([0-9]+):([0-9]+)")
+_ADVICE: Final = {
+    "events": "The bucket lacks {events} with ids. Load them into the server that has the bucket with "
+    "`{command}`: each counts once.",
+    "without-ids": "The bucket lacks {events} without ids. `{command}` loads them, but an event whose call "
+    "got no answer, and was retried at the other server, would count twice: check them first.",
+    "unacknowledged": "Don't load the {events} in {folder}: with backup_wait they weren't acknowledged, "
+    "unless they were ASYNC, and their callers retry them.",
+}
+
+
+class _Summary(msgspec.Struct, frozen=True):
+    """A finished export, which a start that is refused again doesn't repeat."""
+
+    source: list[int]  # the ends of the folder's logs
+    sentences: list[str]
+
+
+async def save_lost(chain: Chain, data_dir: Path, aside: Path, *, waits: bool) -> str:
+    """Write what a stopped server's folder has beyond the bucket into `aside`, and return what to do with it.
+
+    `waits` is the setting `backup_wait`. A failure is only reported, because the folder still has the data.
+    """
+    try:
+        fork = await find(chain, FolderMark(RealDisk(store_folder(data_dir, 1))).numbers)
+        sentences = await wait_despite_cancel(asyncio.to_thread(_save, fork, data_dir, aside / "lost", waits))
+    except Exception as error:  # the folder may have any damage, which must not keep a server from starting
+        _log.debug("the export has failed", exc_info=True)
+        return f"Whether that data has events which the bucket lacks can't be checked: {error}"
+    if fork is not None and fork.has_new_history:
+        sentences.append(
+            "The bucket has begun a new history. If that is a restore of an earlier moment, it also lacks "
+            "the events after that moment: docs/reference/backups.md says how to catch up."
+        )
+    return " ".join(sentences).removesuffix(".") or "The bucket has all of this folder's events and changes"
+
+
+def _save(fork: Fork | None, data_dir: Path, lost: Path, waits: bool) -> list[str]:
+    image, store = read_image(data_dir / "coordinator"), RealDisk(store_folder(data_dir, 1))
+    items = [] if image is None else list(image.items)
+    cluster = next((decode_value(Cluster, item) for item in items if item.key == CLUSTER), None)
+    if fork is None or cluster != fork.contents.cluster:
+        raise UnavailableError("the folder doesn't say which part of the backup it contains")
+    wal, damages = open_log(store)
+    with contextlib.closing(wal):
+        ends = [wal.log_end(number) for number in range(len(fork.contents.ends))]
+        with contextlib.suppress(OSError, msgspec.DecodeError):
+            if (earlier := msgspec.json.decode((lost / _SUMMARY).read_bytes(), type=_Summary)).source == ends:
+                return earlier.sentences
+        shutil.rmtree(lost, ignore_errors=True)
+        lost.mkdir(0o700, parents=True)
+        export = _Export(fork, items, RealDisk(lost), waits and fork.has_waited is not False)
+        export.changes.update(damages)
+        for number, end in enumerate(ends):
+            if (start := fork.first_offset(number)) < end:
+                export.add_partition(
+                    number, PartitionEvents(store, wal, fork.contents.cluster, number, start)
+                )
+    sentences = export.finish(lost)
+    write_synced(RealDisk(lost), _SUMMARY, msgspec.json.encode(_Summary(ends, sentences)))
+    return sentences
+
+
+class _Export:
+    """Sorts a folder's later events and keys.
+
+    Attributes:
+        changes: the lines of `changes.txt`.
+    """
+
+    def __init__(self, fork: Fork, items: list[KeyValue], disk: Disk, has_waited: bool) -> None:
+        self.changes: set[str] = set()
+        self._fork = fork
+        self._disk = disk
+        self._has_waited = has_waited
+        self._erased = requested_in(items)
+        self._uids = {metric_of(item).uid for item in items if item.key.startswith(METRICS)}
+        self._sources = defaultdict[str, set[str]](set)  # by derived metric: its present and former sources
+        self._lines = defaultdict[str, list[bytes]](list)  # by folder: not written yet
+        self._counts = Counter[str]()  # of events, by folder
+        self._left_out = Counter[str]()  # of events, by reason
+        for item in items:
+            if item.key.startswith(SOURCES):
+                self._sources[item.key.removeprefix(SOURCES).decode()].add(
+                    decode_value(EventSource, item).metric
+                )
+            elif item.key.startswith(FORMER_SOURCES):
+                source = item.key.removeprefix(FORMER_SOURCES).removesuffix(b"/" + item.value)
+                self._sources[item.value.decode()].add(source.decode())
+            elif item.key.startswith(RECORDS) and item.create_revision > fork.contents.revision:
+                self._note(decode_value(OperationRecord, item).entry)
+
+    def _note(self, entry: AuditEntry | None) -> None:
+        if entry is not None and entry.error is None:
+            about = [
+                _PLACE.sub(self._without_lost_place, entry.subject),
+                *entry.metrics,
+                *(f"account {number}" for number in entry.accounts),
+            ]
+            self.changes.add(
+                f"{rfc3339(entry.requested_ns)} {entry.kind}: {', '.join(dict.fromkeys(filter(None, about)))}"
+            )
+
+    def _without_lost_place(self, place: re.Match[str]) -> str:
+        """Hide a place at which the new server has another event, so that nobody voids that event."""
+        ends = self._fork.contents.ends
+        is_shared = int(place[1]) < len(ends) and int(place[2]) < ends[int(place[1])].offset
+        return place[0] if is_shared else "a later event (don't repeat this for a count or a sum)"
+
+    def add_partition(self, number: int, events: PartitionEvents) -> None:
+        """Export the events of a partition that the bucket lacks."""
+
+        def rows() -> Iterator[Row]:
+            return (
+                row
+                for row in events.rows()
+                if not self._fork.is_shared(number, row.offset, row.append_time_ns)
+            )
+
+        self.changes.update(
+            f"partition {number}: events at the offsets {start} to {end} may be missing here: they are "
+            "dropped, or only at archive_url"
+            for start, end in events.unreadable
+        )
+        # A void follows its event. Refunded and withdrawn takes are voids too.
+        voided = {place.offset for row in rows() if (place := _voided_by(row))}
+        cancelled = set[int]()  # the voided events that the bucket lacks
+        for row in self._without_copies(rows(), voided, cancelled):
+            name = events.state.names.name_of(row.account)
+            if row.account in self._erased:
+                self._left_out["of erased accounts"] += not is_internal(row.metric)
+            elif is_internal(row.metric):
+                self._add_internal(row, name or str(row.account), cancelled)
+            elif row.metric_uid not in self._uids:
+                self._left_out[f"of the deleted metric {row.metric}"] += 1
+            elif _amends_a_counted_event(row, cancelled):
+                self._left_out["of amendments, which you must repeat"] += 1
+            else:
+                self._add_usage(number, row, name)
+
+    def _without_copies(self, rows: Iterable[Row], voided: set[int], cancelled: set[int]) -> Iterator[Row]:
+        """Skip the copies of derived metrics, and skip the `voided` events, which go into `cancelled`.
+
+        A copy has no id, and is at the end of its original's record.
+        """
+        for _, group in itertools.groupby(rows, lambda row: row.append_time_ns):
+            record, marked = list(group), []
+            originals = Counter((row.metric, row.account, row.time_ns) for row in record)
+            copies = Counter[tuple[str, int, int]]()
+            for row in reversed(record):
+                key, sources = (row.metric, row.account, row.time_ns), self._sources.get(row.metric, ())
+                is_copy = row.id is None and copies[key] < sum(originals[one, *key[1:]] for one in sources)
+                copies[key] += is_copy
+                marked.append((row, is_copy))
+            for row, is_copy in reversed(marked):
+                if row.offset in voided and not _amends_a_counted_event(row, cancelled):
+                    cancelled.add(row.offset)
+                elif not is_copy:
+                    yield row
+
+    def _add_internal(self, row: Row, account: str, cancelled: set[int]) -> None:
+        kind, time = kind_of(row.metric), rfc3339(row.append_time_ns)
+        if row.metric == AUDIT_CODE:
+            entry = audit.entry_in(row.sent_properties())
+            if entry is not None and entry.kind != audit.GRANT:  # a grant's own event says more
+                self._note(entry)
+        elif place := _voided_by(row):
+            if place.offset not in cancelled:
+                self.changes.add(
+                    f"{time} void: the event at {place.partition}:{place.offset}, account {account}"
+                )
+        elif kind is MetricKind.PART:
+            self._left_out["of loads, whose files you must load again"] += 1
+        elif kind is MetricKind.GRANTS and row.sent_properties().keys().isdisjoint({"holds", "ends"}):
+            self.changes.add(
+                f"{time} grant: {kind.name_in(row.metric)}, account {account}, id {row.id}, scaled amount "
+                f"{row.value}, terms {row.sent_properties()}"
+            )
+
+    def _add_usage(self, number: int, row: Row, name: str) -> None:
+        event_id, folder = row.sent_id(), "events"
+        if row.id is None or voids.offset_in_id(row.id) >= 0:
+            event_id, folder = f"set-aside-{number}-{row.offset}-{row.append_time_ns}", "without-ids"
+        folder = "unacknowledged" if self._has_waited else folder
+        entry = Tracked(
+            row.append_time_ns - 1,  # under a test clock, a client drops an event time that equals this time
+            name or row.account,
+            row.metric,
+            row.sent_value(),
+            row.time_ns,
+            row.sent_properties(),
+            OperationType[row.operation.upper()],
+            event_id,
+        )
+        self._lines[folder].append(line_of(entry))
+        self._counts[folder] += 1
+        if len(self._lines[folder]) >= _FILE_LINES:
+            self._write(folder)
+
+    def _write(self, folder: str) -> None:
+        disk, label = self._disk.at(folder), cluster_label(self._fork.contents.cluster.lasting_id)
+        name = f"refused-{self._counts[folder]:013d}-0.set_aside.python.{label}.jsonl"
+        write_synced(disk, name, b"".join(self._lines.pop(folder)))
+        disk.sync_dir()
+
+    def finish(self, lost: Path) -> list[str]:
+        """Write the rest, and return the sentences for the operator. `lost` is the export's path."""
+        for folder in list(self._lines):
+            self._write(folder)
+        sentences = [
+            _ADVICE[folder].format(
+                events=many(count, "event"),
+                folder=lost / folder,
+                command=f"tallymark outbox resend {shlex.quote(str(lost / folder))}",
+            )
+            for folder, count in sorted(self._counts.items())
+        ]
+        lines = sorted(self.changes)
+        lines += [f"left out: {many(count, 'event')} {why}" for why, count in (+self._left_out).items()]
+        if lines:
+            write_synced(self._disk, _CHANGES, "".join(f"{printable(line)}\n" for line in lines).encode())
+            advice = (
+                "they weren't acknowledged"
+                if self._has_waited
+                else "repeat the missing ones, definitions and grants before any events"
+            )
+            sentences.insert(
+                0,
+                f"{lost / _CHANGES} lists changes that the bucket may lack, such as grants and "
+                f"definitions: {advice}.",
+            )
+        return sentences
+
+
+def _voided_by(row: Row) -> voids.VoidedPlace | None:
+    return voids.voided_place(row.sent_properties()) if kind_of(row.metric) is MetricKind.PART else None
+
+
+def _amends_a_counted_event(row: Row, cancelled: set[int]) -> bool:
+    """Return whether an event replaces another that the bucket or the export has."""
+    offset = voids.offset_in_id(row.id) if row.id and row.id.startswith(voids.AMENDS) else -1
+    return offset >= 0 and offset not in cancelled
