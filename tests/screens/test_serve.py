@@ -12,6 +12,7 @@ from tallymark_framing.addresses import split_address
 from tallymark_node import dev, production
 from tallymark_node.config import Settings, load
 from tallymark_node.main import cli
+from tallymark_runtime.object_stores.targets import FolderTarget
 
 from .browser import browser
 
@@ -41,6 +42,32 @@ async def tls_proxy(folder, address):
 
     with contextlib.closing(await asyncio.start_server(forward, "127.0.0.1", 0, ssl=context)) as proxy:
         yield f"https://{NAME}:{proxy.sockets[0].getsockname()[1]}"
+
+
+async def test_the_screens_say_that_the_backup_is_behind(tmp_path, monkeypatch):
+    def fail(*_):
+        raise OSError("the share is gone")
+
+    given = {"host": "127.0.0.1", "api_port": 0, "data_dir": str(tmp_path / "data"), "admin_key": ADMIN}
+    given |= {"backup_url": str(tmp_path / "bucket"), "cluster_secret": ADMIN[::-1]}
+    async with (
+        production.running(load(None, {}, given)) as (url, _),
+        AsyncClient(url, key=ADMIN) as client,
+        browser() as page,
+    ):
+        await client.keys.create("report", "read")
+        await page.go(f"{url}/#/keys")
+        await page.fill("key", ADMIN)
+        await page.click("Sign in")
+        await page.text_with("Revoke")
+        with monkeypatch.context() as patch:
+            patch.setattr(FolderTarget, "add_exclusively", fail)
+            await page.click("Revoke")
+            await page.click("Yes, revoke")
+            await page.text_with("The key report is revoked. The backup lacks this change")
+            await page.go(f"{url}/#/cluster")
+            await page.text_with("s behind: the share is gone")
+        await page.text_with("Backup: continuous, up to date.")
 
 
 async def test_sign_in_and_customer_links_work_under_any_name(tmp_path):

@@ -299,6 +299,8 @@ type Closed struct {
 	Running int64
 	// For each account whose bill can't be computed and stays open, the reason.
 	Unanswered map[string]string
+	// Present if the request took effect, but the continuous backup didn't get the change in time.
+	LacksBackup bool `json:"lacks_backup"`
 }
 
 // Correction: A correction.

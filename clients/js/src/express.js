@@ -86,7 +86,7 @@ function onHandshakeStatus(socket, conclude, onError) {
   }
 }
 
-export function metering(client, { account: accountOf, take, track, timeoutMs = 250, otherwise = true, refundErrors = false, websockets = false, ...others } = {}) {
+export function metering(client, { account: accountOf, take, track, otherwise = true, timeoutMs = otherwise ? 250 : 1_000, refundErrors = false, websockets = false, ...others } = {}) {
   checkNone(others);
   if (typeof accountOf !== "function") throw invalid("account is a function that returns the account of a request");
   if (take === track) throw invalid("name a metric as take or as track, not as both: a take also stores its event");

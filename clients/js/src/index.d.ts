@@ -140,7 +140,7 @@ export interface MeteringOptions<Request> {
   take?: string | undefined;
   /** The metric of which each request that is served tracks 1, without a limit. */
   track?: string | undefined;
-  /** For a take that the server has to decide. Default: 250 ms. */
+  /** For a take that the server has to decide. Default: 250 ms, or 1,000 ms with `otherwise: false`. */
   timeoutMs?: number | undefined;
   /** Whether a request is served and counted, whatever is left, in an outage (the default). If not, and under overload, the status is 503, and the take doesn't count. */
   otherwise?: boolean | undefined;

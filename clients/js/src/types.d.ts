@@ -232,6 +232,8 @@ export interface Closed {
   running: number;
   /** For each account whose bill can't be computed and stays open, the reason. */
   unanswered: Record<string, string>;
+  /** Present if the request took effect, but the continuous backup didn't get the change in time. */
+  lacksBackup?: boolean;
 }
 
 /** A correction. */

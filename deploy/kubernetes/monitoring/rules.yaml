@@ -73,3 +73,10 @@ spec:
           expr: max by (partition) (tallymark_partition_restored) > 0
           for: 1d
           annotations: {summary: "partition {{ $labels.partition }} seals no period since a restore"}
+        - alert: BackupBehind
+          expr: tallymark_backup_behind_seconds and tallymark_backup_overdue_seconds > 60
+          annotations: {summary: "the backup of {{ $labels.instance }} is {{ $value | humanizeDuration }} behind"}
+        - alert: BackupFails
+          expr: tallymark_backup_warning > 0
+          for: 15m
+          annotations: {summary: "the backup of {{ $labels.instance }} has a problem, which `tallymark status` names"}

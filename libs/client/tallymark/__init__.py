@@ -79,7 +79,7 @@ from tallymark.cluster.caps import AsyncCaps
 from tallymark.cluster.erasures import Erasure
 from tallymark.cluster.features import AsyncFeatures
 from tallymark.cluster.joins import Join
-from tallymark.cluster.keys import AsyncKeys, Key, Keys
+from tallymark.cluster.keys import AsyncKeys, Key, Keys, Renewed
 from tallymark.cluster.load_repeats import LoadRepeats
 from tallymark.cluster.loads import AsyncLoads, Load, LoadVersion
 from tallymark.cluster.metrics import AsyncMetrics, Backfilled
@@ -87,7 +87,7 @@ from tallymark.cluster.operations import AsyncOperations, Operation
 from tallymark.cluster.plans import AsyncPlans
 from tallymark.cluster.senders import AsyncSenders, Backlog, Sender, Unclear
 from tallymark.cluster.webhooks import AsyncWebhooks, DeadLetter, DeadLetters, Webhook
-from tallymark.history.adjustments import AsyncAdjustments
+from tallymark.history.adjustments import AsyncAdjustments, SettledAdjustments
 from tallymark.history.corrections import Voided
 from tallymark.history.explanations import Explanation, Line
 from tallymark.history.named_corrections import AsyncCorrections
@@ -250,12 +250,14 @@ __all__ = [
     "Refused",
     "RefusedEvent",
     "Rejection",
+    "Renewed",
     "Rollover",
     "Rows",
     "ScheduledChange",
     "Sender",
     "Senders",
     "ServerError",
+    "SettledAdjustments",
     "Statement",
     "StoredEvent",
     "StoredEvents",

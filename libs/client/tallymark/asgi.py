@@ -48,7 +48,8 @@ class MeteringMiddleware:
             metered.
         take: the metric of which each request takes 1, with `local=True`. It must draw on a feature.
         track: the metric of which each request that is served tracks 1, without a limit.
-        timeout: in seconds, for a take that the server has to decide, as in `take`.
+        timeout: in seconds, for a take that the server has to decide, as in `take`. The default is 0.25, or 1
+            with `otherwise=False`.
         otherwise: whether a request is served in an outage, as in `take`. If not, the status is 503. So is
             the status of a request that an overloaded server doesn't decide.
         refund_errors: whether a request costs nothing if its status is 500 or above, or it raises before it
@@ -64,7 +65,7 @@ class MeteringMiddleware:
         account: Callable[[Scope], Account | None],
         take: str | None = None,
         track: str | None = None,
-        timeout: float = 0.25,
+        timeout: float | None = None,
         otherwise: bool = True,
         refund_errors: bool = False,
         websockets: bool = False,

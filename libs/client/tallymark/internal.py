@@ -42,6 +42,7 @@ def node_client(
     delegation: Delegation | None = None,
     rng: random.Random | None = None,
     sibling: AsyncClient | None = None,
+    awaits_names: bool = False,
 ) -> AsyncClient:
     """Return a client with which a node calls its own cluster.
 
@@ -55,6 +56,7 @@ def node_client(
         rng: None uses the system's randomness.
         sibling: a client whose cache of account numbers is shared: a name that one client forgets is gone
             for both.
+        awaits_names: whether an allowed take returns only once its account's new name is stored.
     """
     client = AsyncClient(
         addresses,
@@ -65,6 +67,7 @@ def node_client(
         _delegation=delegation,
         _rng=rng,
     )
+    client._awaits_names = awaits_names
     if sibling is not None:
         client._names = sibling._names
     return client

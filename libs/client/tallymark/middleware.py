@@ -30,16 +30,19 @@ class Options(NamedTuple):
 
     take: str | None
     track: str | None
-    timeout: float
+    timeout: float | None
     otherwise: bool
     refund_errors: bool
 
     def checked(self) -> Options:
-        """Return the options. Raises InvalidRequestError."""
+        """Return the options, with the default timeout. Raises InvalidRequestError."""
         if self.take == self.track:
             raise InvalidRequestError(
                 "name a metric as take or as track, not as both: a take also stores its event"
             )
+        if self.timeout is None:
+            # A refusal needs no proof of an outage, so its timeout must allow for `backup_wait`.
+            return self._replace(timeout=0.25 if self.otherwise else 1.0)
         return self
 
 

@@ -40,7 +40,7 @@ class MeteringMiddleware:
         account: Callable[[WSGIEnvironment], Account | None],
         take: str | None = None,
         track: str | None = None,
-        timeout: float = 0.25,
+        timeout: float | None = None,
         otherwise: bool = True,
         refund_errors: bool = False,
     ) -> None:

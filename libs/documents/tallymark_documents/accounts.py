@@ -42,12 +42,20 @@ class Erasure(msgspec.Struct, frozen=True):
     requested_at: str
     finished_at: str | None  # When a request found that no data remains.
     left: list[str]  # Where data remains; empty in a list of erasures.
+    # Present if the request took effect, but the continuous backup didn't get the change in time.
+    lacks_backup: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 def erasure_document(found: Found) -> Erasure:
     """Return the document of an erasure."""
     finished = None if found.finished_ns is None else rfc3339(found.finished_ns)
-    return Erasure(str(found.account_id), rfc3339(found.requested_ns), finished, list(found.left))
+    return Erasure(
+        str(found.account_id),
+        rfc3339(found.requested_ns),
+        finished,
+        list(found.left),
+        lacks_backup=found.lacks_backup or msgspec.UNSET,
+    )
 
 
 class JoinOut(msgspec.Struct, frozen=True, kw_only=True):

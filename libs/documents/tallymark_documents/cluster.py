@@ -9,7 +9,8 @@ import msgspec
 from tallymark_documents.capacity import CapacityOut
 from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import read_from
-from tallymark_protocol.messages import ClusterInfo
+from tallymark_protocol.messages import BackupInfo, ClusterInfo
+from tallymark_protocol.periods.instants import rfc3339
 
 
 class StoreOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,6 +53,18 @@ class NodeOut(msgspec.Struct, frozen=True, kw_only=True):
     version: str  # The version of Tallymark that the node runs.
 
 
+class BackupOut(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of the backup at `backup_url`."""
+
+    kind: str  # `continuous`, `waiting` (continuous with `backup_wait`) or `scheduled`.
+    # The age of the oldest change that the bucket lacks, or of the last scheduled backup. Null before the
+    # first scheduled backup.
+    behind_seconds: float | None
+    full_backup_at: str | None  # When the last full backup began.
+    summary: str  # The state in words.
+    warning: str | None  # Why the backup needs attention.
+
+
 class ClusterOut(msgspec.Struct, frozen=True, kw_only=True):
     """The state of the cluster."""
 
@@ -60,6 +73,20 @@ class ClusterOut(msgspec.Struct, frozen=True, kw_only=True):
     events: int  # The number of events in all partitions. Compare two responses to get the ingest rate.
     nodes: list[NodeOut]  # Empty if the gateway runs version 0.1.0.
     format: int | None  # The data's format: the lowest of any partition. Null if one isn't reported.
+    backup: BackupOut | None  # Null without `backup_url`.
+
+
+def backup_out(info: BackupInfo | None) -> BackupOut | None:
+    """Return the document of a backup's status."""
+    if info is None:
+        return None
+    return BackupOut(
+        kind=info.kind,
+        behind_seconds=None if info.behind_s is None else round(info.behind_s, 3),
+        full_backup_at=rfc3339(info.full_backup_ns) if info.full_backup_ns else None,
+        summary=info.summary,
+        warning=info.warning or None,
+    )
 
 
 def cluster_out(info: ClusterInfo) -> ClusterOut:
@@ -78,4 +105,5 @@ def cluster_out(info: ClusterInfo) -> ClusterOut:
         events=sum(one.events for one in partitions),
         nodes=[convert(NodeOut, one) for one in info.nodes],
         format=info.data_format,
+        backup=backup_out(info.backup),
     )

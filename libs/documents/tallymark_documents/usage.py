@@ -167,6 +167,8 @@ class NamedAccount(msgspec.Struct, frozen=True):
 
     account: str
     account_id: str  # The number under which the account's usage is stored.
+    # Present if the request took effect, but the continuous backup didn't get the change in time.
+    lacks_backup: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Accounts(msgspec.Struct, frozen=True):

@@ -126,6 +126,7 @@ class AlertsService(HandlerBase):
             clock,
             rng,
             self.source,
+            backup=guard.backup,
         )
         self.senders = Senders(
             SendersConfig(

@@ -52,6 +52,7 @@ GATE_SHARE_TAKES_MIN: Final = 5
 GATE_QUOTA_SECONDS: Final = 60  # for which the quota in `RateLimit-Policy` is believed
 GATE_QUOTA_WAIT_SECONDS: Final = 0.25  # for the cluster to name it
 GATE_REMEMBERED_MAX: Final = 16_384  # quotas, and kinds of sub-requests
+GATE_OUTBOX_SECONDS: Final = 0.1  # in which a healthy server stores a take from a share
 GATE_CLOSE_SECONDS: Final = 5.0  # for the gate's last takes to be stored
 ANSWER_BYTES_MAX: Final = size_by_memory(16 * MIB, 64 * MIB)  # of an answer with many rows
 ANSWERS_AT_ONCE: Final = 2  # with many rows, that are being made

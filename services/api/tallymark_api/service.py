@@ -43,7 +43,7 @@ from tallymark_api.server.executor import Executor
 from tallymark_api.server.handlers import date_lines, describe_fault, is_urgent
 from tallymark_api.server.idempotency import KeptAnswers
 from tallymark_api.server.origins import Origins, headers_of_refusal
-from tallymark_api.server.probes import Probes
+from tallymark_api.server.probes import HEALTH_PATHS, Probes
 from tallymark_api.server.router import Router
 from tallymark_api.stripe.follower import StripeFollower
 from tallymark_api.uploads.messages import Way
@@ -104,6 +104,8 @@ class ApiService:
         self.counters = counters
         self._config = config
         self._guard = guard
+        self._backup = guard.backup
+        guard.backup.on_refusal(self._hang_up)
         self._clock = clock
         self._coordinator = coordinator
         self._moving = moving
@@ -161,7 +163,9 @@ class ApiService:
         await self._nodes.start()
         if (stripe := self._config.stripe) is not None:
             library = await asyncio.to_thread(importlib.import_module, "tallymark_api.stripe.library")
-            self.stripe = StripeFollower(stripe, library.StripeReader(stripe), self._coordinator, self._clock)
+            self.stripe = StripeFollower(
+                stripe, library.StripeReader(stripe), self._coordinator, self._clock, self._backup
+            )
         handlers = Handlers(
             self._handle,
             self._identify,
@@ -191,12 +195,19 @@ class ApiService:
             await self.stripe.close()
         if self._around is not None:
             assert self._around.key_clients is not None, "`_connect` has made them"
-            await self._gate.close(0.0 if self._moving.is_draining else limits.GATE_CLOSE_SECONDS)
+            await self._gate.close(
+                0.0 if self._moving.is_draining or self._backup.has_ended else limits.GATE_CLOSE_SECONDS
+            )
             await self._around.key_clients.close()
             await self._around.client.close()
         await stop_tasks(self._flushing)
         await self._metrics.close()
         await self._nodes.close()
+
+    def _hang_up(self) -> None:
+        """Close each connection after its present request, so that its client looks for another server."""
+        for connection in () if self._server is None else [*self._server.connections]:
+            connection.close()
 
     async def _connect(self) -> None:
         """Connect to a gateway, which knows all others, as soon as there is one."""
@@ -210,6 +221,7 @@ class ApiService:
             inside=self._nodes.inside,
             timeout=limits.CALL_SECONDS,
             delegation=CallersRights(),
+            awaits_names=self._config.has_backup_wait,
         )
         client = new_client(addresses, identity)
 
@@ -244,9 +256,16 @@ class ApiService:
         )
         waits = self._config.has_backup_wait
         outbox = (self._config.outbox or None) if has_takes or not waits else None
-        taking = internal.node_client(addresses, identity, self._nodes.inside, outbox=outbox, sibling=client)
+        taking = internal.node_client(
+            addresses, identity, self._nodes.inside, outbox=outbox, sibling=client, awaits_names=waits
+        )
         self._gate = gate.Gate(
-            self._around, taking, self._flushes, self._clock.monotonic_ns, has_backup_wait=waits
+            self._around,
+            taking,
+            self._flushes,
+            self._clock.monotonic_ns,
+            backup=self._backup,
+            has_backup_wait=waits,
         )
         if self.stripe is not None:
             self.stripe.start(client)
@@ -283,6 +302,8 @@ class ApiService:
         """Answer a proxy's sub-request from a share, and return whether that was possible."""
         if not request.raw_path.startswith(gate.PREFIX) or self._around is None or self._is_closing:
             return False
+        if self._backup.refusal:
+            return False
         began_ns = self._clock.monotonic_ns()
         try:
             lines = self._gate.allow_again(request, self._permissions_of_proxy(request), began_ns)
@@ -300,9 +321,10 @@ class ApiService:
         self.counters.under_way += 1
         request.unread = None
         try:
-            permissions = self._permissions_of_proxy(request)
-            await self._surroundings()
-            status, lines, body = await self._gate.answer(request, permissions)
+            async with self._backup.serving():
+                permissions = self._permissions_of_proxy(request)
+                await self._surroundings()
+                status, lines, body = await self._gate.answer(request, permissions)
         except Exception as error:
             headers = {"Content-Type": "application/problem+json"}
             status, body, _ = _refusal(self._gate_faults.reported(error, began_ns), request, headers)
@@ -316,6 +338,8 @@ class ApiService:
         """Answer a health check or a scrape. Hosts send those under names of their own."""
         headers: dict[str, str] = {}
         try:
+            if self._backup.has_ended and request.raw_path not in HEALTH_PATHS:
+                raise UnavailableError(self._backup.refusal)  # the key may be revoked at the new server
             status, body, media = await probes.answer(request, self._executor.permissions_of)
         except Exception as error:
             status, body, media = _refusal(error, request, headers)
@@ -325,6 +349,8 @@ class ApiService:
 
     async def _handle(self, connection: HttpConnection, request: Request) -> None:
         """Answer a request, whatever happens."""
+        if self._backup.refusal:
+            request.keeps_alive = False
         if request.raw_path.startswith(gate.PREFIX):
             await self._handle_gate(connection, request)
             return
@@ -341,6 +367,8 @@ class ApiService:
         route = ""
         headers = headers_of_refusal(request)
         try:
+            if self._backup.refusal:
+                raise UnavailableError(self._backup.refusal)
             if request.raw_path in sockets.ROLES:
                 route = sockets.NAME
                 self._executor.permissions_of(request)
@@ -358,7 +386,8 @@ class ApiService:
                 return
             checked, path = self._router.route_of(request, headers)
             route = checked.name
-            answer, caller = await self._executor.answer(connection, request, checked, path)
+            async with self._backup.serving():
+                answer, caller = await self._executor.answer(connection, request, checked, path)
         except Exception as error:
             answer, caller = _refusal(error, request, headers), None
         finally:

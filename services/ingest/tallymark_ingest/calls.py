@@ -14,6 +14,7 @@ from tallymark_ingest.accounts.joins import JoinAdmin
 from tallymark_ingest.accounts.names import AccountNames
 from tallymark_ingest.audit.log import AuditLog
 from tallymark_ingest.audit.passed_changes import PassedChanges
+from tallymark_ingest.backup_waits import backed_up, waits_for_backup
 from tallymark_ingest.billing.customer_lists import CustomerLists
 from tallymark_ingest.billing.entitlements import EntitlementCalls
 from tallymark_ingest.billing.feature_usage import FeatureUsageCalls
@@ -61,6 +62,7 @@ from tallymark_protocol.permissions import hide_others, ingest_refusals
 from tallymark_protocol.values.partitions import Partitioning
 from tallymark_protocol.wire.codec import encode
 from tallymark_runtime.auth.access import Guard
+from tallymark_runtime.cluster.backup_port import NO_BACKUP
 from tallymark_runtime.coordinator.port import Coordinator, Put
 from tallymark_runtime.server.audited_changes import Actor, AuditedCoordinator, actor_of, new_name
 from tallymark_runtime.server.frame_server import ServerConnection
@@ -104,6 +106,7 @@ class GatewayCalls:
         )
         self._rng = rng
         self._access = guard.access
+        self._backup = guard.backup
         self._stores = stores
         self._core = core
         count, partitioning = config.partition_count, Partitioning(config.partition_count, config.moves)
@@ -111,7 +114,12 @@ class GatewayCalls:
         accounts = AccountNames(count, leaders.ask)
         loads = LoadAdmin(coordinator, clock, rng)
         self.cluster = ClusterAdmin(
-            coordinator, clock, rng, software=config.node_id, lasting_id=config.lasting_id
+            coordinator,
+            clock,
+            rng,
+            software=config.node_id,
+            lasting_id=config.lasting_id,
+            backup=guard.backup,
         )
         self.runner = Runner(coordinator, clock, rng, partitioning, new_client, self._trim_audit_log)
         catalog, connected = self.runner.catalog, self.runner.connected
@@ -139,6 +147,7 @@ class GatewayCalls:
             ask_store=leaders.ask_left,
             operation_for=self._erasure_operation,
             list_url=config.erasure_list,
+            backup=guard.backup,
         )
         keys = KeyAdmin(
             coordinator,
@@ -204,7 +213,10 @@ class GatewayCalls:
 
     async def _answer(self, origin: Origin, call: Call) -> Message | None:
         call.check_unnamed()  # also for callers with all rights
-        return await self._handlers.answer(call, origin)
+        answering = self._handlers.answer(call, origin)
+        if self._backup is not NO_BACKUP and waits_for_backup(call):
+            return await backed_up(self._backup, call, answering)
+        return await answering
 
     @handles
     async def _refuse_query(self, _: QueryCall) -> Message:

@@ -19,7 +19,6 @@ from tallymark_api import instance as api
 from tallymark_framing.addresses import join_address, split_address
 from tallymark_framing.local_connections import reachable_locally
 from tallymark_ingest import server as ingest
-from tallymark_node.backup.continuous.port import CopierPort
 from tallymark_node.backup.continuous.service import ContinuousBackup, opened
 from tallymark_node.config import ROLES, Settings
 from tallymark_node.data_folder import holds_store, outbox_folder, store_count, store_folder
@@ -273,11 +272,9 @@ async def roles_running(
             await stack.enter_async_context(
                 backup.copying(settings, stores.node.log_feed, coordinator, protection)
             )
-            for_callers = for_callers._replace(
-                backup=CopierPort(
-                    backup.copier, waits=settings.backup_wait, interval_s=settings.backup_interval_s
-                )
-            )
+            for_callers = for_callers._replace(backup=backup.port)
+            monitor.watch_backup(backup.port.info)
+            monitor.readiness.add("backup", lambda: backup.port.refusal)
         starter = RoleStarter(stack, monitor, clock, rng, for_callers, moving)
         told, listen = _role_addresses(settings, slot.number)
         queries = await starter.start_query(told, monitor.counted("query", fenced), listen)

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from tallymark_node.config import Settings
-from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import ClusterStatus
 from tallymark_runtime.auth.access import OPEN, Guard
 from tallymark_runtime.monitoring.readiness import Readiness
@@ -70,6 +70,8 @@ def _check(guard: Guard, authorization: str) -> None:
 
     Raises TallymarkError.
     """
+    if guard.backup.refusal:
+        raise UnavailableError(guard.backup.refusal)
     if guard.access is not None:
         caller = guard.access.identify(authorization.removeprefix("Bearer ").strip())
         guard.access.check(caller, ClusterStatus())

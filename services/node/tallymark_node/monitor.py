@@ -12,6 +12,7 @@ Without the setting no telemetry is collected, but readiness is still tracked fo
             partitions either
     query   same as `ingest`
     alerts  it has reached the leader of every partition once, and can deliver webhooks
+    backup  no other server has taken over the bucket, and with `backup_wait` the bucket answers
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from typing import TYPE_CHECKING
 from tallymark_node import worker_telemetry
 from tallymark_node.config import Settings
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
+from tallymark_protocol.messages import BackupInfo
 from tallymark_protocol.release import VERSION
 from tallymark_runtime.admission.connections import Admission
 from tallymark_runtime.coordinator import Coordinator, FileCoordinator
@@ -155,6 +157,13 @@ class Monitor:
             from tallymark_api.telemetry import add_api
 
             self.telemetry.add("api", partial(add_api, service))
+
+    def watch_backup(self, read_info: Callable[[], BackupInfo | None]) -> None:
+        """Watch the backups that this process writes."""
+        if self.telemetry is not None:
+            from tallymark_node.backup_telemetry import add_backup
+
+            self.telemetry.add("backup", partial(add_backup, read_info))
 
     def stopping(self) -> None:
         """Say from now on that the process stops."""

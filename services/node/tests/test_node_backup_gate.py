@@ -2,16 +2,19 @@
 
 import asyncio
 import contextlib
+import shutil
 import time
+from operator import itemgetter
 
 import aiohttp
 import pytest
 
 from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, InvalidRequestError, MetricSchema
+from tallymark.asgi import MeteringMiddleware
 from tallymark_node.data_folder import outbox_folder
 from tallymark_runtime.object_stores.urls import open_conditional_target
 
-from .backed_up_servers import ADMIN, Line, served, settings_of
+from .backed_up_servers import ADMIN, Line, served, settings_of, until
 
 
 class SlowLine(Line):
@@ -62,6 +65,8 @@ async def test_with_backup_wait_the_store_decides_each_request(tmp_path, line):
             assert await server.total() == count
         line.is_cut = True
         assert await ask() == 503
+        await until(lambda: server.node.backup.port.refusal)
+        assert await ask() == 503
         line.is_cut = False
         await server.copier.wait_copied()
         await wait_total(server, 60)
@@ -80,6 +85,38 @@ async def test_an_earlier_outbox_is_delivered_with_backup_wait(tmp_path, line):
         line.is_cut = True
         assert await ask() == 503
         line.is_cut = False
+
+
+@pytest.mark.long
+async def test_with_backup_wait_an_answer_includes_the_new_name(tmp_path, line):
+    async with gated(tmp_path / "data", line, backup_wait=True, account_names_max=16) as (_, ask):
+        line.delay_s = 0.2
+        assert await ask("ann") == 200
+        shutil.copytree(tmp_path / "bucket", tmp_path / "at-the-answer")
+    async with served(tmp_path / "new", tmp_path / "at-the-answer") as new:
+        assert [one.account for one in await new.client.accounts.page()] == ["ann"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("otherwise", [True, False])
+async def test_the_middleware_has_time_for_a_slow_bucket(tmp_path, line, otherwise):
+    passed = []
+
+    async def app(scope, *_):
+        passed.append(scope)
+
+    async def request(number):
+        await asyncio.sleep(0.05 * number)  # at each phase of an upload
+        scope = {"type": "http", "method": "GET", "headers": [], "path": f"user-{number % 10}"}
+        await middleware(scope, None, asyncio.Queue().put)
+
+    async with gated(tmp_path / "data", line, backup_wait=True) as (server, _):
+        middleware = MeteringMiddleware(
+            app, server.client, account=itemgetter("path"), take="calls", otherwise=otherwise
+        )
+        line.delay_s = 0.2
+        await asyncio.gather(*map(request, range(30)))
+        assert (len(passed), server.client.unchecked_takes) == (30, 0)
 
 
 @pytest.mark.long

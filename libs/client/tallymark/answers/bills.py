@@ -79,13 +79,15 @@ class Bill(msgspec.Struct, frozen=True, kw_only=True):
     adjustments: list[AdjustmentLine]  # changes to earlier, closed bills
 
 
-class Closed(msgspec.Struct, frozen=True, kw_only=True):
+class Closed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, repr_omit_defaults=True):
     """The result of `close_bills`. Bills without lines are not counted."""
 
     closed: int  # the number of bills that this call closed
     closed_before: int  # the number of bills that were already closed
     running: int  # the number of active accounts' bills that stay open because their period has not ended
     unanswered: dict[str, str]  # by account, why its bill can't be computed and stays open
+    # True if `close_bills` took effect, but the server's continuous backup didn't get the change in time.
+    lacks_backup: bool = False
 
 
 def bills_of(page: messages.BillsPage) -> Iterator[Bill]:

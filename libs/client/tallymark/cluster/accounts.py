@@ -29,11 +29,13 @@ from tallymark_protocol.periods.names import check_billing_day, local_period
 _PAGE: Final = 1_000
 
 
-class NamedAccount(msgspec.Struct, frozen=True, kw_only=True):
+class NamedAccount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, repr_omit_defaults=True):
     """An account's name and number."""
 
     account: str  # the account's name
     account_id: int  # the number under which the account's usage is stored
+    # True if `forget` took effect, but the server's continuous backup didn't get the change in time.
+    lacks_backup: bool = False
 
 
 class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
@@ -132,9 +134,11 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
             NotFoundError: no account has this name.
         """
         try:
-            found = (await self._client._call_new(AccountForget(name), AccountsResult, timeout)).accounts
+            result = await self._client._call_new(AccountForget(name), AccountsResult, timeout)
         finally:
             self._client._names.numbers.pop(name, None)  # the next event registers the name again
-        if not found:
+        if not (found := result.accounts):
             raise NotFoundError(f"no account has the name {name!r:.80}")
-        return NamedAccount(account=found[0].account, account_id=found[0].account_id)
+        return NamedAccount(
+            account=found[0].account, account_id=found[0].account_id, lacks_backup=result.lacks_backup
+        )

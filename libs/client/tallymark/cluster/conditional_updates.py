@@ -59,10 +59,14 @@ async def change(
     raise AssertionError("the loop ends by itself")
 
 
-async def delete(ask: Ask, message: Message, kind: type[Any]) -> None:
-    """Send a deletion. It is no error where an earlier try took effect, and its answer was lost."""
+async def delete(ask: Ask, message: Message, kind: type[Any]) -> bool:
+    """Send a deletion. It is no error where an earlier try took effect, and its answer was lost.
+
+    Return whether the answer says that the continuous backup lacks the deletion.
+    """
     try:
-        await ask(message, kind)
+        return getattr(await ask(message, kind), "lacks_backup", False)
     except NotFoundError as error:
         if not details_repeated(error):
             raise
+        return bool(error.details.get("lacks_backup"))

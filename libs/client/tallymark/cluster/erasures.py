@@ -26,6 +26,8 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     requested_ns: int  # when the erasure was requested, in nanoseconds since the Unix epoch
     finished_ns: int | None  # when a call first found the erasure complete; None until then
     left: tuple[str, ...]  # readable descriptions of where data remains
+    # True if `erase` took effect, but the server's continuous backup didn't get the change in time.
+    lacks_backup: bool = False
 
     @property
     def is_finished(self) -> bool:
@@ -89,7 +91,8 @@ class AsyncErasureCalls:
         loop = asyncio.get_running_loop()
         while not found.is_finished and loop.time() < deadline:
             await asyncio.sleep(min(_POLL_S, deadline - loop.time()))
-            (found,) = await self._erasures(ErasureGet(str(found.account_id)), timeout)
+            ask = AccountErase if found.lacks_backup else ErasureGet  # only the first waits for the backup
+            (found,) = await self._erasures(ask(str(found.account_id)), timeout)
         return found
 
     async def _erasures(self, question: Message, timeout: float | None) -> list[Erasure]:
@@ -100,6 +103,7 @@ class AsyncErasureCalls:
                 requested_ns=one.requested_ns,
                 finished_ns=one.finished_ns or None,
                 left=tuple(one.left),
+                lacks_backup=result.lacks_backup,
             )
             for one in result.erasures
         ]

@@ -40,6 +40,8 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
     created_at: dt.datetime
     expires_at: dt.datetime | None  # None if the key never expires
     secret: str = ""  # the value to pass as a client's `key`; "" except in the result of `create`
+    # True if `revoke` took effect, but the server's continuous backup didn't get the change in time.
+    lacks_backup: bool = False
 
     def __repr__(self) -> str:
         """Leave the secret out, because printed objects end up in logs."""
@@ -50,6 +52,13 @@ class Keys(list[Key]):
     """A list of keys. `required` is True if the cluster serves only callers with a key."""
 
     required: bool
+
+
+class Renewed(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of `renew_tokens`."""
+
+    # True if `renew_tokens` took effect, but the server's continuous backup didn't get the change in time.
+    lacks_backup: bool = False
 
 
 class AsyncKeys:
@@ -120,8 +129,8 @@ class AsyncKeys:
             key = next((info for info in known.keys if info.name == name), None)
             if key is None:
                 raise NotFoundError(f"no key has the name {name!r:.80}")
-            await delete(ask, KeyRevoke(name, known.revision), KeysResult)
-            return _key(key)
+            lacks_backup = await delete(ask, KeyRevoke(name, known.revision), KeysResult)
+            return msgspec.structs.replace(_key(key), lacks_backup=lacks_backup)
 
         return await change(self._client, attempt, timeout)
 
@@ -157,12 +166,15 @@ class AsyncKeys:
         found = await self._call(message, TokenResult, timeout)
         return found.token
 
-    async def renew_tokens(self, *, ends_earlier: bool = False, timeout: float | None = None) -> None:
+    async def renew_tokens(self, *, ends_earlier: bool = False, timeout: float | None = None) -> Renewed:
         """Rotate the secret that signs customer tokens.
 
         Existing tokens stay valid until they expire, unless `ends_earlier` is True, which invalidates them.
         """
-        await self._call(KeyRenewTokens(bool(ends_earlier), self._client._next_order()), KeysResult, timeout)
+        found = await self._call(
+            KeyRenewTokens(bool(ends_earlier), self._client._next_order()), KeysResult, timeout
+        )
+        return Renewed(lacks_backup=found.lacks_backup)
 
 
 def _seconds(given: Seconds) -> float:

@@ -50,6 +50,7 @@ class AsyncCalls:
     _gateways: Gateways
     _names: NameCache
     _deferred_names: DeferredNames
+    _awaits_names = False  # as in `internal.node_client`
     _rng: random.Random
     _loop: asyncio.AbstractEventLoop | None  # None before connect, after a fork, and between two loops
     _timeout: float  # the default of all calls, in seconds

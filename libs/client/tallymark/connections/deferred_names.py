@@ -1,7 +1,7 @@
 """Registers the names that a store has deferred, once their takes are allowed.
 
 A take doesn't wait for this. If it were cancelled during that wait, its caller would see a refusal although
-its event is stored.
+its event is stored. The exception is the API of a server with `backup_wait`, whose answer must outlast it.
 """
 
 from __future__ import annotations

@@ -461,7 +461,9 @@ class AsyncIngestCalls(AsyncCalls):
             answers = taken_of(call.receipt(), self._server_ns)
         if deferred:
             served = {event.account_id for event, one in zip(events, answers, strict=True) if one.allowed}
-            self._deferred_names.register(name for name in deferred if name in served)
+            self._deferred_names.register(names := [name for name in deferred if name in served])
+            if names and self._awaits_names:
+                await self._names.learn(names, deadline)
         return answers
 
     async def _resend(self, flight: Flight) -> Receipt:

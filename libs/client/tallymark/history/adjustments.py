@@ -25,6 +25,12 @@ from tallymark_protocol.wire.codec import checked
 SETTLED_MAX: Final = 10_000  # adjustments in one operation
 
 
+class SettledAdjustments(list[Adjustment]):
+    """A list of adjustments. `lacks_backup`: the continuous backup didn't get their settlement in time."""
+
+    lacks_backup: bool = False
+
+
 class AsyncAdjustments:
     """Changes to closed bills: `client.adjustments`.
 
@@ -79,7 +85,7 @@ class AsyncAdjustments:
         invoice: str | None = None,
         account: Account | None = None,
         timeout: float | None = None,
-    ) -> Sequence[Adjustment]:
+    ) -> SettledAdjustments:
         """Record that a credit note or an invoice settles some adjustments, and return those adjustments.
 
         Issue the document only after this call returns. Pass exactly one of `credit_note` and `invoice`.
@@ -122,9 +128,12 @@ class AsyncAdjustments:
                 )
         number = None if account is None else await self._client._number_of(account, timeout)
         names = [ids] if isinstance(ids, str) else [*map(str, ids)]
+        settled = SettledAdjustments()
         for first in range(0, len(names), SETTLED_MAX):
             request = SettleRequest({metric_code: names[first : first + SETTLED_MAX]}, number, settlement)
-            await self._client.operations._run(checked(request, "a settlement"), timeout)
+            status = await self._client.operations._run(checked(request, "a settlement"), timeout)
+            settled.lacks_backup = status.lacks_backup
         known = await self.list(metric_code, account=account, settled=True, timeout=timeout)
         wanted = set(names)
-        return [one for one in known if one.id in wanted]
+        settled.extend(one for one in known if one.id in wanted)
+        return settled

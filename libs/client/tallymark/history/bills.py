@@ -129,7 +129,12 @@ class AsyncBillCalls(AsyncClusterCalls):
             )
         status = await self.operations._run(CloseRequest(named, number), timeout)
         found = decode(ClosingResult, status.result)
-        return from_message(Closed, found, unanswered={name_of(one): one.reason for one in found.unanswered})
+        return from_message(
+            Closed,
+            found,
+            unanswered={name_of(one): one.reason for one in found.unanswered},
+            lacks_backup=status.lacks_backup,
+        )
 
     async def list_billed(
         self,

@@ -137,6 +137,7 @@ class Tracker:
         self._numbers = itertools.count()
         self._is_closed = False
         self._is_ended = False
+        self._idle_s = _IDLE_S
         self._batches = Batches(client, options.wall_ns)
         self._addresses = [*map(file_names.address_label, addresses)]
         self._label = self._addresses[0]  # of the cluster that the client is connected to
@@ -247,7 +248,7 @@ class Tracker:
             await self._due.wait(pause_s)
             hosts.hook_uvicorn()
             try:
-                pause_s = _BUSY_S if await self._send_queued() else _IDLE_S
+                pause_s = _BUSY_S if await self._send_queued() else self._idle_s
             except (OSError, UnavailableError) as error:
                 self._batches.note_failure(error)
 
@@ -378,6 +379,10 @@ class Tracker:
             )
 
     # ------------------------------------------------------------ waiting
+
+    def stay_busy(self) -> None:
+        """Poll an empty queue as often as a busy queue, from now on."""
+        self._idle_s = _BUSY_S
 
     def hurry(self) -> None:
         """Poll the queue now."""

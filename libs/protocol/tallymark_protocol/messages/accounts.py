@@ -116,3 +116,4 @@ class AccountsResult(Message, frozen=True):
     """Named accounts, by the bytes of their names."""
 
     accounts: list[AccountInfo]
+    lacks_backup: bool = False  # the change is in force, but the continuous backup didn't get it in time

@@ -252,6 +252,18 @@ class NodeInfo(Message, frozen=True):
     version: str  # of its release
 
 
+class BackupInfo(Message, frozen=True):
+    """The state of the backup at `backup_url`."""
+
+    kind: str  # "continuous", "waiting" (with `backup_wait`) or "scheduled"
+    # The age of the oldest change that the bucket lacks, or of the last scheduled backup.
+    behind_s: float | None  # None before the first scheduled backup
+    overdue_s: float  # the part of `behind_s` that the interval doesn't explain
+    full_backup_ns: int  # when the last full backup began; 0: none is known
+    summary: str
+    warning: str  # "" unless the backup needs attention
+
+
 class ClusterInfo(Message, frozen=True):
     """The answer to ClusterStatus."""
 
@@ -260,6 +272,7 @@ class ClusterInfo(Message, frozen=True):
     replication_factor: int
     epoch_base: int = 0
     nodes: list[NodeInfo] = []  # empty from a gateway of 0.1.0
+    backup: BackupInfo | None = None
 
     @property
     def data_format(self) -> int | None:

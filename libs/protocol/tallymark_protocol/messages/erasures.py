@@ -42,6 +42,7 @@ class ErasuresResult(Message, frozen=True):
     """Erasures, the oldest first."""
 
     erasures: list[ErasureInfo]
+    lacks_backup: bool = False  # the change is in force, but the continuous backup didn't get it in time
 
 
 class StoreErasable(NodeCall, frozen=True, tag="store_erasable"):

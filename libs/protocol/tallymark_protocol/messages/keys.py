@@ -71,6 +71,7 @@ class KeysResult(Message, frozen=True):
     keys: list[KeyInfo]
     required: bool = False
     revision: int = 0  # of the coordinator, in the answer to a list
+    lacks_backup: bool = False  # the change is in force, but the continuous backup didn't get it in time
 
 
 class KeyToken(Call, frozen=True, tag="key_token"):

@@ -146,6 +146,7 @@ class OperationStatus(Message, frozen=True):
     entry: AuditEntry
     result: bytes = b""  # encoded, once the operation has succeeded
     names: dict[int, str] = {}  # of the entry's accounts, once the operation has succeeded
+    lacks_backup: bool = False  # the change is in force, but the continuous backup didn't get it in time
 
 
 class CorrectionResult(Message, frozen=True):

@@ -130,7 +130,7 @@ class Health(HealthBase):
 
 def _refusal(error: TallymarkError) -> Callable[[Any], Coroutine[Any, Any, None]]:
     async def refuse(_: Any) -> None:
-        raise GRPCError(Status.PERMISSION_DENIED, error.message)
+        raise GRPCError(Status.UNAVAILABLE if error.retriable else Status.PERMISSION_DENIED, error.message)
 
     return refuse
 

@@ -36,6 +36,7 @@ from tallymark_protocol.wire.frames import Frame
 from tallymark_runtime.admission.callers import NODES, OPEN_CALLERS, CallerId, CallerKind
 from tallymark_runtime.admission.quotas import Quota
 from tallymark_runtime.auth.access import Access, Caller
+from tallymark_runtime.cluster.backup_port import BackupPort
 from tallymark_runtime.server.endpoint import PauseReason, ServedEndpoint, Server
 from tallymark_runtime.server.other_protocols import FIRST_BYTES, OtherConnection, OtherFactory
 
@@ -300,6 +301,8 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         make = self._server.others.get(first[:FIRST_BYTES]) if first else None
         if make is None:
             self._refuse(to_wire(error))
+        elif self._server.backup.refusal:
+            self.close_transport()
         else:
             self._hand_over(make(self._server, self.id, self._loop), first)
 
@@ -320,8 +323,8 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         self.close_transport()
 
     def _greet(self) -> None:
-        if self._server.is_closing:
-            self._refuse(WireError(int(ErrorCode.CLOSED), True, "the server is stopping"))
+        if refusal := "the server is stopping" if self._server.is_closing else self._server.backup.refusal:
+            self._refuse(WireError(int(ErrorCode.CLOSED), True, refusal))
             return
         access, hello = self._server.access, self.connection.hello
         if access is not None and hello is not None:
@@ -556,6 +559,7 @@ class NativeServer(Server, Protocol):
     handler: FrameHandler
     others: dict[bytes, OtherFactory]  # factories for connections of other protocols, by their first bytes
     access: Access | None
+    backup: BackupPort
     calls: Quota  # in progress, of all callers but nodes
     is_closing: bool
     make_welcome: Callable[[], Welcome]

@@ -119,6 +119,7 @@ class FrameServer:
     Attributes:
         addresses: "host:port" of every listening socket, once started.
         admission: counts the connections.
+        backup: while it refuses, the server has no connections, so that clients look for another server.
         calls: the CALLs under way, of all callers but nodes.
         is_closing: whether `close` has been called.
     """
@@ -138,6 +139,8 @@ class FrameServer:
             "protocols differ in their first bytes"
         )
         self.access = guard.access
+        self.backup = guard.backup
+        guard.backup.on_refusal(self._hang_up)
         self.admission = guard.admission or Admission()
         self._guard = guard
         self.limits = limits
@@ -222,12 +225,15 @@ class FrameServer:
         # A close now could reset connections whose clients still have requests on the way, and with them the
         # answers: clients that know GOAWAY close by themselves.
         await self._wait_until(lambda: not self._connections, min(self.limits.linger_s, deadline_s))
-        for connection in self.connections:
-            connection.close()
+        self._hang_up()
         await self._wait_until(lambda: not self._connections, self.limits.linger_s)
         for connection in self.connections:
             connection.abort_transport()
         await self._wait_until(lambda: not self._connections, self.limits.linger_s)
+
+    def _hang_up(self) -> None:
+        for connection in self.connections:
+            connection.close()
 
     async def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> None:
         try:

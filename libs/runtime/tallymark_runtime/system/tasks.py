@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import AsyncIterator
 from typing import Any, Protocol, TypeVar
 
 
@@ -46,3 +48,30 @@ async def wait_event(event: asyncio.Event, timeout_s: float | None) -> bool:
             return await event.wait()
     except TimeoutError:
         return False
+
+
+class Interruptions:
+    """Blocks of code that another task can end early."""
+
+    def __init__(self) -> None:
+        self._running: dict[asyncio.Timeout, None] = {}
+
+    @contextlib.asynccontextmanager
+    async def block(self) -> AsyncIterator[None]:
+        """Run a block. After `interrupt`, the block is cancelled, and its task goes on behind it."""
+        timeout = asyncio.timeout(None)
+        try:
+            async with timeout:
+                self._running[timeout] = None
+                yield
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+        finally:
+            self._running.pop(timeout, None)
+
+    def interrupt(self) -> None:
+        """End the blocks that are running."""
+        running, self._running = self._running, {}
+        for timeout in running:
+            timeout.reschedule(0)

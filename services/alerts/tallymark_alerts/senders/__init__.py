@@ -206,7 +206,9 @@ class Senders:
 
     def _own_item(self, sender_id: str) -> KeyValue | None:
         """Return a sender's stored record; None for a sender that doesn't fall here, or was deleted."""
-        is_own = sender_id in self._senders.records and self._falls_here(sender_id)
+        is_own = (
+            sender_id in self._senders.records and self._falls_here(sender_id) and not self._backup.refusal
+        )
         return self._senders.item(sender_key(sender_id)) if is_own else None
 
     async def _end(self, sender_ids: Sequence[str]) -> None:

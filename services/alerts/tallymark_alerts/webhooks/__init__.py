@@ -29,6 +29,7 @@ from tallymark_alerts.webhooks.shared import CONNECTIONS_MAX, Shared
 from tallymark_protocol import limits
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.release import VERSION
+from tallymark_runtime.cluster.backup_port import NO_BACKUP, BackupPort
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.system.clock import Clock
@@ -59,6 +60,7 @@ class Webhooks:
         reader: reads alerts.
         make_sender: makes the sender of a webhook's messages; None: over HTTP.
         secrets: returns so many unguessable bytes.
+        backup: no message is sent while it refuses.
 
     Attributes:
         calls: answers the calls about webhooks.
@@ -76,6 +78,7 @@ class Webhooks:
         *,
         make_sender: Callable[[Webhook], Sender] | None = None,
         secrets: Callable[[int], bytes] = secret_bytes,
+        backup: BackupPort = NO_BACKUP,
     ) -> None:
         self.counters = WebhookCounters()
         self.calls = WebhookCalls(coordinator, reader, clock, secrets, allow_private=config.allow_private)
@@ -101,6 +104,7 @@ class Webhooks:
             make_sender=make_http if make_sender is None else make_sender,
             user_agent=f"tallymark/{VERSION}",
             database=self.database,
+            backup=backup,
         )
         self._watching: asyncio.Task[None] | None = None
         self.owners = Owners(config.node_id, self._shared)

@@ -222,7 +222,7 @@ class Endpoint:
         while True:
             now_ns = shared.clock.now_ns()
             free = self._attempts_max(outbox) - len(self._under_way)
-            if free <= 0 or self._is_held(outbox) or not shared.lease.is_valid:
+            if free <= 0 or self._is_held(outbox) or not shared.may_deliver:
                 await self._wait(self._news, self._poll_s())
                 continue
             for delivery in outbox.due(now_ns, free):
@@ -246,7 +246,7 @@ class Endpoint:
 
     def _poll_s(self) -> float | None:
         """Return when to check again after nothing could be tried; None: an event will tell."""
-        return None if self._shared.lease.is_valid else _POLL_S
+        return None if self._shared.may_deliver else _POLL_S
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._under_way.discard(task)

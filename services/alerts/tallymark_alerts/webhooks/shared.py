@@ -12,6 +12,7 @@ from tallymark_alerts.webhooks.database_size import Database
 from tallymark_alerts.webhooks.delivery_counters import WebhookCounters
 from tallymark_alerts.webhooks.ports import AlertReader, Sender
 from tallymark_alerts.webhooks.retry_schedule import Schedule
+from tallymark_runtime.cluster.backup_port import NO_BACKUP, BackupPort
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.system.clock import Clock
@@ -37,9 +38,15 @@ class Shared(msgspec.Struct, kw_only=True):
     make_sender: Callable[[Webhook], Sender]
     user_agent: str
     database: Database  # knows how full the coordinator's database is
+    backup: BackupPort = NO_BACKUP
     webhooks: int = 0  # the number of webhooks in the cluster; bounds depend on it
     owned: int = 0  # the number of endpoints that this instance delivers for
     attempts_max: int = msgspec.field(default_factory=lambda: min(ATTEMPTS_IN_ALL, open_files_max() // 4))
+
+    @property
+    def may_deliver(self) -> bool:
+        """Whether no other instance or server can have taken the webhooks over."""
+        return self.lease.is_valid and not self.backup.refusal
 
     @property
     def connections(self) -> int:

@@ -30,6 +30,7 @@ from tallymark_protocol.errors import NotFoundError, TallymarkError, Unavailable
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.permissions import Permissions, Right
 from tallymark_protocol.values.keys import KEY_PREFIX
+from tallymark_runtime.cluster.backup_port import NO_BACKUP, BackupPort
 from tallymark_runtime.cluster.gate_flushes import GateFlushes
 from tallymark_runtime.http.request import Request, untrimmed
 
@@ -115,6 +116,7 @@ class Gate:
             take that waited in memory would be lost with the process.
         flushes: names the accounts that are about to be erased.
         monotonic_ns: the time.
+        backup: of the server.
         has_backup_wait: whether commits wait for a bucket. No take then goes into the client's outbox.
     """
 
@@ -125,11 +127,13 @@ class Gate:
         flushes: GateFlushes,
         monotonic_ns: Callable[[], int],
         *,
+        backup: BackupPort = NO_BACKUP,
         has_backup_wait: bool = False,
     ) -> None:
         self._context = context
         self._client = client
         self._flushes = flushes
+        self._backup = backup
         internal.configure_gate(client, share_takes_min=limits.GATE_SHARE_TAKES_MIN)
         self._has_outbox = internal.has_outbox(client) and not has_backup_wait
         self._has_backup_wait = has_backup_wait
@@ -235,9 +239,11 @@ class Gate:
     def _take_locally(self, take: TakeRequest) -> Taken | None:
         if not self._has_outbox or self._awaits_erasure(take.account):
             return None
-        return internal.start_local_takes(self._client).take(
-            take.account, take.metric_code, take.value, take.properties
-        )
+        takes = internal.start_local_takes(self._client)
+        if self._backup is not NO_BACKUP:  # a take's time in the outbox counts towards `backup_interval_s`
+            takes.tracker.stay_busy()
+            self._backup.copy_earlier(limits.GATE_OUTBOX_SECONDS)
+        return takes.take(take.account, take.metric_code, take.value, take.properties)
 
     async def _ask(self, take: TakeRequest, otherwise: bool) -> Taken:
         """Have the cluster decide a take.

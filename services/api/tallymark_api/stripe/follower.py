@@ -21,6 +21,7 @@ from tallymark_api.stripe.owner import Owner, SignalCatalog
 from tallymark_api.stripe.records import Cursor, Report
 from tallymark_api.stripe.signals import event_in, subjects_of
 from tallymark_protocol.errors import BackpressureError, TallymarkError, UnavailableError
+from tallymark_runtime.cluster.backup_port import NO_BACKUP, BackupPort
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Get, Put, absent
@@ -49,12 +50,18 @@ class StripeFollower:
     """Follows Stripe. `start` it, `close` it."""
 
     def __init__(
-        self, config: StripeConfig, reader: StripeReader, coordinator: Coordinator, clock: Clock
+        self,
+        config: StripeConfig,
+        reader: StripeReader,
+        coordinator: Coordinator,
+        clock: Clock,
+        backup: BackupPort = NO_BACKUP,
     ) -> None:
         self._config = config
         self._reader = reader
         self._coordinator = coordinator
         self._clock = clock
+        self._backup = backup
         self._signals = SignalCatalog(coordinator)
         self._owner: Owner | None = None  # while this instance is the owner
         self._client: AsyncClient | None = None  # from the start on
@@ -124,8 +131,10 @@ class StripeFollower:
             await self._signals.start()
         while True:
             try:
-                if await self._coordinator.get(records.OWNER) is None:
-                    await self._own(client)
+                if not self._backup.refusal:
+                    async with self._backup.serving():
+                        if await self._coordinator.get(records.OWNER) is None:
+                            await self._own(client)
             except TallymarkError as error:
                 _log.warning("can't follow Stripe: %s", error.message)
             except Exception:

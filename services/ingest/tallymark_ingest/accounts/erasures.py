@@ -55,6 +55,7 @@ from tallymark_runtime.catalogs.erasures import (
 from tallymark_runtime.catalogs.joins import JOINS, join_records
 from tallymark_runtime.catalogs.operations import RECORDS, OperationRecord, put_record, without_erased
 from tallymark_runtime.cluster.assignments import COPIES
+from tallymark_runtime.cluster.backup_port import NO_BACKUP, BackupPort
 from tallymark_runtime.cluster.gate_flushes import flushed_gates
 from tallymark_runtime.cluster.records import Node, decode_value, node_key
 from tallymark_runtime.coordinator import Coordinator, Delete, KeyValue, Put, absent, unchanged
@@ -67,6 +68,7 @@ from tallymark_runtime.system.clock import Clock
 AskStore = Callable[[str, StoreLeft], Awaitable[LeftResult]]  # asks the store at an address once
 # Waits for an account's operations, and returns the changes that submit the operation of its erasure.
 OperationFor = Callable[[Actor, int], Awaitable[list[Put]]]
+_BACKUP_NOTED_S: Final = 1.0  # longer than a usual upload
 _OLDER: Final = "can't erase accounts"
 
 
@@ -81,6 +83,7 @@ class ErasureAdmin:
         ask_store: asks any store.
         operation_for: submits the operation that finishes an erasure.
         list_url: the folder or bucket that has the list of erased accounts; "": no list is kept.
+        backup: keeps the part of the log that its bucket lacks.
     """
 
     def __init__(
@@ -93,6 +96,7 @@ class ErasureAdmin:
         ask_store: AskStore,
         operation_for: OperationFor,
         list_url: str,
+        backup: BackupPort = NO_BACKUP,
     ) -> None:
         self._coordinator = coordinator
         self._clock = clock
@@ -101,6 +105,7 @@ class ErasureAdmin:
         self._ask_store = ask_store
         self._operation_for = operation_for
         self._list_url = list_url
+        self._backup = backup
 
     @handles
     async def _get(self, call: ErasureGet) -> ErasuresResult:
@@ -212,6 +217,8 @@ class ErasureAdmin:
         if erasure.finished_ns:
             return _info(number, erasure)
         left = await self._left_in_stores(number)
+        if left and self._backup.overdue_s > _BACKUP_NOTED_S:
+            left.append("the log is kept for the backup, which is behind: see `tallymark status`")
         if not erasure.is_logged:
             left.append("the leader of the account's partition has yet to confirm the erasure")
         if await self._keys_of(number):

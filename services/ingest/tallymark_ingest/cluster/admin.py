@@ -50,6 +50,9 @@ from tallymark_runtime.cluster.assignments import (
     assignment_key,
     draining_key,
 )
+from tallymark_runtime.cluster.backup_port import NO_BACKUP, BackupPort
+from tallymark_runtime.cluster.backup_schedule import read_schedule
+from tallymark_runtime.cluster.backup_status import scheduled_info
 from tallymark_runtime.cluster.epochs import read_base
 from tallymark_runtime.cluster.placement import PLACEMENT, Placement, store_nodes
 from tallymark_runtime.cluster.planner import StoreNode, drained, moves, rebalanced, replaced
@@ -59,7 +62,7 @@ from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.recovery.records import HOW_TO_RECOVER, begin_recovery
 from tallymark_runtime.server.frame_server import call_deadline
 from tallymark_runtime.server.handlers import handles
-from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.clock import Clock, machine_clock
 from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
@@ -121,7 +124,9 @@ class ClusterAdmin:
         *,
         software: str,
         lasting_id: str = "",
+        backup: BackupPort = NO_BACKUP,
     ) -> None:
+        self._backup = backup
         self._lasting_id = lasting_id
         self._coordinator = coordinator
         self._clock = clock
@@ -173,6 +178,12 @@ class ClusterAdmin:
         async with _coordinating():
             base = (await read_base(self._coordinator)).base
             registered = [decode_value(Node, item) for item in (await self._coordinator.range(NODES)).items]
+            schedule = await read_schedule(self._coordinator)
+        backup = (
+            self._backup.info()
+            if schedule is None
+            else scheduled_info(schedule, machine_clock(self._clock).now_ns())
+        )
         nodes = [NodeInfo(node.node_id, node.role, node.version) for node in registered]
         answers = await self._ask_stores(picture)
         partitions = [
@@ -208,7 +219,7 @@ class ClusterAdmin:
                     **{name: details[name] for name in _DETAILS if name in details},
                 )
             )
-        return ClusterInfo(stores, partitions, picture.placement.replication_factor, base, nodes)
+        return ClusterInfo(stores, partitions, picture.placement.replication_factor, base, nodes, backup)
 
     async def _ask_stores(self, picture: _Picture) -> dict[str, StatusResult | str]:
         """Ask every registered store for its status. Return the status, or the error, by store."""

@@ -277,6 +277,17 @@ def tell(text: str) -> None:
         _silence(sys.stderr)
 
 
+def backup_status(*, lacks_backup: bool) -> int | None:
+    """Warn if the continuous backup lacks the command's change, and return the exit status."""
+    if not lacks_backup:
+        return None
+    tell(
+        "warning: the change is in force, but the backup lacks it so far, and a lost disk would undo it: see "
+        "`tallymark status`"
+    )
+    return STATUS_INCOMPLETE
+
+
 def _silence(stream: Any) -> None:
     """Write to nowhere from now on. Otherwise the text in the stream's buffer would fail again at the end."""
     with suppress(OSError, ValueError):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 from collections.abc import Callable
 from typing import Final, NamedTuple
@@ -15,7 +14,7 @@ from tallymark_alerts.senders.tally import Tally
 from tallymark_protocol.limits import SENDER_RESEND_NS
 from tallymark_runtime.cluster.backup_port import BackupPort
 from tallymark_runtime.system.clock import Clock, TestClock
-from tallymark_runtime.system.tasks import wait_event
+from tallymark_runtime.system.tasks import Interruptions, wait_event
 
 ATTEMPTS_MAX: Final = 5  # at a report in one run
 PATIENCE_NS: Final = 60 * 10**9  # a run ends rather than wait longer
@@ -82,7 +81,7 @@ class Dispatch:
         self._patience_ns = _TEST_PATIENCE_NS if isinstance(clock, TestClock) else PATIENCE_NS
         self._rng = rng
         self._backup = backup
-        self._backup_waits: list[asyncio.Timeout] = []
+        self._backup_waits = Interruptions()
         self._tally = Tally()
         self._holds: dict[int, Suspension] = {}
         self._suspects: dict[int, Suspension] = {}  # accounts that have failed, and may be all that does
@@ -106,9 +105,7 @@ class Dispatch:
         """Send nothing more, in this run and in all others."""
         self.is_halted = True
         self._ending.set()
-        for wait in self._backup_waits:
-            if not wait.expired():
-                wait.reschedule(0)
+        self._backup_waits.interrupt()
 
     async def wait_backed_up(self) -> bool:
         """Wait until the bucket has the report log's entries so far, or else halt the run and return False.
@@ -116,14 +113,9 @@ class Dispatch:
         A server that is restored without a plan would report the plan's usage again, perhaps as part of
         another amount, or after the endpoint has forgotten the identifier.
         """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(None) as wait:
-                self._backup_waits.append(wait)
-                try:
-                    if await self._backup.wait_copied(0 if self.is_halted else BACKUP_WAIT_S):
-                        return True
-                finally:
-                    self._backup_waits.remove(wait)
+        async with self._backup_waits.block():
+            if await self._backup.wait_copied(0 if self.is_halted else BACKUP_WAIT_S):
+                return True
         self.is_halted = True
         return False
 
@@ -177,7 +169,7 @@ class Dispatch:
                 break
             if wait_ns:
                 await wait_event(self._ending, wait_ns / 1e9 * (1 + _JITTER * self._rng.random()))
-            if self.is_halted or self.is_old(plan):  # a machine may have slept for days
+            if self.is_halted or self._backup.refusal or self.is_old(plan):  # a machine may sleep for days
                 break
             began_ns = self._clock.now_ns()
             first_ns = first_ns or began_ns

@@ -59,6 +59,12 @@ class RightsOut(msgspec.Struct, frozen=True, kw_only=True):
     sets_caps: bool  # Whether it may set caps; a customer token sets only the customer's own.
 
 
+class RevokedOut(msgspec.Struct, frozen=True):
+    """A revocation that is in force, but that the continuous backup didn't get in time."""
+
+    lacks_backup: bool  # Always true.
+
+
 ROUTES = Routes()
 
 
@@ -85,11 +91,11 @@ async def create_key(context: ApiContext, call: Call) -> Answer:
     return Answer(201, convert(KeyOut, made))
 
 
-@ROUTES.add("DELETE", "/v1/keys/{name}", {204: None}, ADMINISTERING)
+@ROUTES.add("DELETE", "/v1/keys/{name}", {204: None, 202: RevokedOut}, ADMINISTERING)
 async def revoke_key(context: ApiContext, call: Call) -> Answer:
     """Revoke a key."""
-    await context.client.keys.revoke(call.path["name"])
-    return Answer(204)
+    found = await context.client.keys.revoke(call.path["name"])
+    return Answer(202, RevokedOut(True)) if found.lacks_backup else Answer(204)
 
 
 @ROUTES.add(

@@ -61,6 +61,8 @@ class ClosedDocument(msgspec.Struct, frozen=True, kw_only=True):
     closed_before: int
     running: int  # Bills that haven't ended, and stay open.
     unanswered: dict[str, str]  # For each account whose bill can't be computed and stays open, the reason.
+    # Present if the request took effect, but the continuous backup didn't get the change in time.
+    lacks_backup: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 ROUTES = Routes()
@@ -113,4 +115,4 @@ async def close_bills(context: ApiContext, call: Call) -> Answer:
     wanted: MonthToClose = call.document
     account = values.account_or_all(wanted.account)
     found = await context.client.close_bills(wanted.month, account=account)
-    return Answer(200, ClosedDocument(**msgspec.structs.asdict(found)))
+    return Answer(200, ClosedDocument(**msgspec.to_builtins(found)))

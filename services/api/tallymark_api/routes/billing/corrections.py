@@ -71,6 +71,8 @@ class AdjustmentsOut(msgspec.Struct, frozen=True):
     """Adjustments, the oldest first."""
 
     adjustments: list[AdjustmentOut]
+    # Present if the request took effect, but the continuous backup didn't get the change in time.
+    lacks_backup: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class OfAccount(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -232,7 +234,8 @@ async def settle_adjustments(context: ApiContext, call: Call) -> Answer:
         invoice=wanted.invoice,
         account=values.account_or_all(wanted.account),
     )
-    return Answer(200, await _adjustments(context, found))
+    document = await _adjustments(context, found)
+    return Answer(200, msgspec.structs.replace(document, lacks_backup=found.lacks_backup or msgspec.UNSET))
 
 
 async def _decimals(context: ApiContext, change: TotalChange) -> int | None:

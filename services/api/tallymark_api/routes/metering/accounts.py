@@ -84,7 +84,10 @@ async def forget_account(context: ApiContext, call: Call) -> Answer:
     The account's usage remains under its number.
     """
     found = await context.client.accounts.forget(call.path["account"])
-    return Answer(200, NamedAccount(found.account, str(found.account_id)))
+    return Answer(
+        200,
+        NamedAccount(found.account, str(found.account_id), lacks_backup=found.lacks_backup or msgspec.UNSET),
+    )
 
 
 def _name_of(cursor: str) -> str:

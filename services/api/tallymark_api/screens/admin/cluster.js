@@ -31,8 +31,9 @@ async function read() {
 const isSilence = ({ status }) => status === 0 || status >= 500;
 
 /** Returns a cluster's troubles in words. */
-function troubles({ stores, partitions }) {
+function troubles({ stores, partitions, backup }) {
   return [
+    ...(backup?.warning ? [backup.warning] : []),
     ...stores.filter((store) => !store.is_up).map((store) => `store ${store.id} is down: start it, or run tallymark cluster replace ${store.id}`),
     ...stores.filter((store) => store.is_full).map((store) => `the disk of store ${store.id} is full: free up space, or add a store`),
     ...stores.filter((store) => !store.is_full && store.free_bytes !== null && store.free_bytes < LITTLE_ROOM).map((store) => `the disk of store ${store.id} has only ${bytes(store.free_bytes)} left: free up space`),
@@ -76,9 +77,11 @@ function health() {
     }
     readings.splice(0, readings.length - READINGS);
     const wrong = troubles(readings.at(-1));
+    const { backup } = readings.at(-1);
     return [
       h("h2", { class: wrong.length > 0 && "bad" }, wrong.length ? "The cluster needs attention" : "The cluster is healthy"),
       wrong.length ? h("ul", { class: "notes" }, wrong.map((text) => h("li", {}, text))) : h("p", { class: "soft" }, "All stores are up and have free disk space, and all partitions have a leader."),
+      ...(backup ? [h("p", { class: "soft" }, `Backup: ${backup.summary}.`)] : []),
       h("div", { class: "tiles curves" }, CURVES.map(([name, valueOf, said = number]) =>
         h("div", {}, h("p", { class: "soft" }, name), h("p", { class: "figure" }, said(valueOf(readings.at(-1))) ?? "–"), sparkline(readings.map((one) => ({ total: valueOf(one) })), READINGS / 3)))),
     ];

@@ -4,11 +4,15 @@ import { ask } from "../common/api.js";
 import { offer, opening, primary } from "../common/dialogs.js";
 import { h, table } from "../common/elements.js";
 import { day } from "../common/format.js";
-import { asking, changing, live, sure } from "../common/parts.js";
+import { asking, changing, live, NOT_BACKED_UP, sure } from "../common/parts.js";
 
 const RIGHTS = {/* RIGHTS */}; // the server fills in each right with its description
 
-const revoke = (name) => changing("DELETE", `/v1/keys/${encodeURIComponent(name)}`);
+async function revoke(name) {
+  const title = document.querySelector("main h1");
+  const answer = await changing("DELETE", `/v1/keys/${encodeURIComponent(name)}`);
+  if (answer?.lacks_backup) title.after(h("section", { class: "wide bad", role: "alert" }, `The key ${name} is revoked. ${NOT_BACKED_UP}`));
+}
 
 async function list() {
   const { keys, required } = await ask("/v1/keys");

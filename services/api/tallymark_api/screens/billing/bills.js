@@ -6,7 +6,7 @@ import { day, lastDay, many, number, sum } from "../common/format.js";
 import { invoices } from "./invoices.js";
 import { linesOf, stateOf } from "./lines.js";
 import { metricLink, titleOf } from "../common/names.js";
-import { act, changing, live, sure } from "../common/parts.js";
+import { act, changing, live, sure, NOT_BACKED_UP } from "../common/parts.js";
 import { days, daysLater, later, nameOf, spanOf, thisMonth } from "../common/spans.js";
 import { planInWords } from "../allowances/terms.js";
 
@@ -79,7 +79,7 @@ function closing(period, account) {
   const close = async () => {
     const found = await changing("POST", "/v1/bills/close", { month: period, account });
     const left = Object.entries(found.unanswered).map(([name, reason]) => ` The bill of ${name} stays open: ${reason}`);
-    said.replaceChildren(`Closed ${many(found.closed, "bill")}.`, found.running ? ` Still running, and left open: ${many(found.running, "bill")}.` : "", ...left);
+    said.replaceChildren(`Closed ${many(found.closed, "bill")}.`, found.running ? ` Still running, and left open: ${many(found.running, "bill")}.` : "", found.lacks_backup ? ` ${NOT_BACKED_UP}` : "", ...left);
   };
   return h("section", { class: "wide" }, h("h2", {}, "Closing"),
     h("p", { class: "soft" }, "A closed bill never changes. Late usage and corrections become adjustments on the next bill. Closing can't be undone."),

@@ -146,6 +146,9 @@ export async function changing(method, path, document) {
   return answer;
 }
 
+/** The warning for an answer with `lacks_backup`. */
+export const NOT_BACKED_UP = "The backup lacks this change so far, and a lost disk would undo it.";
+
 /** Calls a function for each item, a few at once; returns the answers in order. */
 export async function each(items, ask) {
   const answers = new Array(items.length);

@@ -70,6 +70,8 @@ class Copier:
         writer: has the newest increment.
         ended: set when the server must stop serving; `error` says why.
         problem: why the last request to the bucket has failed; "" if it hasn't.
+        on_refusal: hears why the store refuses all calls, and "" while it serves.
+        early_s: by how much `backup_interval_s` is shortened.
     """
 
     def __init__(
@@ -86,6 +88,8 @@ class Copier:
         self.ended = asyncio.Event()
         self.error: TallymarkError | None = None
         self.problem = ""
+        self.on_refusal: Callable[[str], None] = lambda _: None
+        self.early_s = 0.0
         self._config = config
         self._feed = feed
         self._coordinator = coordinator
@@ -220,12 +224,16 @@ class Copier:
     def _end(self, error: TallymarkError) -> None:
         if self.error is None:
             self.error = error
-            self._feed.refuse(error.message)
+            self._refuse(error.message)
             self.ended.set()
             self._notify()
             for task in (*self._tasks, self._taking):
                 if task is not None:
                     task.cancel()
+
+    def _refuse(self, reason: str) -> None:
+        self._feed.refuse(reason)
+        self.on_refusal(reason)
 
     async def _ending_on_error(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         try:
@@ -308,7 +316,7 @@ class Copier:
         config, now_s, starts = self._config, self._loop.time(), self._starts()
         if starts is not None and self._copied < self._changes:
             is_urgent = config.waits or self._is_stopping or self._awaited > self._copied
-            due_s = self._cut_s + (SPACING_S if is_urgent else config.interval_s)
+            due_s = self._cut_s + max(SPACING_S, 0.0 if is_urgent else config.interval_s - self.early_s)
             if now_s >= due_s:
                 await self._add_increment(starts)
                 return
@@ -335,7 +343,7 @@ class Copier:
     def _on_contact(self, began_s: float) -> None:
         self._contact_s = began_s
         if self._loop.time() - began_s < STALE_S:
-            self._feed.refuse("")
+            self._refuse("")
         if self.problem:
             _log.info("the bucket of backup_url answers again")
             self.problem = ""
@@ -450,7 +458,7 @@ class Copier:
                 if self._loop.time() - self._contact_s >= STALE_S:
                     if self._is_stopping:
                         raise UnavailableError(_NO_CONTACT)
-                    self._feed.refuse(_NO_CONTACT)
+                    self._refuse(_NO_CONTACT)
             elif self._feed.release_if_above(self._config.backlog_bytes_max):
                 _log.warning(
                     "the bucket of backup_url is too far behind, so the log isn't kept for it any more: the "

@@ -24,6 +24,7 @@ from tallymark_node.backup.continuous.full_backups import FullBackups
 from tallymark_node.backup.continuous.increments import WriterState
 from tallymark_node.backup.continuous.mender import Mender
 from tallymark_node.backup.continuous.new_history import take_revocations
+from tallymark_node.backup.continuous.port import CopierPort
 from tallymark_node.backup.continuous.replay import READS_MAX
 from tallymark_node.backup.continuous.start import BehindError, Options, Start
 from tallymark_node.backup.store_restore import DOWNLOADS_MAX
@@ -57,11 +58,12 @@ class ContinuousBackup:
 
     Attributes:
         ending: set when the process must end. Leaving `copying` then raises the reason.
-        copier, full_backups: exist during `copying`.
+        copier, full_backups, port: exist during `copying`.
     """
 
     copier: Copier
     full_backups: FullBackups
+    port: CopierPort
 
     def __init__(self, writer: Writer, offload: Offload, *, clock: Clock, rng: random.Random) -> None:
         self.ending = asyncio.Event()
@@ -99,6 +101,7 @@ class ContinuousBackup:
             clock=clock,
             rng=self._rng,
         )
+        self.port = CopierPort(config, copier, self.full_backups)
         copier.start()
         tasks = [asyncio.create_task(self.full_backups.run()), asyncio.create_task(self._on_end(config))]
         tasks.append(asyncio.create_task(Mender(self._writer.chain, feed.damage).run()))

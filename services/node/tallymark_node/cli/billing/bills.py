@@ -8,7 +8,16 @@ from typing import TYPE_CHECKING
 import click
 
 from tallymark_node import output
-from tallymark_node.cli.common import ACCOUNT, BY, STATUS_REFUSED, Options, ask, client_command, connected
+from tallymark_node.cli.common import (
+    ACCOUNT,
+    BY,
+    STATUS_REFUSED,
+    Options,
+    ask,
+    backup_status,
+    client_command,
+    connected,
+)
 from tallymark_node.cli.correcting.effects import cause_of
 from tallymark_node.cli.text.amounts import amount_text, measure_of, unit_names
 from tallymark_node.output import many
@@ -100,9 +109,10 @@ async def close(options: Options, month: str, account: int | str | None, yes: bo
         )
     async with connected(options) as client:
         found = await client.close_bills(month, account=account)
+    status = backup_status(lacks_backup=found.lacks_backup)
     if options.as_json:
         output.document(found)
-        return STATUS_REFUSED if found.unanswered else None
+        return STATUS_REFUSED if found.unanswered else status
     before = f"; {found.closed_before:,} closed before" if found.closed_before else ""
     output.line(f"closed {many(found.closed, 'bill')}{before}")
     if found.running:
@@ -112,7 +122,7 @@ async def close(options: Options, month: str, account: int | str | None, yes: bo
         )
     for name, reason in found.unanswered.items():
         output.safe_line(f"the bill of {name} stays open{': ' * bool(reason)}{reason}")
-    return STATUS_REFUSED if found.unanswered else None
+    return STATUS_REFUSED if found.unanswered else status
 
 
 def _span(period: Period, zone: ZoneTable | None = None) -> str:

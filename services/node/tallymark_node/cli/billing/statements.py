@@ -18,6 +18,7 @@ from tallymark_node.cli.common import (
     ACCOUNT,
     STATUS_REFUSED,
     Options,
+    backup_status,
     client_command,
     connected,
     metric,
@@ -121,7 +122,7 @@ async def settle(
     account: int | str | None,
     credit_note: str | None,
     invoice: str | None,
-) -> None:
+) -> int | None:
     """Mark adjustments of METRIC as settled by a credit note or an invoice.
 
     An adjustment can be settled only once: settling it with a different document is refused. Later exports
@@ -155,6 +156,7 @@ async def settle(
         output.document([json_output.adjustment(one, shown.totals) for one in found])
     else:
         shown.adjustments(found)
+    return backup_status(lacks_backup=found.lacks_backup)
 
 
 @statement.command(short_help="Write a statement of an account's final total.")

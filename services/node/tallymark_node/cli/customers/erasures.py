@@ -13,6 +13,7 @@ from tallymark_node.cli.common import (
     STATUS_INCOMPLETE,
     YES,
     Options,
+    backup_status,
     client_command,
     confirm,
     connected,
@@ -49,8 +50,7 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool, name
     Exit status: 4 if some data remains; run the command again to see where.
     """
     if name_only:
-        await _forget(options, str(account))
-        return None
+        return await _forget(options, str(account))
     seconds = parse.duration_seconds(wait)
     async with connected(options) as client:
         if not yes:
@@ -63,7 +63,8 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool, name
                 f"the account accepts no more events; its totals remain under the number {found.account_id}"
             )
         if seconds and not found.is_finished:
-            found = await client.accounts.erasure(found.account_id, wait=seconds)
+            follow = client.accounts.erase if found.lacks_backup else client.accounts.erasure
+            found = await follow(found.account_id, wait=seconds)
     if options.as_json:
         print_json(found)
     elif found.is_finished:
@@ -72,7 +73,8 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool, name
         output.line("the erasure is still in progress; remaining data:")
         for sentence in found.left:
             output.line(f"    {output.printable(sentence)}")
-    return None if found.is_finished else STATUS_INCOMPLETE
+    status = backup_status(lacks_backup=found.lacks_backup)
+    return status if found.is_finished else STATUS_INCOMPLETE
 
 
 @click.command()
@@ -100,17 +102,18 @@ async def erasures(options: Options) -> None:
 @click.command(hidden=True)
 @click.argument("name")
 @client_command
-async def forget(options: Options, name: str) -> None:
+async def forget(options: Options, name: str) -> int | None:
     """Alias for `tallymark accounts erase NAME --name-only`."""
-    await _forget(options, name)
+    return await _forget(options, name)
 
 
-async def _forget(options: Options, name: str) -> None:
+async def _forget(options: Options, name: str) -> int | None:
 
     async with connected(options) as client:
         found = await client.accounts.forget(name)
     text = f"removed the name {output.printable(name)}; its usage remains under the number {found.account_id}"
     report(options, found, text)
+    return backup_status(lacks_backup=found.lacks_backup)
 
 
 COMMANDS: Final = [erase, erasures, forget]

@@ -150,7 +150,7 @@ def partition_state(item: PartitionInfo, away: Collection[str] = ()) -> str:
 
 
 def show_status(info: ClusterInfo) -> None:
-    """Print the stores and the partitions."""
+    """Print the stores, the partitions and the backup."""
     output.table(
         ("store", "zone", "state", "address", "replicas", "assigned", "leads", "log MB", "error"),
         [
@@ -191,6 +191,11 @@ def show_status(info: ClusterInfo) -> None:
         title="Partitions",
         numbers={0, 3, 4, 5, 6},
     )
+    if info.backup is not None:
+        output.line()
+        output.safe_line(f"backup: {info.backup.summary}")
+        if info.backup.warning:
+            output.safe_line(f"attention: {info.backup.warning}")
 
 
 def info_json(info: ClusterInfo) -> dict[str, Any]:

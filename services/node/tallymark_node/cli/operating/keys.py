@@ -6,7 +6,7 @@ import click
 
 from tallymark_node import output
 from tallymark_node.cli import parse
-from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
+from tallymark_node.cli.common import ACCOUNT, Options, backup_status, client_command, connected
 from tallymark_node.cli.results import print_json, report
 from tallymark_protocol.permissions import Right
 
@@ -86,14 +86,15 @@ async def list_(options: Options) -> None:
 @keys.command()
 @click.argument("name")
 @client_command
-async def revoke(options: Options, name: str) -> None:
+async def revoke(options: Options, name: str) -> int | None:
     """Revoke a key.
 
     The key stops working within a second.
     """
     async with connected(options) as client:
-        await client.keys.revoke(name)
+        found = await client.keys.revoke(name)
     report(options, {"revoked": name}, f"revoked {name}")
+    return backup_status(lacks_backup=found.lacks_backup)
 
 
 @keys.command()
@@ -137,12 +138,13 @@ async def token(options: Options, account: int | str, expires: str, sets_caps: b
 @keys.command()
 @click.option("--end-earlier", is_flag=True, help="Also invalidate all existing tokens immediately.")
 @client_command
-async def renew_tokens(options: Options, end_earlier: bool) -> None:
+async def renew_tokens(options: Options, end_earlier: bool) -> int | None:
     """Rotate the secret that signs customer tokens."""
     async with connected(options) as client:
-        await client.keys.renew_tokens(ends_earlier=end_earlier)
+        found = await client.keys.renew_tokens(ends_earlier=end_earlier)
     report(
         options,
         {"renewed": True, "ended_earlier": end_earlier},
         "a new secret signs customer tokens" + (", and earlier tokens are invalid" if end_earlier else ""),
     )
+    return backup_status(lacks_backup=found.lacks_backup)

@@ -45,6 +45,8 @@ async def _cluster(options: Options, _: AsyncClient) -> _Summary:
             "a restore hasn't been ended, so periods aren't sealed: repeat what came after the backup, and "
             "then run `tallymark cluster end-restore`"
         )
+    if info.backup is not None and info.backup.warning:
+        problems.append(info.backup.warning)
     served = len(info.partitions) - len(leaderless)
     healthy = len(info.stores) - len(unwell)
     text = f"{healthy} of {len(info.stores)} stores healthy, "
@@ -151,14 +153,14 @@ _LINE_SECONDS = 5.0
 async def status(options: Options) -> int | None:
     """Show a summary of the server's health.
 
-    The summary covers the nodes' versions, the data's format, stores, memory and disk, definitions, running
-    operations, senders, webhooks and retention. Lines that your key has no right to read are marked as not
-    covered.
+    The summary covers the nodes' versions, the data's format, stores, memory and disk, the backup,
+    definitions, running operations, senders, webhooks and retention. Lines that your key has no right to read
+    are marked as not covered.
 
     Exit status: 1 if something needs attention.
     """
     from tallymark_documents.capacity import CapacityOut
-    from tallymark_documents.cluster import NodeOut
+    from tallymark_documents.cluster import NodeOut, backup_out
     from tallymark_documents.fields.conversion import convert
 
     async def summarise(name: str, client: AsyncClient) -> _Summary:
@@ -181,13 +183,17 @@ async def status(options: Options) -> int | None:
     capacities, info = found[0].capacities, found[0].cluster
     release = dict.fromkeys(("version", "format"), found[0].text) if info is None else _release_lines(info)
     lines = {"server": options.server, **release, "cluster": found[0].text, **_capacity_lines(capacities)}
+    if (backup := None if info is None else info.backup) is not None:
+        lines["backup"] = backup.summary
     lines |= {name: one.text for name, one in zip(_LINES, found, strict=True)}
     problems = [problem for one in found for problem in one.problems]
     if options.as_json:
         documents = {name: convert(CapacityOut, one) for name, one in capacities.items()}
         nodes = [] if info is None else [convert(NodeOut, node) for node in info.nodes]
         exact = {"format": None if info is None else info.data_format, "nodes": nodes}
-        output.document({**lines, **exact, "capacity": documents, "problems": problems})
+        output.document(
+            {**lines, **exact, "backup": backup_out(backup), "capacity": documents, "problems": problems}
+        )
     else:
         output.facts(lines.items())
         for problem in problems:
