@@ -246,6 +246,7 @@ class AsyncClient(
 
     def _link_up(self) -> None:
         self._names.forget()
+        self._aggregations.forget()
         if self._tracker is not None and self._gateways.topology is not None:
             self._tracker.connected(self._gateways.topology.cluster)
         self._sender.link_up()

@@ -86,7 +86,9 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
         terms = check_billing_day(day), time_zone, None if since is None else local_period(since, since)
         number = await self._client.account_number(account, timeout=timeout, registers=True)
         call = BillingSet(number, *terms, self._client._next_order())
-        return billing_of(await self._call(call, BillingResult, timeout))
+        result = await self._call(call, BillingResult, timeout)
+        self._client._keep_names([account])
+        return billing_of(result)
 
     async def billing(
         self, account: Account, *, at: Instant | None = None, timeout: float | None = None

@@ -3,7 +3,7 @@
 A name's number never changes, so the client doesn't look it up for each event. But the cluster can lose a
 name that the client has cached, when a caller forgets the name or the cluster is restored to an earlier
 state. Only a lookup registers the name again. The client therefore clears its cache when it connects to
-another gateway, and after `KEPT_SECONDS`.
+another gateway, and after `KEPT_SECONDS`. A call that outlasts its connection registers its names again.
 """
 
 from __future__ import annotations

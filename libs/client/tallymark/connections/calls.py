@@ -129,6 +129,16 @@ class AsyncCalls:
                     raise
             await asyncio.sleep(pause)
 
+    def _keep_names(self, accounts: Iterable[Account]) -> None:
+        """Register the names again that were looked up on an earlier connection.
+
+        Call this when data is stored under their numbers: a restore may have lost the names meanwhile.
+        """
+        known = self._names.numbers
+        self._deferred_names.register(
+            one for one in accounts if isinstance(one, str) and one not in known and plain_number(one) is None
+        )
+
     async def _number_of(self, account: Account, timeout: float | None) -> int:
         if not isinstance(account, str):
             return check_account_id(account)

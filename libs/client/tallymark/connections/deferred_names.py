@@ -1,4 +1,4 @@
-"""Registers the names that a store has deferred, once their takes are allowed.
+"""Registers names in the background: those of allowed takes, and those that a restore may have lost.
 
 A take doesn't wait for this. If it were cancelled during that wait, its caller would see a refusal although
 its event is stored. The exception is the API of a server with `backup_wait`, whose answer must outlast it.

@@ -47,10 +47,13 @@ class _Call:
         unnamed: events without a flight by index: the numbers of their accounts aren't known yet.
         newcomers: the same events; by `Newcomers` the call's index of the event at each position.
         kind, flags, is_brief: of all flights, as in `Flight`.
+        link: the link at the time when the names were looked up; None if there was none, or it isn't known.
+        named: the events, or the column of accounts, as the caller gave them.
     """
 
     __slots__ = (
-        "bad", "events", "flags", "flights", "is_brief", "kind", "n_events", "newcomers", "parts", "unnamed",
+        "bad", "events", "flags", "flights", "is_brief", "kind", "link", "n_events", "named", "newcomers",
+        "parts", "unnamed",
     )  # fmt: skip
 
     def __init__(
@@ -64,6 +67,8 @@ class _Call:
     ) -> None:
         self.n_events = n_events
         self.events = events
+        self.link: object = None
+        self.named: Any = events
         self.bad = prepared.bad
         self.unnamed = prepared.unnamed
         self.newcomers: dict[Newcomers, dict[int, int]] = {}
@@ -83,6 +88,18 @@ class _Call:
         self.flights.append(flight)
         # `ChunkPositions(…)` would run a function in Python.
         self.parts.append(tuple.__new__(ChunkPositions, (flight.chunk, indices)))
+
+    def accounts(self) -> Iterable[Any]:
+        """Return the accounts of the events in flights, as the caller gave them."""
+        if (
+            isinstance(self.named, str)
+            or not isinstance(self.named, Iterable)
+            or getattr(self.named, "ndim", 1) == 0
+        ):
+            return [self.named] if self.flights else []
+        unsent = {*self.unnamed, *(bad.index for bad in self.bad)}
+        sent = (one for index, one in enumerate(self.named) if index not in unsent)
+        return (one.account_id if isinstance(one, Event) else one for one in sent)
 
     def adopt(self) -> list[Flight]:
         """Take over the flights and faults of the call's newcomers, and return the flights.
@@ -135,7 +152,9 @@ class _Attempt(Landing):
 
     def landed(self) -> None:
         """Give the caller the receipt, or the exception: no flight of the call is under way."""
-        call = self.call
+        call, link = self.call, self.client._gateways.link
+        if link is not call.link and link is not None:
+            self.client._keep_names(call.accounts())
         if call.is_settled:
             self.set_result(call.receipt())
             return
@@ -261,6 +280,7 @@ class AsyncIngestCalls(AsyncCalls):
                 prepared = prepare_events(listed, self._names.numbers)
             flags = 0 if delivery is None else _flags(delivery, listed)
             call = _Call(len(listed), listed, prepared, flags)
+            call.link = self._gateways.link
         return await self._settle(call, deadline)
 
     async def _has_met(self, names: Collection[Any], accounts: Iterable[Any], deadline: float) -> bool:
@@ -318,6 +338,7 @@ class AsyncIngestCalls(AsyncCalls):
         bad = [at_index(one, fresh[one.index]) for one in prepared.bad]
         unnamed = {fresh[index]: event for index, event in prepared.unnamed.items()}
         call = _Call(len(events), events, Prepared([], bad, unnamed), flags)
+        call.link = None if resumed else self._gateways.link
         for flight, indices in resumed.items():
             if isinstance(flight, Newcomers):
                 call.newcomers = {flight: indices, **call.newcomers}
@@ -416,6 +437,7 @@ class AsyncIngestCalls(AsyncCalls):
             prepared = prepare()
         count = len(prepared.bad) + len(prepared.unnamed) + sum(body.event_count for body in prepared.bodies)
         call = _Call(count, None, prepared, flags, kind)
+        call.link, call.named = self._gateways.link, account_ids
         return await self._settle(call, deadline)
 
     async def take_all(self, events: Iterable[Event], *, timeout: float | None = None) -> list[Taken]:
@@ -447,6 +469,7 @@ class AsyncIngestCalls(AsyncCalls):
         prepared = await self._prepared(events, deadline, deferred)
         # The flights are brief: a late taking event would use up what its caller was refused.
         call = _Call(len(events), None, prepared, 0, FrameType.TAKE, True)
+        call.link, call.named = self._gateways.link, events
         for flight in call.flights:
             flight.brief_s = brief_s
         if sent is not None:
@@ -494,12 +517,15 @@ class AsyncIngestCalls(AsyncCalls):
         if prepared.bad:
             prepared = Prepared([], with_others_refused(prepared.bad, len(events)))
         call = _Call(len(events), None, prepared, FLAG_TOGETHER, FrameType.INGEST, is_brief)
+        call.link, call.named = self._gateways.link, events
         return await self._settle(call, deadline)
 
     async def _store_by_ids(self, events: Sequence[Event], timeout: float | None) -> Receipt:
         """Do as `ingest` does, but remember nothing after a failure: the events' ids make a repeat safe."""
         deadline = self._deadline(timeout)
-        return await self._settle(_Call(len(events), None, await self._prepared(events, deadline)), deadline)
+        call = _Call(len(events), None, await self._prepared(events, deadline))
+        call.link, call.named = self._gateways.link, events
+        return await self._settle(call, deadline)
 
     async def _prepared(
         self, events: Sequence[Event], deadline: float, deferred: dict[str, int] | None = None

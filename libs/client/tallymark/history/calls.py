@@ -64,7 +64,9 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         call = LevelSet(
             number, metric_code, level, time_ns, dict(properties or {}), self._next_order(), timestamp is None
         )
-        return int((await self._call_new(checked(call, "a level"), LevelResult, timeout)).change)
+        result = await self._call_new(checked(call, "a level"), LevelResult, timeout)
+        self._keep_names([account_id])
+        return int(result.change)
 
     async def void(
         self,

@@ -308,6 +308,10 @@ class Aggregations:
         self._known: dict[str, Aggregation] = {}
         self._until = 0.0  # on the loop's clock; afterwards another metric may have a code
 
+    def forget(self) -> None:
+        """Forget all metrics: the server of a new connection may have been restored without them."""
+        self._known = {}
+
     async def of(self, codes: Iterable[str], timeout: float | None) -> Mapping[str, Aggregation]:
         """Return what is known, with these metrics if they exist."""
         now = asyncio.get_running_loop().time()

@@ -252,7 +252,9 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
             asked = msgspec.structs.replace(call, account_id=number, order=self._next_order())
             return await self._call_new(asked, SubscriptionsResult, timeout)
 
-        return await change(self, attempt, timeout)
+        result = await change(self, attempt, timeout)
+        self._keep_names([account])
+        return result
 
     async def subscriptions(
         self, account: Account, *, include_paused: bool = False, timeout: float | None = None
