@@ -254,3 +254,13 @@ async def test_the_command_repairs_from_increments_too(tmp_path):
     for pattern in (MONTH, ARCHIVE):
         remove(tmp_path / "a", pattern)
     await command("check", "data", "--data-dir", tmp_path / "a", "--repair", tmp_path / "bucket")
+
+
+@LONG
+async def test_a_backup_that_lacks_a_file_is_better_than_damaged_increments(tmp_path):
+    async with served(tmp_path, MemoryTarget()) as server:
+        await fill(server)
+        base = server.copier.contents.base
+        remove(tmp_path, MONTH)
+        server.node.backup.full_backups.upkeep.damage = "an increment is missing"
+        await until(lambda: server.copier.contents.base != base)

@@ -146,7 +146,9 @@ class Copier:
                     await self._progress.wait()
         return self._copied >= wanted and not self._feed.given_up
 
-    async def rebase(self, take: Callable[[], Coroutine[Any, Any, Backup]]) -> Backup:
+    async def rebase(
+        self, take: Callable[[], Coroutine[Any, Any, Backup]], *, is_base_damaged: bool = False
+    ) -> Backup:
         """Take a full backup, and make it the base of later increments. One call at a time, after the claim.
 
         Raises:
@@ -155,7 +157,8 @@ class Copier:
             Exception: as `take`.
         """
         assert self.writer.newest is not None, "only the bucket's writer takes full backups"
-        await self._check_new_base(self._feed.damage.names())
+        if not is_base_damaged:
+            await self._check_new_base(self._feed.damage.names())
         after = self.writer.newest.number
         if self.has_gap:
             self._feed.keep([end.offset for end in self._feed.cut().ends])
@@ -163,7 +166,8 @@ class Copier:
         await asyncio.gather(taking, return_exceptions=True)
         if not taking.cancelled():
             backup = taking.result()
-            await self._check_new_base(lacking_in(backup))
+            if not is_base_damaged:
+                await self._check_new_base(lacking_in(backup))
             self._full = (backup, after)
             self._on_change()
             self._awaited = self._changes

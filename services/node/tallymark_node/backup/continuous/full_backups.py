@@ -86,7 +86,8 @@ class FullBackups:
     async def _rebase(self) -> None:
         began_ns = self._clock.monotonic_ns()
         try:
-            self.upkeep.after_backup(await self._copier.rebase(self._take))
+            backup = await self._copier.rebase(self._take, is_base_damaged=bool(self.upkeep.damage))
+            self.upkeep.after_backup(backup)
         except Exception as error:
             self._failure = f"a full backup has failed: {error}"
             _log.warning("%s", self._failure, exc_info=not isinstance(error, TallymarkError | OSError))
