@@ -98,6 +98,7 @@ next_order = AsyncClient._next_order  # orders a change after the client's earli
 topology = AsyncClient._topology
 partitions = AsyncClient._partitions
 check_unmoved = AsyncClient._check_unmoved
+registered_names = AsyncClient._registered_names
 registered_number = AsyncClient._registered_number
 advance_clock = AsyncClient._advance
 

@@ -123,3 +123,12 @@ def test_headers_that_could_mean_two_accounts_are_refused(node, attributes, caus
     """Customers with names in Latin-1 would all be one."""
     status, problem = send(node.api_address, **attributes)
     assert (status, cause in problem["detail"]) == (400, True), problem
+
+
+def test_a_space_after_the_subject_never_moves_usage_to_another_customer(api, node):
+    """The space is dropped only while no account has it in its name."""
+    assert send(node.api_address, b"bob ", id="1")[0] == 200
+    assert send(node.api_address, b"bob%20", id="2")[0] == 200
+    status, problem = send(node.api_address, b"bob ", id="3")
+    assert (status, "%20" in problem["detail"]) == (400, True)
+    assert [sum(models(api, name).values()) for name in ("bob", "bob%20")] == [1, 1]

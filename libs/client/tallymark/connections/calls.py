@@ -19,12 +19,14 @@ from tallymark.connections.gateways import Gateways, Role, backoff_seconds
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
+    NotAllowedError,
     NotFoundError,
     TallymarkError,
     UnavailableError,
 )
+from tallymark_protocol.limits import ACCOUNT_NAMES_CALL_MAX
 from tallymark_protocol.messages import AccountNumbers, AccountNumbersResult, CallOrder, Message, Topology
-from tallymark_protocol.values.account_names import account_to_read, plain_number
+from tallymark_protocol.values.account_names import account_of, account_to_read, plain_number
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 
 T = TypeVar("T")
@@ -136,7 +138,9 @@ class AsyncCalls:
         """
         known = self._names.numbers
         self._deferred_names.register(
-            one for one in accounts if isinstance(one, str) and one not in known and plain_number(one) is None
+            str.encode(one).decode()
+            for one in accounts
+            if isinstance(one, str) and one not in known and plain_number(one) is None
         )
 
     async def _number_of(self, account: Account, timeout: float | None) -> int:
@@ -160,6 +164,26 @@ class AsyncCalls:
         ):
             raise NotFoundError(f"no account has the name {account!r:.80}")
         return number
+
+    async def _registered_names(self, texts: Iterable[str]) -> list[str]:
+        """Return the texts that are names of accounts, as far as the key may know those accounts."""
+        names, found = [*filter(_is_name, texts)], []
+        for start in range(0, len(names), ACCOUNT_NAMES_CALL_MAX):
+            part = names[start : start + ACCOUNT_NAMES_CALL_MAX]
+            try:
+                result = await self._call(AccountNumbers(part), AccountNumbersResult, None)
+            except NotAllowedError:
+                for name in part if len(part) > 1 else ():
+                    found += await self._registered_names([name])
+                continue
+            unknown = {*result.unregistered, *result.refused}
+            for position in (at for item in result.unanswered for at in item.positions):
+                try:
+                    await self._registered_number(part[position], None)  # it waits for a leader
+                except NotFoundError:
+                    unknown.add(position)
+            found += [name for position, name in enumerate(part) if position not in unknown]
+        return found
 
     async def _topology(self, timeout: float | None) -> Topology:
         """Wait for a gateway, and return what it has told about the cluster."""
@@ -227,6 +251,13 @@ class AsyncCalls:
         self, message: Message, kind: type[Any], deadline: float, earlier: TallymarkError | None
     ) -> Any:
         return await self._gateways.call(message, kind, deadline, earlier=earlier)
+
+
+def _is_name(text: str) -> bool:
+    try:
+        return isinstance(account_of(text), str)
+    except InvalidRequestError:
+        return False
 
 
 async def some_at_once(calls: Iterable[Awaitable[T]], most: int = 4) -> list[T]:

@@ -31,6 +31,7 @@ from tallymark_files.ingestion.lookalike_names import confusable_names
 from tallymark_files.ingestion.preview import ACCOUNTS_MAX
 from tallymark_files.ingestion.rows_in_loads import RowsInLoads
 from tallymark_files.ingestion.sent_by_programs import SentAsWell
+from tallymark_files.ingestion.untidy_accounts import UntidyAccounts
 from tallymark_files.mapping import Manner
 from tallymark_files.recognition.plan import FilePlan
 from tallymark_files.rows.converter import EventReader
@@ -158,6 +159,14 @@ class _Flight(msgspec.Struct):
     differing: int = 0  # of these, events that the file has with another value, time or property
     refused: dict[int, str] = {}  # by the index of a row
 
+    def without(self, reasons: dict[int, str]) -> Iterator[EventColumns]:
+        """Yield the batch's events, and refuse those of some rows, which are given by their indexes."""
+        for events in self.batch.events:
+            is_refused = np.isin(events.indexes, [*reasons])
+            self.refused |= {index: reasons[index] for index in events.indexes[is_refused].tolist()}
+            if not is_refused.all():
+                yield events.chosen(np.flatnonzero(~is_refused)) if reasons else events
+
     def unknown(self, events: EventColumns, known: Known | None, conflict: str) -> EventColumns:
         """Return the events that are not stored yet, and note the outcomes of the others."""
         if known is None:
@@ -215,7 +224,7 @@ async def load(
     """
     reader.has_other_ids = earlier is not None and await earlier.may_know(reader.metrics)
     loop = asyncio.get_running_loop()
-    reading = _Reading(rows, reader, tally)
+    reading, untidy = _Reading(rows, reader, tally), UntidyAccounts(client)
     slots = asyncio.Semaphore(in_flight)
     flights: asyncio.Queue[_Flight | None] = asyncio.Queue()
     sending: set[asyncio.Task[Receipt]] = set()
@@ -230,7 +239,7 @@ async def load(
                 await slots.acquire()
                 reading.check()  # batches after a failure must not overtake it
                 flight = _Flight(batch)
-                for events in batch.events:
+                for events in flight.without(await untidy.refusals(batch)):
                     if earlier is not None:
                         events = flight.unknown(events, await earlier.known(batch, events), reader.conflict)
                     if in_loads is not None and len(indexes := await in_loads.known(events)):

@@ -24,7 +24,14 @@ from tallymark_files.rows.notations import Forms
 from tallymark_files.rows.row_filter import RowFilter
 from tallymark_files.rows.skipped import EMPTY, FILTERED, find_no_usage
 from tallymark_files.rows.sum_checks import SumChecks
-from tallymark_files.rows.texts import Accounts, Properties, read_accounts, read_properties, tidy_text
+from tallymark_files.rows.texts import (
+    Accounts,
+    Properties,
+    read_accounts,
+    read_properties,
+    tidy_text,
+    untidy_texts,
+)
 from tallymark_files.rows.total_rows import SumRows
 from tallymark_protocol.limits import DECIMALS_MAX
 from tallymark_protocol.model import MetricSchema, OperationType, UniqueType
@@ -183,7 +190,12 @@ class EventReader:
                 BadRow(rows.lines[index], problems[index], fields.get(index, ())) for index in refused
             )
             found.rejected.sort(key=lambda row: row.line)
-        return found._replace(equal=equal, repeated=repeated)
+        return found._replace(
+            equal=equal,
+            repeated=repeated,
+            account_cells=account_cells,
+            untidy_accounts=untidy_texts(account_cells),
+        )
 
     def _search_sums(self, sums: SumRows) -> None:
         """Show all rows of the file to a search for sums."""

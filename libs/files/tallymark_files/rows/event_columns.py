@@ -96,6 +96,8 @@ class Batch(NamedTuple):
     source: Rows
     equal: int  # events that say the same as an earlier one of the file, and have no ids of their own
     repeated: int = 0  # events whose id came before in the file, and which a preview leaves out
+    account_cells: Any = None  # the rows' accounts, as the file has them
+    untidy_accounts: tuple[str, ...] = ()  # the different texts among them that `tidy_text` changes
 
 
 def sample_of(count: int) -> Ints:

@@ -32,6 +32,13 @@ def tidy_text(text: str) -> str:
     return text.strip() if text.isascii() else unicodedata.normalize("NFC", text).strip()
 
 
+def untidy_texts(cells: pa.Array) -> tuple[str, ...]:
+    """Return a column's different texts that `tidy_text` changes, and that may be names of accounts."""
+    is_padded = pc.or_(pc.starts_with(cells, " "), pc.ends_with(cells, " "))
+    texts = cells.filter(pc.or_(is_padded, pc.invert(pc.string_is_ascii(cells)))).unique().to_pylist()
+    return tuple(text for text in texts if tidy_text(text) != text)
+
+
 class Accounts(NamedTuple):
     """A column of accounts."""
 

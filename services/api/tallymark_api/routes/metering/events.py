@@ -29,7 +29,7 @@ from tallymark_api.requests.event_bodies import (
 from tallymark_api.requests.json_arrays import PIECE_BYTES, json_pieces, line_pieces
 from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Repeats, Route
 from tallymark_documents import values
-from tallymark_documents.cloud_events import BATCH, CloudEvent, check, usage_of
+from tallymark_documents.cloud_events import BATCH, ONE, CloudEvent, check, usage_of
 from tallymark_documents.events import event_of
 from tallymark_documents.problems import (
     TITLES,
@@ -45,6 +45,7 @@ from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.permissions import EVERYTHING, Right, ingest_refusals, rights_to_store
+from tallymark_runtime.http.request import untrimmed
 
 _ABSENT: Final = values.ABSENT
 _COUNT: Final = AggType.COUNT  # looking up a member of an enum is slow
@@ -148,6 +149,10 @@ async def _read(context: ApiContext, call: Call, content_type: str, key: str) ->
             if context.has_test_clock:
                 given = [(index, _without_own_time(item)) for index, item in given]
         else:
+            if not has_clouds and content_type not in {ONE, BATCH}:
+                await _check_trimmed_subject(
+                    context, call.headers.get("ce-subject", ""), clouds[0][0][1].subject or ""
+                )
             given, refused, metrics = await _counted(context, clouds)
             counting |= metrics
         await reader.add(given, refused)
@@ -160,6 +165,20 @@ async def _read(context: ApiContext, call: Call, content_type: str, key: str) ->
     ):
         reader.refuse_uncovered()
     return reader.reading(counting)
+
+
+async def _check_trimmed_subject(context: ApiContext, header: str, subject: str) -> None:
+    """Refuse an event in headers that would count for "bob", if it was sent for the account "bob "."""
+    sent = subject + untrimmed(header)[len(header) :]
+    if (
+        sent != subject
+        and not header.endswith('"')
+        and await internal.registered_names(context.client, [sent])
+    ):
+        raise InvalidRequestError(
+            f"the header ce-subject ends with a space, which HTTP drops, and the account {sent!r} exists: "
+            "write a space of the name as %20"
+        )
 
 
 def _without_own_time(item: NewEvent) -> NewEvent:
