@@ -1,5 +1,6 @@
 """What a replaced server or an old snapshot has beyond its bucket is loaded once, or is listed."""
 
+import asyncio
 import contextlib
 import re
 import shutil
@@ -11,6 +12,7 @@ import pytest
 from tallymark import (
     AggType,
     AlreadyExistsError,
+    AsyncClient,
     Draw,
     Event,
     EventSource,
@@ -20,10 +22,12 @@ from tallymark import (
     UnavailableError,
 )
 from tallymark_node.backup.continuous import copier, increments
+from tallymark_node.backup.continuous.chain import Chain
+from tallymark_node.backup.continuous.set_aside.export import save_lost
 from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_runtime.object_stores.targets import MemoryTarget
 
-from .backed_up_servers import Line, command, served, until
+from .backed_up_servers import ADMIN, Line, command, served, until
 from .test_node_continuous import cut_off, refusal, writer_in
 
 
@@ -134,6 +138,32 @@ async def test_a_snapshot_that_ran_on_alone_gives_exactly_its_own_events(tmp_pat
             assert "no erasure reaches it" in caplog.text
             await load_twice(server, caplog.text)
             assert await server.total() == 503 + 1_000 * events
+
+
+@pytest.mark.long
+async def test_a_call_without_ids_that_was_retried_at_the_new_server_is_left_out(tmp_path):
+    bucket, event = MemoryTarget(), Event("acme", "calls", 10)
+    async with contextlib.AsyncExitStack() as stack:
+        async with cut_off(tmp_path / "old", bucket) as (old, line):
+            client = await stack.enter_async_context(AsyncClient([old.node.address], key=ADMIN))
+            await client.metrics.create(MetricSchema(code="calls", agg_type=AggType.SUM))
+            await client.ingest(Event("acme", "calls", 1))
+            assert await old.copier.wait_copied()
+            line.is_cut = True
+            await old.add(100)
+            await until(lambda: old.copier.problem)
+            old.copier._feed.holds_commits = True  # the next event is stored, and gets no answer
+            with pytest.raises(TallymarkError):
+                await client.ingest([event], timeout=0.5)
+        assert "lacks 2 events without ids" in await save_lost(
+            Chain(bucket, asyncio.to_thread), tmp_path / "old", tmp_path / "old/set-aside/1", waits=False
+        )
+        port = int(old.node.address.rpartition(":")[2])
+        async with served(tmp_path / "new", bucket, backup_replaces=old.copier.writer.name, port=port) as new:
+            await client.ingest([event])
+            assert await new.copier.wait_copied()
+            await load_twice(new, await refusal(tmp_path / "old", bucket))
+            assert await new.total() == 111
 
 
 @pytest.mark.long

@@ -10,8 +10,6 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-import msgspec
-
 from tallymark_node.backup import layout
 from tallymark_node.backup.continuous import moments, states
 from tallymark_node.backup.continuous.chain import Chain
@@ -27,7 +25,6 @@ from tallymark_protocol.periods.instants import rfc3339
 from tallymark_runtime.data_format import LaterFormatError
 from tallymark_runtime.object_stores.targets import ConditionalTarget, Target
 from tallymark_runtime.recovery import encryption
-from tallymark_store.checkpoints.checkpoint import Manifest
 from tallymark_store.dedicated_threads import DedicatedThreads
 
 
@@ -122,7 +119,7 @@ class Selector:
             newest = next(readable_backups(self._target), None)
             if newest and self.last and newest.number > self.last.contents.base.backup:
                 return newest
-        return None if self.last is None else backup_after(self._target, self.last)
+        return None if self.last is None else states.backup_after(self._target, self.last)
 
     async def later_state(self, selected: Selected, secrets: Sequence[str]) -> LaterState | None:
         """Return the newest state of the selected cluster; None if that is the selected state."""
@@ -163,25 +160,3 @@ def selector_of(target: Target) -> Iterator[Selector]:
         selector = Selector(target, Chain(target, threads) if isinstance(target, ConditionalTarget) else None)
         asyncio.run(selector.load())
         yield selector
-
-
-def backup_after(target: Target, last: Moment) -> Backup | None:
-    """Return the newest full backup that goes beyond the last increment, as with several processes."""
-    contents = last.contents
-    for backup in readable_backups(target):
-        if backup.number <= contents.base.backup:
-            break
-        if backup.taken_ns <= last.cut_ns or backup.cluster.lasting_id != contents.cluster.lasting_id:
-            continue
-        # Every start has a higher epoch. A replaced server may finish a backup, but under its old epoch.
-        if backup.cluster != contents.cluster or any(
-            _last_epoch(part) > end.epoch for part, end in zip(backup.partitions, contents.ends, strict=True)
-        ):
-            return backup
-    return None
-
-
-def _last_epoch(part: layout.PartitionBackup) -> int:
-    if part.log:
-        return part.log[-1].end_epoch
-    return msgspec.msgpack.decode(part.checkpoint, type=Manifest).epoch if part.checkpoint else 0

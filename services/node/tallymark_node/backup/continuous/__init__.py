@@ -8,6 +8,7 @@
     start         decides whether a folder is served, restored from the bucket, or refused
     directory     the data directory, as a start needs it
     replay        restores a full backup and the increments after it
+    set_aside     saves what a replaced folder has beyond the bucket
     new_history   gives a restored folder the bucket's last erasures and revocations
     former_archives  deletes the files of earlier writers at `archive_url`
     states        reads a moment's keys, and finds the last moment before damage

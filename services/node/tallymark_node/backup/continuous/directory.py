@@ -92,7 +92,7 @@ class DataDirectory:
         return self._path / SET_ASIDE / str(max(map(int, filter(str.isdecimal, earlier)), default=0) + 1)
 
     async def _save_lost(self, aside: Path) -> str:
-        from tallymark_node.backup.set_aside.export import save_lost  # late: few starts need it
+        from tallymark_node.backup.continuous.set_aside.export import save_lost  # late: few starts need it
 
         return await save_lost(self._chain, self._path, aside, waits=self._waits)
 

@@ -115,5 +115,5 @@ async def _bisect(chain: Chain, time_ns: int, before: Moment, after: Moment) -> 
 async def _read(chain: Chain, number: int) -> Moment | None:
     with contextlib.suppress(DamagedObjectError):
         increment = await chain.read(number)
-        return increment.contents and Moment(increment, increment.contents)
+        return None if increment.contents is None else Moment(increment, increment.contents)
     return None

@@ -11,7 +11,6 @@ from tallymark_node.backup.continuous import states
 from tallymark_node.backup.continuous.claims import Writer
 from tallymark_node.backup.continuous.moments import Moment
 from tallymark_node.backup.revocations import LaterState, with_revocations
-from tallymark_node.backup.selection import backup_after
 from tallymark_node.config import Settings
 from tallymark_node.protection import cluster_secrets
 from tallymark_node.roles import open_coordinator
@@ -31,7 +30,7 @@ async def take_revocations(
     if claim is None or claim.contents is None or cluster in {None, claim.contents.cluster}:
         return
     last = Moment(claim, claim.contents)
-    if await chain.request(backup_after, chain.target, last):
+    if await chain.request(states.backup_after, chain.target, last):
         return  # the increments are older than the backups that the restore has read
     later = await states.later_state(chain, last, cluster_secrets(settings))
     coordinator = open_coordinator(settings)

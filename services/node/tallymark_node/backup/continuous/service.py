@@ -200,6 +200,7 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
         try:
             yield ContinuousBackup(writer, offload, clock=RealClock(), rng=new_random())
         except ReplacedError as error:  # the store and the coordinator are closed by now
+            report(f"warning: {error.message}: saving the later events, as any start on this folder does")
             advice = await directory.save_for_successor()
             raise UnavailableError(f"{error.message}. {advice}", retriable=False) from None
 

@@ -6,18 +6,23 @@ import contextlib
 from collections.abc import Sequence
 from typing import Final
 
+import msgspec
+
 from tallymark_node.backup import layout
 from tallymark_node.backup.continuous import increments, moments
 from tallymark_node.backup.continuous.chain import Chain, in_order
 from tallymark_node.backup.continuous.increments import Increment
 from tallymark_node.backup.continuous.moments import Moment
 from tallymark_node.backup.continuous.replay import READS_MAX, load_base
-from tallymark_node.backup.layout import DamagedObjectError
+from tallymark_node.backup.history import readable_backups
+from tallymark_node.backup.layout import Backup, DamagedObjectError
 from tallymark_node.backup.revocations import LaterState
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_runtime.coordinator import KeyValue
+from tallymark_runtime.object_stores.targets import Target
 from tallymark_runtime.recovery import encryption
+from tallymark_store.checkpoints.checkpoint import Manifest
 
 _PART_READS_MAX: Final = 8  # increments whose parts are checked at a time
 
@@ -97,3 +102,25 @@ async def _intact_up_to(chain: Chain, moment: Moment, error: RemoteProtocolError
         while await anext(found, False):
             intact += 1
     return intact - (increments.name_of(intact) in error.message)
+
+
+def backup_after(target: Target, last: Moment) -> Backup | None:
+    """Return the newest full backup that goes beyond the last increment, as with several processes."""
+    contents = last.contents
+    for backup in readable_backups(target):
+        if backup.number <= contents.base.backup:
+            break
+        if backup.taken_ns <= last.cut_ns or backup.cluster.lasting_id != contents.cluster.lasting_id:
+            continue
+        # Every start has a higher epoch. A replaced server may finish a backup, but under its old epoch.
+        if backup.cluster != contents.cluster or any(
+            _last_epoch(part) > end.epoch for part, end in zip(backup.partitions, contents.ends, strict=True)
+        ):
+            return backup
+    return None
+
+
+def _last_epoch(part: layout.PartitionBackup) -> int:
+    if part.log:
+        return part.log[-1].end_epoch
+    return msgspec.msgpack.decode(part.checkpoint, type=Manifest).epoch if part.checkpoint else 0

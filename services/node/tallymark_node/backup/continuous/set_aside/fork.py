@@ -30,6 +30,7 @@ class Fork:
             the last state of its writer.
         is_exact: whether the folder is known to contain `contents`.
         has_waited: whether it was written with `backup_wait`; None if that is unknown.
+        later: the numbers of the bucket's increments after `contents`.
         has_new_history: whether the bucket's newest state is that of a restored or moved cluster.
     """
 
@@ -37,6 +38,7 @@ class Fork:
         self.contents = (noted and noted.contents) or last
         self.is_exact = noted is not None
         self.has_waited = None if noted is None else noted.state is WriterState.WAITING
+        self.later = range(0)
         self.has_new_history = False
         self._last_ends = last.ends
         self._read_from: dict[int, int] = {}  # by partition: the first offset that `add_records` got
@@ -88,6 +90,7 @@ async def find(chain: Chain, noted: Mapping[str, int]) -> Fork | None:
     with contextlib.suppress(DamagedObjectError):  # the increments may have expired
         fork = Fork(last, await chain.read(number))
         await _read_unnoted(chain, fork, range(number + 1, newest.number + 1))
+    fork.later = range(number + 1, newest.number + 1)
     fork.has_new_history = newest.contents is not None and newest.contents.cluster != last.cluster
     return fork
 

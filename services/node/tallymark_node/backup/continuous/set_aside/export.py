@@ -33,8 +33,9 @@ from tallymark.tracking.file_names import cluster_label
 from tallymark.tracking.kept_files import line_of
 from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.backup.continuous.folder_mark import FolderMark
-from tallymark_node.backup.set_aside.folder_events import PartitionEvents, Row, open_log
-from tallymark_node.backup.set_aside.fork import Fork, find
+from tallymark_node.backup.continuous.set_aside.folder_events import PartitionEvents, Row, open_log
+from tallymark_node.backup.continuous.set_aside.fork import Fork, find
+from tallymark_node.backup.continuous.set_aside.retries import retried_offsets
 from tallymark_node.data_folder import store_folder
 from tallymark_node.output import many, printable
 from tallymark_protocol.definitions import voids
@@ -70,8 +71,8 @@ _PLACE: Final = re.compile(r"the event at ([0-9]+):([0-9]+)")
 _ADVICE: Final = {
     "events": "The bucket lacks {events} with ids. Load them into the server that has the bucket with "
     "`{command}`: each counts once.",
-    "without-ids": "The bucket lacks {events} without ids. `{command}` loads them, but an event whose call "
-    "got no answer, and was retried at the other server, would count twice: check them first.",
+    "without-ids": "The bucket lacks {events} without ids. `{command}` loads them. The retries that "
+    "were found in the bucket are left out, but any other retry of an unanswered call would count twice.",
     "unacknowledged": "Don't load the {events} in {folder}: with backup_wait they weren't acknowledged, "
     "unless they were ASYNC, and their callers retry them.",
 }
@@ -80,7 +81,7 @@ _ADVICE: Final = {
 class _Summary(msgspec.Struct, frozen=True):
     """A finished export, which a start that is refused again doesn't repeat."""
 
-    source: list[int]  # the ends of the folder's logs
+    source: list[int]  # the ends of the folder's logs, and the number of retried events
     sentences: list[str]
 
 
@@ -91,7 +92,7 @@ async def save_lost(chain: Chain, data_dir: Path, aside: Path, *, waits: bool) -
     """
     try:
         fork = await find(chain, FolderMark(RealDisk(store_folder(data_dir, 1))).numbers)
-        sentences = await wait_despite_cancel(asyncio.to_thread(_save, fork, data_dir, aside / "lost", waits))
+        sentences = await _save(chain, fork, data_dir, aside / "lost", waits)
     except Exception as error:  # the folder may have any damage, which must not keep a server from starting
         _log.debug("the export has failed", exc_info=True)
         return f"Whether that data has events which the bucket lacks can't be checked: {error}"
@@ -103,29 +104,35 @@ async def save_lost(chain: Chain, data_dir: Path, aside: Path, *, waits: bool) -
     return " ".join(sentences).removesuffix(".") or "The bucket has all of this folder's events and changes"
 
 
-def _save(fork: Fork | None, data_dir: Path, lost: Path, waits: bool) -> list[str]:
+async def _save(chain: Chain, fork: Fork | None, data_dir: Path, lost: Path, waits: bool) -> list[str]:
     image, store = read_image(data_dir / "coordinator"), RealDisk(store_folder(data_dir, 1))
     items = [] if image is None else list(image.items)
     cluster = next((decode_value(Cluster, item) for item in items if item.key == CLUSTER), None)
     if fork is None or cluster != fork.contents.cluster:
         raise UnavailableError("the folder doesn't say which part of the backup it contains")
-    wal, damages = open_log(store)
+    wal, damages = await asyncio.to_thread(open_log, store)
     with contextlib.closing(wal):
         ends = [wal.log_end(number) for number in range(len(fork.contents.ends))]
+        retried = await retried_offsets(chain, fork, wal)
+        source = [*ends, sum(map(len, retried.values()))]
         with contextlib.suppress(OSError, msgspec.DecodeError):
-            if (earlier := msgspec.json.decode((lost / _SUMMARY).read_bytes(), type=_Summary)).source == ends:
+            if (
+                earlier := msgspec.json.decode((lost / _SUMMARY).read_bytes(), type=_Summary)
+            ).source == source:
                 return earlier.sentences
         shutil.rmtree(lost, ignore_errors=True)
-        lost.mkdir(0o700, parents=True)
+        await asyncio.to_thread(lost.mkdir, 0o700, parents=True)
         export = _Export(fork, items, RealDisk(lost), waits and fork.has_waited is not False)
         export.changes.update(damages)
         for number, end in enumerate(ends):
             if (start := fork.first_offset(number)) < end:
-                export.add_partition(
-                    number, PartitionEvents(store, wal, fork.contents.cluster, number, start)
+                opening = asyncio.to_thread(PartitionEvents, store, wal, fork.contents.cluster, number, start)
+                events = await wait_despite_cancel(opening)
+                await wait_despite_cancel(
+                    asyncio.to_thread(export.add_partition, number, events, retried.get(number, set()))
                 )
     sentences = export.finish(lost)
-    write_synced(RealDisk(lost), _SUMMARY, msgspec.json.encode(_Summary(ends, sentences)))
+    write_synced(RealDisk(lost), _SUMMARY, msgspec.json.encode(_Summary(source, sentences)))
     return sentences
 
 
@@ -175,7 +182,7 @@ class _Export:
         is_shared = int(place[1]) < len(ends) and int(place[2]) < ends[int(place[1])].offset
         return place[0] if is_shared else "a later event (don't repeat this for a count or a sum)"
 
-    def add_partition(self, number: int, events: PartitionEvents) -> None:
+    def add_partition(self, number: int, events: PartitionEvents, retried: set[int]) -> None:
         """Export the events of a partition that the bucket lacks."""
 
         def rows() -> Iterator[Row]:
@@ -203,7 +210,7 @@ class _Export:
                 self._left_out[f"of the deleted metric {row.metric}"] += 1
             elif _amends_a_counted_event(row, cancelled):
                 self._left_out["of amendments, which you must repeat"] += 1
-            else:
+            elif row.offset not in retried:
                 self._add_usage(number, row, name)
 
     def _without_copies(self, rows: Iterable[Row], voided: set[int], cancelled: set[int]) -> Iterator[Row]:
