@@ -53,6 +53,17 @@ def server() -> Iterator[BucketServer]:
         yield server
 
 
+@pytest.mark.parametrize("kind", ["s3", "gs", "abfs"])
+def test_many_objects_are_deleted_despite_a_missing_one(server: BucketServer, kind: str) -> None:
+    """This server also refuses S3's bulk deletions."""
+    server.objects = {f"of/us/folder/{name}": b"" for name in "bcd"}
+    open_target(server.url(kind)).delete_all("folder", ["a", "b", "c"])
+    assert list(server.objects) == ["of/us/folder/d"]
+    server.refuse = lambda _: 403
+    with pytest.raises(OSError, match="403"):
+        open_target(server.url(kind)).delete_all("folder", ["d"])
+
+
 def test_a_store_without_streaming_checksums_takes_objects(server: BucketServer) -> None:
     """Many compatible stores refuse checksums that come with the content."""
     server.rights = ""

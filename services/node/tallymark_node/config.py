@@ -170,7 +170,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     # Answer a change only once the bucket has it, so that a lost disk loses nothing. Only for a single server
     # with one process.
     backup_wait: bool = False
-    # The longest time that a change waits for its upload.
+    # The longest time that a change waits for its upload. With several processes or in a cluster, the time
+    # between [scheduled backups](backups.md#scheduled-backups): at least 60, and by default 3600.
     backup_interval_s: float = 1.0
     # For how many days every moment can be restored. The newest state is always kept.
     backup_keep_days: int = 30

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from tallymark_framing.addresses import join_address, split_address
+from tallymark_node.backup.scheduled import service as scheduled
 from tallymark_node.config import Settings
 from tallymark_node.data_folder import (
     is_put_back,
@@ -111,6 +112,7 @@ async def running(
     """
     _check_folders(Path(settings.data_dir))
     check_replication(settings, count)
+    scheduled.check_settings(settings)
     if settings.test_clock:
         raise InvalidRequestError(ONE_PROCESS)
     clock, secret = RealClock(), new_secret()
@@ -121,6 +123,7 @@ async def running(
         settings = await with_stored_name(settings, coordinator)
         protection = await stack.enter_async_context(protected(settings, secret))
         moving = await stack.enter_async_context(following_move(coordinator, Path(settings.data_dir)))
+        scheduler = await scheduled.prepare(stack, settings, coordinator, protection.secrets, report)
         keys = await follow_keys(settings, coordinator, clock)
         stack.push_async_callback(keys.close)
         server = FrameServer(
@@ -157,6 +160,7 @@ async def running(
         addresses, *_ = await asyncio.gather(*(worker.ready for worker in workers))
         note_store_count(Path(settings.data_dir), count)
         await _spread(address)
+        scheduled.schedule(stack, scheduler)
         yield Server(
             address,
             f"{addresses} processes={count}",

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from tallymark_framing.addresses import join_address
 from tallymark_framing.system_calls import IS_LINUX
+from tallymark_node.backup.scheduled import service as scheduled
 from tallymark_node.config import ROLES, Settings, open_coordinator_of
 from tallymark_node.data_folder import check_formats, check_not_restoring, store_folder
 from tallymark_node.grpc_endpoint import grpc_served
@@ -81,6 +82,9 @@ async def running(
         raise InvalidRequestError(f"there is no role {role!r}; there are: {', '.join(ROLES)}")
     if settings.test_clock:
         raise InvalidRequestError(ONE_PROCESS)
+    scheduled.check_settings(settings)
+    if settings.backup_url and role != "store":
+        report(f"the role {role} takes no backups: backup_url has an effect only on stores")
     if not IS_LINUX:
         report("warning: clusters are supported only on Linux; on this system use `tallymark serve`")
     rng, stop = new_random(), stop or asyncio.Event()
@@ -109,6 +113,10 @@ async def running(
             keys = await follow_keys(settings, coordinator, clock)
             stack.push_async_callback(keys.close)
             _, for_nodes = protection.guards(keys, clock)
+            scheduler = None
+            if settings.backup_url:
+                preparing = scheduled.prepare(stack, settings, coordinator, protection.secrets, report)
+                scheduler = await _unless_stopped(preparing, stop)
             starting = store.serve(
                 store_config(settings, listen),
                 RealDisk(store_folder(Path(settings.data_dir), 1)),
@@ -129,6 +137,7 @@ async def running(
             stores = await (_unless_stopped(starting, stop) if is_etcd(settings.coordinator) else starting)
             stack.push_async_callback(stores.close)
             monitor.watch_store(stores)
+            scheduled.schedule(stack, scheduler)
             grpc = await stack.enter_async_context(grpc_served(settings, monitor.readiness, guard=for_nodes))
             stack.callback(monitor.stopping)
             failed = (stores.failed,) if embedded is None else (stores.failed, embedded.failed)

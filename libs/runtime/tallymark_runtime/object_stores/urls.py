@@ -44,5 +44,5 @@ def open_conditional_target(location: str) -> ConditionalTarget:
     """Open a folder or a bucket. Raises InvalidRequestError for any other location."""
     target = open_target(location)
     if not isinstance(target, ConditionalTarget):
-        raise InvalidRequestError("a continuous backup needs conditional writes: choose a bucket or a folder")
+        raise InvalidRequestError("backup_url needs conditional writes: choose a bucket or a folder")
     return target

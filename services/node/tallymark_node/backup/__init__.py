@@ -1,6 +1,7 @@
 """Backup and restore of a cluster.
 
     continuous    the continuous backup of a server with one process
+    scheduled     the scheduled backups of several processes, or of a cluster
     cuts          a consistent point in time across the coordinator and all partitions
     writer        writes a backup of one cut
     reuse         reads back the objects that a backup reuses

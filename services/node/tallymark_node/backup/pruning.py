@@ -133,7 +133,8 @@ async def _delete_backups(
     # A backup that came and went since the last run may have listed any object.
     newest = max(seen, default=0)
     has_seen_all = sum(other > before.newest for other in seen) == newest - before.newest
-    known = before.since_ns if has_seen_all else {}
+    # A time in the future is that of a wrong clock.
+    known = {name: min(ns, now_ns) for name, ns in before.since_ns.items()} if has_seen_all else {}
     since_ns = {name: now_ns if name in listed else known.get(name, now_ns) for name in existing - needed}
     due = sorted(name for name, first_ns in since_ns.items() if now_ns - first_ns >= UNLISTED_NS)
     # The record omits the due objects: a backup may store one again, and that object needs a day of its own.

@@ -34,7 +34,7 @@ from tallymark_node.backup.revocations import LaterState, with_revocations
 from tallymark_node.backup.store_restore import DOWNLOADS_MAX, StoreRestorer
 from tallymark_node.data_folder import BACKUP_LOCK, RECOVERING, RESTORING, SET_ASIDE
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_runtime.auth.access import KEYS, KeyRecord
+from tallymark_runtime.auth.access import KEYS, REQUIRED, KeyRecord
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, KeyValue
 from tallymark_runtime.coordinator.local import read_image, write_image
@@ -177,9 +177,8 @@ class Restorer:
             raise InvalidRequestError(f"a server is running or waiting on {folder}: stop it first") from None
         try:
             image = read_image(folder / "coordinator")
-            new_cluster.check_unused(
-                folder, "restore", ignored if image and image.items else ignored + _OF_A_START
-            )
+            has_data = image is not None and any(item.key != REQUIRED for item in image.items)
+            new_cluster.check_unused(folder, "restore", ignored if has_data else ignored + _OF_A_START)
             for name in (RECOVERING, "coordinator"):
                 if (folder / name).exists():
                     shutil.rmtree(folder / name)

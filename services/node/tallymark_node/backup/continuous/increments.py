@@ -5,6 +5,7 @@
     increments/000001/234/567                 the increment 1,234,567
     increments/000001/234/567.<writer>.<n>    a part of its records, in the format of `packed_records`
     replaced/<writer>                         asks a busy writer to stop
+    upkeep.json                               the progress of verification and expiry (`upkeep`)
 
     0   8s   magic "TMINCREM"     12  u32  CRC-32C of the data format and the body
     8   u32  data format          16       body: `Increment`, MessagePack

@@ -36,7 +36,7 @@ from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_runtime.cluster.records import CLUSTER, Cluster, decode_value, read_cluster
 from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.disk import DiskError, RealDisk
-from tallymark_runtime.object_stores.targets import FolderTarget, without_secrets
+from tallymark_runtime.object_stores.targets import ConditionalTarget, FolderTarget, without_secrets
 from tallymark_runtime.object_stores.urls import open_conditional_target
 from tallymark_runtime.system.clock import Clock, RealClock
 from tallymark_runtime.system.randomness import new_random
@@ -149,21 +149,9 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
         TallymarkError, DiskError: why the server can't start.
     """
     secrets = cluster_secrets(settings)
-    if not secrets:
-        raise InvalidRequestError(
-            "backup_url needs the cluster secret, which encrypts your other secrets in the bucket: set "
-            "TALLYMARK_CLUSTER_SECRET, and keep a copy of it. `openssl rand -hex 32` makes a good secret"
-        )
-    target, path = open_conditional_target(settings.backup_url), Path(settings.data_dir)
-    if isinstance(target, FolderTarget):
-        _check_backup_folder(target.root, path)
+    target, path = open_target_of(settings), Path(settings.data_dir)
     with contextlib.ExitStack() as stack:
-        disk = RealDisk(path)
-        try:
-            disk.lock(BACKUP_LOCK)  # a second start on this folder must not take the bucket from the first
-        except DiskError:
-            raise folder_in_use(settings) from None
-        stack.callback(disk.unlock)
+        lock_folder(stack, settings)
         requests = stack.enter_context(contextlib.closing(DedicatedThreads(READS_MAX, "bucket")))
         offload = stack.enter_context(contextlib.closing(DedicatedThreads(_DISK_THREADS, "backup")))
         finish_restore(path)
@@ -191,11 +179,7 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
         except BehindError as error:
             raise BehindError(f"{error.message}. {await directory.save_for_successor()}") from None
         except OSError as error:
-            raise UnavailableError(
-                f"the server can't start without its backup at {without_secrets(settings.backup_url)}: "
-                f"{error}",
-                retriable=False,
-            ) from error
+            raise cannot_start(settings, error) from error
         directory.warn_of_set_aside()
         try:
             yield ContinuousBackup(writer, offload, clock=RealClock(), rng=new_random())
@@ -203,6 +187,37 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
             report(f"warning: {error.message}: saving the later events, as any start on this folder does")
             advice = await directory.save_for_successor()
             raise UnavailableError(f"{error.message}. {advice}", retriable=False) from None
+
+
+def open_target_of(settings: Settings) -> ConditionalTarget:
+    """Open `backup_url`. Raises InvalidRequestError if the settings allow no backup there."""
+    if not cluster_secrets(settings):
+        raise InvalidRequestError(
+            "backup_url needs the cluster secret, which encrypts your other secrets in the bucket: set "
+            "TALLYMARK_CLUSTER_SECRET, and keep a copy of it. `openssl rand -hex 32` makes a good secret"
+        )
+    target, path = open_conditional_target(settings.backup_url), Path(settings.data_dir)
+    if isinstance(target, FolderTarget):
+        _check_backup_folder(target.root, path)
+    return target
+
+
+def lock_folder(stack: contextlib.ExitStack | contextlib.AsyncExitStack, settings: Settings) -> None:
+    """Keep a second start on the data folder from taking the bucket. Raises UnavailableError."""
+    disk = RealDisk(Path(settings.data_dir))
+    try:
+        disk.lock(BACKUP_LOCK)
+    except DiskError:
+        raise folder_in_use(settings) from None
+    stack.callback(disk.unlock)
+
+
+def cannot_start(settings: Settings, error: Exception) -> UnavailableError:
+    """Return the error of a start that needs its bucket."""
+    return UnavailableError(
+        f"the server can't start without its backup at {without_secrets(settings.backup_url)}: {error}",
+        retriable=False,
+    )
 
 
 def _check_backup_folder(folder: Path, data_dir: Path) -> None:

@@ -155,7 +155,7 @@ class Start:
         mark = FolderMark(self._directory.store())
         cluster = self._directory.cluster()
         if cluster and not mark.exists and await self._chain.request(is_foreign, self._chain.target, cluster):
-            raise _of_another_server()
+            raise of_another_server()
         # A restored folder first needs the bucket's erasures and revocations.
         is_restored = histories.NAME in self._directory.store().list()
         may_serve_alone = bool(mark.numbers) and not self._options.waits and not is_restored
@@ -179,7 +179,7 @@ class Start:
             return WriterState.AHEAD
         contents = newest.contents
         if cluster is not None and contents is not None and cluster.lasting_id != contents.cluster.lasting_id:
-            raise _of_another_server()
+            raise of_another_server()
         check_secret(contents, self._options.secrets())
         if cluster is not None and mark.contains(newest):
             is_copied = self._options.waits and newest.state is not WriterState.AHEAD
@@ -282,10 +282,15 @@ def check_secret(contents: Contents | None, secrets: Sequence[str]) -> None:
     if contents is not None and not any(
         encryption.proof(secret, contents.cluster.cluster_id) == contents.secret_proof for secret in secrets
     ):
-        raise InvalidRequestError(
-            "the backup at backup_url is encrypted with another cluster secret, and nothing was written "
-            "there: give that secret in TALLYMARK_CLUSTER_SECRET"
-        )
+        raise of_another_secret()
+
+
+def of_another_secret() -> InvalidRequestError:
+    """Return the refusal of a wrong cluster secret."""
+    return InvalidRequestError(
+        "the backup at backup_url is encrypted with another cluster secret, and nothing was written "
+        "there: give that secret in TALLYMARK_CLUSTER_SECRET"
+    )
 
 
 def time_of(contents: Contents) -> str:
@@ -301,7 +306,8 @@ def _was_moved_from(cluster: Cluster | None, contents: Contents | None) -> bool:
     return cluster.moves[:-1] == contents.cluster.moves and cluster.moves[-1].ends == ends
 
 
-def _of_another_server() -> InvalidRequestError:
+def of_another_server() -> InvalidRequestError:
+    """Return the refusal of another server's bucket."""
     return InvalidRequestError(
         "the bucket of backup_url has the backup of another server, and nothing was written there: give each "
         "server a backup_url of its own"
