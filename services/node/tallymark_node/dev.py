@@ -273,8 +273,9 @@ async def roles_running(
                 backup.copying(settings, stores.node.log_feed, coordinator, protection)
             )
             for_callers = for_callers._replace(backup=backup.port)
-            monitor.watch_backup(backup.port.info)
-            monitor.readiness.add("backup", lambda: backup.port.refusal)
+            monitor.watch_backup(backup.port, lambda: backup.full_backups.upkeep.damage_count)
+        else:
+            await monitor.watch_scheduled_backups(stack, coordinator)
         starter = RoleStarter(stack, monitor, clock, rng, for_callers, moving)
         told, listen = _role_addresses(settings, slot.number)
         queries = await starter.start_query(told, monitor.counted("query", fenced), listen)

@@ -25,10 +25,12 @@ from typing import TYPE_CHECKING
 
 from tallymark_node import worker_telemetry
 from tallymark_node.config import Settings
-from tallymark_protocol.errors import InvalidRequestError, NotFoundError
-from tallymark_protocol.messages import BackupInfo
+from tallymark_protocol.errors import InvalidRequestError, NotFoundError, UnavailableError
 from tallymark_protocol.release import VERSION
 from tallymark_runtime.admission.connections import Admission
+from tallymark_runtime.cluster.backup_port import BackupPort
+from tallymark_runtime.cluster.backup_schedule import BACKUP_SCHEDULE, BackupSchedule
+from tallymark_runtime.cluster.catalog import RecordCatalog
 from tallymark_runtime.coordinator import Coordinator, FileCoordinator
 from tallymark_runtime.monitoring.readiness import Check, Readiness
 from tallymark_runtime.system.clock import Clock
@@ -158,12 +160,26 @@ class Monitor:
 
             self.telemetry.add("api", partial(add_api, service))
 
-    def watch_backup(self, read_info: Callable[[], BackupInfo | None]) -> None:
-        """Watch the backups that this process writes."""
+    def watch_backup(self, backup: BackupPort, damage_count: Callable[[], int]) -> None:
+        """Watch the continuous backup."""
+        self.readiness.add("backup", lambda: backup.refusal)
         if self.telemetry is not None:
-            from tallymark_node.backup_telemetry import add_backup
+            from tallymark_node.backup_telemetry import add_continuous
 
-            self.telemetry.add("backup", partial(add_backup, read_info))
+            self.telemetry.add("backup", partial(add_continuous, backup, damage_count))
+
+    async def watch_scheduled_backups(
+        self, stack: contextlib.AsyncExitStack, coordinator: Coordinator
+    ) -> None:
+        """Watch the scheduled backups, which another process may take, until the stack is closed."""
+        if self.telemetry is not None and self._settings.backup_url:
+            from tallymark_node.backup_telemetry import add_scheduled
+
+            catalog = RecordCatalog(coordinator, BACKUP_SCHEDULE, BackupSchedule)
+            stack.push_async_callback(catalog.close)
+            with contextlib.suppress(UnavailableError):  # the catalog keeps trying
+                await catalog.start()
+            self.telemetry.add("backup", partial(add_scheduled, catalog, self._clock))
 
     def stopping(self) -> None:
         """Say from now on that the process stops."""

@@ -140,6 +140,7 @@ async def running(
             scheduled.schedule(stack, scheduler)
             grpc = await stack.enter_async_context(grpc_served(settings, monitor.readiness, guard=for_nodes))
             stack.callback(monitor.stopping)
+            await monitor.watch_scheduled_backups(stack, coordinator)
             failed = (stores.failed,) if embedded is None else (stores.failed, embedded.failed)
             yield Role(
                 stores.address,

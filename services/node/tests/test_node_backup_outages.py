@@ -152,6 +152,14 @@ def test_scheduled_backups_may_miss_one_interval():
     )
 
 
+@pytest.mark.long
+async def test_several_processes_tell_the_age_of_their_last_backup(tmp_path):
+    async with served(tmp_path / "data", tmp_path / "bucket", processes=2) as server, asyncio.timeout(60):
+        while "\ntallymark_backup_behind_seconds " not in (await ask(server, "GET", "/metrics"))[1]:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        assert "scheduled, the last backup is " in (await run(server, "status")).stdout
+
+
 async def check_refuses(server, clients, reason):
     assert await ask(server, "GET", "/healthz", key="") == (200, "alive\n")
     assert await ask(server, "GET", "/readyz", key="") == (503, "not ready\n")
