@@ -556,7 +556,7 @@ async def test_the_commands_back_up_and_restore_a_server(tmp_path: Path) -> None
         )
         assert running.exit_code == 1
         assert "stop the server first" in running.output
-    listed = runner.invoke(cli, ["restore", str(target), "--list"])
+    listed = await command("restore", str(target), "--list")
     assert listed.output.startswith("backup 1 of ")
     first = layout.load_manifest(FolderTarget(target), 1)
     other = msgspec.structs.replace(
@@ -564,7 +564,7 @@ async def test_the_commands_back_up_and_restore_a_server(tmp_path: Path) -> None
     )
     (target / "backups/00000002.json").write_bytes(b"{}")
     (target / "backups/00000003.json").write_bytes(layout.encode_manifest(other))
-    listed = runner.invoke(cli, ["restore", str(target), "--list"])
+    listed = await command("restore", str(target), "--list")
     assert listed.exit_code == 1
     lines = listed.output.splitlines()
     assert [line.split(" of ")[-1] for line in lines[:2]] == [
@@ -574,10 +574,10 @@ async def test_the_commands_back_up_and_restore_a_server(tmp_path: Path) -> None
     assert lines[2].startswith("backup 2: the backup's manifest is damaged")
     for number in (2, 3):
         (target / f"backups/{number:08d}.json").unlink()
-    made = runner.invoke(cli, ["restore", str(target), "--data-dir", str(tmp_path / "made")])
+    made = await command("restore", str(target), "--data-dir", str(tmp_path / "made"))
     assert made.exit_code == 0, made.output
-    assert runner.invoke(cli, ["restore", str(tmp_path / "none"), "--data-dir", "x"]).exit_code == 1
-    nowhere = runner.invoke(cli, ["restore", str(tmp_path / "none"), "--list"])
+    assert (await command("restore", str(tmp_path / "none"), "--data-dir", "x")).exit_code == 1
+    nowhere = await command("restore", str(tmp_path / "none"), "--list")
     assert nowhere.exit_code == 1
     assert "there is no folder" in nowhere.output
 

@@ -81,11 +81,15 @@ async def test_the_commands_encrypt_secrets_with_the_clusters_own(tmp_path: Path
     stored = b"".join(path.read_bytes() for path in target.rglob("*") if path.is_file())
     assert (STRIPE_KEY.encode() in stored) is not has_secret
 
-    code, said = run("restore", target, "--data-dir", tmp_path / "second")
+    code, said = await asyncio.to_thread(run, "restore", target, "--data-dir", tmp_path / "second")
     assert (code != 0, "--without-secrets" in said) == (has_secret, has_secret), said
-    code, said = run("restore", target, "--data-dir", tmp_path / "third", "--without-secrets")
+    code, said = await asyncio.to_thread(
+        run, "restore", target, "--data-dir", tmp_path / "third", "--without-secrets"
+    )
     assert code == 0, said
-    code, said = run("restore", target, "--data-dir", tmp_path / "fourth", "--json", **shown)
+    code, said = await asyncio.to_thread(
+        run, "restore", target, "--data-dir", tmp_path / "fourth", "--json", **shown
+    )
     assert (code, json.loads(said)["backup"]) == (0, 1)
     for folder, count in (("third", 0), ("fourth", 1)):
         restored = Settings(port=0, data_dir=str(tmp_path / folder), partition_count=2)

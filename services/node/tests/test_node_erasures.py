@@ -576,10 +576,13 @@ async def test_a_restore_repeats_the_erasures_of_the_list(tmp_path: Path) -> Non
     assert found_in(target)
     assert found_in(listed) == found_in(tmp_path / "later") == set()
     command = ["restore", str(target), "--data-dir", str(restored), "--erasure-list"]
-    refused = CliRunner().invoke(cli, [*command, str(tmp_path / "mistyped")])
+    refused = await asyncio.to_thread(CliRunner().invoke, cli, [*command, str(tmp_path / "mistyped")])
     assert refused.exit_code
     assert "lists no erased account" in refused.output
-    assert "erased accounts: 1" in CliRunner().invoke(cli, [*command, str(listed)]).output
+    assert (
+        "erased accounts: 1"
+        in (await asyncio.to_thread(CliRunner().invoke, cli, [*command, str(listed)])).output
+    )
     async with dev.running(settings_of(restored)) as node, AsyncClient([node.address]) as client:
         assert NAME not in [one.account for one in await client.accounts.page()]
         assert (await client.accounts.erasure(number, wait=60)).is_finished

@@ -126,6 +126,11 @@ class Selector:
         cluster, last = selected.backup.cluster, self.last
         if self._chain and last and last.contents.cluster.lasting_id == cluster.lasting_id:
             newest = self._newer_backup()
+        elif self.head is not None:  # scheduled backups have one writer, so its new histories count too
+            own = (
+                one for one in readable_backups(self._target) if one.cluster.lasting_id == cluster.lasting_id
+            )
+            last, newest = None, next(own, None)
         else:
             last, newest = None, next(cluster_backups(self._target, cluster.cluster_id), None)
         try:
