@@ -146,8 +146,8 @@ sim: $(VENV)/.test core $(if $(filter-out 0,$(SANITIZED)),compiler) ## the simul
 		--workers $(or $(WORKERS),2) $(if $(OPTIONS),--options "$$OPTIONS") $(if $(filter-out 0,$(SANITIZED)),--sanitized)
 
 TARGET ?= chunks
-fuzz: $(VENV)/.test core compiler ## look for bytes that break the native core: TARGET=… (a folder of libs/core/fuzz/corpus), SECONDS=…
-	$(BIN)/python libs/core/fuzzing.py $(TARGET) --seconds $(SECONDS)
+fuzz: $(VENV)/.test core compiler ## look for bytes that break the native core or a restore: TARGET=… (bucket, or a folder of libs/core/fuzz/corpus), SECONDS=…, SEED=…
+	$(BIN)/python $(if $(filter bucket,$(TARGET)),-m tests.sim.bucket.fuzzing,libs/core/fuzzing.py $(TARGET)) --seconds $(SECONDS) --seed $(or $(SEED),1)
 
 etcd: ## install etcd, which tests of clusters run, where there is none
 	@.ci/install-server etcd etcd-server etcd

@@ -180,9 +180,7 @@ class Process:
     def start(self) -> None:
         """Start a life."""
         assert self.loop is None
-        for partition in self._buried:
-            del partition.fold, partition.judged
-        self._buried = []
+        self.free_partitions()
         self.life += 1
         self.is_serving = self.is_stopping = self.ended = False
         self._trace(self.name, "starts its life %d", self.life)
@@ -199,6 +197,12 @@ class Process:
         )
         self.coordinator = SimCoordinator(self._etcd, self.name, loop)
         loop.create_task(self._main(self.coordinator))
+
+    def free_partitions(self) -> None:
+        """Free the address space of the ended lives."""
+        for partition in self._buried:
+            del partition.fold, partition.judged
+        self._buried = []
 
     async def _main(self, coordinator: SimCoordinator) -> None:
         try:
