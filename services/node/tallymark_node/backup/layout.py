@@ -19,7 +19,7 @@ import contextlib
 import errno
 import re
 from collections.abc import Iterable, Iterator
-from typing import Final, TypeVar
+from typing import Annotated, Final, TypeVar
 
 import google_crc32c
 import msgspec
@@ -40,12 +40,18 @@ FORMAT_VERSION: Final = 1
 SEALED_VERSION: Final = 2
 # From format 14 on, a backup's format version is the format of its data, with or without encrypted secrets.
 _VERSIONS: Final = (FORMAT_VERSION, SEALED_VERSION, *range(FIRST_MARKED_FORMAT, DATA_FORMAT + 1))
+DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 BACKUPS: Final = "backups"
 _CHECK: Final = ',"crc32c":"%08x"}\n'
 _CHECK_BYTES: Final = len(_CHECK % 0)
 _NUMBERS_TRIED: Final = 100
 # An object's name within its folder. Some targets give unfinished objects the suffix `.new`.
 _OBJECT: Final = re.compile(r"[0-9a-f]{8}-[0-9]+-.+(?<!\.new)")
+
+# A manifest's names become paths, so none may lead out of its folder.
+_PLAIN: Final = r"[^./\0][^/\0]*"
+_FileName = Annotated[str, msgspec.Meta(pattern=rf"\A{_PLAIN}\Z")]
+_ObjectName = Annotated[str, msgspec.Meta(pattern=rf"\A{_PLAIN}(/{_PLAIN})*\Z")]
 
 
 class DamagedObjectError(RemoteProtocolError):
@@ -55,8 +61,8 @@ class DamagedObjectError(RemoteProtocolError):
 class BackupObject(msgspec.Struct, frozen=True):
     """One object of a backup."""
 
-    object: str  # its name in the target
-    name: str  # the name of the file to restore
+    object: _ObjectName  # its name in the target
+    name: _FileName  # the name of the file to restore
     bytes: int
     crc32c: int
 
@@ -64,7 +70,7 @@ class BackupObject(msgspec.Struct, frozen=True):
 class LackingFile(msgspec.Struct, frozen=True):
     """A file that the checkpoint's or the archive's manifest lists, and of which there is no intact copy."""
 
-    name: str
+    name: _FileName
     kind: str  # "checkpoint" or "archive"
     reason: str
 
@@ -72,7 +78,7 @@ class LackingFile(msgspec.Struct, frozen=True):
 class LogPart(msgspec.Struct, frozen=True):
     """An object with a range of a partition's log, in the format of `replicas.packed_records`."""
 
-    object: str
+    object: _ObjectName
     start: int  # a log offset
     end: int  # exclusive
     bytes: int
@@ -236,7 +242,7 @@ def load_checked(target: Target, name: str, kind: type[T]) -> T | None:
     try:
         text = _checked_json(b"".join(read_pieces(target, name)))
         return None if text is None else msgspec.json.decode(text, type=kind)
-    except (DamagedObjectError, msgspec.DecodeError):
+    except (DamagedObjectError, *DECODE_ERRORS):
         return None
 
 
@@ -260,7 +266,7 @@ def decode_manifest(data: bytes) -> Backup:
     try:
         check_format(msgspec.json.decode(text, type=_Versioned).format_version, "the backup")
         backup = msgspec.json.decode(text, type=Backup)
-    except msgspec.DecodeError as error:
+    except DECODE_ERRORS as error:
         raise RemoteProtocolError(f"the backup's manifest can't be read: {error}") from None
     if backup.format_version not in _VERSIONS:
         raise RemoteProtocolError(f"the backup has format version {backup.format_version}, which is unknown")
@@ -381,5 +387,5 @@ def decode_items(data: bytes) -> list[KeyValue]:
     """Decode the coordinator's keys of a backup. Raises RemoteProtocolError."""
     try:
         return msgspec.msgpack.decode(data, type=list[KeyValue])
-    except msgspec.DecodeError as error:
+    except DECODE_ERRORS as error:
         raise RemoteProtocolError(f"the coordinator's keys can't be read: {error}") from None

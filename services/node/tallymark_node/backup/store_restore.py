@@ -87,6 +87,10 @@ class StoreRestorer:
 
     def restore(self, disk: Disk, wal: Wal) -> None:
         """Fill a store's folder and its empty log. Raises RemoteProtocolError, DiskError, OSError."""
+        if [part.partition for part in self._backup.partitions] != sorted(self._copy_ids):
+            raise RemoteProtocolError(
+                "the backup's manifest doesn't list each of the cluster's partitions once"
+            )
         for part in self._backup.partitions:
             self._restore_partition(disk, wal, part)
 
@@ -116,9 +120,9 @@ class StoreRestorer:
             # All of this partition's records were dropped, because other partitions filled the later
             # segments. Its log starts at the checkpoint.
             manifest = self._manifest(part)
-            wal.reset(number, manifest.offset, epoch=manifest.epoch, append_ns=manifest.last_append_ns)
+            _begin_log(wal, number, manifest.offset, epoch=manifest.epoch, append_ns=manifest.last_append_ns)
         if part.log and (first := part.log[0]).start > 0:
-            wal.reset(number, first.start, epoch=first.start_epoch, append_ns=first.start_append_ns)
+            _begin_log(wal, number, first.start, epoch=first.start_epoch, append_ns=first.start_append_ns)
         with contextlib.closing(_map_ahead(self._read, part.log, self._downloads_max)) as pieces:
             for index, data in enumerate(pieces):
                 self._progress(f"partition {number}: log, {index + 1} of {len(part.log)}")
@@ -164,7 +168,7 @@ class StoreRestorer:
     def _manifest(self, part: PartitionBackup) -> checkpoint.Manifest:
         try:
             return msgspec.msgpack.decode(part.checkpoint, type=checkpoint.Manifest)
-        except msgspec.DecodeError as error:
+        except layout.DECODE_ERRORS as error:
             raise RemoteProtocolError(f"the backup's checkpoint manifest can't be decoded: {error}") from None
 
     def _restore_checkpoint(self, disk: Disk, part: PartitionBackup) -> None:
@@ -189,7 +193,7 @@ class StoreRestorer:
 
         try:
             manifest = msgspec.json.decode(part.archive, type=manifests.Manifest)
-        except msgspec.DecodeError as error:
+        except layout.DECODE_ERRORS as error:
             raise RemoteProtocolError(f"the backup's archive manifest can't be decoded: {error}") from None
         if manifest.format_version > manifests.LACKS_VERSION:
             raise RemoteProtocolError(
@@ -233,6 +237,12 @@ class StoreRestorer:
                 f"the restored state of partition {part.partition} differs from the state in the backup at "
                 f"offset {part.end}"
             )
+
+
+def _begin_log(wal: Wal, number: int, start: int, *, epoch: int, append_ns: int) -> None:
+    if not (0 <= start < 2**62 and 0 <= epoch < 2**63 and abs(append_ns) < 2**63):
+        raise RemoteProtocolError(f"the backup's log of partition {number} has an invalid start")
+    wal.reset(number, start, epoch=epoch, append_ns=append_ns)
 
 
 def _map_ahead(call: Callable[[Item], T], items: Sequence[Item], width: int) -> Generator[T, None, None]:

@@ -20,7 +20,7 @@ import google_crc32c
 
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_store.wal import RecordMeta, Wal
-from tallymark_store.wal.format import INTERNAL_KINDS, ByteArray
+from tallymark_store.wal.format import INTERNAL_KINDS, PAYLOAD_BYTES_MAX, ByteArray
 
 _HEAD: Final = struct.Struct("<IIIB7xqqqqq")
 HEADER_BYTES: Final = _HEAD.size
@@ -79,7 +79,7 @@ def append_packed(wal: Wal, partition: int, data: bytes, *, skip_below: int = 0)
                 f"the backup of partition {partition} has a record at offset {meta.base_offset}, but the "
                 f"previous record ends at {wal.log_end(partition)}"
             )
-        if meta.count == 0 or meta.kind in INTERNAL_KINDS:
+        if meta.count == 0 or meta.kind in INTERNAL_KINDS or len(payload) > PAYLOAD_BYTES_MAX:
             raise RemoteProtocolError(f"the backup of partition {partition} has an invalid record")
         wal.append(meta, [payload])
         if wal.buffer_bytes >= _SYNC_BYTES:

@@ -17,6 +17,7 @@ import google_crc32c
 import msgspec
 
 from tallymark_node.backup.continuous.increments import Increment
+from tallymark_node.backup.layout import DECODE_ERRORS
 from tallymark_runtime.disk import Disk
 from tallymark_store.whole_files import read_file, replace_file
 
@@ -81,7 +82,7 @@ class FolderMark:
 
 
 def _decode(data: bytes) -> _Slot:
-    with contextlib.suppress(struct.error, msgspec.DecodeError):
+    with contextlib.suppress(struct.error, *DECODE_ERRORS):
         crc, length = _HEAD.unpack_from(data)
         text = data[_HEAD.size : _HEAD.size + length]
         if google_crc32c.value(text) == crc:

@@ -20,7 +20,7 @@ from typing import Annotated, Final
 import google_crc32c
 import msgspec
 
-from tallymark_node.backup.layout import DamagedObjectError
+from tallymark_node.backup.layout import DECODE_ERRORS, DamagedObjectError
 from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.coordinator import KeyValue
@@ -137,7 +137,7 @@ def decode(data: bytes, number: int) -> Increment:
     check_format(data_format, "the backup")
     try:
         increment = msgspec.msgpack.decode(body, type=Increment)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+    except DECODE_ERRORS as error:
         raise damaged(number, str(error)) from None
     if not increment.previous_claim < increment.claim <= increment.number == number:
         raise damaged(number, "its numbers don't match its name")
