@@ -74,7 +74,8 @@ class LedgerRecounts:
                             store.ledger_keeper.claim_for_background(partition.judged.ledger.stale_chains()),
                         )
                 except TallymarkError as error:  # a full log, a lost leadership, or damaged data
-                    _log.info("partition %d: recounts are delayed: %s", number, error)
+                    if not store.is_refusing:
+                        _log.info("partition %d: recounts are delayed: %s", number, error)
                     store.ledger_keeper.recounts_due.set()
             await asyncio.sleep(began_s + RECOUNT_INTERVAL_S - loop.time())
 

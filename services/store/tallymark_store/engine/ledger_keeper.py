@@ -439,7 +439,7 @@ class LedgerKeeper:
         """Write a partition's due alert check and pending events. Return whether there was an alert check."""
         ledger = partition.judged.ledger
         check = due_alert_check(ledger, partition.judged.stamp(self._clock.now_ns()))
-        if check is None and not ledger.has_work:
+        if self._led.refusal or (check is None and not ledger.has_work):
             return False
         try:
             self._led.leading(partition.partition)

@@ -349,6 +349,11 @@ class Store:
         self.folding.schedule_fold()
         self.progress.notify()
 
+    @property
+    def is_refusing(self) -> bool:
+        """Whether `refuse` is in force. The backup logs why, so background work needn't log its delays."""
+        return bool(self._led.refusal)
+
     def refuse(self, reason: str) -> None:
         """Refuse all calls for a reason, and leave the uncommitted appends in doubt. "" ends the refusal."""
         self._led.refusal = reason
