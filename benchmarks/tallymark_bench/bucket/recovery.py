@@ -1,9 +1,9 @@
 """Measures the start on an empty folder, for a business with three years of data and a busy day.
 
-`prepare` leaves two buckets as folders, so that the start can be repeated:
+`prepare` leaves a bucket as a folder, so that the start can be repeated. There are two such buckets:
 
     unscheduled   a full backup, and a day of increments. A server gets there only if its full backups fail.
-    scheduled     that day, a full backup, and as many increments as the schedule of full backups allows
+    scheduled     the day ends just before the next full backup is due
 
 The years pass on the test clock, so the server is `tallymark dev`. It starts as `tallymark serve` does.
 """
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import shutil
 import tempfile
 import time
@@ -37,6 +36,7 @@ from tallymark_node.backup.continuous import copier, full_backups
 from tallymark_node.config import load
 
 _EVENTS_PER_SECOND: Final = 100  # with ids; and one take
+_HOUR_S: Final = 3_600
 _FIRST_ID: Final = 10**12  # above the ids of the years
 # An hour passes in less than a minute, so the log after a checkpoint is no shorter than on a real day.
 _HURRIED: Final = {"checkpoint_interval_seconds": 60, "archive_interval_seconds": 60, "poll_us": 0}
@@ -51,26 +51,29 @@ class _Expected(msgspec.Struct):
     increments: int = 0  # after the full backup
 
 
-async def prepare(folder: Path, *, accounts: int, months: int, seconds: int) -> None:
+async def prepare(folder: Path, name: str, *, accounts: int, months: int, seconds: int) -> None:
     """Live through the years, unless the folder has them, and then through a day of `seconds`."""
     years, listed = folder / "years", folder / "accounts.json"
     if not listed.exists():
         shutil.rmtree(years, ignore_errors=True)
         listed.write_bytes(msgspec.json.encode(await fill(years, accounts=accounts, months=months)))
     expected = _Expected(months + 1, dict.fromkeys(msgspec.json.decode(listed.read_bytes()), 0))
-    lengths = {"unscheduled": seconds, "scheduled": min(full_backups.INCREMENTS_MAX, seconds)}
-    with tempfile.TemporaryDirectory(dir=folder) as work:
+    after = min(full_backups.INCREMENTS_MAX, seconds) if name == "scheduled" else seconds
+    last_hour = min(seconds - after, _HOUR_S)  # its records may be in the full backup's log
+    with tempfile.TemporaryDirectory() as work:
         shutil.copytree(years, f"{work}/data")
         async with _hurried_server(work) as (client, copying):
-            for name, length in lengths.items():
-                await _wait_full_backup(copying)
-                await _live(client, copying, expected.calls, length)
-                newest, contents = copying.writer.newest, copying.contents
-                assert newest is not None and contents is not None, "it has copied"  # noqa: PT018
-                expected.writer, expected.increments = newest.writer, newest.number - contents.base.after
-                shutil.rmtree(folder / name, ignore_errors=True)
-                shutil.copytree(f"{work}/bucket", folder / name, copy_function=os.link)
-                (folder / f"{name}.json").write_bytes(msgspec.json.encode(expected))
+            await copying.wait_copied()
+            await _live(client, copying, expected.calls, seconds - after - last_hour, step_s=200)
+            await _live(client, copying, expected.calls, last_hour)
+            await _wait_full_backup(copying)
+            await _live(client, copying, expected.calls, after)
+            newest, contents = copying.writer.newest, copying.contents
+            assert newest is not None and contents is not None, "it has copied"  # noqa: PT018
+            expected.writer, expected.increments = newest.writer, newest.number - contents.base.after
+            shutil.rmtree(folder / name, ignore_errors=True)
+            shutil.copytree(f"{work}/bucket", folder / name)  # before the stop, as a dead disk leaves it
+            (folder / f"{name}.json").write_bytes(msgspec.json.encode(expected))
 
 
 @contextlib.asynccontextmanager
@@ -96,23 +99,25 @@ async def _wait_full_backup(copying: copier.Copier) -> None:
             await asyncio.sleep(0.01)
 
 
-async def _live(client: AsyncClient, copying: copier.Copier, calls: dict[int, int], seconds: int) -> None:
-    """Make an increment for each second, and count its events in `calls`."""
+async def _live(
+    client: AsyncClient, copying: copier.Copier, calls: dict[int, int], seconds: int, step_s: int = 1
+) -> None:
+    """Make an increment for each step, and count its events in `calls`."""
     rng, accounts = np.random.default_rng(seconds), np.array(list(calls), np.uint64)
-    ids = np.arange(_EVENTS_PER_SECOND) + _FIRST_ID + sum(calls.values())
-    for second in range(seconds):
-        chosen = rng.choice(accounts, _EVENTS_PER_SECOND)
+    ids = np.arange(step_s * _EVENTS_PER_SECOND) + _FIRST_ID + sum(calls.values())
+    for second in range(0, seconds, step_s):
+        chosen = rng.choice(accounts, len(ids))
         receipt, taken = await asyncio.gather(
             client.ingest_columns("calls", account_ids=chosen, ids=ids + second * _EVENTS_PER_SECOND),
             client.take(chosen.item(0), "calls"),
         )
-        assert receipt.n_stored == _EVENTS_PER_SECOND, "all events are stored"
+        assert receipt.n_stored == len(ids), "all events are stored"
         for account in chosen.tolist():
             calls[account] += 1
         calls[chosen.item(0)] += bool(taken)
         await copying.wait_copied()
-        if second % 3_600 == 0:
-            click.echo(f"hour {second // 3_600} has begun", err=True)
+        if second % _HOUR_S == 0:
+            click.echo(f"hour {second // _HOUR_S} has begun", err=True)
 
 
 async def recover(folder: Path, name: str, kind: str) -> str:

@@ -21,6 +21,12 @@ _bucket = click.option(
     help="SeaweedFS on this machine, or a light stand-in for a bucket on other machines.",
 )
 _pairs = click.option("--pairs", type=click.IntRange(1), default=12, help="Of alternating turns.")
+_schedule = click.option(
+    "--day",
+    type=click.Choice(["scheduled", "unscheduled"]),
+    default="scheduled",
+    help="Whether the busy day has its full backups.",
+)
 _folder = click.argument("folder", type=click.Path(file_okay=False, resolve_path=True, path_type=Path))
 
 
@@ -62,23 +68,23 @@ def idle(seconds: int, settle: int) -> None:
 
 @main.command()
 @_folder
+@_schedule
 @click.option("--accounts", type=click.IntRange(100), default=1_000, help="Active at any time.")
 @click.option("--months", type=click.IntRange(1), default=36)
 @click.option("--seconds", type=click.IntRange(1), default=DAY_S, help="Of the busy day.")
-def prepare(folder: Path, accounts: int, months: int, seconds: int) -> None:
+def prepare(folder: Path, day: str, accounts: int, months: int, seconds: int) -> None:
     """Write the backup of years and a busy day to FOLDER, for `recover`."""
     folder.mkdir(exist_ok=True)
-    run_with_uvloop(recovery.prepare(folder, accounts=accounts, months=months, seconds=seconds))
+    run_with_uvloop(recovery.prepare(folder, day, accounts=accounts, months=months, seconds=seconds))
 
 
 @main.command()
 @_folder
 @_bucket
-@click.option("--unscheduled", is_flag=True, help="Restore a whole day of increments.")
-def recover(folder: Path, bucket: str, *, unscheduled: bool) -> None:
+@_schedule
+def recover(folder: Path, bucket: str, day: str) -> None:
     """The start on an empty folder, behind 50 ms."""
-    name = "unscheduled" if unscheduled else "scheduled"
-    click.echo(run_with_uvloop(recovery.recover(folder, name, bucket)))
+    click.echo(run_with_uvloop(recovery.recover(folder, day, bucket)))
 
 
 if __name__ == "__main__":
