@@ -202,7 +202,7 @@ class Callers:
             async for event in client.list_events(account, *ALWAYS, metric_code="tokens"):
                 yield "event", account, event.value, event.timestamp_ns
         for account in self._prepaid:
-            for grant in await client.grants(account):
+            for grant in await client.grants(account, "calls"):
                 yield "grant", account, grant.amount
             async for event in client.list_events(account, *ALWAYS, metric_code="calls"):
                 yield "take", account, event.id

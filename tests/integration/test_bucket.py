@@ -73,6 +73,7 @@ def new_host(tmp_path, bucket_port):
         folder = tmp_path / f"host-{len(hosts)}"
         folder.mkdir()
         hosts.append(host := Host(folder, ""))
+        del host.environment["TALLYMARK_DEFINITIONS"]
         host.log = folder.with_suffix(".log")
         host.set(
             **SETTINGS, backup_url=bucket_url(bucket_port, tmp_path.name), backup_wait=str(waits).lower()

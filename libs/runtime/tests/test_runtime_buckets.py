@@ -483,3 +483,11 @@ def certificate() -> bytes:
     return builder.sign(key, hashes.SHA256()).public_bytes(pem) + key.private_bytes(
         pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
+
+
+def test_contents_are_signed_unless_tls_protects_them(monkeypatch):
+    url = "s3://key:secret@b/a?region=here&endpoint_override=127.0.0.1:1"
+    assert bucket_urls.read_url(url).settings["unsigned_payload"]
+    assert "unsigned_payload" not in bucket_urls.read_url(f"{url}&scheme=http").settings
+    monkeypatch.setenv("AWS_UNSIGNED_PAYLOAD", "false")  # the client reads it
+    assert "unsigned_payload" not in bucket_urls.read_url(url).settings

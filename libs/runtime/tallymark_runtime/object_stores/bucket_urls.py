@@ -159,6 +159,9 @@ def _s3(parts: SplitResult) -> BucketLocation:
         config["region"] = region
     # Not `endpoint`: the client would prefer AWS_ENDPOINT_URL_S3 to the URL's own endpoint.
     config["aws_endpoint_url_s3"] = endpoint
+    if endpoint.startswith("https://") and "AWS_UNSIGNED_PAYLOAD" not in os.environ:
+        # TLS protects the contents already, and their SHA-256 would take longer than the rest of an upload.
+        config["unsigned_payload"] = True
     http: dict[str, Any] = {"allow_http": endpoint.startswith("http://")}
     if not _boolean(options, "tls_verify_certificates", default=True):
         http["allow_invalid_certificates"] = True

@@ -16,7 +16,7 @@ from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints.damaged_files import DamagedFiles
 from tallymark_store.checkpoints.store_files import StoreFiles
-from tallymark_store.replicas.packed_records import HEADER_BYTES, pack_record
+from tallymark_store.replicas.packed_records import HEADER_BYTES, pack_records
 from tallymark_store.wal import DamagedError, Wal
 from tallymark_store.wal.partition_index import IntArray, Row
 
@@ -49,7 +49,7 @@ class LogRange(NamedTuple):
     def read(self) -> bytes:
         """Return the packed records. Blocks. Raises DamagedError (also if they were dropped), DiskError."""
         rows = self.rows.T.tolist()
-        return b"".join([pack_record(*self.wal.read_synced(self.partition, Row(*row))) for row in rows])
+        return pack_records(self.wal.read_synced(self.partition, Row(*row)) for row in rows)
 
 
 def end_of(wal: Wal, number: int, offset: int) -> LogEnd:

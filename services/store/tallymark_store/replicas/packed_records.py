@@ -13,7 +13,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import google_crc32c
@@ -29,6 +29,18 @@ _SYNC_BYTES: Final = 8 * 1024 * 1024  # of the log between two syncs
 
 def pack_record(meta: RecordMeta, payload: bytes | ByteArray) -> bytes:
     """Return a record's header followed by its payload, which must be read-only."""
+    return pack_records([(meta, payload)])
+
+
+def pack_records(records: Iterable[tuple[RecordMeta, bytes | ByteArray]]) -> bytes:
+    """Like `pack_record`, for consecutive records. Each payload is copied once."""
+    pieces: list[bytes | memoryview] = []
+    for meta, payload in records:
+        pieces += (_header(meta, payload), payload if isinstance(payload, bytes) else payload.data)
+    return b"".join(pieces)
+
+
+def _header(meta: RecordMeta, payload: bytes | ByteArray) -> bytes:
     head = _HEAD.pack(
         0,
         len(payload),
@@ -41,9 +53,7 @@ def pack_record(meta: RecordMeta, payload: bytes | ByteArray) -> bytes:
         meta.max_time_ns,
     )[4:]
     crc: int = google_crc32c.extend(google_crc32c.value(head), payload)
-    return b"".join(
-        (crc.to_bytes(4, "little"), head, payload if isinstance(payload, bytes) else payload.data)
-    )
+    return crc.to_bytes(4, "little") + head
 
 
 def unpack_records(partition: int, data: memoryview) -> Iterator[tuple[RecordMeta, bytes]]:
@@ -58,10 +68,11 @@ def unpack_records(partition: int, data: memoryview) -> Iterator[tuple[RecordMet
             raise RemoteProtocolError("a packed record is truncated")
         crc, length, count, kind, epoch, base, append_ns, low, high = _HEAD.unpack_from(data, at)
         end = at + _HEAD.size + length
-        if end > len(data) or google_crc32c.value(bytes(data[at + 4 : end])) != crc:
+        head, payload = data[at + 4 : end - length].tobytes(), data[end - length : end].tobytes()
+        if end > len(data) or google_crc32c.extend(google_crc32c.value(head), payload) != crc:
             raise RemoteProtocolError(f"a packed record at byte {at} is damaged")
         meta = RecordMeta(partition, kind, epoch, base, count, append_ns, low, high)
-        yield meta, bytes(data[at + _HEAD.size : end])
+        yield meta, payload
         at = end
 
 
