@@ -297,3 +297,15 @@ async def test_settings_that_would_back_up_nothing_are_refused(tmp_path, bucket)
 def test_only_a_server_that_waits_for_a_lasting_backup_needs_no_volume(tmp_path, url, waits, is_kept):
     variables = {"TALLYMARK_BACKUP_URL": url, "TALLYMARK_BACKUP_WAIT": waits}
     assert container.keeps_data(tmp_path, "/dev/sdb /backups ext4 rw 0 0", variables) == is_kept
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("waits", [False, True])
+async def test_a_quorum_read_costs_an_upload_only_with_backup_wait(tmp_path, bucket, waits):
+    """Idle senders make such reads every minute."""
+    async with served(tmp_path, bucket, backup_wait=waits) as server:
+        await server.add(5)
+        first, second = [
+            await server.client.query_realtime("acme", "calls", consistency="quorum") for _ in range(2)
+        ]
+        assert (first.as_of != second.as_of) == waits

@@ -128,7 +128,13 @@ class ReadCalls:
         partition = store.serving(call.partition)
         generation = store.generation(call.partition)
         if call.consistency == Consistency.QUORUM:
-            await self.confirm_leadership(partition, generation)
+            # A statement's read needs the record's time, which seals periods.
+            is_for_statement = isinstance(call, StoreTotals) and call.by_part
+            if is_for_statement or not store.committer.is_copied_later():
+                await self.confirm_leadership(partition, generation)
+            else:
+                # Nobody else would confirm the record, and each scan of an idle sender would cost an upload.
+                await store.wait_committed(partition, store.leading(call.partition).log_end, generation)
         await store.wait_applied(partition)
         try:
             try:

@@ -60,6 +60,7 @@ class Committer:
         reads_in_progress: the number of unfinished reads. The event loop never syncs the log itself while
             there are any.
         on_synced: if set, gets each sync in place of `Replicating.synced` (`replicas.log_feed`).
+        is_copied_later: says whether a continuous backup copies the log without commits waiting for it.
     """
 
     replicating: Replicating
@@ -78,6 +79,7 @@ class Committer:
         self.flush_due = False
         self.reads_in_progress = 0
         self.on_synced: Callable[[Mapping[int, tuple[int, int]]], None] | None = None
+        self.is_copied_later: Callable[[], bool] = lambda: False
         self._wal = wal
         self._partitions = partitions
         self._folding = folding

@@ -87,6 +87,7 @@ class LogFeed:
         """Keep the whole log, and call `on_change` after each sync of records."""
         self._on_change = on_change
         self._store.committer.on_synced = self._on_synced
+        self._store.committer.is_copied_later = lambda: not self.holds_commits
         self.keep([0 for _ in self._numbers])
 
     def detach(self) -> None:
