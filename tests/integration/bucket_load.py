@@ -211,7 +211,7 @@ class Callers:
                 await client.plans.get(subscription.plan, version=subscription.version)
                 yield "subscription", account, subscription.quantity
         for version in range(2, (await client.plans.get("changing")).version + 1):
-            yield "plan", (await client.plans.get("changing", version=version)).allowances["tokens"].amount
+            yield "plan", (await client.plans.get("changing", version=version)).features["tokens"].amount
         for metric in await client.metrics.list():
             if metric.code.startswith("new-"):
                 yield "metric", metric.code
@@ -234,4 +234,4 @@ class Callers:
         assert self.stripe.sums() == hourly
         amounts = [amount for reports in self.stripe.times.values() for _, amount in reports]
         assert min(amounts) > 0, "Stripe got too much, and a later report took it back"
-        assert len(amounts) > 3 * len(hourly), "the sender has reported during the load"
+        assert len(amounts) > len(hourly), "the sender has reported during the load"

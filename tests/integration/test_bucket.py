@@ -121,6 +121,9 @@ async def test_25_dead_disks_under_load(new_host, callers, waits):
         lost = await callers.check(client)
     gaps_s = [end - start for start, end in callers.gaps] or [0]
     print(f"lost {len(lost)} of {len(callers.told)} facts; the longest gap has {max(gaps_s):.2f} s")
+    print(
+        f"Stripe has {len(callers.stripe.identifiers)} reports, and refused {callers.stripe.repeats} repeats"
+    )
     assert bool(lost) != waits
     assert statistics.median(gaps_s) < INTERVAL_S
     assert max(gaps_s) < INTERVAL_S + UPLOAD_S_MAX
