@@ -71,6 +71,24 @@ async def test_a_trial_needs_no_volume(host):
     await host.wait_ready()
 
 
+async def test_with_backup_wait_a_killed_container_needs_no_volume_for_its_data(host):
+    """The volume stands in for the bucket."""
+    variables = {
+        "TALLYMARK_DATA_DIR": "/tmp/data",
+        "TALLYMARK_BACKUP_URL": f"{DATA}/bucket",
+        "TALLYMARK_BACKUP_WAIT": "true",
+        "TALLYMARK_CLUSTER_SECRET": ADMIN_KEY[::-1],
+    }
+    host.deploy(variables=variables)
+    async with AsyncClient(f"http://127.0.0.1:{host.port}", key=ADMIN_KEY, timeout=120) as client:
+        await client.metrics.create(MetricSchema(code="calls"))
+        for total in (1, 2):
+            await client.ingest(Event("acme", "calls"))
+            host.deploy(variables=variables)
+            assert (await client.query_realtime("acme", "calls")).total == total
+    assert host.stop() == 0
+
+
 def format_volume(host, owner: int) -> None:
     """Make the volume look like a new ext4 file system."""
     host.deploy("-ec", f"mkdir -m 700 lost+found; chown {owner}:{owner} .", entrypoint="sh", user="root")
