@@ -120,7 +120,8 @@ async def test_a_running_server_fetches_damaged_files_once_the_bucket_answers(tm
         await check_january(server)
 
 
-@pytest.mark.parametrize("pattern", [MONTH, *long(ARCHIVE, CELLS)])
+@LONG
+@pytest.mark.parametrize("pattern", [MONTH, ARCHIVE, CELLS])
 async def test_a_file_that_no_full_backup_has_keeps_the_base_and_is_rebuilt_at_a_start(tmp_path, pattern):
     bucket = MemoryTarget()
     async with served(tmp_path / "a", bucket) as server:
