@@ -213,7 +213,7 @@ async def test_an_old_copy_with_a_damaged_mark_is_still_an_old_copy(tmp_path):
 
 
 @LONG
-async def test_a_damaged_record_does_not_stop_the_copy_of_other_partitions(tmp_path):
+async def test_a_damaged_record_stops_the_copy_visibly_at_a_consistent_state(tmp_path):
     line = Line(MemoryTarget())
 
     async def serve():
@@ -222,13 +222,14 @@ async def test_a_damaged_record_does_not_stop_the_copy_of_other_partitions(tmp_p
             await server.copier.wait_copied()
             await server.client.ingest(Event(ACME, "calls", 1, id="a damaged record"))
             flip_record(tmp_path, b"a damaged record")
-            assert not await server.copier.wait_copied()
+            assert not await server.copier.wait_copied(0)
+            await until(lambda: "restart the server" in str(server.node.backup.port.info()))
             await server.add(7, OTHER)
 
     with pytest.raises(TallymarkError, match="may lack the last changes"):
         await serve()
     async with served(tmp_path, line, backup_replaces=await refusal(tmp_path, line)) as server:
-        assert (await server.total(ACME), await server.total(OTHER)) == (5, 7)
+        assert (await server.total(ACME), await server.total(OTHER)) == (5, 0)
 
 
 @LONG

@@ -17,7 +17,7 @@ from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints.damaged_files import DamagedFiles
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.replicas.packed_records import HEADER_BYTES, pack_records
-from tallymark_store.wal import DamagedError, Wal
+from tallymark_store.wal import Wal
 from tallymark_store.wal.partition_index import IntArray, Row
 
 _FREE_DIVISOR: Final = 2  # the kept log may be half as large as the disk's free space
@@ -66,14 +66,11 @@ class LogFeed:
     Attributes:
         holds_commits: while set, a sync commits its records only with `on_copied`.
         damage: the files that the reader may mend.
-        given_up: by partition, the offset at which cuts end because a later record is damaged.
     """
 
     def __init__(self, files: StoreFiles, disk: Disk, partition_count: int, damage: DamagedFiles) -> None:
         self.holds_commits = False
         self.damage = damage
-        self.given_up: dict[int, int] = {}
-        self._files = files
         self._store = files.store
         self._wal = files.store.wal
         self._pins = files.pins
@@ -108,7 +105,6 @@ class LogFeed:
         """Return the synced part of the log."""
         ends = {number: replica.durable_end for number, replica in self._store.replicas.items()}
         ends.update((number, end) for number, (_, end) in self._held.items())
-        ends.update(self.given_up)
         return LogCut(tuple(end_of(self._wal, n, ends.get(n, 0)) for n in self._numbers), dict(self._held))
 
     def on_copied(self, cut: LogCut) -> None:
@@ -119,7 +115,7 @@ class LogFeed:
 
     async def wait_synced(self) -> None:
         """Wait until all records so far are synced, or the log has failed."""
-        wanted = [self.given_up.get(number, self._wal.log_end(number)) for number in self._numbers]
+        wanted = [self._wal.log_end(number) for number in self._numbers]
         with contextlib.suppress(UnavailableError):
             while any(end.offset < offset for end, offset in zip(self.cut().ends, wanted, strict=True)):
                 self._store.committer.threads.wake()
@@ -134,21 +130,6 @@ class LogFeed:
     def has(self, starts: Sequence[int]) -> bool:
         """Return whether the log still has each partition's records from an offset on."""
         return all(index.log_start <= starts[number] for number, index in self._wal.partitions.items())
-
-    def give_up(self, error: DamagedError, start: int) -> bool:
-        """Stop a partition with a damaged record, and end its cuts at `start`.
-
-        Return False instead if a full backup doesn't need the record.
-        """
-        number, archiver = error.partition, self._files.archiving.archiver
-        index, manifest = self._wal.partitions[number], self._files.manifests.get(number)
-        saved = min(manifest.offset, archiver.archives.end_offset(number)) if manifest and archiver else 0
-        row = index.find(max(saved, index.log_start))
-        if row < 0 or (error.segment, error.position) < (index.row(row).segment, index.row(row).position):
-            return False
-        self.given_up[number] = start
-        self._store.report_damage(self._store.partitions[number], error)
-        return True
 
     def contradicts(self, ends: Sequence[LogEnd]) -> bool:
         """Return whether the log shows that it doesn't continue a log with these ends."""

@@ -49,6 +49,10 @@ BACKLOG_BYTES_MAX: Final = by_memory(128 * MIB, 1024 * MIB)  # of log that is ke
 _UPLOADS_MAX: Final = by_memory(2, 8)
 _TICK_S: Final = 1.0
 _RETRY_S_MAX: Final = 2.0
+_LOG_DAMAGE_ADVICE: Final = (
+    "Nothing is copied until a full backup succeeds. If none does within minutes, restart the server: the "
+    "start says how to restore the bucket's data"
+)
 _NO_CONTACT: Final = "the bucket of backup_url doesn't answer, and backup_wait is set"
 
 
@@ -70,6 +74,7 @@ class Copier:
         writer: has the newest increment.
         ended: set when the server must stop serving; `error` says why.
         problem: why the last request to the bucket has failed; "" if it hasn't.
+        log_damage: a sentence for the operator if a record that the bucket lacks is damaged; else "".
         on_refusal: hears why the store refuses all calls, and "" while it serves.
         early_s: by how much `backup_interval_s` is shortened.
     """
@@ -87,7 +92,7 @@ class Copier:
         self.writer = writer
         self.ended = asyncio.Event()
         self.error: TallymarkError | None = None
-        self.problem = ""
+        self.problem = self.log_damage = ""
         self.on_refusal: Callable[[str], None] = lambda _: None
         self.early_s = 0.0
         self._config = config
@@ -112,7 +117,6 @@ class Copier:
         self._bucket_keys: dict[bytes, KeyValue] | None = None  # as the bucket has them; None: unknown
         self._full: tuple[Backup, int] | None = None  # a new full backup, and the increment before it
         self._taking: asyncio.Task[Backup] | None = None
-        self._is_unreadable = False  # whether a record that the bucket lacks is damaged
         self._serials = itertools.count()
         self._is_stopping = self._is_finishing = False
 
@@ -129,7 +133,7 @@ class Copier:
         """Whether the next increment needs a full backup first. False before the claim."""
         if self.writer.newest is None:
             return False
-        return self.contents is None or self._is_unreadable or not self._feed.has(_offsets(self.contents))
+        return self.contents is None or bool(self.log_damage) or not self._feed.has(_offsets(self.contents))
 
     @property
     def behind_s(self) -> float:
@@ -144,7 +148,7 @@ class Copier:
             async with asyncio.timeout(timeout_s):
                 while self._copied < wanted and self.error is None:
                     await self._progress.wait()
-        return self._copied >= wanted and not self._feed.given_up
+        return self._copied >= wanted
 
     async def rebase(
         self, take: Callable[[], Coroutine[Any, Any, Backup]], *, is_base_damaged: bool = False
@@ -360,7 +364,7 @@ class Copier:
         cut, keys, changes, full = self._feed.cut(), self._keys, self._changes, self._full
         revision, cut_ns, base = self._revision, self._clock.now_ns(), self._next_base(previous)
         serving = WriterState.WAITING if config.waits else WriterState.AHEAD
-        state = WriterState.STOPPED if self._is_finishing and not self._feed.given_up else serving
+        state = WriterState.STOPPED if self._is_finishing else serving
         ranges = self._feed.ranges(starts, cut, PART_BYTES)
         self._cut_s, self._uncut_s = self._loop.time(), None
         try:
@@ -368,13 +372,10 @@ class Copier:
         except DamagedError as error:
             if config.waits:
                 raise  # a full backup would wait for commits, and commits for the full backup
-            if not self.has_gap and self._feed.give_up(error, starts[error.partition]):
-                _log.error("the backup goes on without this partition's later records: %s", error.message)
-                self._full = None
-                self._notify()
-                return
             _log.warning("the backup goes on with a full backup: %s", error.message)
-            self._is_unreadable, self._full = True, None
+            self._full = None
+            if self._feed.has(starts):  # otherwise the log has only dropped the record
+                self.log_damage = f"{error.message}. {_LOG_DAMAGE_ADVICE}"
             self._notify()
             return
         secret, cluster_id = config.secrets()[0], config.cluster.cluster_id
@@ -400,11 +401,9 @@ class Copier:
         )
         # The number may be taken by an attempt whose answer was lost, so every attempt has the same bytes.
         await self._with_retries(lambda: self.writer.add(increment))
-        self._bucket_keys, self._copied = keys, changes
-        if not self._feed.given_up:
-            self._uncopied_s = self._uncut_s
+        self._bucket_keys, self._copied, self._uncopied_s = keys, changes, self._uncut_s
         if full is not None:
-            self._full, self._is_unreadable = None, False
+            self._full, self.log_damage = None, ""
         self._on_contact(self._cut_s)
         self._feed.on_copied(cut)
         self._notify()

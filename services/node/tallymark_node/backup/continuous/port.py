@@ -45,7 +45,7 @@ class CopierPort(BackupPort):
             overdue_s=self.overdue_s,
             full_backup_ns=0 if contents is None else contents.base.taken_ns,
             has_gap=copier.has_gap,
-            problem=copier.problem or self.refusal or self._full_backups.problem,
+            problem=copier.problem or self.refusal or copier.log_damage or self._full_backups.problem,
         )
 
     async def wait_copied(self, timeout_s: float) -> bool:

@@ -1,15 +1,16 @@
 """Offers the backups in a target to a repair, one partition at a time.
 
-The increments of a continuous backup count as the rest of their base's log. All calls block, and need a
-thread without an event loop.
+The increments of a continuous backup count as the rest of their base's log. All calls block.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from typing import Any, TypeVar
 
 from tallymark_node.backup import layout
 from tallymark_node.backup.continuous.chain import Chain, in_order
@@ -22,6 +23,8 @@ from tallymark_store.dedicated_threads import DedicatedThreads
 from tallymark_store.repair.context import BackedUpFile, BackedUpLog, BackedUpPartition
 from tallymark_store.replicas.packed_records import unpack_records
 from tallymark_store.wal import RecordMeta
+
+T = TypeVar("T")
 
 
 class RepairSource:
@@ -40,7 +43,7 @@ class RepairSource:
         self._newest: Increment | None = None
         if isinstance(target, ConditionalTarget):
             with contextlib.suppress(DamagedObjectError):
-                self._newest = asyncio.run(Chain(target, asyncio.to_thread).newest())
+                self._newest = _finished(Chain(target, asyncio.to_thread).newest())
 
     def partition(self, number: int) -> list[BackedUpPartition]:
         """Return a partition in each backup, the newest first."""
@@ -91,11 +94,17 @@ class RepairSource:
         with contextlib.closing(DedicatedThreads(READS_MAX, "bucket")) as threads:
             chain = Chain(self._target, threads)
             for first in range(0, len(numbers), READS_MAX):
-                for increment in asyncio.run(_read(chain, numbers[first : first + READS_MAX])):
+                for increment in _finished(_read(chain, numbers[first : first + READS_MAX])):
                     yield from (one.data for one in increment.records if one.partition == partition)
                     for part in increment.parts:
                         if part.partition == partition:
-                            yield asyncio.run(chain.read_part(increment, part))
+                            yield _finished(chain.read_part(increment, part))
+
+
+def _finished(reading: Coroutine[Any, Any, T]) -> T:
+    """Run a read of the chain on a loop of its own, because the caller's thread may have a running loop."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(asyncio.run, reading).result()
 
 
 async def _read(chain: Chain, numbers: range) -> list[Increment]:
