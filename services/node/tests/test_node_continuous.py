@@ -5,6 +5,7 @@ import contextlib
 import logging
 import re
 import shutil
+import sys
 
 import pytest
 
@@ -13,7 +14,7 @@ from tallymark_node import container
 from tallymark_node.backup.continuous import claims, copier, increments, service, start
 from tallymark_runtime.object_stores.targets import MemoryTarget
 
-from .backed_up_servers import ADMIN, SECRET, Line, served, settings_of, until
+from .backed_up_servers import ADMIN, SECRET, Line, Served, served, settings_of, until
 
 OTHER_SECRET = "another secret, which is long enough"
 
@@ -132,7 +133,68 @@ async def test_a_lost_answer_is_no_lost_race(tmp_path):
     assert await total_at(tmp_path / "b", bucket) == 5
 
 
+SERVER_WITH_A_BAD_LAST_UPLOAD = """
+import sys, time
+from tallymark_node.main import cli
+from tallymark_runtime.object_stores.targets import FolderTarget
+from tallymark_runtime.system import stop_deadline
+
+def add(target, name, data, add=FolderTarget.add_exclusively):
+    if b"stopped" in data:
+        time.sleep(stop_deadline.EXIT_S + 0.5)
+        if sys.argv[1] == "fails":
+            raise OSError("the line is cut")
+    return add(target, name, data)
+
+FolderTarget.add_exclusively = add
+cli(["serve", "--host", "127.0.0.1", "--port", "0", "--data-dir", "a"])
+"""
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("upload", ["is slow", "fails"])
+async def test_a_stop_succeeds_only_once_the_bucket_has_everything(tmp_path, monkeypatch, upload):
+    given = {"ADMIN_KEY": ADMIN, "CLUSTER_SECRET": SECRET, "BACKUP_URL": "bucket", "BACKUP_INTERVAL_S": "600"}
+    for name, value in given.items():
+        monkeypatch.setenv(f"TALLYMARK_{name}", value)
+    pipes = {"stdout": asyncio.subprocess.PIPE, "stderr": asyncio.subprocess.PIPE}
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", SERVER_WITH_A_BAD_LAST_UPLOAD, upload, cwd=tmp_path, **pipes
+    )
+    try:
+        url = re.search(r"api=(\S+)", (await process.stdout.readline()).decode())[1]
+        async with AsyncClient(url, key=ADMIN) as client:
+            await Served(url, None, client).add(5)
+    finally:
+        process.terminate()
+        _, log = await process.communicate()
+    assert (process.returncode != 0) == (b"keep the folder" in log) == (upload == "fails"), log
+    if upload == "is slow":
+        newest = max((tmp_path / "bucket/increments/000000/000").iterdir())
+        assert increments.decode(newest.read_bytes(), int(newest.name)).state == "stopped"
+        assert await total_at(tmp_path / "b", tmp_path / "bucket") == 5
+
+
 # ---------------------------------------------------------------- one writer
+
+
+@pytest.mark.long
+async def test_a_full_backup_during_a_takeover_costs_no_second_download(
+    tmp_path, bucket, monkeypatch, caplog
+):
+    caplog.set_level(logging.INFO)
+    async with cut_off(tmp_path / "a", bucket, backup_wait=True) as (old, _):
+        await old.add(5)
+
+        async def claim(writer, claim=claims.Writer.claim):
+            await old.copier.rebase(old.node.backup.full_backups._take)
+            await old.add(7)
+            return await claim(writer)
+
+        monkeypatch.setattr(claims.Writer, "claim", claim)
+        assert await total_at(tmp_path / "b", bucket) == 12
+    assert caplog.text.count("restoring from") == 1
 
 
 @pytest.mark.long

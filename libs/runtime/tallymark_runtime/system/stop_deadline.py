@@ -4,8 +4,10 @@
     until 4 s      the roles drop what is left of them, write their progress, and close their files
     at 4 s         the process exits, whatever still runs
 
-Everything acknowledged is on disk at any time, so that exit only makes the next start longer. The deadline
-belongs to the process, as its signals do. Without `enforce` there is none.
+Everything acknowledged is on disk at any time, so that exit only makes the next start longer. A continuous
+backup can `postpone` the exit, because the disk may be deleted after the stop.
+
+The deadline belongs to the process, as its signals do. Without `enforce` there is none.
 """
 
 from __future__ import annotations
@@ -21,11 +23,13 @@ from tallymark_runtime.system.clock import RealClock
 
 DRAIN_S: Final = 2.5
 EXIT_S: Final = 4.0
+POSTPONED_S: Final = 25.0
 _CLOSING_S: Final = 0.4  # for closing files and reporting, after the last step
 _GRACE_S_MIN: Final = 0.1  # for work that doesn't hang, after other work has used up the time
 _EXIT_NOTE: Final = b"stopped without waiting for the work under way; all acknowledged events are on disk\n"
 
 _signals_ns: list[int] = []  # when the signals to stop came, in boot time
+_postponed: list[tuple[threading.Event, str]] = []  # the last `postpone`: set once it has ended, and its note
 
 
 def enforce() -> Callable[[], None]:
@@ -39,13 +43,21 @@ def enforce() -> Callable[[], None]:
     def exit_in_time() -> None:
         signalled.get()
         threading.Event().wait(EXIT_S - _elapsed_s())
+        notes = [note for ended, note in _postponed if not ended.wait(POSTPONED_S - _elapsed_s())]
         with contextlib.suppress(OSError):
-            os.write(2, _EXIT_NOTE)
-        os._exit(0)
+            os.write(2, f"error: {notes[0]}\n".encode() if notes else _EXIT_NOTE)
+        os._exit(1 if notes else 0)
 
     # A thread, because recovery blocks the event loop, and the interpreter's exit waits for other threads.
     threading.Thread(target=exit_in_time, name="stop-deadline", daemon=True).start()
     return begin
+
+
+def postpone(note: str) -> Callable[[], None]:
+    """Postpone the exit until the returned function is called. At `POSTPONED_S` it fails with the note."""
+    ended = threading.Event()
+    _postponed[:] = [(ended, note)]
+    return ended.set
 
 
 def within_deadline(wanted_s: float) -> float:

@@ -40,7 +40,7 @@ from tallymark_runtime.object_stores.targets import ConditionalTarget, FolderTar
 from tallymark_runtime.object_stores.urls import open_conditional_target
 from tallymark_runtime.system.clock import Clock, RealClock
 from tallymark_runtime.system.randomness import new_random
-from tallymark_runtime.system.stop_deadline import before_exit
+from tallymark_runtime.system.stop_deadline import before_exit, postpone
 from tallymark_runtime.system.tasks import stop_tasks
 from tallymark_store.dedicated_threads import DedicatedThreads
 from tallymark_store.engine.ports import Offload
@@ -50,7 +50,11 @@ _log = logging.getLogger(__name__)
 
 _DISK_THREADS: Final = 2
 _REPORT_S: Final = 15.0
-_FINISH_S: Final = 10.0
+_FINISH_S: Final = 8.0
+_NOT_FINISHED: Final = (
+    "the bucket of backup_url may lack the last changes, which are only in the data folder: keep the folder, "
+    "and start the server on it again"
+)
 
 
 class ContinuousBackup:
@@ -107,15 +111,21 @@ class ContinuousBackup:
         tasks.append(asyncio.create_task(Mender(self._writer.chain, feed.damage).run()))
         if settings.archive_url:
             tasks.append(asyncio.create_task(delete_former(settings, copier, coordinator)))
+        allow_exit: Callable[[], None] = lambda: None  # noqa: E731
         try:
             if config.waits or (claim is not None and claim.state is WriterState.STARTING):
                 while not await copier.wait_copied(_REPORT_S) and copier.error is None:
                     reason = copier.problem or self.full_backups.problem or "the upload is still running"
                     _log.warning("the server can't serve until the bucket has its data: %s", reason)
             if copier.error is None:
+                if not config.waits:
+                    allow_exit = postpone(_NOT_FINISHED)
                 yield
         finally:
-            has_finished = await copier.finish(before_exit(_FINISH_S))
+            is_worth_waiting = not config.waits and not copier.problem
+            has_finished = await copier.finish(_FINISH_S if is_worth_waiting else before_exit(_FINISH_S))
+            if has_finished:
+                allow_exit()
             error = copier.error
             await stop_tasks(*tasks)
             await copier.close()
@@ -125,9 +135,7 @@ class ContinuousBackup:
             raise UnavailableError(error.message, retriable=False)
         if not has_finished:
             raise UnavailableError(
-                "the bucket of backup_url may lack the last changes, which are only in the data folder: keep "
-                "the folder, and start the server on it again "
-                f"({copier.problem or 'the bucket is too slow'})",
+                f"{_NOT_FINISHED} ({copier.problem or 'the bucket is too slow'})",
                 retriable=False,
             )
 

@@ -36,7 +36,7 @@ from tallymark_node.backup.history import is_foreign
 from tallymark_node.backup.layout import DamagedObjectError
 from tallymark_node.backup.new_cluster import NewCluster
 from tallymark_node.backup.store_restore import StoreRestorer
-from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.coordinator.state import Image
@@ -263,9 +263,12 @@ class Start:
             await replay.up_to(newest)
             claim = await writer.claim()
             assert claim.contents is not None, "the rule has checked it"
-            if claim.contents.base != contents.base:  # the increments up to the new base may have a gap
-                raise _BucketChangedError
-            keys = await replay.up_to(claim)
+            try:
+                keys = await replay.up_to(claim)
+            except RemoteProtocolError:
+                if claim.contents.base != contents.base:  # a gap lies before the new base
+                    raise _BucketChangedError from None
+                raise
             new.end_log(disk, wal)
         keys = encryption.unseal(keys, self._options.secrets(), contents.cluster.cluster_id)
         revision, items = new.keys(keys, claim.contents.revision)
