@@ -29,7 +29,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -137,7 +137,7 @@ _known: list[
 ] = []  # this process's nursery, and the socket to it
 
 
-def _nursery() -> socket.socket:
+def _nursery(*modules: str) -> socket.socket:
     """Return the socket to this process's nursery, which is started if there is none."""
     if _known and _known[0][0].poll() is not None:
         _end()  # the nursery was killed; the processes that it started live on
@@ -146,13 +146,25 @@ def _nursery() -> socket.socket:
         with theirs:
             inherited = {name: text for name, text in os.environ.items() if not name.startswith("TALLYMARK_")}
             nursery = subprocess.Popen(
-                [sys.executable, str(Path(__file__)), str(theirs.fileno())],
+                [sys.executable, str(Path(__file__)), str(theirs.fileno()), *modules],
                 env=inherited | {"OPENBLAS_NUM_THREADS": "1"},  # it forks: there must be one thread
                 pass_fds=[theirs.fileno()],
                 stdin=subprocess.DEVNULL,
             )
         _known.append((nursery, ours))
     return _known[0][1]
+
+
+@contextlib.contextmanager
+def also_loaded(*modules: str) -> Iterator[None]:
+    """Start the block's processes with further modules, which servers import only when they need them."""
+    _end()
+    if CAN_FORK_WORKERS:
+        _nursery(*modules)
+    try:
+        yield
+    finally:
+        _end()
 
 
 @atexit.register
@@ -217,6 +229,7 @@ def _load() -> None:
         "tallymark_runtime.system.process",
         "tallymark_node.run",
         "uvloop",
+        *sys.argv[2:],
     ):
         importlib.import_module(name)
     importlib.import_module("tallymark_node.dev")

@@ -12,6 +12,7 @@ import time
 import pytest
 from bucket_load import Callers
 from deployed import ADMIN, Deployed
+from ready_made import also_loaded
 from server import wait_until
 
 from tallymark import AsyncClient
@@ -56,6 +57,12 @@ class Host(Deployed):
         """Wait for a message of the present life, and return the pattern's group."""
         assert await wait_until(lambda: re.search(pattern, self.output())), self.output()
         return re.search(pattern, self.output())[1]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _quick_starts():
+    with also_loaded("tallymark_api.service", "tallymark_node.cli.serve", "tallymark_node.production"):
+        yield
 
 
 @pytest.fixture(scope="module")
