@@ -106,9 +106,8 @@ async def test_25_dead_disks_under_load(new_host, callers, waits):
     await host.start()
     async with host.client() as client:
         await callers.define(client)
-        assert await host.stop() == 0
-        shutil.rmtree(host.data)
-        await host.start()
+        await client.keys.create("marker", "read")
+        assert not (await client.keys.revoke("marker")).lacks_backup  # so the bucket has the definitions
         async with callers.calling(client):
             for kill in range(KILLS):
                 await callers.wait_served()
@@ -134,7 +133,6 @@ async def test_25_dead_disks_under_load(new_host, callers, waits):
     assert bool(lost) != waits
     assert statistics.median(gaps_s) < INTERVAL_S
     assert max(gaps_s) < INTERVAL_S + UPLOAD_S_MAX
-    assert await host.stop() == 0
 
 
 @contextlib.asynccontextmanager

@@ -83,7 +83,7 @@ async def kept_rate(kind: str, load: str, pairs: int) -> str:
     with bucket(kind, delay_s=0) as url, _frozen_server() as plain, _frozen_server(backup_url=url) as copied:
         turns: dict[Target, list[Load]] = {plain: [], copied: []}
         for server in [plain, copied] * pairs:
-            with _turn(server):
+            with _turn(server), server.watching_memory():
                 async with AsyncClient(server.address) as client:
                     loop = closed_loop(
                         partial(call, client), callers=callers, seconds=_TURN_S, warm_seconds=_WARM_S
@@ -95,7 +95,8 @@ async def kept_rate(kind: str, load: str, pairs: int) -> str:
     ratios = sorted(b.events_per_second / a.events_per_second for a, b in zip(*turns.values(), strict=True))
     return (
         f"{load}, {callers} in flight: {with_url / without:.2f} of {without:,.0f} events a second; "
-        f"{pairs} pairs from {ratios[0]:.2f} to {ratios[-1]:.2f}, median {statistics.median(ratios):.2f}"
+        f"{pairs} pairs from {ratios[0]:.2f} to {ratios[-1]:.2f}, median {statistics.median(ratios):.2f}; "
+        f"memory {copied.own_memory_bytes_max >> 20} MiB, against {plain.own_memory_bytes_max >> 20}"
     )
 
 

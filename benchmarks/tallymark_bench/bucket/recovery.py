@@ -127,17 +127,17 @@ async def recover(folder: Path, name: str, kind: str) -> str:
     with bucket(kind, delay_s=DELAY_S, contents=folder / name) as url, tempfile.TemporaryDirectory() as data:
         server = Target(Path(data), {**SETTINGS, "backup_url": url, "backup_replaces": expected.writer})
         began = time.perf_counter()
-        server.start()
-        try:
+        with server.watching_memory(), contextlib.ExitStack() as stack:
+            server.start()
+            stack.callback(server.stop, kill=True)
             async with AsyncClient(server.address, timeout=600) as client:
                 await for_each(lambda one: client.take(one, "tokens"), accounts[:64])
                 seconds, processor_s = time.perf_counter() - began, server.processor_seconds()
                 found = await for_each(lambda one: client.query(one, "calls", month), accounts)
-        finally:
-            server.stop(kill=True)
     if [int(one.total or 0) for one in found] != list(expected.calls.values()):
         raise click.ClickException("the restored totals differ from the sent events")
     return (
         f"{name}, {expected.increments:,} increments: takes are answered after "
-        f"{seconds:.1f} s, with {processor_s:.1f} s of the server's processor time"
+        f"{seconds:.1f} s, with {processor_s:.1f} s of the server's processor time "
+        f"and {server.own_memory_bytes_max >> 20} MiB of memory"
     )

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -34,6 +35,7 @@ class Target:
     def __init__(self, data_dir: Path, settings: Mapping[str, object], checkout: Path | None = None) -> None:
         self.data_dir = data_dir
         self.settings = dict(settings)
+        self.own_memory_bytes_max = 0
         self._checkout = checkout
 
     def start(self, port: int = 0) -> None:
@@ -77,6 +79,22 @@ class Target:
     def own_memory_bytes(self) -> int:
         """Return the resident size of the process without mapped files."""
         return process_figure(self.process.pid, "status", "RssAnon")
+
+    @contextlib.contextmanager
+    def watching_memory(self) -> Iterator[None]:
+        """Sample `own_memory_bytes` in a thread during the block, into `own_memory_bytes_max`."""
+        is_over = threading.Event()
+
+        def watch() -> None:
+            while not is_over.wait(0.05):
+                with contextlib.suppress(AttributeError, OSError):  # the process doesn't run
+                    self.own_memory_bytes_max = max(self.own_memory_bytes_max, self.own_memory_bytes())
+
+        threading.Thread(target=watch).start()
+        try:
+            yield
+        finally:
+            is_over.set()
 
     def processor_seconds(self) -> float:
         """Return the processor time of the process and its children."""
