@@ -102,7 +102,7 @@ async def _answer_starting(connection: HttpConnection, request: Request) -> None
     if request.raw_path in HEALTH_PATHS:
         status, body, headers["Content-Type"] = Probes(Readiness()).health(request.raw_path)
     else:
-        found = problem_of(UnavailableError("the server is starting"))
+        found = problem_of(UnavailableError("the server is starting: if that lasts, its log says why"))
         status, body = found.status, msgspec.json.encode(found) + b"\n"
         headers |= {"Content-Type": "application/problem+json", **headers_of(found)}
     connection.respond(request, status, header_lines(headers), body)

@@ -329,9 +329,22 @@ async def test_a_restore_never_skips_an_increment(tmp_path, bucket):
 async def test_only_a_bucket_that_is_known_to_be_empty_starts_an_empty_server(tmp_path, bucket):
     assert "the line is cut" in await refusal(tmp_path / "a", Line(bucket, is_cut=True))
     assert "mount" in await refusal(tmp_path / "a", tmp_path / "disk" / "bucket")
+    assert "check the URL" in await refusal(tmp_path / "a", bucket, backup_replaces="writer-1")
     bucket.objects["backups/00000001.json"] = b""
     assert "tallymark cluster restore" in await refusal(tmp_path / "a", bucket)
     assert not (tmp_path / "a/store/wal").exists()
+
+
+async def test_a_start_that_was_told_to_stop_takes_no_bucket(tmp_path, bucket, monkeypatch):
+    monkeypatch.setattr(service, "is_stopping", lambda: True)
+    assert "stopped before" in await refusal(tmp_path / "a", bucket)
+    assert not bucket.objects
+
+
+async def test_a_malformed_url_is_shown_without_its_secret(tmp_path):
+    text = await refusal(tmp_path / "a", '"s3://key:hidden@bucket/folder"')
+    assert "not a valid storage location" in text
+    assert "hidden" not in text
 
 
 async def test_a_bucket_that_ignores_conditions_is_refused(tmp_path, bucket):

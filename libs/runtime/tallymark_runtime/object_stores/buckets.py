@@ -35,11 +35,17 @@ PART_BYTES: Final = 8 * 1024 * 1024  # of an upload in parts; services take 10,0
 PARTS_MAX: Final = 2  # are sent at a time: with the part that gathers, an upload takes up to 32 MiB of memory
 _CLAIM: Final = ".claim"  # at the end of the name of an object by which a writer claims a name
 _NO_BUCKET: Final = ("NoSuchBucket", "ContainerNotFound")  # codes of errors: S3's and Google's, and Azure's
+_BAD_CREDENTIALS: Final = (
+    "SignatureDoesNotMatch",
+    "InvalidAccessKeyId",
+    "ExpiredToken",
+    "AuthenticationFailed",
+)
 
 
 def missing_bucket(name: str) -> str:
     """Return the error text for a missing bucket, or container in Azure."""
-    return f"there is no bucket or container {name!r}: it has to be created first"
+    return f"there is no bucket or container {name!r}: it has to be created first, unless the name is wrong"
 
 
 @contextlib.contextmanager
@@ -55,6 +61,10 @@ def _reached(store: BucketStore) -> Iterator[None]:
             raise OSError(missing_bucket(str(name))) from None
         if isinstance(error, FileNotFoundError):
             raise FileNotFoundError(errno.ENOENT, sentence) from None
+        if any(f"<Code>{code}</Code>" in sentence for code in _BAD_CREDENTIALS):
+            sentence = f"the object store refuses the credentials: {sentence}"
+        elif "error sending request" in sentence:
+            sentence = f"the object store can't be reached: {sentence}"
         raise OSError(sentence) from error
 
 

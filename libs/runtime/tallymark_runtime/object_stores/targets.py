@@ -372,8 +372,9 @@ class ArrowTarget:
         try:
             self._fs, base = fs.FileSystem.from_uri(url)
         except (pa.ArrowInvalid, OSError) as error:
+            shown = without_secrets(url)
             raise InvalidRequestError(
-                f"{without_secrets(url)!r} is not a valid storage location: {error}"
+                f"{shown!r} is not a valid storage location: {str(error).replace(url, shown)}"
             ) from None
         self._base = "/".join(part for part in (base.rstrip("/"), inside) if part)  # a URL may end in options
         self._selector = fs.FileSelector

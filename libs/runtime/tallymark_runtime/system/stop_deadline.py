@@ -53,6 +53,11 @@ def enforce() -> Callable[[], None]:
     return begin
 
 
+def is_stopping() -> bool:
+    """Return whether a signal has told this process to stop."""
+    return bool(_signals_ns)
+
+
 def postpone(note: str) -> Callable[[], None]:
     """Postpone the exit until the returned function is called. At `POSTPONED_S` it fails with the note."""
     ended = threading.Event()

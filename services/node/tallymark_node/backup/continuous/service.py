@@ -40,7 +40,7 @@ from tallymark_runtime.object_stores.targets import ConditionalTarget, FolderTar
 from tallymark_runtime.object_stores.urls import open_conditional_target
 from tallymark_runtime.system.clock import Clock, RealClock
 from tallymark_runtime.system.randomness import new_random
-from tallymark_runtime.system.stop_deadline import before_exit, postpone
+from tallymark_runtime.system.stop_deadline import before_exit, is_stopping, postpone
 from tallymark_runtime.system.tasks import stop_tasks
 from tallymark_store.dedicated_threads import DedicatedThreads
 from tallymark_store.engine.ports import Offload
@@ -170,6 +170,7 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
             lambda: secrets,
             settings.wal_segment_bytes,
             DOWNLOADS_MAX,
+            is_stopping,
         )
         await FolderRepair(path, chain, options, report).run()
         directory = DataDirectory(path, await _stored_cluster(settings), report, chain, waits=options.waits)
@@ -189,6 +190,7 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
         except OSError as error:
             raise cannot_start(settings, error) from error
         directory.warn_of_set_aside()
+        report(f"backing up to {without_secrets(settings.backup_url)} as {writer.name}")
         try:
             yield ContinuousBackup(writer, offload, clock=RealClock(), rng=new_random())
         except ReplacedError as error:  # the store and the coordinator are closed by now
@@ -202,7 +204,8 @@ def open_target_of(settings: Settings) -> ConditionalTarget:
     if not cluster_secrets(settings):
         raise InvalidRequestError(
             "backup_url needs the cluster secret, which encrypts your other secrets in the bucket: set "
-            "TALLYMARK_CLUSTER_SECRET, and keep a copy of it. `openssl rand -hex 32` makes a good secret"
+            "TALLYMARK_CLUSTER_SECRET, and keep a copy of it. `openssl rand -hex 32` makes a good secret. "
+            "To restore, give the secret that the backup was made with"
         )
     target, path = open_conditional_target(settings.backup_url), Path(settings.data_dir)
     if isinstance(target, FolderTarget):
@@ -237,7 +240,8 @@ def _check_backup_folder(folder: Path, data_dir: Path) -> None:
     if not folder.parent.is_dir() and not holds_store(store_folder(data_dir, 1)):
         # The backup's disk may not be mounted, so the backup isn't known to be empty.
         raise InvalidRequestError(
-            f"backup_url lies in {folder.parent}, which doesn't exist: mount or create it"
+            f"backup_url lies in {folder.parent}, which doesn't exist: mount or create it. A bucket's URL "
+            "starts with s3://, gs:// or abfs://"
         )
 
 

@@ -88,6 +88,7 @@ class Options(NamedTuple):
     secrets: Callable[[], Sequence[str]]  # returns the cluster secrets; the first is for encrypting
     segment_bytes: int
     downloads_max: int = 1  # as in `StoreRestorer`
+    is_stopping: Callable[[], bool] = bool  # says whether the process was told to stop
 
 
 class BehindError(InvalidRequestError):
@@ -168,7 +169,8 @@ class Start:
             if not may_serve_alone:
                 raise
             self._report(
-                f"warning: starting without the bucket of backup_url: {str(error) or 'it does not answer'}"
+                "warning: starting without the bucket of backup_url, so it is unchecked whether another "
+                f"server has newer data: {str(error) or 'it does not answer'}"
             )
         return writer
 
@@ -204,7 +206,14 @@ class Start:
 
     def _is_free(self, newest: Increment | None) -> bool:
         """Return whether an empty server may take the bucket. Raises InvalidRequestError if it never may."""
+        if self._options.is_stopping():
+            raise InvalidRequestError("stopped before the server took the bucket over: nothing was restored")
         if newest is None:
+            if self._options.replaces:
+                raise InvalidRequestError(
+                    "backup_replaces names a writer, but there is no continuous backup at backup_url: check "
+                    "the URL. To start a new, empty server there, remove backup_replaces"
+                )
             return True
         check_secret(newest.contents, self._options.secrets())
         if newest.contents is None and newest.state is not WriterState.STARTING:
@@ -217,10 +226,12 @@ class Start:
             assert newest is not None and newest.contents is not None, "else it is free or refused"  # noqa: PT018
             if newest.writer != reported or polls % _POLLS_PER_REPORT == 0:
                 self._report(
-                    "warning: waiting, because the server that writes to backup_url hasn't stopped, and may "
+                    "warning: waiting, because the previous server still runs, or has crashed. It may "
                     "have data that the bucket lacks. The bucket has its data up to "
                     f"{time_of(newest.contents)}. If that server and its disk are gone, start with "
                     f"{VARIABLE}={newest.writer}"
+                    + " (its present value names another writer)"
+                    * bool(self._options.replaces)
                 )
             polls, reported = polls + 1, newest.writer
             await asyncio.sleep(POLL_S)
@@ -313,7 +324,7 @@ def of_another_server() -> InvalidRequestError:
     """Return the refusal of another server's bucket."""
     return InvalidRequestError(
         "the bucket of backup_url has the backup of another server, and nothing was written there: give each "
-        "server a backup_url of its own"
+        "server a backup_url of its own. To restore that backup, start on an empty folder"
     )
 
 
