@@ -332,7 +332,7 @@ class Appends:
             if usage:
                 self.run(self._store_reused_id_events(request, partition, prepared, usage))
                 return True
-        may_answer = header.is_async and not prepared.relies_on_commit
+        may_answer = header.is_async and not (prepared.relies_on_commit or self._committer.is_behind(number))
         if may_answer or prepared.commit_offset <= partition.high_watermark:
             request.appended(prepared.answer)
         else:

@@ -61,6 +61,7 @@ class Committer:
             there are any.
         on_synced: if set, gets each sync in place of `Replicating.synced` (`replicas.log_feed`).
         is_copied_later: says whether a continuous backup copies the log without commits waiting for it.
+        is_behind: says whether so much of a partition waits for that backup that ASYNC appends must wait too.
     """
 
     replicating: Replicating
@@ -80,6 +81,7 @@ class Committer:
         self.reads_in_progress = 0
         self.on_synced: Callable[[Mapping[int, tuple[int, int]]], None] | None = None
         self.is_copied_later: Callable[[], bool] = lambda: False
+        self.is_behind: Callable[[int], bool] = lambda _: False
         self._wal = wal
         self._partitions = partitions
         self._folding = folding

@@ -21,6 +21,7 @@ from tallymark_store.wal import Wal
 from tallymark_store.wal.partition_index import IntArray, Row
 
 _FREE_DIVISOR: Final = 2  # the kept log may be half as large as the disk's free space
+_ASYNC_BYTES_MAX: Final = 4 << 20  # of a partition's uncopied log: every later commit waits for its upload
 
 
 class LogEnd(msgspec.Struct, frozen=True, array_like=True):
@@ -85,6 +86,7 @@ class LogFeed:
         self._on_change = on_change
         self._store.committer.on_synced = self._on_synced
         self._store.committer.is_copied_later = lambda: not self.holds_commits
+        self._store.committer.is_behind = self._is_behind
         self.keep([0 for _ in self._numbers])
 
     def detach(self) -> None:
@@ -164,14 +166,19 @@ class LogFeed:
         for number, start in enumerate(starts):
             self._pins.pin((self, number), number, log_start=start)
 
+    def _kept_bytes(self, number: int) -> int:
+        index = self._wal.partitions[number]
+        lengths = index.column("length", *index.rows_of(self._kept[number], index.log_end))
+        return int(lengths.sum()) + HEADER_BYTES * len(lengths)
+
+    def _is_behind(self, number: int) -> bool:
+        return self.holds_commits and bool(self._kept) and self._kept_bytes(number) > _ASYNC_BYTES_MAX
+
     def release_if_above(self, bytes_max: int) -> bool:
         """Stop keeping the log if that takes more than `bytes_max`, or too much of the disk. Say if so."""
         if not self._kept:
             return False
-        size = 0
-        for number, index in self._wal.partitions.items():
-            lengths = index.column("length", *index.rows_of(self._kept[number], index.log_end))
-            size += int(lengths.sum()) + HEADER_BYTES * len(lengths)
+        size = sum(map(self._kept_bytes, self._wal.partitions))
         # Only whole segments can be dropped.
         if size <= bytes_max and (
             size <= self._wal.segment_bytes or size <= self._disk.free_bytes() // _FREE_DIVISOR

@@ -399,12 +399,13 @@ class Copier:
             records=records,
             parts=parts,
         )
+        began_s = self._loop.time()
         # The number may be taken by an attempt whose answer was lost, so every attempt has the same bytes.
         await self._with_retries(lambda: self.writer.add(increment))
         self._bucket_keys, self._copied, self._uncopied_s = keys, changes, self._uncut_s
         if full is not None:
             self._full, self.log_damage = None, ""
-        self._on_contact(self._cut_s)
+        self._on_contact(began_s)
         self._feed.on_copied(cut)
         self._notify()
 
@@ -425,8 +426,12 @@ class Copier:
             return await self._offload(
                 lambda: tuple(Records(one.partition, one.read()) for one in ranges)
             ), ()
-        async with in_order((self._upload(number, one) for one in ranges), _UPLOADS_MAX) as parts:
-            return (), tuple([part async for part in parts])
+        watching = asyncio.create_task(self._ending_on_error(self._watch_next_number))
+        try:
+            async with in_order((self._upload(number, one) for one in ranges), _UPLOADS_MAX) as parts:
+                return (), tuple([part async for part in parts])
+        finally:
+            await stop_tasks(watching)
 
     async def _upload(self, number: int, records: LogRange) -> Part:
         chain, serial = self.writer.chain, next(self._serials)
@@ -436,6 +441,16 @@ class Copier:
         return Part(records.partition, serial, len(data), google_crc32c.value(data))
 
     # ------------------------------------------------------------ watching
+
+    async def _watch_next_number(self) -> None:
+        """Keep contact while parts are uploaded, so that a long upload isn't taken for an outage."""
+        while self._config.waits:
+            await asyncio.sleep(WAITING_LOOK_S)
+            with contextlib.suppress(OSError):
+                began_s = self._loop.time()
+                await self.writer.check_next_number()
+                if not self.problem:
+                    self._on_contact(began_s)
 
     async def _watch_successors(self) -> None:
         """Look for a request to stop, while increments follow each other too closely for a claim."""
