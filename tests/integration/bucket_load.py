@@ -98,6 +98,11 @@ class Callers:
         count = len(self.told)
         assert await wait_until(lambda: len(self.told) > count + 100), "callers get no answers"
 
+    async def wait_reported(self):
+        """Wait until Stripe takes a new report."""
+        count = len(self.stripe.identifiers)
+        assert await wait_until(lambda: len(self.stripe.identifiers) > count), "the sender doesn't go on"
+
     async def _call(self, call, *facts):
         """Return a call's answer. Unless that is a refusal, the facts are acknowledged."""
         began, answer = time.time_ns() / 1e9, None

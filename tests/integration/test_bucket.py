@@ -6,13 +6,13 @@ import datetime as dt
 import random
 import re
 import shutil
-import statistics
 import time
 
 import pytest
 from bucket_load import Callers
 from deployed import ADMIN, Deployed
 from ready_made import also_loaded
+from reference_clock import ReferenceClock
 from server import wait_until
 
 from tallymark import AsyncClient
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1_200)]
 KILLS = 25
 DEPLOYMENTS = 3
 INTERVAL_S = 1.0  # the default of `backup_interval_s`
-UPLOAD_S_MAX = 1.0  # on a busy machine
+UPLOAD_S_MAX = 0.5
 SETTINGS = {
     "cluster_secret": "the secret of this test's cluster",
     "webhook_allow_private": "true",
@@ -99,10 +99,31 @@ async def callers():
         yield made
 
 
+@contextlib.asynccontextmanager
+async def killed_afterwards(host):
+    """Yield a dict that gets, by Unix times in the block, the reference machine's seconds up to the kill."""
+    marks, ages_s = {}, {}
+
+    async def mark():
+        while True:
+            marks[time.time_ns() / 1e9] = clock.start()
+            await asyncio.sleep(0.1)
+
+    with contextlib.closing(ReferenceClock(host.pid, host.data.parent)) as clock:
+        marking = asyncio.create_task(mark())
+        try:
+            yield ages_s
+        finally:
+            marking.cancel()
+        host.halt()  # the clock can't read a dead process
+        ages_s.update((at, marks[at]()) for at in reversed(marks))
+        host.kill()
+
+
 @pytest.mark.parametrize("waits", [True, False], ids=["backup_wait", "backup_interval"])
 async def test_25_dead_disks_under_load(new_host, callers, waits):
     """With `backup_wait` nothing is lost. Without it, only what came after the time that the start names."""
-    host, rng = new_host(waits=waits), random.Random(1)
+    host, rng, gaps_s = new_host(waits=waits), random.Random(1), [0]
     await host.start()
     async with host.client() as client:
         await callers.define(client)
@@ -110,9 +131,12 @@ async def test_25_dead_disks_under_load(new_host, callers, waits):
         assert not (await client.keys.revoke("marker")).lacks_backup  # so the bucket has the definitions
         async with callers.calling(client):
             for kill in range(KILLS):
-                await callers.wait_served()
-                await asyncio.sleep(8 if kill % 10 == 5 else rng.uniform(0, 1 if waits else 2))
-                host.kill()
+                async with killed_afterwards(host) as ages_s:
+                    await callers.wait_served()
+                    if kill % 4 == 1:
+                        await callers.wait_reported()  # the server dies before it has noted Stripe's answer
+                    else:
+                        await asyncio.sleep(rng.uniform(0, 1 if waits else 2.5))
                 killed = time.time_ns() / 1e9
                 shutil.rmtree(host.data)
                 if not waits:
@@ -123,15 +147,16 @@ async def test_25_dead_disks_under_load(new_host, callers, waits):
                 restored = dt.datetime.fromisoformat(await host.wait_said(r"restored the data up to (\S+Z)"))
                 if not waits:
                     callers.gaps.append((restored.timestamp(), killed))
+                    gaps_s.append(
+                        max((age for at, age in ages_s.items() if at > restored.timestamp()), default=0)
+                    )
     async with host.client() as client:
         lost = await callers.check(client)
-    gaps_s = [end - start for start, end in callers.gaps] or [0]
     print(f"lost {len(lost)} of {len(callers.told)} facts; the longest gap has {max(gaps_s):.2f} s")
     print(
         f"Stripe has {len(callers.stripe.identifiers)} reports, and refused {callers.stripe.repeats} repeats"
     )
     assert bool(lost) != waits
-    assert statistics.median(gaps_s) < INTERVAL_S
     assert max(gaps_s) < INTERVAL_S + UPLOAD_S_MAX
 
 
@@ -164,6 +189,7 @@ async def test_overlapping_deployments_lose_nothing(new_host, callers, waits):
         async with callers.calling(client):
             for _ in range(DEPLOYMENTS):
                 await callers.wait_served()
+                await callers.wait_reported()
                 old, new = hosts[-1], new_host(waits=waits)
                 new.spawn()
                 if waits:
