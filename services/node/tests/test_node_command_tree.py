@@ -210,6 +210,7 @@ def test_status_shows_the_version_of_each_node_and_the_format(tally):
     assert tally("--version").stdout == f"tallymark, version {VERSION}\n"
     lines = [line.split() for line in tally("status").stdout.splitlines()]
     assert [["version", VERSION], ["format", str(DATA_FORMAT)]] == lines[1:3]
+    assert ["backup", "off"] in lines
     shown = json.loads(tally("status", "--json").stdout)
     assert (shown["version"], shown["format"]) == (VERSION, DATA_FORMAT)
     roles = {node["role"]: node["version"] for node in shown["nodes"]}

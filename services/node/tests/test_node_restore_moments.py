@@ -67,8 +67,8 @@ async def test_a_wrong_deletion_is_undone_but_no_erasure_or_revocation(tmp_path)
         assert await server.copier.wait_copied()
         said = await restore(tmp_path, "new", "--at", time_of(before, 1))
         assert f"the state of {time_of(before)} is in" in said
-        assert "the next state is of" in said
-        assert "these keys work again: kept, late\n" in said
+        assert "it lacks all changes after that time" in said
+        assert "these keys are valid: kept, late\n" in said
         await client.keys.revoke("late")
         await client.keys.renew_tokens(ends_earlier=True)
         await client.accounts.erase("late")
@@ -107,7 +107,12 @@ async def test_the_newest_state_is_restored_and_the_bucket_is_only_read(tmp_path
     assert f"the webhook {webhook.id} stays deleted" in await restore(tmp_path, "first", *at)
     assert "--without-secrets" in await restore(tmp_path, "x", *at, secret="", status=2)
     assert "REPLACES" not in await restore(tmp_path, "x", *at, "--without-secrets", secret="")
-    assert "REPLACES" not in await restore(tmp_path, "staging", "--separate")
+    for options in ((), ("--separate",), ("--backup", 1)):  # these states have nothing encrypted
+        assert "another cluster secret" in await restore(tmp_path, "y", *options, secret="w" * 32, status=2)
+    assert (await command("cluster", "restore", bucket, "--list")).startswith("--at restores")
+    said = await restore(tmp_path, "staging", "--separate")
+    assert "without production's backup_url" in said
+    assert not re.search(r"REPLACES|new backup_url|resent", said)
     assert "another server" in await refusal(tmp_path / "staging", bucket, backup_replaces=first.writer)
     assert files_in(bucket) == files
     shutil.rmtree(bucket / "increments")
@@ -138,7 +143,7 @@ async def test_errors_name_the_last_moment_before_damage(tmp_path, monkeypatch, 
     if fault != "newest":
         assert f"--at {time}" in await restore(tmp_path, "x", "--at", time_of(lost), status=1)
     said = await restore(tmp_path, "new", "--at", time)  # the failed start has left files there
-    assert "work again" not in said
+    assert "are valid" not in said
     assert ("revocations may be missing" in said) == (fault != "part")
     assert await total_at(tmp_path / "new", tmp_path / "other") == (7 if fault == "newest" else 5)
     assert "not empty" in await restore(tmp_path, "new", "--at", time, status=2)

@@ -21,6 +21,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import msgspec
+
 from tallymark_node.backup import layout, new_cluster
 from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.backup.continuous.moments import Moment
@@ -32,7 +34,7 @@ from tallymark_node.backup.layout import (
 from tallymark_node.backup.new_cluster import NewCluster
 from tallymark_node.backup.revocations import LaterState, with_revocations
 from tallymark_node.backup.store_restore import DOWNLOADS_MAX, StoreRestorer
-from tallymark_node.data_folder import BACKUP_LOCK, RECOVERING, RESTORING, SET_ASIDE
+from tallymark_node.data_folder import BACKUP_LOCK, RECOVERING, RESTORED_MOMENT, RESTORING, SET_ASIDE
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.auth.access import KEYS, REQUIRED, KeyRecord
 from tallymark_runtime.cluster.records import decode_value
@@ -45,6 +47,7 @@ from tallymark_runtime.recovery import encryption
 from tallymark_runtime.recovery.erased import requested_in, with_erasures
 from tallymark_store.engine import histories
 from tallymark_store.wal import Wal
+from tallymark_store.whole_files import replace_file
 
 _IGNORED: Final = (RESTORING, "lost+found")
 # What a start with `backup_url` leaves in a folder for which it has restored nothing.
@@ -145,6 +148,9 @@ class Restorer:
                 asyncio.run(self._replay(wal))
         revision, items = self._keys(stored)
         write_image(self._work / "coordinator", Image(revision, 1, items))
+        if self._increments is not None and self._new.cluster.origin_id:  # a separate copy replaces nothing
+            moment = msgspec.json.encode(self._increments.last.contents)
+            replace_file(RealDisk(self._work), RESTORED_MOMENT, moment)
         self._publish()
 
     async def restore_into(self, coordinator: Coordinator, now_ns: int) -> None:

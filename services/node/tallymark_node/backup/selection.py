@@ -13,7 +13,7 @@ from typing import NamedTuple
 from tallymark_node.backup import layout
 from tallymark_node.backup.continuous import moments, states
 from tallymark_node.backup.continuous.chain import Chain
-from tallymark_node.backup.continuous.increments import Increment
+from tallymark_node.backup.continuous.increments import Contents, Increment
 from tallymark_node.backup.continuous.moments import Moment
 from tallymark_node.backup.continuous.replay import READS_MAX, load_base
 from tallymark_node.backup.history import cluster_backups, readable_backups
@@ -145,17 +145,30 @@ class Selector:
             self.problem = DamagedObjectError(error.message)
         return None
 
+    def check_secret(self, selected: Selected, secrets: Sequence[str]) -> None:
+        """Refuse a wrong secret as a start does, even if nothing is encrypted: a rehearsal must show it."""
+        newest = None if self.head is None else self.head.contents
+        contents = selected.increments.last.contents if selected.increments else newest
+        if contents and contents.cluster == selected.backup.cluster and not _has_secret(contents, secrets):
+            raise InvalidRequestError(
+                f"the backup is encrypted with {'another' if secrets else 'a'} cluster secret: give that "
+                "secret in TALLYMARK_CLUSTER_SECRET. If it is lost, restore with --without-secrets"
+            )
+
     def writer_to_replace(self, selected: Selected, secrets: Sequence[str]) -> str | None:
         """Return the writer after which the restored server can begin a new history; None if it can't."""
         if self.head is None or (contents := self.head.contents) is None:
             return None if self.head is None else self.head.writer
-        proofs = [encryption.proof(secret, contents.cluster.cluster_id) for secret in secrets]
         is_own = contents.cluster.lasting_id == selected.backup.cluster.lasting_id
-        return self.head.writer if is_own and contents.secret_proof in proofs else None
+        return self.head.writer if is_own and _has_secret(contents, secrets) else None
 
     async def way_out(self, error: DamagedObjectError) -> str:
         """Return which moment can be restored in place of the selected one; "" if none was selected."""
         return await states.way_out(self._chain, self._tried, error) if self._chain and self._tried else ""
+
+
+def _has_secret(contents: Contents, secrets: Sequence[str]) -> bool:
+    return contents.secret_proof in [encryption.proof(one, contents.cluster.cluster_id) for one in secrets]
 
 
 @contextlib.contextmanager

@@ -16,6 +16,7 @@ from tallymark_node.backup.new_cluster import move_up
 from tallymark_node.data_folder import (
     RECOVERED,
     RECOVERING,
+    RESTORED_MOMENT,
     SET_ASIDE,
     holds_store,
     outbox_folder,
@@ -80,6 +81,7 @@ class DataDirectory:
         assert not self.has_data(), "a restore replaces no data"
         write_image(self._work / "coordinator", image)
         RealDisk(self._work).sync_dir()
+        (self._path / RESTORED_MOMENT).unlink(missing_ok=True)  # it was about the former data
         for name in _DATA:
             if (self._path / name).exists():
                 shutil.rmtree(self._path / name)

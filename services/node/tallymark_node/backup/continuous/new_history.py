@@ -1,4 +1,4 @@
-"""Brings a bucket's last erasures and revocations into a restored folder that begins a new history there.
+"""Gives a restored folder that begins a new history the bucket's later erasures, revocations and events.
 
 The old server may have run on after `tallymark cluster restore`. Only the folder's claim ends its history.
 """
@@ -6,12 +6,14 @@ The old server may have run on after `tallymark cluster restore`. Only the folde
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 
 from tallymark_node.backup.continuous import states
 from tallymark_node.backup.continuous.claims import Writer
 from tallymark_node.backup.continuous.moments import Moment
 from tallymark_node.backup.revocations import LaterState, with_revocations
 from tallymark_node.config import Settings
+from tallymark_node.data_folder import RESTORED_MOMENT
 from tallymark_node.protection import cluster_secrets
 from tallymark_node.roles import open_coordinator
 from tallymark_runtime.catalogs.erasures import ERASURES
@@ -19,7 +21,19 @@ from tallymark_runtime.cluster.records import CLUSTER, Cluster
 from tallymark_runtime.coordinator import Coordinator, Put
 
 
-async def take_revocations(
+async def end_old_history(
+    settings: Settings, writer: Writer, cluster: Cluster | None, report: Callable[[str], None]
+) -> None:
+    """Take what a folder with `cluster` needs of the claimed history. Raises OSError, TallymarkError."""
+    await _take_revocations(settings, writer, cluster, report)
+    if (Path(settings.data_dir) / RESTORED_MOMENT).exists():
+        # Late: few starts need it.
+        from tallymark_node.backup.continuous.set_aside.rolled_back import save_rolled_back
+
+        await save_rolled_back(settings, writer, report)
+
+
+async def _take_revocations(
     settings: Settings, writer: Writer, cluster: Cluster | None, report: Callable[[str], None]
 ) -> None:
     """Change the coordinator of a folder with `cluster`, if its writer has claimed another history.

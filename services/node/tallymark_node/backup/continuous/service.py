@@ -23,7 +23,7 @@ from tallymark_node.backup.continuous.former_archives import delete_former
 from tallymark_node.backup.continuous.full_backups import FullBackups
 from tallymark_node.backup.continuous.increments import WriterState
 from tallymark_node.backup.continuous.mender import Mender
-from tallymark_node.backup.continuous.new_history import take_revocations
+from tallymark_node.backup.continuous.new_history import end_old_history
 from tallymark_node.backup.continuous.port import CopierPort
 from tallymark_node.backup.continuous.replay import READS_MAX
 from tallymark_node.backup.continuous.start import BehindError, Options, Start
@@ -184,7 +184,7 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
         )
         try:
             writer = await start.run()
-            await take_revocations(settings, writer, directory.cluster(), report)
+            await end_old_history(settings, writer, directory.cluster(), report)
         except BehindError as error:
             raise BehindError(f"{error.message}. {await directory.save_for_successor()}") from None
         except OSError as error:

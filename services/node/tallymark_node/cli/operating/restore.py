@@ -173,6 +173,8 @@ def restore(
             settings = load(None, os.environ, given | {"erasure_list": erasure_list})
             if coordinator is not None and not is_etcd(coordinator):
                 raise InvalidRequestError(f"--coordinator must be etcd://…, not {coordinator!r}")
+            if not drops_secrets:
+                selector.check_secret(selected, cluster_secrets(settings))
             later = asyncio.run(selector.later_state(selected, cluster_secrets(settings)))
             restorer = Restorer(
                 storage,
@@ -208,15 +210,12 @@ def restore(
         start = f"`tallymark serve --data-dir {data_dir}`, or `tallymark dev` on that folder"
         if coordinator is not None:
             start = f"the store {settings.node_id} on it first"
-        _print_result(selected, restorer, f"is in {data_dir}: start {start}")
-        if writer is not None:
-            output.line(
-                "give the restored server a new backup_url; or stop the old server, and begin a new history "
-                f"in this backup with TALLYMARK_BACKUP_REPLACES={writer}"
-            )
-        elif selector.head or selector.last:
-            output.line("give the restored server a new backup_url")
-    _warn_of_later_changes(selector, later)
+        _print_result(selected, restorer, f"is in {data_dir}: start {start}", is_separate=is_separate)
+        if is_separate:
+            output.line("this is a separate copy: serve it without production's backup_url")
+        else:
+            _print_next_steps(selector, selected, writer)
+    _warn_of_later_changes(selector, later, is_separate=is_separate)
     if (enclosing := enclosing_data_dir(data_dir.resolve())) is not None:
         tell(
             f"note: a server on {enclosing} serves the old data until you start it with "
@@ -280,14 +279,15 @@ def _result(selected: Selected, restorer: Restorer, data_dir: Path) -> dict[str,
     }
 
 
-def _print_result(selected: Selected, restorer: Restorer, where: str) -> None:
+def _print_result(selected: Selected, restorer: Restorer, where: str, *, is_separate: bool) -> None:
     if restorer.erased:
         output.line(f"erased accounts: {len(restorer.erased):,}; the first start erases them again")
     for sentence in restorer.revocations:
         output.line(output.printable(sentence))
     if restorer.key_names:
         # Somebody may have revoked them after the target's newest state.
-        output.line(f"these keys work again: {', '.join(map(output.printable, restorer.key_names))}")
+        which = "production's keys open this copy" if is_separate else "these keys are valid"
+        output.line(f"{which}: {', '.join(map(output.printable, restorer.key_names))}")
     output.line("keys that were created after the backup are gone: create them again")
     if selected.increments is None:
         output.line(f"{_told(selected.backup)} {where}")
@@ -296,21 +296,42 @@ def _print_result(selected: Selected, restorer: Restorer, where: str) -> None:
         output.line(
             "the backup has no later state"
             if selected.next_ns is None
-            else f"the next state is of {iso(selected.next_ns)}: no change between the two is restored"
+            else f"it lacks all changes after that time; the backup's next moment is {iso(selected.next_ns)}"
         )
-    output.line(
-        "once applications have resent the events that came after the backup, run `tallymark cluster "
-        "end-restore`"
-    )
 
 
-def _warn_of_later_changes(selector: Selector, later: LaterState | None) -> None:
+def _print_next_steps(selector: Selector, selected: Selected, writer: str | None) -> None:
+    if writer is not None:
+        output.line(
+            "to begin a new history in this backup, stop the old server, and start with the same backup_url "
+            f"and TALLYMARK_BACKUP_REPLACES={writer}"
+        )
+        if selected.increments is None:
+            output.line("or give the restored server a new backup_url")
+        else:
+            output.line(
+                "that start exports the later events for `tallymark outbox resend`; a start with a new "
+                "backup_url, or with several processes, doesn't"
+            )
+            newest = selector.head.contents if selector.head else None
+            if newest is None or newest.cluster != selected.backup.cluster:
+                tell(
+                    "warning: another restore, a move or a change to scheduled backups followed this moment, "
+                    "and the export ends there"
+                )
+    elif selector.head or selector.last:
+        output.line("give the restored server a new backup_url")
+    output.line("once the events that came after the backup are resent, run `tallymark cluster end-restore`")
+
+
+def _warn_of_later_changes(selector: Selector, later: LaterState | None, *, is_separate: bool) -> None:
     from tallymark_node.backup.continuous.increments import WriterState
 
     if problem := selector.problem.message if selector.problem else later and later.problem:
         tell(f"warning: some later erasures and revocations may be missing, so repeat them: {problem}")
     if (
-        selector.last is not None
+        not is_separate
+        and selector.last is not None
         and selector.head
         and selector.head.contents
         and selector.head.state is not WriterState.STOPPED
@@ -391,6 +412,8 @@ def _list(target: str, storage: Target, selector: Selector, *, as_json: bool) ->
     if as_json:
         output.document({"backups": [_document(one) for one in backups], "moments": kept, "damaged": damaged})
     else:
+        if kept:
+            output.line(f"--at restores the moments from {kept['from']} to {kept['to']}")
         has_several = len({backup.cluster.cluster_id for backup in backups}) > 1
         for backup in backups:
             output.line(_told(backup) + f", of cluster {backup.cluster.cluster_id}" * has_several)
@@ -398,8 +421,6 @@ def _list(target: str, storage: Target, selector: Selector, *, as_json: bool) ->
                 output.line(f"    {incomplete_line(part.partition, part.archive_problem, part.raw_start)}")
             for file in backup.lacking:
                 output.line(f"    {lacking_line(file)}")
-        if kept:
-            output.line(f"--at restores the moments from {kept['from']} to {kept['to']}")
         for sentence in damaged:
             output.line(sentence)
     if damaged:

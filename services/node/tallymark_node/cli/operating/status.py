@@ -183,8 +183,9 @@ async def status(options: Options) -> int | None:
     capacities, info = found[0].capacities, found[0].cluster
     release = dict.fromkeys(("version", "format"), found[0].text) if info is None else _release_lines(info)
     lines = {"server": options.server, **release, "cluster": found[0].text, **_capacity_lines(capacities)}
-    if (backup := None if info is None else info.backup) is not None:
-        lines["backup"] = backup.summary
+    backup = None if info is None else info.backup
+    if info is not None:
+        lines["backup"] = "off" if backup is None else backup.summary
     lines |= {name: one.text for name, one in zip(_LINES, found, strict=True)}
     problems = [problem for one in found for problem in one.problems]
     if options.as_json:

@@ -22,9 +22,9 @@ import re
 import shlex
 import shutil
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -39,10 +39,9 @@ from tallymark_node.backup.continuous.set_aside.retries import retried_offsets
 from tallymark_node.data_folder import store_folder
 from tallymark_node.output import many, printable
 from tallymark_protocol.definitions import voids
-from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import AuditEntry
 from tallymark_protocol.metric_kinds import AUDIT_CODE, MetricKind, is_internal, kind_of
-from tallymark_protocol.model import EventSource, OperationType
+from tallymark_protocol.model import AggType, EventSource, OperationType
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.rules import audit
 from tallymark_runtime.catalogs.operations import RECORDS, OperationRecord
@@ -52,14 +51,18 @@ from tallymark_runtime.cluster.records import (
     METRICS,
     SOURCES,
     Cluster,
+    decimals_of,
     decode_value,
     metric_of,
+    scaled_of,
+    units_key,
 )
 from tallymark_runtime.coordinator import KeyValue
 from tallymark_runtime.coordinator.local import read_image
 from tallymark_runtime.disk import Disk, RealDisk
 from tallymark_runtime.recovery.erased import requested_in
 from tallymark_store.dedicated_threads import wait_despite_cancel
+from tallymark_store.wal import Wal
 from tallymark_store.whole_files import write_synced
 
 _log = logging.getLogger(__name__)
@@ -69,6 +72,7 @@ _CHANGES: Final = "changes.txt"
 _FILE_LINES: Final = 50_000  # a resend reads a whole file
 _PLACE: Final = re.compile(r"the event at ([0-9]+):([0-9]+)")
 _ADVICE: Final = {
+    "changes": "{path} lists changes that the bucket may lack, such as grants and definitions: {what_to_do}.",
     "events": "The bucket lacks {events} with ids. Load them into the server that has the bucket with "
     "`{command}`: each counts once.",
     "without-ids": "The bucket lacks {events} without ids. `{command}` loads them. The retries that "
@@ -95,11 +99,11 @@ async def save_lost(chain: Chain, data_dir: Path, aside: Path, *, waits: bool) -
         sentences = await _save(chain, fork, data_dir, aside / "lost", waits)
     except Exception as error:  # the folder may have any damage, which must not keep a server from starting
         _log.debug("the export has failed", exc_info=True)
-        return f"Whether that data has events which the bucket lacks can't be checked: {error}"
+        return f"No events were exported from the folder, so keep it: {error}"
     if fork is not None and fork.has_new_history:
         sentences.append(
-            "The bucket has begun a new history. If that is a restore of an earlier moment, it also lacks "
-            "the events after that moment: docs/reference/backups.md says how to catch up."
+            "The bucket has begun a new history. If that is a restore of an earlier moment, the first start "
+            "of that history has exported the bucket's events after that moment."
         )
     return " ".join(sentences).removesuffix(".") or "The bucket has all of this folder's events and changes"
 
@@ -109,7 +113,11 @@ async def _save(chain: Chain, fork: Fork | None, data_dir: Path, lost: Path, wai
     items = [] if image is None else list(image.items)
     cluster = next((decode_value(Cluster, item) for item in items if item.key == CLUSTER), None)
     if fork is None or cluster != fork.contents.cluster:
-        raise UnavailableError("the folder doesn't say which part of the backup it contains")
+        sentence = (
+            "No events were exported, because the folder has no record of writing to this bucket. If it was "
+            "served after it was copied, keep it: only the folder has those events."
+        )
+        return [sentence]
     wal, damages = await asyncio.to_thread(open_log, store)
     with contextlib.closing(wal):
         ends = [wal.log_end(number) for number in range(len(fork.contents.ends))]
@@ -122,39 +130,51 @@ async def _save(chain: Chain, fork: Fork | None, data_dir: Path, lost: Path, wai
                 return earlier.sentences
         shutil.rmtree(lost, ignore_errors=True)
         await asyncio.to_thread(lost.mkdir, 0o700, parents=True)
-        export = _Export(fork, items, RealDisk(lost), waits and fork.has_waited is not False)
+        export = Export(fork, items, RealDisk(lost), has_waited=waits and fork.has_waited is not False)
         export.changes.update(damages)
-        for number, end in enumerate(ends):
-            if (start := fork.first_offset(number)) < end:
-                opening = asyncio.to_thread(PartitionEvents, store, wal, fork.contents.cluster, number, start)
-                events = await wait_despite_cancel(opening)
-                await wait_despite_cancel(
-                    asyncio.to_thread(export.add_partition, number, events, retried.get(number, set()))
-                )
-    sentences = export.finish(lost)
+        await export.add_store(store, wal, retried)
+    sentences = export.finish(lost, _ADVICE)
     write_synced(RealDisk(lost), _SUMMARY, msgspec.json.encode(_Summary(source, sentences)))
     return sentences
 
 
-class _Export:
+class Export:
     """Sorts a folder's later events and keys.
+
+    `restored` are the keys of an earlier moment that is to get the events. Its metrics count as not deleted.
 
     Attributes:
         changes: the lines of `changes.txt`.
     """
 
-    def __init__(self, fork: Fork, items: list[KeyValue], disk: Disk, has_waited: bool) -> None:
+    def __init__(
+        self,
+        fork: Fork,
+        items: list[KeyValue],
+        disk: Disk,
+        *,
+        has_waited: bool = False,
+        restored: Sequence[KeyValue] = (),
+    ) -> None:
         self.changes: set[str] = set()
         self._fork = fork
         self._disk = disk
         self._has_waited = has_waited
-        self._erased = requested_in(items)
-        self._uids = {metric_of(item).uid for item in items if item.key.startswith(METRICS)}
+        self._erased = requested_in(items) | requested_in(list(restored))
+        later, earlier = _metrics_in(items), _metrics_in(restored)
+        self._uids = {metric.uid for metric in (*later.values(), *earlier.values())}
+        # A value of 150 with two decimals must not reach a restored metric that has none.
+        self._redefined = {
+            new.uid
+            for key, new in later.items()
+            if (old := earlier.get(key, new)).uid != new.uid
+            and (old.agg_type, old.decimals) != (new.agg_type, new.decimals)
+        }
         self._sources = defaultdict[str, set[str]](set)  # by derived metric: its present and former sources
         self._lines = defaultdict[str, list[bytes]](list)  # by folder: not written yet
         self._counts = Counter[str]()  # of events, by folder
         self._left_out = Counter[str]()  # of events, by reason
-        for item in items:
+        for item in (*items, *restored):
             if item.key.startswith(SOURCES):
                 self._sources[item.key.removeprefix(SOURCES).decode()].add(
                     decode_value(EventSource, item).metric
@@ -182,9 +202,18 @@ class _Export:
         is_shared = int(place[1]) < len(ends) and int(place[2]) < ends[int(place[1])].offset
         return place[0] if is_shared else "a later event (don't repeat this for a count or a sum)"
 
-    def add_partition(self, number: int, events: PartitionEvents, retried: set[int]) -> None:
-        """Export the events of a partition that the bucket lacks."""
+    async def add_store(self, store: Disk, wal: Wal, retried: Mapping[int, set[int]]) -> None:
+        """Export a store's events after the fork, except those at the `retried` offsets of each partition."""
+        cluster = self._fork.contents.cluster
+        for number in range(cluster.partition_count):
+            if (start := self._fork.first_offset(number)) < wal.log_end(number):
+                opening = asyncio.to_thread(PartitionEvents, store, wal, cluster, number, start)
+                events = await wait_despite_cancel(opening)
+                await wait_despite_cancel(
+                    asyncio.to_thread(self._add_partition, number, events, retried.get(number, set()))
+                )
 
+    def _add_partition(self, number: int, events: PartitionEvents, retried: set[int]) -> None:
         def rows() -> Iterator[Row]:
             return (
                 row
@@ -257,6 +286,7 @@ class _Export:
         if row.id is None or voids.offset_in_id(row.id) >= 0:
             event_id, folder = f"set-aside-{number}-{row.offset}-{row.append_time_ns}", "without-ids"
         folder = "unacknowledged" if self._has_waited else folder
+        folder = "redefined" if row.metric_uid in self._redefined else folder
         entry = Tracked(
             row.append_time_ns - 1,  # under a test clock, a client drops an event time that equals this time
             name or row.account,
@@ -278,12 +308,12 @@ class _Export:
         write_synced(disk, name, b"".join(self._lines.pop(folder)))
         disk.sync_dir()
 
-    def finish(self, lost: Path) -> list[str]:
-        """Write the rest, and return the sentences for the operator. `lost` is the export's path."""
+    def finish(self, lost: Path, advice: Mapping[str, str]) -> list[str]:
+        """Write the rest, and return the sentences of `advice` that apply. `lost` is the export's path."""
         for folder in list(self._lines):
             self._write(folder)
         sentences = [
-            _ADVICE[folder].format(
+            advice[folder].format(
                 events=many(count, "event"),
                 folder=lost / folder,
                 command=f"tallymark outbox resend {shlex.quote(str(lost / folder))}",
@@ -294,17 +324,30 @@ class _Export:
         lines += [f"left out: {many(count, 'event')} {why}" for why, count in (+self._left_out).items()]
         if lines:
             write_synced(self._disk, _CHANGES, "".join(f"{printable(line)}\n" for line in lines).encode())
-            advice = (
+            what_to_do = (
                 "they weren't acknowledged"
                 if self._has_waited
                 else "repeat the missing ones, definitions and grants before any events"
             )
-            sentences.insert(
-                0,
-                f"{lost / _CHANGES} lists changes that the bucket may lack, such as grants and "
-                f"definitions: {advice}.",
-            )
+            sentences.insert(0, advice["changes"].format(path=lost / _CHANGES, what_to_do=what_to_do))
         return sentences
+
+
+class _Metric(NamedTuple):
+    uid: int
+    agg_type: AggType
+    decimals: int
+
+
+def _metrics_in(items: Sequence[KeyValue]) -> dict[str, _Metric]:
+    by_key, found = {item.key: item for item in items}, {}
+    for item in items:
+        if item.key.startswith(METRICS):
+            record = metric_of(item)
+            units = by_key.get(units_key(record.schema.code))
+            decimals = decimals_of(item, units) or scaled_of(item, units) or 0
+            found[record.schema.code] = _Metric(record.uid, record.schema.agg_type, decimals)
+    return found
 
 
 def _voided_by(row: Row) -> voids.VoidedPlace | None:

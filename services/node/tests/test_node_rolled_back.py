@@ -1,0 +1,108 @@
+"""The usage after a restored moment comes back from the bucket, and counts once."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tallymark import AggType, Event, EventSource, MetricSchema
+from tallymark_node.backup import layout
+from tallymark_node.backup.continuous import full_backups, increments
+from tallymark_protocol.periods.boundaries import ALL_TIME
+from tallymark_runtime.object_stores.targets import FolderTarget
+
+from .backed_up_servers import command, served, until
+from .test_node_continuous import refusal, total_at, writer_in
+from .test_node_restore_moments import added, restore, time_of
+from .test_node_set_aside import load_twice
+
+pytestmark = pytest.mark.long
+
+
+@pytest.mark.parametrize("waits", [False, True])
+async def test_a_wrong_deletion_is_undone_without_the_old_disk(tmp_path, caplog, waits):
+    bucket, retried = tmp_path / "bucket", Event("acme", "calls", 20, id="retried")
+    async with served(tmp_path / "old", bucket, backup_wait=waits) as server:
+        client = server.client
+        await server.add(1)
+        await client.metrics.create(MetricSchema(code="requests", source=EventSource(metric="calls")))
+        await client.metrics.create(MetricSchema(code="cost", agg_type=AggType.SUM))
+        before = await added(server, 2)
+        await client.ingest([retried, Event("acme", "calls", 300), Event("newcomer", "calls", 7)])
+        await client.ingest([Event("gone", "calls", 1, id="private"), Event("acme", "cost", 4)])
+        for code in ("requests", "calls", "cost"):
+            await client.metrics.delete(code)
+        said = await restore(tmp_path, "new", "--at", time_of(before))
+        await server.add(4_000)  # creates the metric again
+        await client.metrics.create(MetricSchema(code="cost", agg_type=AggType.SUM, decimals=2))
+        await client.ingest(Event("acme", "cost", 150))
+        await client.accounts.erase("gone")
+    shutil.rmtree(tmp_path / "old")
+    async with served(tmp_path / "new", bucket, backup_replaces=writer_in(said), backup_wait=waits) as server:
+        folder = tmp_path / "new/set-aside/rolled-back"
+        assert b"private" not in b"".join(map(Path.read_bytes, folder.rglob("*.jsonl")))
+        assert "metric_delete: calls" in (folder / "changes.txt").read_text()
+        assert "redefined has 1 event" in caplog.text
+        assert await server.total() == 3
+        await load_twice(server, caplog.text)
+        await server.client.ingest(retried)
+        assert (await server.total(), await server.total("newcomer")) == (4_323, 7)
+        assert (await server.client.query("acme", "requests", ALL_TIME)).total == 4
+        assert (await server.client.query("acme", "cost", ALL_TIME)).total == 4
+        await command("cluster", "end-restore", "--server", server.node.address)
+    caplog.clear()
+    assert await total_at(tmp_path / "new", bucket) == await total_at(tmp_path / "empty", bucket) == 4_323
+    assert "rolled back" not in caplog.text
+
+
+async def test_events_that_a_later_full_backup_has_only_in_its_archive_come_back(
+    tmp_path, caplog, monkeypatch
+):
+    bucket, often = (
+        tmp_path / "bucket",
+        {"archive_interval_seconds": 0.02, "checkpoint_interval_seconds": 0.02},
+    )
+
+    def has_left_the_log(number):
+        parts = layout.load_manifest(FolderTarget(bucket), number).partitions
+        return any(part.raw_start > 1_000 for part in parts)
+
+    async with served(tmp_path / "old", bucket, **often) as server:
+        before = await added(server, 1)
+        for batch in range(40):
+            await server.client.ingest(
+                [
+                    Event("acme", "calls", 1, properties=dict.fromkeys("abcd", f"{batch} {one} " * 40))
+                    for one in range(100)
+                ]
+            )
+        await server.client.metrics.delete("calls")
+        with monkeypatch.context() as patch:
+            patch.setattr(full_backups, "AGE_NS_MAX", 0)
+            await until(lambda: has_left_the_log(server.copier.contents.base.backup))
+    said = await restore(tmp_path, "new", "--at", time_of(before))
+    async with served(tmp_path / "new", bucket, backup_replaces=writer_in(said)) as server:
+        await load_twice(server, caplog.text)
+        assert await server.total() == 4_001
+
+
+async def test_a_failed_export_is_repeated_and_a_second_undo_says_what_it_lacks(tmp_path, caplog):
+    bucket = tmp_path / "bucket"
+    async with served(tmp_path / "old", bucket) as server:
+        before, later = await added(server, 1), await added(server, 20)
+    said = await restore(tmp_path, "new", "--at", time_of(before))
+    path = bucket / increments.name_of(later.number)
+    path.rename(tmp_path / "away")
+    assert "restored-moment.json" in await refusal(tmp_path / "new", bucket, backup_replaces=writer_in(said))
+    (tmp_path / "away").rename(path)
+    async with served(tmp_path / "new", bucket) as server:
+        await load_twice(server, caplog.text)
+        await added(server, 300)
+        assert await server.total() == 321
+    caplog.clear()
+    said = await restore(tmp_path, "second", "--at", time_of(before))
+    assert "the export ends there" in said
+    async with served(tmp_path / "second", bucket, backup_replaces=writer_in(said)) as server:
+        assert "aren't exported" in caplog.text
+        await load_twice(server, caplog.text)
+        assert await server.total() == 21
