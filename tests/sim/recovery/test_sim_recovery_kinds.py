@@ -7,6 +7,7 @@ from tallymark_runtime.recovery.kinds import AWAITED, DELAYED, NOT_COPIED, kind_
 from ..profile import ROOT
 
 UNDER_LEASES = {
+    b"backup_schedule",
     b"flushes/",
     b"gates/",
     b"joining",
