@@ -82,7 +82,7 @@ async def _hurried_server(work: str) -> AsyncIterator[tuple[AsyncClient, copier.
     places = {"data_dir": f"{work}/data", "backup_url": f"{work}/bucket", "host": "127.0.0.1", "port": 0}
     with (
         mock.patch.object(copier, "SPACING_S", 0),
-        mock.patch.multiple(full_backups, INCREMENTS_MAX=2**62, BYTES_MAX=2**62),
+        mock.patch.multiple(full_backups, INCREMENTS_MAX=2**62, BYTES_MAX=2**62, RECORDS_MAX=2**62),
     ):
         async with (
             dev.running(load(None, {}, {**SETTINGS, **_HURRIED, **places, "lease_ttl_seconds": 120})) as node,

@@ -11,7 +11,7 @@ import pytest
 
 from tallymark import AsyncClient, DeliveryMode, Event, MetricSchema, TallymarkError, UnavailableError
 from tallymark_node import container
-from tallymark_node.backup.continuous import claims, copier, increments, service, start
+from tallymark_node.backup.continuous import claims, copier, full_backups, increments, service, start
 from tallymark_runtime.object_stores.targets import MemoryTarget
 
 from .backed_up_servers import ADMIN, SECRET, Line, Served, served, settings_of, until
@@ -119,6 +119,17 @@ async def test_a_large_backlog_goes_into_parts(tmp_path, bucket, monkeypatch):
             await server.add(value)
     assert sum(".writer-" in name for name in bucket.objects) > 5
     assert await total_at(tmp_path / "b", bucket) == 4_950
+
+
+@pytest.mark.long
+async def test_many_small_records_make_a_full_backup_due(tmp_path, bucket, monkeypatch):
+    for name, value in {"RECORDS_MAX": 20, "RECORDS_AGE_NS_MIN": 0, "_REST_PER_WORK": 0}.items():
+        monkeypatch.setattr(full_backups, name, value)
+    async with served(tmp_path / "a", bucket) as server:
+        for _ in range(20):
+            await server.add(1)
+        await until(lambda: server.copier.contents.base.backup > 1)
+        assert server.copier.contents.records_after_base < 20
 
 
 @pytest.mark.long

@@ -386,13 +386,16 @@ class Copier:
         )
         size = sum(one.size for one in ranges) + sum(len(item.value) for item in changed)
         size = 0 if before is None else before.bytes_after_base + size
+        count = 0 if before is None else before.records_after_base + sum(one.rows.shape[1] for one in ranges)
         increment = Increment(
             number=previous.number + 1,
             writer=previous.writer,
             state=state,
             claim=previous.claim,
             previous_claim=previous.previous_claim,
-            contents=Contents(config.cluster, config.node_id, proof, cut_ns, revision, cut.ends, base, size),
+            contents=Contents(
+                config.cluster, config.node_id, proof, cut_ns, revision, cut.ends, base, size, count
+            ),
             has_all_keys=known is None,
             keys=tuple(encryption.seal(changed, secret, cluster_id)),
             deleted_keys=() if known is None or known is keys else tuple(sorted(known.keys() - keys.keys())),

@@ -27,9 +27,13 @@ from tallymark_runtime.system.tasks import stop_tasks
 _log = logging.getLogger(__name__)
 
 # A full backup is due after this many increments, this many bytes in them, or this time.
-INCREMENTS_MAX: Final = 10_000
+INCREMENTS_MAX: Final = 5_000
 BYTES_MAX: Final = 512 * MIB
 AGE_NS_MAX: Final = 86_400 * 10**9
+# A restore's time also grows with the number of records, which single calls raise faster than the bytes. Each
+# full backup may store a new checkpoint, so that number makes one due only after a least time.
+RECORDS_MAX: Final = 25_000
+RECORDS_AGE_NS_MIN: Final = 600 * 10**9
 # Full backups that are due by size take at most a tenth of the time, up to `_OVERDUE` times that size.
 _OVERDUE: Final = 4
 _REST_PER_WORK: Final = 9
@@ -106,14 +110,17 @@ class FullBackups:
         if newest is None or self._copier.problem:
             return False
         is_rested = self._clock.monotonic_ns() >= self._rested_ns
+        if contents is None:
+            return True
+        age_ns = abs(self._clock.now_ns() - contents.base.taken_ns)
         return (
-            contents is None
-            or self._copier.has_gap
+            self._copier.has_gap
             or bool(self.upkeep.damage or self._failure)
             or contents.base.data_format < DATA_FORMAT
             or newest.number - contents.base.after >= INCREMENTS_MAX
             or contents.bytes_after_base >= BYTES_MAX * (1 if is_rested else _OVERDUE)
-            or abs(self._clock.now_ns() - contents.base.taken_ns) >= AGE_NS_MAX
+            or (contents.records_after_base >= RECORDS_MAX and age_ns >= RECORDS_AGE_NS_MIN and is_rested)
+            or age_ns >= AGE_NS_MAX
         )
 
     async def _take(self) -> Backup:

@@ -65,6 +65,7 @@ class Contents(msgspec.Struct, frozen=True):
     ends: tuple[LogEnd, ...]  # by partition
     base: Base
     bytes_after_base: _Count  # of the records and keys since the increment that first named `base`
+    records_after_base: _Count = 0
 
 
 class Records(msgspec.Struct, frozen=True, array_like=True):
