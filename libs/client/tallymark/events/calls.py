@@ -90,15 +90,15 @@ class _Call:
         self.parts.append(tuple.__new__(ChunkPositions, (flight.chunk, indices)))
 
     def accounts(self) -> Iterable[Any]:
-        """Return the accounts of the events in flights, as the caller gave them."""
+        """Return the accounts of the events that may be stored, as the caller gave them."""
+        unstored = {*self.unnamed, *(one.index for one in self.receipt().rejected)}
         if (
             isinstance(self.named, str)
             or not isinstance(self.named, Iterable)
             or getattr(self.named, "ndim", 1) == 0
         ):
-            return [self.named] if self.flights else []
-        unsent = {*self.unnamed, *(bad.index for bad in self.bad)}
-        sent = (one for index, one in enumerate(self.named) if index not in unsent)
+            return [self.named] if len(unstored) < self.n_events else []
+        sent = (one for index, one in enumerate(self.named) if index not in unstored)
         return (one.account_id if isinstance(one, Event) else one for one in sent)
 
     def adopt(self) -> list[Flight]:
