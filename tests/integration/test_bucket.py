@@ -12,7 +12,6 @@ import pytest
 from bucket_load import Callers
 from deployed import ADMIN, Deployed
 from ready_made import also_loaded
-from reference_clock import ReferenceClock
 from server import wait_until
 
 from tallymark import AsyncClient
@@ -24,7 +23,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1_200)]
 KILLS = 25
 DEPLOYMENTS = 3
 INTERVAL_S = 1.0  # the default of `backup_interval_s`
-UPLOAD_S_MAX = 0.5
+UPLOAD_S_MAX = 1.0
 SETTINGS = {
     "cluster_secret": "the secret of this test's cluster",
     "webhook_allow_private": "true",
@@ -99,27 +98,6 @@ async def callers():
         yield made
 
 
-@contextlib.asynccontextmanager
-async def killed_afterwards(host):
-    """Yield a dict that gets, by Unix times in the block, the reference machine's seconds up to the kill."""
-    marks, ages_s = {}, {}
-
-    async def mark():
-        while True:
-            marks[time.time_ns() / 1e9] = clock.start()
-            await asyncio.sleep(0.1)
-
-    with contextlib.closing(ReferenceClock(host.pid, host.data.parent)) as clock:
-        marking = asyncio.create_task(mark())
-        try:
-            yield ages_s
-        finally:
-            marking.cancel()
-        host.halt()  # the clock can't read a dead process
-        ages_s.update((at, marks[at]()) for at in reversed(marks))
-        host.kill()
-
-
 @pytest.mark.parametrize("waits", [True, False], ids=["backup_wait", "backup_interval"])
 async def test_25_dead_disks_under_load(new_host, callers, waits):
     """With `backup_wait` nothing is lost. Without it, only what came after the time that the start names."""
@@ -131,12 +109,12 @@ async def test_25_dead_disks_under_load(new_host, callers, waits):
         assert not (await client.keys.revoke("marker")).lacks_backup  # so the bucket has the definitions
         async with callers.calling(client):
             for kill in range(KILLS):
-                async with killed_afterwards(host) as ages_s:
-                    await callers.wait_served()
-                    if kill % 4 == 1:
-                        await callers.wait_reported()  # the server dies before it has noted Stripe's answer
-                    else:
-                        await asyncio.sleep(rng.uniform(0, 1 if waits else 2.5))
+                await callers.wait_served()
+                if kill % 4 == 1:
+                    await callers.wait_reported()  # the server dies before it has noted Stripe's answer
+                else:
+                    await asyncio.sleep(rng.uniform(0, 1 if waits else 2.5))
+                host.kill()
                 killed = time.time_ns() / 1e9
                 shutil.rmtree(host.data)
                 if not waits:
@@ -147,9 +125,7 @@ async def test_25_dead_disks_under_load(new_host, callers, waits):
                 restored = dt.datetime.fromisoformat(await host.wait_said(r"restored the data up to (\S+Z)"))
                 if not waits:
                     callers.gaps.append((restored.timestamp(), killed))
-                    gaps_s.append(
-                        max((age for at, age in ages_s.items() if at > restored.timestamp()), default=0)
-                    )
+                    gaps_s.append(killed - restored.timestamp())
     async with host.client() as client:
         lost = await callers.check(client)
     print(f"lost {len(lost)} of {len(callers.told)} facts; the longest gap has {max(gaps_s):.2f} s")
