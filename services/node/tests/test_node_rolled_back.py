@@ -76,6 +76,9 @@ async def test_events_that_a_later_full_backup_has_only_in_its_archive_come_back
                     for one in range(100)
                 ]
             )
+        # The log is dropped at a checkpoint, and only as far as the bucket has it by then.
+        while all(index.log_start <= 1_000 for index in server.node._store.store.wal.partitions.values()):
+            await added(server, 0)
         await server.client.metrics.delete("calls")
         with monkeypatch.context() as patch:
             patch.setattr(full_backups, "AGE_NS_MAX", 0)
