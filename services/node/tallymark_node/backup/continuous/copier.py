@@ -495,5 +495,5 @@ def _offsets(contents: Contents) -> list[int]:
 
 
 def _copied_keys(image: Image) -> dict[bytes, KeyValue]:
-    """Return the keys that a restore brings back. It makes the keys about nodes anew."""
+    """Return the keys that a restore brings back. It recreates the keys about nodes."""
     return {item.key: item for item in image.items if not item.lease and not item.key.startswith(OF_NODES)}

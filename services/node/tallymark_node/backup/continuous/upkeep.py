@@ -178,7 +178,7 @@ class Upkeep:
         if self._saved is None:
             found = await chain.request(layout.load_checked, chain.target, RECORD, _Record)
             if found and max(found.deleted_through, found.last_increment) <= increment.number:
-                self._record = found  # otherwise the numbers have begun anew
+                self._record = found  # otherwise the numbering has restarted
             self._saved = layout.encode_checked(self._record)
         backup = await self._load(newest)
         self._lack = _lack_of(backup)
