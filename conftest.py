@@ -7,4 +7,5 @@ pytest_plugins = [
     "tests.plugins.repeating",
     "tests.plugins.collection",
     "tests.plugins.disk_on_loop",
+    "tests.plugins.operation_timeouts",
 ]

@@ -239,7 +239,7 @@ async def test_keys_and_webhooks_are_made_and_removed(node):
         assert page.errors == []
 
 
-async def test_operations_show_what_runs_and_who_has_changed_what(node, monkeypatch):
+async def test_operations_show_what_runs_and_who_has_changed_what(node, monkeypatch, patient_requests):
     async def away(*_):
         raise UnavailableError("the leader is away")
 

@@ -171,7 +171,7 @@ async def _check_equal(client, code):
     assert (one.count, one.sum) == (other.count, other.sum) != (0, 0)
 
 
-def test_a_call_that_was_given_up_is_finished_by_the_server(server, steps):
+def test_a_call_that_was_given_up_is_finished_by_the_server(server, steps, patient_requests):
     """Its half can't be applied meanwhile. A second call waits for its turn, and counts no event twice."""
 
     async def run():

@@ -718,7 +718,7 @@ def test_an_adjustment_goes_to_the_account_that_got_the_invoice(client, tally, c
     "stored", [one if one == 2 else pytest.param(one, marks=pytest.mark.long) for one in range(5)]
 )
 async def test_credits_arrive_once_wherever_a_step_fails(
-    server, client, code, old, new, stored, then, monkeypatch
+    server, client, code, old, new, stored, then, monkeypatch, patient_requests
 ):
     """The join is held up before or after each of its events, and its caller gives up.
 

@@ -505,6 +505,7 @@ async def test_a_preview_for_all_accounts_from_before_the_move_holds(tmp_path: P
         ] * 8
 
 
+@pytest.mark.usefixtures("patient_requests")
 async def test_an_unfinished_operation_goes_on_after_the_move(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -57,17 +57,9 @@ def code(client, request):
 
 
 @pytest.fixture
-def held(monkeypatch):
-    """Return an event before which no operation switches a load.
-
-    A timeout ends only the wait for an operation.
-    """
-    released, switch, call_new = threading.Event(), loads.switch, AsyncClient._call_new
-
-    async def call_patiently(self, call, answer, timeout, *role):
-        if isinstance(call, OperationSubmit) and timeout is not None and not released.is_set():
-            call, timeout = msgspec.structs.replace(call, wait_ms=20), None
-        return await call_new(self, call, answer, timeout, *role)
+def held(monkeypatch, patient_requests):
+    """Return an event before which no operation switches a load."""
+    released, switch = threading.Event(), loads.switch
 
     async def wait_and_switch(run, call):
         if not released.is_set():
@@ -75,7 +67,6 @@ def held(monkeypatch):
         await switch(run, call)
 
     monkeypatch.setattr(loads, "switch", wait_and_switch)
-    monkeypatch.setattr(AsyncClient, "_call_new", call_patiently)
     monkeypatch.setattr(calls, "_WAIT_S", 0.02)
     monkeypatch.setattr("tallymark_ingest.operations.runner._REPORT_S", 0.02)
     yield released
@@ -181,6 +172,24 @@ def test_the_command_says_what_it_waits_for(client, code, held, tally):
     tally(*words)
     (entry,) = json.loads(tally("operations", "--account", code, "--json").stdout)
     assert (entry["kind"], entry["state"], entry["subject"]) == ("correct", "done", "x, with the load right")
+
+
+def test_an_unanswered_poll_names_the_accepted_operation(client, code, held, monkeypatch):
+    call_new, is_answered = AsyncClient._call_new, iter([False, True, False])
+
+    async def lose_some(self, call, *more):
+        if isinstance(call, OperationSubmit) and not next(is_answered, True):
+            raise UnavailableError("no answer", code=ErrorCode.TIMEOUT)
+        return await call_new(self, call, *more)
+
+    monkeypatch.setattr(AsyncClient, "_call_new", lose_some)
+    with pytest.raises(UnavailableError, match=r"^no answer$"):
+        replace(client, code)
+    with pytest.raises(UnavailableError, match="continues in the background: no answer") as caught:
+        replace(client, code)
+    assert [one.name for one in client.operations.list(running=True)] == [caught.value.details["operation"]]
+    held.set()
+    assert [row.value.total for row in client.list_billed(code, "month")] == [90]
 
 
 def test_an_operation_keeps_the_rights_of_a_revoked_key(server, client, code, held):

@@ -82,20 +82,23 @@ class AsyncOperations:
         """
         client, loop = self._client, asyncio.get_running_loop()
         name = f"{request.__struct_config__.tag}-{client._rng.getrandbits(64):016x}"
-        deadline, heartbeats = client._deadline(timeout), 0
+        deadline, heartbeats, is_accepted = client._deadline(timeout), 0, False
         while True:
             asked = messages.OperationSubmit(name, request, wait_ms=1_000)
-            status = await client._call_new(asked, OperationStatus, timeout)
-            entry, name = status.entry, status.entry.name
+            try:
+                status = await client._call_new(asked, OperationStatus, timeout)
+            except UnavailableError as error:
+                if is_accepted and error.code == ErrorCode.TIMEOUT and error.retriable:
+                    raise _unfinished(name, error.message) from error
+                raise
+            entry, name, is_accepted = status.entry, status.entry.name, True
             self._on_progress(entry)
             if entry.finished_ns:
                 return status
             if entry.heartbeats != heartbeats:
                 deadline, heartbeats = client._deadline(timeout), entry.heartbeats
             elif loop.time() >= deadline:
-                cause = entry.waits_for or "it is still running"
-                text = f"the operation {name} continues in the background: {cause}"
-                raise UnavailableError(text, code=ErrorCode.TIMEOUT, details={"operation": name})
+                raise _unfinished(name, entry.waits_for or "it is still running")
 
     @contextlib.asynccontextmanager
     async def _reading(self, codes: Sequence[str], timeout: float | None) -> AsyncIterator[None]:
@@ -114,6 +117,11 @@ class AsyncOperations:
             await self._client._call(
                 OperationsCheck([*codes], None, begun.revision), OperationsRevision, timeout
             )
+
+
+def _unfinished(name: str, cause: str) -> UnavailableError:
+    text = f"the operation {name} continues in the background: {cause}"
+    return UnavailableError(text, code=ErrorCode.TIMEOUT, details={"operation": name})
 
 
 def operation_of(entry: AuditEntry, names: dict[int, str]) -> Operation:
