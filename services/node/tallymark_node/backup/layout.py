@@ -57,6 +57,11 @@ _ObjectName = Annotated[str, msgspec.Meta(pattern=rf"\A{_PLAIN}(/{_PLAIN})*\Z")]
 class DamagedObjectError(RemoteProtocolError):
     """An object is missing, has a bad sector, or differs from what was written."""
 
+    @classmethod
+    def of(cls, name: str, problem: str) -> DamagedObjectError:
+        """Return the error for an object, with a problem such as "is missing"."""
+        return cls(f"the backup's object {name} {problem}", details={"object": name})
+
 
 class BackupObject(msgspec.Struct, frozen=True):
     """One object of a backup."""
@@ -360,9 +365,7 @@ def read_object(target: Target, name: str, size: int, crc32c: int) -> Iterator[b
         crc = google_crc32c.extend(crc, data)
         yield data
     if (found, crc) != (size, crc32c):
-        raise DamagedObjectError(
-            f"the backup's object {name} is damaged: its length or its checksum is wrong"
-        )
+        raise DamagedObjectError.of(name, "is damaged: its length or its checksum is wrong")
 
 
 def read_pieces(target: Target, name: str) -> Iterator[bytes]:
@@ -370,11 +373,11 @@ def read_pieces(target: Target, name: str) -> Iterator[bytes]:
     try:
         yield from target.read(name)
     except FileNotFoundError:
-        raise DamagedObjectError(f"the backup's object {name} is missing") from None
+        raise DamagedObjectError.of(name, "is missing") from None
     except OSError as error:
         if error.errno != errno.EIO:
             raise
-        raise DamagedObjectError(f"the backup's object {name} can't be read: {error.strerror}") from error
+        raise DamagedObjectError.of(name, f"can't be read: {error.strerror}") from error
 
 
 def load_items(target: Target, backup: Backup) -> list[KeyValue]:

@@ -146,7 +146,7 @@ class StoreRestorer:
                 if not layout.is_dispensable(item.name):
                     raise error
                 if not self._skips_damaged:
-                    raise DamagedFileObjectError(error.message) from error
+                    raise DamagedFileObjectError(error.message, details=error.details) from error
                 disk.remove(item.name)
                 self.lacking.append(DamagedFile(number, item.name, kind, error.message))
 

@@ -152,4 +152,4 @@ def decode(data: bytes, number: int) -> Increment:
 
 def damaged(number: int, reason: str) -> DamagedObjectError:
     """Return the error for a damaged increment."""
-    return DamagedObjectError(f"the backup's object {name_of(number)} is damaged: {reason}")
+    return DamagedObjectError.of(name_of(number), f"is damaged: {reason}")

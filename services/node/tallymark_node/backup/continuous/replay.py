@@ -30,9 +30,9 @@ async def load_base(chain: Chain, contents: Contents) -> Backup:
     try:
         backup = await chain.request(layout.load_manifest, chain.target, contents.base.backup)
     except FileNotFoundError:
-        raise DamagedObjectError(f"the backup's object {name} is missing") from None
+        raise DamagedObjectError.of(name, "is missing") from None
     if (backup.taken_ns, backup.cluster) != (contents.base.taken_ns, contents.cluster):
-        raise DamagedObjectError(f"the backup's object {name} was replaced by another backup")
+        raise DamagedObjectError.of(name, "was replaced by another backup")
     return backup
 
 

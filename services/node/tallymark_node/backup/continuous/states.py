@@ -71,7 +71,7 @@ async def way_out(chain: Chain, number: int, error: RemoteProtocolError) -> str:
     """Return what an operator can restore, after the restore of an increment has failed with an error."""
     first = await moments.oldest(chain, number)
     while first and (moment := await moments.last_readable(chain, number, above=first.number - 1)):
-        number = await _intact_up_to(chain, moment, error)
+        number = await _intact_up_to(chain, moment, error.details.get("object", ""))
         if number == moment.number:
             return (
                 "restore the last moment before the damage: run `tallymark cluster restore` with "
@@ -80,7 +80,7 @@ async def way_out(chain: Chain, number: int, error: RemoteProtocolError) -> str:
     return "select a full backup from `tallymark cluster restore --list`: no earlier moment is intact"
 
 
-async def _intact_up_to(chain: Chain, moment: Moment, error: RemoteProtocolError) -> int:
+async def _intact_up_to(chain: Chain, moment: Moment, damaged_object: str) -> int:
     """Return a moment's number if its objects are intact, and otherwise the number to try next."""
 
     async def is_intact(number: int) -> bool:
@@ -96,12 +96,12 @@ async def _intact_up_to(chain: Chain, moment: Moment, error: RemoteProtocolError
         base = await load_base(chain, moment.contents)
     except RemoteProtocolError:
         return intact
-    if any(name in error.message for name in base.objects):  # full backups share objects
+    if damaged_object in base.objects:  # full backups share objects
         return intact
     async with in_order(map(is_intact, range(intact + 1, moment.number + 1)), _PART_READS_MAX) as found:
         while await anext(found, False):
             intact += 1
-    return intact - (increments.name_of(intact) in error.message)
+    return intact - (increments.name_of(intact) == damaged_object)
 
 
 def backup_after(target: Target, last: Moment) -> Backup | None:

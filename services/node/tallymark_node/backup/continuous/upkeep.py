@@ -168,9 +168,9 @@ class Upkeep:
             backup = layout.decode_manifest(data)
         except RemoteProtocolError:
             self._damaged_manifests.add(newest.backup)
-            raise DamagedObjectError(f"the backup's object {name} is damaged") from None
+            raise DamagedObjectError.of(name, "is damaged") from None
         if backup.taken_ns != newest.taken_ns:
-            raise DamagedObjectError(f"the backup's object {name} was replaced by another backup")
+            raise DamagedObjectError.of(name, "was replaced by another backup")
         return backup
 
     async def _verify(self, newest: Newest) -> None:
@@ -214,7 +214,7 @@ class Upkeep:
             self._chain.target, folders, self._chain.offload
         ):
             self._damaged_objects |= missing
-            raise DamagedObjectError(f"the backup's object {min(missing)} is missing")
+            raise DamagedObjectError.of(min(missing), "is missing")
 
     async def _verify_objects(self, newest: Newest) -> None:
         chain, record, sizes = self._chain, self._record, (await self._load(newest)).objects
