@@ -6,6 +6,7 @@ import http.client
 import json
 import types
 import typing
+from functools import partial
 
 import msgspec
 import pytest
@@ -21,6 +22,7 @@ from tallymark import (
     InvalidRequestError,
     MetricSchema,
     NotAllowedError,
+    NotFoundError,
 )
 from tallymark_framing.addresses import open_link
 from tallymark_framing.identity import Identity, introduce
@@ -339,6 +341,21 @@ async def test_keys_over_http_cover_what_they_cover(node):
     assert (await status("GET", "/v1/usage?account=acme&metric=calls", key=token))[0] == 200
     assert (await status("GET", "/v1/usage?account=rival&metric=calls", key=token))[0] == 403
     assert (await status("GET", "/v1/events?account=acme", key=token))[0] == 403
+
+
+async def test_a_retried_creation_brings_no_revoked_key_back(node):
+    async with AsyncClient(node.address, key=ADMIN) as client:
+        attempt = partial(client.keys.create, "leaked", "read", _seed=bytes(32))
+        assert await attempt() == await attempt()
+        await client.keys.revoke("leaked")
+        with pytest.raises(NotFoundError, match="has been revoked"):
+            await attempt()
+        assert not await client.keys.list()
+        await client.keys.create("leaked", "ingest")
+        with pytest.raises(AlreadyExistsError):
+            await attempt()
+        kinds = [one.kind async for one in client.operations.list() if one.subject == "leaked"]
+        assert kinds == ["key_create", "key_revoke", "key_create"]
 
 
 async def test_keys_are_required_only_where_nobody_is_locked_out(tmp_path):

@@ -60,7 +60,6 @@ class Application(Caller):
         self._trace(self.name, "%s is %s", change, outcome)
         run.counts[outcome] += 1
         if outcome != "refused":
-            run.changes.on_confirmed(change)
             run.laws.on_confirmed(change, server, asked_ns, is_backed_up=outcome == "backed_up")
         else:
             run.laws.on_refused(change)

@@ -87,12 +87,9 @@ class Changes:
                 unused += [Change(kind, name, digit) for digit in range(_EVENTS[kind])]
                 self._rng.shuffle(unused)
             return unused.pop()
+        if kind == "key_create":
+            self._keys.append(name)
         return Change(kind, self._keys.pop(0) if kind == "key_revoke" else name)
-
-    def on_confirmed(self, change: Change) -> None:
-        """Let a new key be revoked. Before the answer, a retry of its creation would create it again."""
-        if change.kind == "key_create":
-            self._keys.append(change.subject)
 
     async def read(self, client: AsyncClient, *, is_at_rest: bool) -> set[Change]:
         """Return the changes that a server has. Raises TallymarkError, and SimulationError for a misfit."""

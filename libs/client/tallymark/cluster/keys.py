@@ -96,6 +96,7 @@ class AsyncKeys:
 
         Raises:
             AlreadyExistsError: another key has this name.
+            NotFoundError: the key was revoked before this call got its answer.
             InvalidRequestError: a right is unknown, or there are too many accounts or metrics.
         """
         secret = key_of(_seed or randomness.token_bytes(SECRET_BYTES))

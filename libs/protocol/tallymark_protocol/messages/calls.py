@@ -118,7 +118,7 @@ class Change(NamedTuple):
     kind: str = ""  # "": the call's tag
     reason: str = ""
     order: CallOrder | None = None  # gives the entries of all attempts at the call one name
-    identity: object = None  # of a leader's change: names the entry, besides `order` or in its place
+    identity: object = None  # names the entry in place of `order`; for a leader's change, also besides it
 
 
 class Call(Message, frozen=True):

@@ -21,7 +21,7 @@ class KeyCreate(Call, frozen=True, tag="key_create"):
     rule = Rule(Right.ADMIN)
 
     def _change(self) -> Change:
-        return Change(KeyPrefix.KEYS, self.name)
+        return Change(KeyPrefix.KEYS, self.name, identity=[self.name, self.digest])
 
 
 class KeyList(Call, frozen=True, tag="key_list"):

@@ -118,6 +118,8 @@ class AuditedCoordinator(ForwardingCoordinator):
     def _entry_name(self, change: Change, actor: Actor) -> str:
         if change.order is not None and change.order.client:
             return name_of(change.kind, [actor.key, change.order])
+        if change.identity is not None:
+            return name_of(change.kind, change.identity)
         return new_name(change.kind, self._rng)  # the retry of such a call finds its change made
 
     async def earlier_entry(self) -> AuditEntry | None:

@@ -44,7 +44,6 @@ from tallymark_runtime.coordinator import (
     Compare,
     Coordinator,
     Delete,
-    Get,
     KeyValue,
     Put,
     absent,
@@ -139,17 +138,17 @@ class KeyAdmin:
         if self._check_accounts is not None:
             await self._check_accounts(list(record.accounts))
         key = KEYS + call.name.encode()
-        result = await self._coordinator.txn(
-            [absent(key)], [Put(key, msgspec.msgpack.encode(record))], [Get(key)]
-        )
-        if not result.succeeded:
-            found = decode_value(KeyRecord, result.results[0][0])
-            if found.digest != call.digest:
-                raise AlreadyExistsError(
-                    f"there is a key named {call.name!r}: choose another name, or revoke that key first",
-                    code=ErrorCode.KEY_EXISTS,
-                )
-            record = found  # this very call was made before
+        # A retry writes nothing, even after a revocation: `AuditedCoordinator` finds the earlier entry.
+        await self._coordinator.txn([absent(key)], [Put(key, msgspec.msgpack.encode(record))])
+        item = await self._coordinator.get(key)
+        if item is None:
+            raise NotFoundError(f"the key {call.name!r} was created, and has been revoked: create a new key")
+        record = decode_value(KeyRecord, item)
+        if record.digest != call.digest:
+            raise AlreadyExistsError(
+                f"there is a key named {call.name!r}: choose another name, or revoke that key first",
+                code=ErrorCode.KEY_EXISTS,
+            )
         return KeysResult([_info(record)])
 
     @handles
