@@ -18,7 +18,8 @@ With the **safe** settings:
   time off the allowance.
 - A trial never has more than its first allowance, and allows no overage.
 - Other usage that is neither covered nor due is debt.
-- What a late or voided event changes in an invoiced period belongs on the next invoice.
+- What a late or voided event changes in an invoiced period belongs on the next invoice. Stripe also makes
+  invoices for an `unpaid` subscription.
 
 A period is **disturbed** if Stripe can't bill all of its usage, however quick a sender is: the period is cut
 short, its metered price is swapped, or some of its usage reaches the server too late for any invoice. With
@@ -77,6 +78,9 @@ class State(NamedTuple):
 
     def bills(self, feature: str) -> bool:
         return OFFERS[self.plan].metered == feature and self.status in {"active", "past_due"}
+
+    def has_invoice(self, feature: str) -> bool:
+        return OFFERS[self.plan].metered == feature and self.status in {"active", "past_due", "unpaid"}
 
 
 class Usage(NamedTuple):
@@ -308,7 +312,7 @@ class Count:
         def open_at(time_s: int) -> list[Period]:
             """Return the periods that may get what is too late for its own period, the earliest first."""
             found = [self._state_at(feature, time_s + shift_s) for shift_s in (-GRACE_S, 0)]
-            return [one.period for one in found if one and one.bills(feature) and self._is_safe]
+            return [one.period for one in found if one and one.has_invoice(feature) and self._is_safe]
 
         for time_s in cut.values():
             disturbed.update(open_at(time_s))

@@ -67,7 +67,7 @@ def starts(second_s):
     return [0, *(month_after(second_s, months) for months in range(3))]
 
 
-def subscriber(*usage, second_s=31 * DAY_S, is_safe=True):
+def subscriber(*usage, second_s=31 * DAY_S, is_safe=True, later_status="active"):
     """Return the count of a subscriber of 5,000 calls and 100 exports, whose second period begins at
     `second_s`.
     """
@@ -77,7 +77,7 @@ def subscriber(*usage, second_s=31 * DAY_S, is_safe=True):
         items = [{"price": {"id": "price_pro_month"}, "quantity": 1, **period}, {"id": "si_1", **period}]
         subscription = {
             "id": "sub_1",
-            "status": "active",
+            "status": later_status if start_s else "active",
             "billing_cycle_anchor": start_s,
             "items": {"data": items},
         }
@@ -86,8 +86,8 @@ def subscriber(*usage, second_s=31 * DAY_S, is_safe=True):
     return count
 
 
-def differences(*usage, invoiced=(), listed=(), lost=(), second_s=31 * DAY_S, is_safe=False):
-    count = subscriber(*usage, second_s=second_s, is_safe=is_safe)
+def differences(*usage, invoiced=(), listed=(), lost=(), second_s=31 * DAY_S, is_safe=False, **more):
+    count = subscriber(*usage, second_s=second_s, is_safe=is_safe, **more)
     count.lost = list(lost)
     invoices = [
         Billed("api", start_s, start_s + 1, amount)
@@ -115,8 +115,9 @@ def test_the_count_excuses_a_wrong_take_only_for_15_minutes_after_a_lost_webhook
 
 def test_the_count_wants_late_usage_and_voids_on_the_next_invoice():
     late = Usage(9, "api", 5_010, 32 * DAY_S)
-    assert differences(late, invoiced=[0, 10], is_safe=True) == []
-    assert differences(late, listed=[10], is_safe=True)
+    for status in ("active", "unpaid"):
+        assert differences(late, invoiced=[0, 10], is_safe=True, later_status=status) == []
+        assert differences(late, listed=[10], is_safe=True, later_status=status)
     usage = Usage(9, "api", 5_010, 9, voided_s=32 * DAY_S), Usage(33 * DAY_S, "api", 5_030, 33 * DAY_S)
     assert differences(*usage, invoiced=[10, 20], is_safe=True) == []
     assert differences(*usage, invoiced=[10, 30], listed=[-10], is_safe=True)

@@ -87,6 +87,19 @@ async def test_late_changes_of_an_amount_over_time_are_invoiced_once_with_their_
     assert await shop.client.adjustments.list("jobs") == []
 
 
+async def test_late_usage_goes_on_the_next_invoice_of_an_unpaid_subscription(shop):
+    await sell_jobs(shop)
+    await send(shop)
+    shop.stripe.decline("cus_acme")
+    await shop.at("01-21T00:00")
+    await use(shop, (30, "01-20T00:00"))
+    await shop.at("02-25T00:00")
+    assert [one["status"] for one in shop.stripe.objects["subscription"].values()] == ["unpaid"]
+    await use(shop, (8, "01-30T00:00"))
+    await shop.at("03-06T00:00")
+    assert (shop.invoiced(), await shop.listed()) == ([30, 8], {})
+
+
 async def test_a_negative_adjustment_waits_for_a_positive_one(shop):
     await sell_jobs(shop)
     await send(shop, ADJUSTMENTS)
