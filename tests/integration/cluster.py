@@ -94,6 +94,8 @@ class Cluster:
         } | (settings or {})
         # A store can't recount a log whose start was dropped.
         self.counts_again = common.get("archive") != "on"
+        if self.counts_again:
+            common.setdefault("archive_interval_seconds", 3_600)  # beyond the slowest test
         self.stores: list[Store] = []
         for number in range(1, stores + 1):
             name = f"store-{number}"
