@@ -38,7 +38,7 @@ recovery.recover = lambda *_, **__: (stop(), time.sleep(600))
     "a checkpoint whose thread doesn't end": """
 from tallymark_node.cli import launcher
 from tallymark_store.checkpoints.checkpointer import Checkpointer
-until, launcher.until = launcher.until, lambda *given: (stop(), until(*given))[1]
+until, launcher.until = launcher.until, lambda *given, **named: (stop(), until(*given, **named))[1]
 Checkpointer.take_at_stop = lambda _: asyncio.to_thread(time.sleep, 600)
 """,
 }

@@ -512,7 +512,9 @@ async def test_the_data_is_gone_and_the_horizons_outlast_restarts_backups_and_ch
         await restored.client.advance_clock(days=2)
         found = await status(restored, 1)
         assert found["retention"].startswith("keeps days from 2028-02")
-        assert "the data was restored" in found["problems"][0]
+        of_sealing, of_retention = found["problems"]
+        assert "a restore hasn't been ended" in of_sealing
+        assert "the data was restored" in of_retention
     await verified(restored.data)
 
 
