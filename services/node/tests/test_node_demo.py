@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from tallymark import AsyncClient, InvalidRequestError, MetricSchema
 from tallymark_node import dev
 from tallymark_node.cli import serve
-from tallymark_node.cli.demo import git_history, service
+from tallymark_node.cli.demo import assistant, git_history, service
 from tallymark_node.cli.demo.made_up_usage import ACCOUNTS, CALLS, DAY_NS, TOKENS
 from tallymark_node.cli.demo.service import FEATURE, FREE, PAID
 from tallymark_node.config import Settings
@@ -97,6 +97,10 @@ async def test_the_last_month_has_overage_refusals_and_alerts(client, is_first_i
     assert overage > 0
     assert (await client.query(None, f"tallymark.overage.{FEATURE}", (0, last.start_ns))).total == 0
     assert any([(await client.refusals(account, FEATURE)).count for account in ACCOUNTS])
+    dollars = [await client.entitlement(account, assistant.CODE, period=last) for account in ACCOUNTS]
+    assert all(one.used > assistant.DOLLAR for one in dollars)
+    assert set() < {account for account, one in zip(ACCOUNTS, dollars, strict=True) if one.over} <= set(PAID)
+    assert dollars[6].included > 10 * assistant.DOLLAR  # a free account with a top-up
     assert "budget" in {alert.threshold_code for alert in await client.list_alerts()}
 
 

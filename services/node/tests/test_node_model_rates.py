@@ -55,8 +55,42 @@ def test_prices_with_a_markup_become_billionths_of_a_dollar(run, tmp_path):
     assert all(draw["otherwise"] >= max(1, *draw["rates"].values()) for draw in table["draws"][:-1])
 
 
+def test_display_names_are_written_and_a_users_own_stay(run, tmp_path):
+    path = tmp_path / "tallymark.toml"
+    run("rates gpt-4o")
+    text = path.read_text().replace('"Input tokens"', '"Prompt"').replace('"AI usage"', '"Copilot"')
+    path.write_text(text.replace('name = "Output tokens"\n', ""))
+    run("rates gpt-4o")
+    run("rates gpt-4o --feature chat")
+    file = tomllib.loads(path.read_text())
+    names = {code: one["name"] for code, one in (file["metrics"] | file["features"]).items()}
+    assert [names[code] for code in ("ai", "ai_input_tokens", "ai_output_tokens", "ai_web_searches")] == [
+        "Copilot",
+        "Prompt",
+        "Output tokens",
+        "Web searches",
+    ]
+    assert len(set(names.values())) == len(names)
+
+
+@pytest.mark.parametrize("markup", ["", "--markup 20"])
+def test_the_template_for_ai_gets_the_rates_of_a_new_file(run, tmp_path, markup):
+    path = tmp_path / "tallymark.toml"
+    run(f"rates gpt-4o {markup} --dimension member --file new.toml")
+    assert "tallymark rates" in run("init ai")
+    assert "has no rates yet" in run(f"rates {markup}", 2)
+    assert "changes from" not in run(f"rates gpt-4o {markup} --budget 2.5")
+    file, new = (tomllib.loads(one.read_text()) for one in (path, tmp_path / "new.toml"))
+    assert file["metrics"] == new["metrics"]
+    assert file["features"]["ai"] == new["features"]["ai"] | {
+        "alert_at_percent": [80, 100],
+        "alert_below": [2],
+    }
+    assert [plan["features"]["ai"] for plan in file["plans"].values()][::2] == [2.5, 10]
+
+
 def test_the_rest_of_a_file_stays(run, tmp_path):
-    run("init ai")
+    run("init credits")
     before = (tmp_path / "tallymark.toml").read_text()
     run("rates gpt-4o gpt-4o-mini --feature dollars --budget 5")
     once = (tmp_path / "tallymark.toml").read_text()
@@ -92,7 +126,7 @@ def test_the_rest_of_a_file_stays(run, tmp_path):
     ],
 )
 def test_a_refusal_names_its_cause_and_changes_nothing(run, tmp_path, arguments, text):
-    run("init ai")
+    run("init credits")
     before = (tmp_path / "tallymark.toml").read_text()
     assert text in run(f"rates {arguments}", 2)
     assert (tmp_path / "tallymark.toml").read_text() == before

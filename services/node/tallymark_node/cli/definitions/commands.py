@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from tallymark_node.cli.definitions.file import DefinitionsFile
     from tallymark_protocol.rules.leaks import Leak
 
-TEMPLATES: Final = ("api", "ai", "seats")
+TEMPLATES: Final = ("api", "ai", "credits", "seats")
 _DEFAULT_FILE: Final = "tallymark.toml"
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 _SIGNS: Final = {"create": "+", "update": "~", "delete": "-", "keep": "="}
@@ -53,7 +53,9 @@ def definitions() -> None:
 @click.option("--schema", is_flag=True, help="Write only the JSON Schema, replacing an earlier one.")
 @client_command
 async def init(options: Options, template: str | None, path: Path, schema: bool) -> None:
-    """Write a commented definitions file for an API (the default), an AI product or seats.
+    """Write a commented definitions file for an API (the default), an AI product, credits or seats.
+
+    The AI product is sold in dollars: add its models with `tallymark rates`.
 
     The command also writes tallymark.schema.json, which editors use to complete and check the file. It never
     overwrites an existing definitions file.
@@ -73,7 +75,10 @@ async def init(options: Options, template: str | None, path: Path, schema: bool)
         resources.files("tallymark_node.cli.definitions") / "templates" / f"{template or 'api'}.toml"
     ).read_text("utf-8")
     _write_new(path, SCHEMA_COMMENT + text, "edit it, or choose another name with --file")
-    _report_written(options, [path, *_write_schema(path)], _next_step(path))
+    rates_step = f"; next: `tallymark rates MODEL... --markup 20 --file {path}`"
+    _report_written(
+        options, [path, *_write_schema(path)], rates_step if template == "ai" else _next_step(path)
+    )
 
 
 @definitions.command(short_help="Write the server's definitions to tallymark.toml.")
@@ -185,7 +190,9 @@ async def apply(options: Options, path: Path, check: bool, yes: bool, pairs: tup
     help="Let the new metrics be grouped by this property, such as member; repeatable.",
 )
 @click.option(
-    "--budget", metavar="DOLLARS", help="Set the feature's default allowance: monthly, with a hard limit."
+    "--budget",
+    metavar="DOLLARS",
+    help="Set the allowance of accounts without a subscription: in the default plan, or the feature.",
 )
 @click.option(
     "--provider",

@@ -38,6 +38,7 @@ from tallymark_protocol.rules.model_calls import (
     variant_of,
 )
 
+_USUAL_FEATURE: Final = "ai"
 # Files of earlier releases have the markup only in the comment of the unit.
 _NOTED_MARKUP: Final = re.compile(r"a markup of (-?[0-9]+(?:\.[0-9]+)?)%")
 
@@ -60,7 +61,9 @@ class RatesFile:
         self._others: list[Any] = []  # the entries of the draws that count no model calls
         self._draws: dict[str, DrawLines] = {}  # by kind, which may be one that the user has added
         self._read_draws()
-        noted = self._take_noted_markup() if before.draws else "0"
+        # After `tallymark init ai`, the draws have no rates yet.
+        self._has_rates = any(draw.rates or draw.by != PRICED_AS for draw in before.draws)
+        noted = self._take_noted_markup() if self._has_rates else "0"
         self._included = _first_percent(before.markup_in_rates, noted, before.markup)
         if (wanted := _first_percent(markup, before.markup, self._included)) is None:
             raise InvalidRequestError(
@@ -90,7 +93,7 @@ class RatesFile:
         for draw in self._draws.values():
             draw.base = draw.base.times(factor)
             draw.rates = {key: line.times(factor) for key, line in draw.rates.items()}
-        if self._draws:
+        if self._draws and self._has_rates:
             self.notes.append(f"the markup of all models changes from {included:f}% to {self.markup:f}%")
         if self._others:
             metrics = ", ".join(one["metric"] for one in self._others)
@@ -130,14 +133,15 @@ class RatesFile:
         """Return the new file.
 
         Args:
-            budget: the new amount of the default allowance, in dollars.
+            budget: the new allowance of accounts without a subscription, in dollars.
             dimensions: of the metrics, besides those that every model call has.
         """
         before, table = self._before, self._table
-        if INPUT not in self._draws:
+        if INPUT not in self._draws or not (self._has_rates or self._draws[INPUT].rates):
             raise InvalidRequestError(f"the feature {before.code!r} has no rates yet: name its models")
         self._complete_draws()
         self._add_metrics(dimensions)
+        table.setdefault("name", _feature_name(before.code))
         if before.unit is None:
             table["unit"] = tomlkit.value(f'{{ name = "{DOLLARS.name}", decimals = {DOLLARS.decimals} }}')
         if not self._by_rates_alone:
@@ -148,11 +152,7 @@ class RatesFile:
                 "carry_debt", tomlkit.item(True).comment("the next credits pay for a call's excess")
             )
         if budget is not None:
-            amount = tomlkit.value(f"{Decimal(budget):f}")
-            if isinstance(table.get("default"), dict):
-                table["default"]["amount"] = amount
-            else:
-                table["default"] = amount
+            self._write_budget(budget)
         listed = tomlkit.aot()
         for other in self._others:
             listed.append(other)
@@ -237,20 +237,46 @@ class RatesFile:
         of_siblings = self._dimensions(self._draws[INPUT].metric)
         keys = [*dict.fromkeys([MODEL, PRICED_AS, ESTIMATED, *of_siblings, *dimensions])]
         for kind in filter(self._draws.__contains__, (*ALL_KINDS, REPORTED_COST)):
-            metric = self._draws[kind].metric
+            metric, name = self._draws[kind].metric, _metric_name(self._before.code, kind)
             if metric not in drawing and metric not in metrics:
-                metrics[metric] = {"aggregation": "sum", "period": "calendar", "dimensions": keys}
+                metrics[metric] = {
+                    "name": name,
+                    "aggregation": "sum",
+                    "period": "calendar",
+                    "dimensions": keys,
+                }
             elif kind in KINDS and (
                 lacking := [key for key in dimensions if key not in self._dimensions(metric)]
             ):
                 raise InvalidRequestError(
                     f"the metric {metric!r} exists without the dimension {lacking[0]!r}, and its dimensions "
-                    "can't change"
+                    "can't change once it has events: until then, add the dimension in the file"
                 )
+            elif metric in metrics:
+                metrics[metric].setdefault("name", name)
+
+    def _write_budget(self, dollars: str) -> None:
+        code, table, key = self._before.code, self._table, "default"
+        for plan in self._document.get("plans", {}).values():
+            if plan.get("default") and code in plan.get("features", {}):  # it overrides the feature's default
+                table, key = plan["features"], code
+        if isinstance(table.get(key), dict):
+            table, key = table[key], "amount"
+        table[key] = tomlkit.value(f"{Decimal(dollars):f}")
 
     def _write_markup(self, key: str, comment: str) -> None:
         item = tomlkit.value(f"{self.markup:f}")
         self._table[key] = item if key in self._table else item.comment(comment)
+
+
+def _feature_name(code: str) -> str:
+    return "AI usage" if code == _USUAL_FEATURE else f"AI usage ({code})"
+
+
+def _metric_name(feature: str, kind: str) -> str:
+    """Return a metric's display name, which differs from those of the file's other features."""
+    name = kind.replace("_", " ").capitalize()
+    return name if feature == _USUAL_FEATURE else f"{name} ({feature})"
 
 
 def _first_percent(*candidates: Decimal | float | str | None) -> Decimal | None:

@@ -19,6 +19,7 @@ ACCOUNTS: Final = [
     for second in ("labs", "health", "logistics", "studio")
     for first in ("harbor", "juniper", "quartz", "meadow", "lantern", "orbit")
 ]
+MEMBERS: Final = ("ada", "ben", "chloe", "dev", "ci-bot")
 CALLS, SEATS, STORAGE, TOKENS = "api_calls", "seats", "storage_gb", "tokens"
 METRICS: Final = [
     MetricSchema(code=CALLS, name="API calls", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR),

@@ -2,7 +2,8 @@
 
 The service has sold plans since the start of last month. From that date it records tokens with `take`, so
 hard limits refuse some requests, and usage beyond a paid plan is overage. Earlier usage is stored before the
-feature is created, because it would otherwise count as overage.
+feature is created, because it would otherwise count as overage. The plans also include an assistant,
+which is sold in dollars.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ from tallymark import (
     Rollover,
 )
 from tallymark_node import output
-from tallymark_node.cli.demo import git_history, made_up_usage
-from tallymark_node.cli.demo.made_up_usage import ACCOUNTS, CALLS, DAY_NS, SEATS, TOKENS
+from tallymark_node.cli.demo import assistant, git_history, made_up_usage
+from tallymark_node.cli.demo.made_up_usage import ACCOUNTS, CALLS, DAY_NS, MEMBERS, SEATS, TOKENS
 from tallymark_node.cli.demo.server import Outcome, ServerOptions, bar, serve, show_alerts
 from tallymark_protocol.periods.boundaries import month_of
 from tallymark_protocol.periods.zones import UTC
@@ -39,7 +40,10 @@ MONTHS: Final = 4  # with the running one
 FEATURE: Final = "included_tokens"
 ACCOUNTS_SHOWN: Final = 10
 _DESCRIPTION: Final = "made up by tallymark demo"
-METRICS: Final = [msgspec.structs.replace(one, description=_DESCRIPTION) for one in made_up_usage.METRICS]
+METRICS: Final = [
+    msgspec.structs.replace(one, description=_DESCRIPTION)
+    for one in (*made_up_usage.METRICS, *assistant.METRICS)
+]
 
 
 class DemoPlan(msgspec.Struct, frozen=True):
@@ -53,18 +57,32 @@ SCALE, PRO, FREE = DemoPlan("scale", 2_000_000), DemoPlan("pro", 1_000_000), Dem
 # The paying accounts. Their limits are soft; the other accounts have the free plan, whose limit is hard.
 PAID: Final = dict.fromkeys(ACCOUNTS[:2], SCALE) | dict.fromkeys(ACCOUNTS[2:6], PRO)
 _PLANS: Final = [
-    Plan(FREE.name, {FEATURE: Allowance(FREE.tokens)}, name="Free", default=True),
-    Plan(PRO.name, {FEATURE: Allowance(PRO.tokens, limit="soft")}, name="Pro"),
+    Plan(
+        FREE.name,
+        {FEATURE: Allowance(FREE.tokens), assistant.CODE: Allowance(10 * assistant.DOLLAR)},
+        name="Free",
+        default=True,
+    ),
+    Plan(
+        PRO.name,
+        {
+            FEATURE: Allowance(PRO.tokens, limit="soft"),
+            assistant.CODE: Allowance(40 * assistant.DOLLAR, limit="soft"),
+        },
+        name="Pro",
+    ),
     Plan(
         SCALE.name,
-        {FEATURE: Allowance(SCALE.tokens, limit="soft", rollover=Rollover(max=SCALE.tokens, months=2))},
+        {
+            FEATURE: Allowance(SCALE.tokens, limit="soft", rollover=Rollover(max=SCALE.tokens, months=2)),
+            assistant.CODE: Allowance(100 * assistant.DOLLAR, limit="soft"),
+        },
         name="Scale",
     ),
     Plan("extra_tokens", {FEATURE: Allowance(250_000, per_seat=True)}, name="Extra tokens", kind="add_on"),
     Plan("token_pack", {FEATURE: Allowance(500_000, every=None)}, name="Token pack", kind="pack"),
 ]
 CAPPED: Final = ACCOUNTS[0]  # the account with a team, and with caps
-_MEMBERS: Final = ("ada", "ben", "chloe", "dev", "ci-bot")  # who take turns by the day
 # Each with whether the customer has set it. They are monthly, because a cap refuses a take from before its
 # running window.
 _CAPS: Final = [
@@ -132,18 +150,27 @@ async def fill(client: AsyncClient, now_ns: int) -> None:
         for at, event in events
         if event.metric_code == TOKENS and at >= plans_ns
     ]
-    refused = await _take(client, takes, months[-1].start_ns)
+    in_dollars = [
+        (at, one)
+        for at, event in events
+        if event.metric_code == CALLS and at >= plans_ns
+        for one in assistant.events_of_day(event, at)
+    ]
+    for month in months[-2:]:
+        for account, at, amount in assistant.top_ups(month, now_ns):
+            await client.grant(account, assistant.CODE, amount, id=f"payment-{at // DAY_NS}", starts_at=at)
+    refused = await _take(client, takes + in_dollars, months[-1].start_ns)
     await _ingest(client, [event for _, event in events if event.metric_code != TOKENS])
     output.line(
-        f"{len(events) - refused:,} events of {len(ACCOUNTS)} customers are stored, and limits refused "
-        f"{refused:,}. All names and numbers are made up."
+        f"{len(events) + len(in_dollars) - refused:,} events of {len(ACCOUNTS)} customers are stored, and "
+        f"limits refused {refused:,}. All names and numbers are made up."
     )
 
 
 def _with_member(event: Event, at_ns: int) -> Event:
     if event.account_id != CAPPED:
         return event
-    member = _MEMBERS[at_ns // DAY_NS % len(_MEMBERS)]
+    member = MEMBERS[at_ns // DAY_NS % len(MEMBERS)]
     return msgspec.structs.replace(event, properties={**(event.properties or {}), "member": member})
 
 
@@ -201,10 +228,10 @@ async def _create_plans(client: AsyncClient, start_ns: int) -> None:
         name="AI tokens",
         alert_at_percent=[80, 100],
         alert_on_pace=True,
-        description=_DESCRIPTION,
     )
-    with contextlib.suppress(AlreadyExistsError):
-        await client.features.create(feature)
+    for one in (feature, assistant.FEATURE):
+        with contextlib.suppress(AlreadyExistsError):
+            await client.features.create(msgspec.structs.replace(one, description=_DESCRIPTION))
     for plan in _PLANS:
         with contextlib.suppress(AlreadyExistsError):
             await client.plans.create(plan)
