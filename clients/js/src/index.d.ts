@@ -360,9 +360,10 @@ export class Client {
   entitlement(account: Account | null, feature: string): Promise<Entitlement>;
   /** Returns an account's entitlement for every feature that the key covers, by the feature's code. */
   entitlements(account: Account | null): Promise<Record<string, Entitlement>>;
-  /** Grants an account an amount, either once or recurring `every` day, month or year. A null amount is unlimited. */
+  /** Grants an account an amount, either once or recurring `every` day, month or year. A null amount is unlimited. `paid` marks bought credits, and customers see the `label`. */
   grant(account: Account, feature: string, amount: Amount | null,
-    options?: { id?: string | undefined; every?: Every | undefined; startsAt?: Instant | undefined; expiresAt?: Instant | undefined; limit?: Limit | undefined; maxOverage?: Amount | undefined }): Promise<void>;
+    options?: { id?: string | undefined; every?: Every | undefined; startsAt?: Instant | undefined; expiresAt?: Instant | undefined; limit?: Limit | undefined; maxOverage?: Amount | undefined;
+      paid?: boolean | undefined; label?: string | undefined }): Promise<void>;
   /** Reserves an amount while `work` runs, then stores the usage that `work` reported, even if it throws. Throws LimitReachedError if too little is left. */
   reserve<T>(account: Account, feature: string, amount: Amount, work: (reservation: Reservation) => T | Promise<T>,
     options?: HoldOptions): Promise<T>;

@@ -25,6 +25,8 @@ class GrantDocument(msgspec.Struct, frozen=True, kw_only=True):
     resets_at: Timestamp | None
     limit: Limit
     max_overage: Units | None
+    paid: bool  # Whether the customer has bought the amount.
+    label: str  # What the customer sees. Empty if the grant has no label.
 
 
 def grant_document(grant: GrantState, decimals: int | None) -> GrantDocument:

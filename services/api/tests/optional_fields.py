@@ -46,6 +46,8 @@ VALUES = {
     "plan": "pro",
     "preview": True,
     "stripe_prices": ["price_1"],
+    "label": "Top-up",
+    "paid": True,
     "late": "next_invoice",
     "limit": "soft",
     "load": "shared",

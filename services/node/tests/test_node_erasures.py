@@ -149,7 +149,7 @@ async def fill(node: dev.Node, client: AsyncClient, rounds: int = 8) -> int:
     for schema in METRICS:
         await client.metrics.create(schema)
     await client.features.create(Feature(code="api", draws=[Draw("calls")]))
-    await client.grant(NAME, "api", 10_000, id="private-grant")
+    await client.grant(NAME, "api", 10_000, id="private-grant", paid=True, label="private-label")
     for number in range(rounds):
         events = [event for account in (NAME, *OTHERS) for event in events_of(account, 6 * number, 6)]
         assert (await client.ingest(events)).n_stored == len(events)

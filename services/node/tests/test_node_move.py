@@ -206,7 +206,8 @@ async def act(client: AsyncClient, rng: random.Random, step: int) -> object:
             names = sorted(one.name for one in await client.corrections.list("seconds"))
             return (await client.corrections.revert("seconds", rng.choice(names or ["none"]))).events
         case "grant":
-            return bool(await client.grant(account, "credits", 300, id=f"grant-{step}", starts_at=FIRST))
+            terms = {"starts_at": FIRST, "paid": step % 2 == 0, "label": f"Top-up {step}"}
+            return bool(await client.grant(account, "credits", 300, id=f"grant-{step}", **terms))
         case "subscribe":
             return (await client.subscribe(account, "team", quantity=rng.randint(1, 3), when="now")).quantity
         case "take":
@@ -243,6 +244,7 @@ async def answers(client: AsyncClient) -> dict[object, object]:
         rows = await client.breakdown(account, "seconds", ALWAYS, group_by=["region", "team"])
         found[account, "groups"] = sorted((str(row.group), row.value.sum) for row in rows)
         left = await client.entitlement(account, "credits")  # first: it makes the recount that is due
+        found[account, "marks"] = [(one.paid, one.label) for one in await client.grants(account, "credits")]
         found[account, "credits"] = left.left, left.used, left.overage
         found[account, "plans"] = [(one.plan, one.quantity) for one in await client.subscriptions(account)]
         events = [one async for one in client.list_events(account, 0, 2**62)]

@@ -125,6 +125,8 @@ class GrantState(msgspec.Struct, frozen=True, kw_only=True):
     resets_at: dt.datetime | None  # the next reset; None if there is none
     limit: Limit = "hard"  # a soft limit allows overage
     max_overage: int | None = None  # the overage cap per window; None if there is no cap
+    paid: bool = False  # whether the customer has bought the amount
+    label: str = ""  # what the customer sees; empty if the grant has no label
 
     @classmethod
     def of(cls, balance: GrantBalance, now_ns: int, event: StoredEvent | None) -> GrantState:
@@ -143,6 +145,8 @@ class GrantState(msgspec.Struct, frozen=True, kw_only=True):
             else None,
             limit="soft" if balance.overage_max else "hard",
             max_overage=balance.overage_max if balance.overage_max > 0 else None,
+            paid=balance.is_paid,
+            label=balance.label,
         )
 
 
@@ -179,10 +183,10 @@ def _estimate_of(found: PaceEstimate) -> Estimate:
     )
 
 
-def granted(receipt: Receipt, feature: str, *, names_limit: bool = False) -> bool:
+def granted(receipt: Receipt, feature: str, *, names_limit: bool = False, is_marked: bool = False) -> bool:
     """Return whether the event of a grant was stored now; False: it was before.
 
-    `names_limit`: the event says whether the limit is soft.
+    `names_limit`: the event says whether the limit is soft. `is_marked`: it has `paid` or a label.
 
     Raises:
         NotFoundError: there is no such feature, or no such grant to change.
@@ -211,6 +215,8 @@ def granted(receipt: Receipt, feature: str, *, names_limit: bool = False) -> boo
             "can't have soft limits: no metric draws on it, or an older release created it and it must be "
             "updated once"
         )
+    if reason is Reason.INVALID_GRANT and is_marked:
+        message += "; or a store isn't upgraded yet, which paid and label need"
     raise InvalidRequestError(message, details={"reason": reason})
 
 

@@ -53,6 +53,8 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         expires_at: Instant | None = None,
         limit: Limit = "hard",
         max_overage: int | None = None,
+        paid: bool = False,
+        label: str = "",
         timeout: float | None = None,
     ) -> bool:
         """Grant an account an amount of a feature.
@@ -72,6 +74,8 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             expires_at: when the grant expires; None means never.
             limit: "hard" refuses a `take` when too little is left. "soft" allows it and records overage.
             max_overage: the overage cap of a soft limit between two resets; None means no cap.
+            paid: whether the customer has bought the amount. A balance's history shows paid credits apart.
+            label: what the customer sees, such as "Top-up": one line of up to 100 characters.
             timeout: in seconds, including retries.
 
         Raises:
@@ -90,9 +94,16 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             expires_at=expires_at,
             limit=limit,
             max_overage=max_overage,
+            paid=paid,
+            label=label,
             id=self._rng.getrandbits(128) if id is None else id,
         )
-        return granted(await self.ingest(event, timeout=timeout), feature, names_limit=limit == "soft")
+        return granted(
+            await self.ingest(event, timeout=timeout),
+            feature,
+            names_limit=limit == "soft",
+            is_marked=bool(paid or label),
+        )
 
     async def change_grant(
         self,
@@ -104,13 +115,16 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         expires_at: Instant | UnsetType | None = UNSET,
         limit: Limit | None = None,
         max_overage: int | None = None,
+        paid: bool | None = None,
+        label: str | None = None,
         timeout: float | None = None,
     ) -> None:
         """Change the terms of the grant with this `id`, effective now.
 
         The arguments are as for `grant`, and omitted terms are unchanged. Usage that the grant already
         covered since its last reset stays covered. `limit` and `max_overage` are set together; `max_overage`
-        alone implies a soft limit. A new amount or expiry follows the credits that a join has moved.
+        alone implies a soft limit. An empty `label` removes the label. A new amount, expiry, `paid` or
+        `label` follows the credits that a join has moved.
 
         Raises:
             NotFoundError: there is no such feature, or the account has no grant with this id.
@@ -124,6 +138,8 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             expires_at=expires_at,
             limit=limit,
             max_overage=max_overage,
+            paid=paid,
+            label=label,
             id=self._rng.getrandbits(128),
         )
         # An unanswered change that came later would undo one that was made meanwhile.
@@ -131,6 +147,7 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             await self._store_together([event], timeout, is_brief=True),
             feature,
             names_limit=(limit, max_overage) != (None, None),
+            is_marked=(paid, label) != (None, None),
         )
 
     @overload

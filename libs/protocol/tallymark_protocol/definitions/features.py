@@ -21,7 +21,7 @@ import msgspec
 
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.caps import check_caps
-from tallymark_protocol.definitions.display_names import check_display_name
+from tallymark_protocol.definitions.display_names import check_display_name, problem_of
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, RemoteProtocolError
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.model import (
@@ -64,6 +64,9 @@ FORWARD_PREFIX: Final = "forward/"  # of the ids of the events that repeat a cha
 _MOVE: Final = re.compile(rf"(?:{FORWARD_PREFIX})?{JOIN_PREFIX}\d+/\d+/\d+".encode())
 SHARE_PROPERTIES: Final = {"tallymark.share": "true"}  # of the reservation of a share
 _OF_USAGE: Final = "usage."  # begins the keys of a reservation's properties that are those of its usage
+# Ends the property `amount` of an event with `paid` or `label`. Older releases refuse such an amount, and
+# would ignore the new properties.
+_MARKED: Final = ";marked"
 _FIRST_DRAWS_MAX: Final = 16  # the limits of release 0.1.0
 _FIRST_PRICES_MAX: Final = 1_000
 _CODE: Final = re.compile(rf"[a-zA-Z0-9_.:-]{{1,{limits.FEATURE_CODE_BYTES_MAX}}}")
@@ -117,11 +120,20 @@ class Terms(NamedTuple):
     overage_max: int | None = None  # as `overage_max_of` returns it; None: the event names no limit
     revised: int = 0  # of a change: by how much an earlier amount grows, for the time in which it applied
     revises: int = -1  # the offset of the forwarded change that set that amount; -1: the grant's first amount
+    is_paid: bool | None = None  # None: the event doesn't say
+    label: str | None = None  # likewise
+
+    @property
+    def is_marked(self) -> bool:
+        """Whether the event sets `paid` or a label."""
+        return self.is_paid is not None or self.label is not None
 
     @property
     def changes_credits(self) -> bool:
-        """Whether the event gives an existing grant a new amount or expiry."""
-        return bool(self.changes) and (self.amount is not None or self.expires_ns is not None)
+        """Whether the event gives an existing grant a new amount, expiry or mark."""
+        return bool(self.changes) and (
+            self.amount is not None or self.expires_ns is not None or self.is_marked
+        )
 
 
 # ---------------------------------------------------------------- features
@@ -451,6 +463,8 @@ def grant_event(
     expires_at: Instant | None = None,
     limit: Limit = "hard",
     max_overage: int | None = None,
+    paid: bool = False,
+    label: str = "",
     id: EventId,  # noqa: A002 - as in `Event`
 ) -> Event:
     """Return the event that makes a grant.
@@ -476,6 +490,7 @@ def grant_event(
         properties["expires_at"] = rfc3339(expires_ns)
         if expires_ns <= (starts_ns or 0):
             raise InvalidRequestError("a grant must not expire before it starts")
+    _add_marks(properties, None if paid is False else paid, None if label == "" else label)
     return _event(account, feature, amount, properties, id)
 
 
@@ -488,6 +503,8 @@ def change_event(
     expires_at: Instant | msgspec.UnsetType | None = msgspec.UNSET,
     limit: Limit | None = None,
     max_overage: int | None = None,
+    paid: bool | None = None,
+    label: str | None = None,
     id: EventId,  # noqa: A002 - as in `Event`
 ) -> Event:
     """Return the event that changes a grant: what isn't given stays. Raises as `grant_event`."""
@@ -500,6 +517,7 @@ def change_event(
     if not isinstance(expires_at, msgspec.UnsetType):
         expires_ns = TIME_END_NS if expires_at is None else instant_of_argument(expires_at)
         properties["expires_at"] = rfc3339(expires_ns)
+    _add_marks(properties, paid, label)
     return _event(account, feature, 0, properties, id)
 
 
@@ -532,6 +550,30 @@ def _add_overage(properties: dict[str, str], overage_max: int) -> None:
     """
     text = "unlimited" if overage_max == UNLIMITED else str(overage_max)
     properties["amount"] = f"{properties.get('amount', '')}+{text}"
+
+
+def _add_marks(properties: dict[str, str], paid: bool | None, label: str | None) -> None:
+    """Add the marks that aren't None, after all other terms. Raises InvalidRequestError."""
+    if paid is not None:
+        if not isinstance(paid, bool):
+            raise InvalidRequestError(f"paid must be True or False, not {paid!r:.40}")
+        properties["paid"] = "true" if paid else "false"
+    if label is not None:
+        if problem := problem_of(label) if isinstance(label, str) else "must be a string":
+            raise InvalidRequestError(f"the label of a grant {problem}")
+        properties["label"] = label
+    if (paid, label) != (None, None):
+        properties["amount"] = properties.get("amount", "") + _MARKED
+
+
+def _marks_of(properties: Mapping[str, str]) -> tuple[bool | None, str | None]:
+    """Return an event's `paid` and `label`. Raises ValueError."""
+    if not properties.get("amount", "").endswith(_MARKED):
+        return None, None
+    paid, label = properties.get("paid"), properties.get("label")
+    if (paid, label) == (None, None) or paid not in {None, "true", "false"} or problem_of(label or ""):
+        raise ValueError("invalid marks")
+    return None if paid is None else paid == "true", label
 
 
 def reserve_event(
@@ -666,7 +708,7 @@ def _event(
 def terms_of(value: int, properties: Mapping[str, str]) -> Terms | None:
     """Return the terms that an event of a grants metric stands for; None where it stands for none."""
     every = properties.get("every")
-    amount_text, plus, overage_text = properties.get("amount", "").partition("+")
+    amount_text, plus, overage_text = properties.get("amount", "").removesuffix(_MARKED).partition("+")
     if "holds" in properties or "ends" in properties:
         return None  # these are of reservations
     if value < 0 or (every is not None and every not in EVERY):
@@ -676,17 +718,26 @@ def terms_of(value: int, properties: Mapping[str, str]) -> Terms | None:
         overage_max = _amount_of(overage_text) if plus else None
         revised = _amount_of(properties.get("more", "0")) - _amount_of(properties.get("less", "0"))
         revises = _amount_of(properties["revises"]) if "revises" in properties else -1
+        is_paid, label = _marks_of(properties)
         changes = bytes.fromhex(properties.get("changes", ""))
         starts_ns = to_ns(properties["starts_at"]) if "starts_at" in properties else None
         expires_ns = to_ns(properties["expires_at"]) if "expires_at" in properties else None
     except (ValueError, InvalidRequestError):
         return None
     if changes:
-        return Terms(amount, None, None, expires_ns, changes, overage_max, revised, revises)
+        return Terms(amount, None, None, expires_ns, changes, overage_max, revised, revises, is_paid, label)
     if expires_ns is not None and expires_ns <= (starts_ns or 0):
         return None
     amount = UNLIMITED if amount == UNLIMITED else value
-    return Terms(amount, cast("Every | None", every), starts_ns, expires_ns, overage_max=overage_max)
+    return Terms(
+        amount,
+        cast("Every | None", every),
+        starts_ns,
+        expires_ns,
+        overage_max=overage_max,
+        is_paid=is_paid,
+        label=label,
+    )
 
 
 def _amount_of(text: str) -> int:

@@ -38,6 +38,8 @@ class GrantBalance(Message, frozen=True):
     is_moved: bool = False  # whether the ledger knows that a join has moved the grant's credits
     # The offsets `[start, end)` of the changes since that move, which a gateway forwards to the credits.
     to_forward: tuple[int, int] = (0, 0)
+    is_paid: bool = False
+    label: str = ""
 
 
 class PaceEstimate(Message, frozen=True):

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from tallymark import AsyncClient, InvalidRequestError
+from tallymark import AlreadyExistsError, AsyncClient, InvalidRequestError
 from tallymark_api import limits
 from tallymark_api.stripe.directory import Directory
 from tallymark_api.stripe.objects import Checkout, LineItem
@@ -17,6 +18,7 @@ from tallymark_api.stripe.pack_grants import find_grants, grant_id
 from tallymark_api.stripe.payers import Links
 from tallymark_api.stripe.records import DAY_S, Credit, Mismatch, PackGrant, Purchase, purchases_prefix
 from tallymark_api.stripe.terms import plan_of, unknown_price
+from tallymark_protocol.definitions.display_names import fit_for_display
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.cluster.records import decode_value
@@ -72,7 +74,7 @@ class Packs:
         if purchase is not None:
             if purchase.account_id in self._directory.erased:
                 return []
-            await self._grant(checkout, purchase)
+            await self._grant(checkout, purchase, {one.price: one.label for one in credits_})
             mismatches = self._ungranted(items, purchase)
         if checkout.charge.amount_refunded:
             grants = await self.grants_of(checkout)
@@ -116,21 +118,22 @@ class Packs:
         return None if stored is None else decode_value(Purchase, stored)
 
     def _credits_of(self, items: list[LineItem]) -> tuple[list[Credit], list[Mismatch]]:
-        amounts, mismatches = Counter[tuple[str, str, int | None]](), []
+        amounts, mismatches = Counter[tuple[str, str, int | None, str]](), []
         for item in items:
             assert item.price is not None, "the caller has chosen items with a price"
             pack = plan_of(item.price, self._directory.plans)
             if pack is None or pack.kind != "pack":
                 mismatches.append(unknown_price(item.price, "pack"))
                 continue
+            label = fit_for_display(pack.name) or pack.code
             for feature, allowance in pack.features.items():
-                amounts[item.price.id, feature, pack.valid_days] += (allowance.amount or 0) * (
+                amounts[item.price.id, feature, pack.valid_days, label] += (allowance.amount or 0) * (
                     item.quantity or 0
                 )
         now_ns = self._now_ns() // SECOND_NS * SECOND_NS
         return [
-            Credit(price, feature, amount, days and now_ns + days * DAY_S * SECOND_NS)
-            for (price, feature, days), amount in amounts.items()
+            Credit(price, feature, amount, days and now_ns + days * DAY_S * SECOND_NS, label)
+            for (price, feature, days, label), amount in amounts.items()
         ], mismatches
 
     def _ungranted(self, items: list[LineItem], purchase: Purchase) -> list[Mismatch]:
@@ -143,17 +146,35 @@ class Packs:
             Mismatch("unknown_price", text.format(one), "", purchase.account_id) for one in sorted(prices)
         ]
 
-    async def _grant(self, checkout: Checkout, purchase: Purchase) -> None:
+    async def _grant(self, checkout: Checkout, purchase: Purchase, labels: dict[str, str | None]) -> None:
+        """Make a purchase's grants. `labels` has the packs' present names, by price."""
         for credit in purchase.credits:
             if not checkout.is_refunded and self._now_ns() < (credit.expires_ns or TIME_END_NS):
                 self._check_owner()
-                await self._client.grant(
-                    purchase.account_id,
-                    credit.feature,
-                    credit.amount,
-                    id=grant_id(checkout.id, credit.price),
-                    expires_at=credit.expires_ns,
+                label = credit.label or labels.get(credit.price) or ""
+                await self._grant_paid(
+                    purchase.account_id, credit, grant_id(checkout.id, credit.price), label
                 )
+
+    async def _grant_paid(self, account: int, credit: Credit, name: str, label: str) -> None:
+        """Make a grant, or repeat it. A grant that was made without marks gets them by a change.
+
+        Release 0.1.0 made such grants. During a rolling upgrade, stores refuse marks, and the customer must
+        not wait for the credits.
+        """
+        client = self._client
+        grant = partial(
+            client.grant, account, credit.feature, credit.amount, id=name, expires_at=credit.expires_ns
+        )
+        if credit.label is not None:
+            with suppress(AlreadyExistsError, InvalidRequestError):
+                await grant(paid=True, label=label)
+                return
+        await grant()
+        grants = await client.grants(account, credit.feature)
+        if any(one.id == name and not one.paid and not one.label for one in grants):
+            with suppress(InvalidRequestError):  # the owner's next start tries again
+                await client.change_grant(account, credit.feature, name, paid=True, label=label)
 
 
 def _key_of(checkout: Checkout) -> bytes:

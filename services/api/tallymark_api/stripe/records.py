@@ -147,6 +147,7 @@ class Credit(msgspec.Struct, frozen=True, array_like=True):
     feature: str
     amount: int  # a scaled integer, before refunds
     expires_ns: int | None
+    label: str | None = None  # None: release 0.1.0 has stored the purchase, and its grant has no marks
 
 
 class Purchase(msgspec.Struct, frozen=True, array_like=True):

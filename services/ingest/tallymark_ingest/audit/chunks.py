@@ -222,6 +222,8 @@ def _described(event_id: bytes, terms: Terms, decimals: int) -> str:
         terms.overage_max is not None and f"overage up to {amount(terms.overage_max)}",
         terms.starts_ns is not None and f"from {rfc3339(terms.starts_ns)}",
         terms.expires_ns is not None and f"until {rfc3339(terms.expires_ns)}",
+        terms.is_paid is not None and ("paid" if terms.is_paid else "not paid"),
+        terms.label is not None and ("with a label" if terms.label else "without a label"),
     ]
     name = ""
     with suppress(RemoteProtocolError):

@@ -21,7 +21,7 @@ from tallymark_protocol.rules.joins import JoinRecord, name_of
 
 
 class ChangedGrant(NamedTuple):
-    """A caller's event that gives a grant a new amount or expiry."""
+    """A caller's event that gives a grant a new amount, expiry or mark."""
 
     account: int
     feature: str

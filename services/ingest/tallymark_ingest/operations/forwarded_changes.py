@@ -126,7 +126,7 @@ def amount_beyond(used: int, change: GrantChange, changes: list[GrantChange]) ->
 async def store_copy(
     target: Grants, name: str, change: GrantChange, amount: int | None, copy_id: str
 ) -> bool:
-    """Give the grant `name` an amount, and the expiry of a change. Return as `Grants.store`."""
+    """Give the grant `name` an amount, and the expiry and marks of a change. Return as `Grants.store`."""
     expires_ns = change.terms.expires_ns
     copy = change_event(
         target.account,
@@ -138,6 +138,8 @@ async def store_copy(
         else None
         if expires_ns >= TIME_END_NS
         else rfc3339(expires_ns),
+        paid=change.terms.is_paid,
+        label=change.terms.label,
         id=copy_id,
     )
     return await target.store(copy)

@@ -205,6 +205,8 @@ async def move_rest(source: Grants, offset: int, target: Grants, name: str) -> S
         None if had == UNLIMITED else rest,
         starts_at=rfc3339(min(max(balance.starts_ns, closed_ns), balance.expires_ns - 1)),
         expires_at=None if balance.expires_ns >= TIME_END_NS else rfc3339(balance.expires_ns),
+        paid=balance.is_paid,
+        label=balance.label,
         id=name,
     )
     await target.store(event)  # an earlier call may have decided the amount

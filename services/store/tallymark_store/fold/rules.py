@@ -99,6 +99,7 @@ V14_FORWARDED_CHANGES: Final = 14  # a change of a grant follows the credits tha
 V14_REARMING_RECOUNTS: Final = 14
 V14_PRORATED_WINDOWS: Final = 14  # also `on_upgrade` and `trial_overage`
 V14_BUDGETS: Final = 14  # budgets follow the invoiced subscription; budgets and refusals raise alerts
+V14_GRANT_MARKS: Final = 14  # a grant can be paid, and can have a label
 V14_DEBT: Final = 14
 V14_ERASED_TEXTS: Final = 14
 V14_MARKUPS: Final = 14  # also `else_by`, and more draws and rates

@@ -20,6 +20,7 @@ from tallymark_store.ledger.features.versions import RecountStart
 from tallymark_store.ledger.ledger import Ledger
 from tallymark_store.ledger.notes import Notes
 from tallymark_store.ledger.storage.legacy_opening_balances import OpeningBalances
+from tallymark_store.ledger.storage.marks import GrantMarks
 from tallymark_store.ledger.storage.pending_events import PendingEvents
 from tallymark_store.ledger.storage.starting_points import ShedSummaries
 from tallymark_store.ledger.storage.subscriptions import Subscriptions
@@ -59,9 +60,10 @@ def _cap_count_parts(ledger: Ledger, folded_offset: int, last_ns: int) -> dict[s
 
 
 def _account_parts(ledger: Ledger, folded_offset: int) -> dict[str, Rows | bytes]:
-    """Return the parts that can exist before any feature does: billing days, subscriptions and caps."""
+    """Return the parts that are kept by account: billing days, subscriptions, caps and marks."""
     encoded = {
         "ledger.subscriptions": ledger.subscriptions.encode(folded_offset),
+        "ledger.marks": ledger.marks.encode(folded_offset),
         "ledger.caps": ledger.account_caps.encode(folded_offset),
     }
     return {**ledger.billings.parts(folded_offset), **{name: part for name, part in encoded.items() if part}}
@@ -114,6 +116,7 @@ def restored_ledger(parts: Mapping[str, Any], salt: int) -> Ledger:
     ledger.billings.load(parts)
     ledger.subscriptions = Subscriptions(bytes(parts.get("ledger.subscriptions", b"")))
     ledger.account_caps = AccountCaps(bytes(parts.get("ledger.caps", b"")))
+    ledger.marks = GrantMarks(bytes(parts.get("ledger.marks", b"")))
     if "ledger.features" not in parts:
         return ledger
     log = msgspec.msgpack.decode(bytes(parts["ledger.features"]), type=list[tuple[int, bytes]])

@@ -246,7 +246,7 @@ class Ledger(LedgerState):
             self.apply_change(SubscriptionChanges(changes), offset, append_ns)
 
     def erase_texts(self, accounts: list[int], offset: int) -> None:
-        """Remove the texts of erased accounts' subscriptions, and the codes of their own caps from alerts."""
+        """Remove the texts of erased accounts' subscriptions and grants, and the codes of their own caps."""
         records = [record for _, record in self.feature_log]
         common = {cap.code for one in records for cap in one.feature.caps}
         common |= {cap.code for one in records if one.plan for cap in one.plan.allowance.caps}
@@ -254,6 +254,7 @@ class Ledger(LedgerState):
         self.account_caps.erase_codes(kept, offset)
         for account in accounts:
             self.subscriptions.erase_texts(account, offset)
+            self.marks.erase_labels(account, offset)
 
     # ------------------------------------------------------------ commit and rollback
 
@@ -274,6 +275,7 @@ class Ledger(LedgerState):
             self.caps.counts.commit(end_offset, append_ns)
         if self.feature_log:
             self.reservations.commit(end_offset, append_ns)
+            self.marks.commit(end_offset)
             self.tables.commit(end_offset)
             self.pending_events.commit(end_offset)
 
@@ -296,6 +298,7 @@ class Ledger(LedgerState):
         self.recount_starts = {
             uid: one for uid, one in self.recount_starts.items() if one.offset < folded_offset
         }
+        self.marks.roll_back(folded_offset)
         self.notes.roll_back(folded_offset)
         self.shed.roll_back(folded_offset)
         self.urgent_recounts = {}

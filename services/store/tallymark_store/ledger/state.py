@@ -38,6 +38,7 @@ from tallymark_store.ledger.rules.prorated_grants import ProrationContext, prora
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.boundary_tables import BoundaryTables
 from tallymark_store.ledger.storage.legacy_opening_balances import OpeningBalances
+from tallymark_store.ledger.storage.marks import GrantMarks
 from tallymark_store.ledger.storage.pending_events import PendingEvents
 from tallymark_store.ledger.storage.reservations import Reservations
 from tallymark_store.ledger.storage.starting_points import ShedSummaries
@@ -60,6 +61,7 @@ class LedgerState:
         versions: the rates and default allowances of the features, by event time.
         opening_balances: the balances from which recounts start, for features that are older than recounts.
         notes: the history that recounts need besides the rows.
+        marks: which grants are paid, and their labels.
         shed: the starting points of the chains whose ended months were shed to month records.
         urgent_recounts: an ordered set of the chains that the leader recounts right after the last record.
         reservations: the accounts' reservations.
@@ -85,6 +87,7 @@ class LedgerState:
         self.versions = Versions()
         self.opening_balances = OpeningBalances()
         self.notes = Notes()
+        self.marks = GrantMarks()
         self.shed = ShedSummaries()
         self.urgent_recounts: dict[tuple[int, int], None] = {}
         self.reservations = Reservations()

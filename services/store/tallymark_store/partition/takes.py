@@ -33,7 +33,7 @@ from tallymark_protocol.messages import Appended, CapRefusal, CapRoom, ChunkOutc
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
-from tallymark_store.fold.rules import V14_FORWARDED_CHANGES, LogRules
+from tallymark_store.fold.rules import V14_FORWARDED_CHANGES, V14_GRANT_MARKS, LogRules
 from tallymark_store.ledger import Ledger, key_of
 from tallymark_store.ledger.caps.counter import Caps
 from tallymark_store.ledger.features.draw_tables import MetricDraw, event_cost
@@ -95,6 +95,8 @@ def judge_grants(
     earliest_ns = rules.announced.sealed_ns
     found = ledger.grant_events(data, columns, slots, verdicts, append_ns)
     ledger.judge_new_grants(data, columns, found, verdicts)
+    if rules.version < V14_GRANT_MARKS:
+        verdicts[found.events[np.isin(found.pattern_of, list(found.marked))]] = int(Reason.INVALID_GRANT)
     for number, (feature_index, starts_ns) in enumerate(found.patterns[["feature", "starts_ns"]].tolist()):
         if earliest_ns and starts_ns < earliest_ns:
             events = found.events[found.pattern_of == number]
@@ -130,6 +132,7 @@ def _judge_grant_change(ledger: Ledger, event: SingleEvent, feature_index: int, 
     if (
         terms is None
         or not event.id
+        or (terms.is_marked and version < V14_GRANT_MARKS)
         or (terms.overage_max is not None and ledger.features[feature_index].tracking_uids is None)
     ):
         return int(Reason.INVALID_GRANT)

@@ -9,6 +9,7 @@ from tallymark_protocol.model import Allowance
 from tallymark_store.ledger.grants.balances import Balance, balances_in_force
 from tallymark_store.ledger.reads.cap_states import full_caps
 from tallymark_store.ledger.reads.debts import open_debt
+from tallymark_store.ledger.storage.marks import UNMARKED
 from tallymark_store.ledger.updates.grant_changes import changes_to_forward
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.estimates import Estimator
@@ -28,6 +29,7 @@ def entitlement_result(
     balances = ledger.grant_balances(account, feature_index, now_ns)
     in_force = balances_in_force(balances, now_ns)
     moved = changes_to_forward(ledger, account, feature_index)
+    marks = ledger.marks.of(account)
     debt_moves = ledger.notes.debt_moves(account, feature_index).values()
     return EntitlementResult(
         [
@@ -46,6 +48,7 @@ def entitlement_result(
                 one.carried,
                 one.offset in moved,
                 moved.get(one.offset, (0, 0)),
+                *marks.get(one.offset, UNMARKED),
             )
             for one in balances
         ],

@@ -17,6 +17,7 @@ from tallymark_store.fold.billing.corrections import Correction, Corrections
 from tallymark_store.ledger.caps.counts import compact_counts, from_checkpoint, to_checkpoint
 from tallymark_store.ledger.caps.sources import AccountCaps
 from tallymark_store.ledger.notes import Notes
+from tallymark_store.ledger.storage.marks import GrantMarks
 from tallymark_store.ledger.storage.starting_points import ShedSummaries
 from tallymark_store.ledger.storage.subscriptions import Subscriptions
 from tallymark_store.ledger.storage.tables import Rows
@@ -119,6 +120,11 @@ class AccountState:
                     self._fold.applied, partial(self._owns_account, successor)
                 )
                 or None
+            )
+        if "ledger.marks" in parts:
+            marks = GrantMarks(bytes(parts["ledger.marks"]))
+            own["ledger.marks"] = (
+                marks.encode(self._fold.applied, partial(self._owns_account, successor)) or None
             )
         if "ledger.counts" in own:
             counts, texts = np.asarray(parts["ledger.counts"]), np.asarray(parts["ledger.count_texts"])

@@ -36,6 +36,8 @@ class NewGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
     expires_at: str | None = None  # RFC 3339. Default: never.
     limit: Annotated[Limit, LIMIT] = "hard"
     max_overage: Annotated[Any, AMOUNT, MAX_OVERAGE] = None
+    paid: bool = False  # Whether the customer has bought the amount.
+    label: str = ""  # What the customer sees: one line of up to 100 characters.
 
 
 class ChangedGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -48,6 +50,8 @@ class ChangedGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     expires_at: str | UnsetType | None = UNSET  # RFC 3339. Null: never.
     limit: Annotated[Limit, LIMIT] | None = None
     max_overage: Annotated[Any, AMOUNT, MAX_OVERAGE] = None
+    paid: bool | None = None
+    label: str | None = None  # An empty text removes the label.
 
 
 class GrantMade(msgspec.Struct, frozen=True):
@@ -109,6 +113,8 @@ async def create_grant(context: ApiContext, call: Call) -> Answer:
         limit=wanted.limit,
         max_overage=amount_of(wanted.max_overage, decimals),
         expires_at=wanted.expires_at,
+        paid=wanted.paid,
+        label=wanted.label,
     )
     return Answer(201 if is_new else 200, GrantMade(is_new))
 
@@ -131,6 +137,8 @@ async def change_grant(context: ApiContext, call: Call) -> Answer:
         limit=wanted.limit,
         max_overage=amount_of(wanted.max_overage, decimals),
         expires_at=wanted.expires_at,
+        paid=wanted.paid,
+        label=wanted.label,
     )
     # A list shows every id as text, such as the integer that the SDK gives a grant without an id.
     *first, last = [*map(decode_event_id, event_ids_named(wanted.id))] or [wanted.id]

@@ -42,6 +42,8 @@ _OVERAGE = click.option(
     "--expires", "expires_at", type=INSTANT, metavar="WHEN", help="When the grant expires. [default: never]"
 )
 @_OVERAGE
+@click.option("--paid", is_flag=True, help="The customer has bought the amount.")
+@click.option("--label", default="", metavar="TEXT", help="What the customer sees, such as Top-up.")
 @client_command
 async def grant(
     options: Options, account: int | str, feature: str, amount: str, overage: str | None, **terms: Any
@@ -85,10 +87,12 @@ async def list_grants(options: Options, account: int | str, feature: str | None)
             _cell(state.left, one.left, measures.get(code)),
             (one.starts_at or "")[:19],
             (one.expires_at or "never")[:19],
+            "yes" if one.paid else "no",
+            one.label,
         )
         for code, state, one in found
     )
-    columns = ("feature", "grant", "amount", "every", "limit", "left", "starts", "expires")
+    columns = ("feature", "grant", "amount", "every", "limit", "left", "starts", "expires", "paid", "label")
     empty = "the account has no grants; create one with `tallymark grants create`"
     report_table(options, documents, columns, rows, empty=empty)
 
@@ -98,7 +102,7 @@ def _cell(amount: int | None, in_document: str | None, measure: Measure) -> str:
     return amount_text(amount, measure) if isinstance(measure, InUnit) else in_document or UNLIMITED
 
 
-@click.command(short_help="Change a grant's amount, overage or expiry.")
+@click.command(short_help="Change a grant's amount, expiry or other terms.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("feature")
 @click.argument("grant_id", metavar="ID")
@@ -107,6 +111,8 @@ def _cell(amount: int | None, in_document: str | None, measure: Measure) -> str:
 @click.option("--hard", is_flag=True, help="Make the limit hard, which allows no overage.")
 @click.option("--expires", type=INSTANT, metavar="WHEN", help="New expiry time.")
 @click.option("--never-expires", is_flag=True, help="Remove the expiry time.")
+@click.option("--paid/--not-paid", default=None, help="Whether the customer has bought the amount.")
+@click.option("--label", metavar="TEXT", help="New label. An empty text removes the label.")
 @client_command
 async def change(
     options: Options,
@@ -118,6 +124,7 @@ async def change(
     hard: bool,
     expires: int | None,
     never_expires: bool,
+    **marks: bool | str | None,
 ) -> None:
     """Change the grant ID, effective immediately.
 
@@ -132,9 +139,11 @@ async def change(
             terms["amount"] = parse_amount(amount, measure)
         if never_expires or expires is not None:
             terms["expires_at"] = expires
+        terms |= {name: value for name, value in marks.items() if value is not None}
         if not terms:
             raise click.UsageError(
-                "nothing to change: give --amount, --overage, --hard, --expires or --never-expires"
+                "nothing to change: give --amount, --overage, --hard, --expires, --never-expires, --paid, "
+                "--not-paid or --label"
             )
         found_id, _ = await _find(client, account, feature, grant_id)
         await client.change_grant(account, feature, found_id, **terms)

@@ -15,7 +15,7 @@ import numpy.typing as npt
 from tallymark_core.library import core
 from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.chunks.single_events import metric_numbers, property_numbers, property_set_at
-from tallymark_protocol.definitions.features import EVERY_ADDED, UNLIMITED, FeatureRecord, terms_of
+from tallymark_protocol.definitions.features import EVERY_ADDED, UNLIMITED, FeatureRecord, Terms, terms_of
 from tallymark_protocol.periods.boundaries import Period, window_of
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.rules.plan_grants import EVERY_CODES
@@ -32,6 +32,7 @@ class GrantEvents(NamedTuple):
     # the id, the offset and, unless it is UNLIMITED, the amount.
     patterns: Rows
     pattern_of: Ints  # for each event, its index in `patterns`; -1: the event creates no grant
+    marked: dict[int, Terms]  # by their indexes, the terms of the patterns that have marks
 
     def end_of_new_grants(self, first: int) -> int:
         """Return the index of the first event from `first` on that creates no grant, or `len(events)`."""
@@ -68,18 +69,20 @@ def read_grants(
     kinds, kind_of = np.unique(keys, return_inverse=True) if len(keys) > 1 else (keys, np.zeros_like(keys))
     patterns = np.zeros(len(kinds), WHOLE_GRANT)
     makes = np.zeros(len(kinds), np.bool_)
+    marked = {}
     for number, kind in enumerate(kinds.tolist()):
-        properties = property_set_at(data, columns, kind & 0xFFFFFFFF)
-        makes[number] = _fill_grant_template(patterns[number], features[kind >> 32], properties, append_ns)
+        terms = terms_of(0, parse_properties(property_set_at(data, columns, kind & 0xFFFFFFFF)))
+        makes[number] = _fill_grant_template(patterns[number], features[kind >> 32], terms, append_ns)
+        if terms is not None and terms.is_marked and makes[number]:
+            marked[number] = terms
         if adds and patterns[number]["every"] == 0:
             patterns[number]["every"] = EVERY_ADDED
         patterns[number]["feature"] = kind >> 32
-    return GrantEvents(events, feature_indexes, patterns, np.where(makes[kind_of], kind_of, -1))
+    return GrantEvents(events, feature_indexes, patterns, np.where(makes[kind_of], kind_of, -1), marked)
 
 
-def _fill_grant_template(pattern: Any, record: FeatureRecord, properties: bytes, append_ns: int) -> bool:
-    """Fill a grant's template from an event's properties. Return False if such an event creates no grant."""
-    terms = terms_of(0, parse_properties(properties))
+def _fill_grant_template(pattern: Any, record: FeatureRecord, terms: Terms | None, append_ns: int) -> bool:
+    """Fill a grant's template from an event's terms. Return False if such an event creates no grant."""
     if terms is None or terms.changes or (terms.overage_max and record.tracking_uids is None):
         return False
     starts_ns = append_ns if terms.starts_ns is None else terms.starts_ns

@@ -38,6 +38,7 @@ from tallymark_store.ledger.notes import (
 from tallymark_store.ledger.rules.phases import has_proration
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
+from tallymark_store.ledger.storage.marks import MarkChange
 from tallymark_store.ledger.storage.tables import Rows
 from tallymark_store.ledger.updates import debts, draws
 from tallymark_store.ledger.updates.settlements import build_reservation
@@ -75,6 +76,8 @@ def make_grants(
             feature_indexes[chosen].tolist(),
             offset,
         )
+    if found.marked:
+        _mark_new_grants(ledger, account_numbers(data, columns)[events].tolist(), found, first, offset)
     while first < end:
         first = core.make_grants(
             data,
@@ -101,6 +104,16 @@ def make_grants(
     if ledger.tables.counters.item(LedgerCounters.HAS_STALE) and len(events) <= _URGENT_GRANTS_MAX:
         chains = zip(account_numbers(data, columns)[events].tolist(), feature_indexes.tolist(), strict=True)
         ledger.urgent_recounts |= dict.fromkeys(chain for chain in chains if ledger.is_stale(*chain))
+
+
+def _mark_new_grants(
+    ledger: LedgerState, accounts: list[int], found: GrantEvents, first: int, offset: int
+) -> None:
+    """Store the marks of the events of `found` from `first` on, which belong to `accounts`."""
+    for index, account in enumerate(accounts, first):
+        if (terms := found.marked.get(found.pattern_of.item(index))) is not None:
+            change = MarkChange(offset + found.events.item(index), 0, terms.is_paid, terms.label)
+            ledger.marks.add(account, change, offset)
 
 
 def _flag_prorated_chains_stale(
@@ -182,8 +195,12 @@ def _apply_change(
     if forwards and (terms.changes_credits or terms.revises >= 0) and was_moved_by_join(ledger, row):
         ledger.notes.add(ChangeToForward(offset, account, feature_index, made, offset + position))
         terms = terms._replace(amount=None)
+    if terms.is_marked:
+        ledger.marks.add(account, MarkChange(made, append_ns, terms.is_paid, terms.label), offset)
     if terms.revised:
         _revise_grant(ledger, row, terms.revised, terms.revises if forwards else -1, offset)
+        return
+    if terms.is_marked and (terms.amount, terms.overage_max, terms.expires_ns) == (None, None, None):
         return
     _change_grant(ledger, row, terms, offset, append_ns, has_v7_rules=version >= V7_EXACT_REFUNDS)
     if terms.amount == 0 and is_of_join(event_id) and append_ns >= ledger.terms_ns:
