@@ -29,14 +29,15 @@ def allowance(rng):
     every = rng.choice(["month"] * 6 + ["day", "year", None])
     amount = rng.randrange(50, 600) * {"day": 1, "month": 2}.get(every, 6) // 3
     limit = rng.choice(["hard", "soft"])
-    rolls = every == "month" and rng.random() < 0.4
+    rolls = every in {"month", "year"} and rng.random() < 0.4
+    months = [None, 12, 24] if every == "year" else [None, 1, 2]
     return Allowance(
         None if not rolls and rng.random() < 0.05 else amount,
         every,
         limit,
         rng.choice([None, 80]) if limit == "soft" else None,
         per_seat=rng.random() < 0.3,
-        rollover=Rollover(rng.choice([None, 200]), rng.choice([None, 1, 2])) if rolls else None,
+        rollover=Rollover(rng.choice([None, 200]), rng.choice(months)) if rolls else None,
     )
 
 

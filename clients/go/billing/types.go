@@ -576,11 +576,11 @@ type RemoveCapRequest struct {
 	Temporary bool `json:"temporary,omitempty"`
 }
 
-// Rollover: Carries what a month leaves into the following months. Amounts are text in units.
+// Rollover: Carries what a month or a year leaves into the following ones. Amounts are text in units.
 type Rollover struct {
 	// The most that is carried in all, in units. Empty: no maximum.
 	Max string `json:"max,omitempty"`
-	// For how many months a carried amount lasts. 0: for ever.
+	// For how many months a carried amount lasts: for a yearly allowance 12, 24 and so on. 0: for ever.
 	Months int `json:"months,omitempty"`
 }
 

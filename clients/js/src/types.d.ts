@@ -56,7 +56,7 @@ export interface Allowance<A = Amount> {
   rollover?: {
     /** The most that is carried in all, in units. Null: no maximum. */
     max?: A | null | undefined;
-    /** For how many months a carried amount lasts. Null: for ever. */
+    /** For how many months a carried amount lasts: for a yearly allowance 12, 24 and so on. Null: for ever. */
     months?: number | null | undefined;
   } | null | undefined;
   caps?: Cap<A>[] | undefined;

@@ -40,10 +40,11 @@ class AllowanceDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 
 
 class RolloverDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Carries what a month leaves into the following months."""
+    """Carries what a month or a year leaves into the following ones."""
 
     max: Annotated[Any, AMOUNT] = None  # The most that is carried in all, in units. Null: no maximum.
-    months: int | None = None  # For how many months a carried amount lasts. Null: for ever.
+    # For how many months a carried amount lasts: for a yearly allowance 12, 24 and so on. Null: for ever.
+    months: int | None = None
 
 
 class PlanAllowanceDocument(AllowanceDocument, frozen=True):

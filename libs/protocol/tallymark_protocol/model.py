@@ -235,10 +235,12 @@ class Cap(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
 
 
 class Rollover(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Carries what is left of a plan's monthly allowance into the following months."""
+    """Carries what is left of a plan's monthly or yearly allowance into the following months or years."""
 
     max: int | None = None  # the cap on everything that is carried, as a scaled integer; None means no cap
-    months: int | None = None  # for how many months a carried amount can be used; None means it never expires
+    # For how many months a carried amount can be used: for a yearly allowance 12, 24 and so on. None means it
+    # never expires.
+    months: int | None = None
 
 
 class Allowance(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -139,11 +139,20 @@ def _check_allowance(allowance: Allowance) -> None:
         check_amount(allowance.trial_overage)
     if (rollover := allowance.rollover) is None:
         return
-    if allowance.every != "month" or allowance.amount is None:
-        raise _invalid("only a limited monthly allowance rolls over")
+    if allowance.every not in {"month", "year"} or allowance.amount is None:
+        raise _invalid("only a limited monthly or yearly allowance rolls over")
     check_amount(rollover.max)
     if rollover.months is not None and not 1 <= rollover.months <= limits.ROLLOVER_MONTHS_MAX:
         raise _invalid(f"the months of a rollover must be 1 to {limits.ROLLOVER_MONTHS_MAX}, or none")
+    if allowance.every == "year" and (rollover.months or 0) % 12:
+        raise _invalid(
+            "a yearly allowance rolls over for whole years: months must be 12, 24 and so on, or none"
+        )
+
+
+def has_yearly_rollover(allowances: Iterable[Allowance]) -> bool:
+    """Return whether a yearly allowance rolls over, which release 0.1.0 would age as if it were monthly."""
+    return any(one.every == "year" and one.rollover is not None for one in allowances)
 
 
 def check_fits(allowance: Allowance, record: FeatureRecord) -> None:

@@ -18,6 +18,7 @@ from tallymark_protocol import messages as m
 from tallymark_protocol.definitions.caps import has_budget_alerts
 from tallymark_protocol.definitions.display_names import caps_named_as
 from tallymark_protocol.definitions.features import has_newer_rates, with_else_by_of
+from tallymark_protocol.definitions.plans import has_yearly_rollover
 from tallymark_protocol.messages.handshake import DISPLAY_NAMES, REVENUE_SETTINGS
 from tallymark_protocol.model import AggType, Allowance, Cap, Feature, Plan
 from tallymark_protocol.release import FIRST_VERSION
@@ -90,6 +91,9 @@ async def answer_with_known_fields(
     if has_budget_alerts(_caps_in(call)):
         lacks = "doesn't support alerts of budgets"
         await check_nodes(coordinator, lambda node: node.version != FIRST_VERSION, lacks, ALL_ROLES)
+    if has_yearly_rollover(_allowances_in(call)):
+        lacks = "doesn't support yearly rollover"
+        await check_nodes(coordinator, lambda node: node.version != FIRST_VERSION, lacks, ALL_ROLES)
     if hello is not None and REVENUE_SETTINGS not in hello.features:
         unknown = _Fields(names=DISPLAY_NAMES not in hello.features, settings=True)
         return _without_fields(await answer(await _with_stored_fields(call, unknown, answer)), unknown)
@@ -114,13 +118,17 @@ def _has_fields(call: m.Call, fields: _Fields) -> bool:
 
 def _caps_in(call: m.Call) -> list[Cap]:
     """Return the caps that a call defines. The store checks an account's own caps."""
+    if isinstance(call, m.FeatureCreate | m.FeatureUpdate):
+        return call.feature.caps
+    return [cap for one in _allowances_in(call) for cap in one.caps]
+
+
+def _allowances_in(call: m.Call) -> list[Allowance]:
     match call:
-        case m.FeatureCreate() | m.FeatureUpdate():
-            return call.feature.caps
-        case m.PlanCreate() | m.PlanUpdate() | m.PlanPreview():
-            return [cap for one in call.plan.features.values() for cap in one.caps]
+        case m.PlanCreate() | m.PlanUpdate() | m.PlanPreview() | m.WhatIfStep():
+            return [*call.plan.features.values()]
         case m.Subscribe() | m.SubscriptionUpdate() if call.overrides:
-            return [cap for one in call.overrides.values() for cap in one.caps]
+            return [*call.overrides.values()]
     return []
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from tallymark_protocol.definitions.plans import PlanRecord, check_fits, group_of
+from tallymark_protocol.definitions.plans import PlanRecord, check_fits, group_of, has_yearly_rollover
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -156,6 +156,10 @@ class SubscriptionCalls:
                 raise UnavailableError(
                     "a store in the cluster doesn't support trial_overage and on_upgrade yet: finish the "
                     "upgrade"
+                )
+            if has_yearly_rollover(allowances):
+                raise UnavailableError(
+                    "a store in the cluster doesn't support yearly rollover yet: finish the upgrade"
                 )
         if partition.schemas_stale:
             store.control_records.refresh_schemas(partition)

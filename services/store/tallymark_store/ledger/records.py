@@ -147,6 +147,9 @@ class TimelineChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     from_ns: Int64
     phases: list[Phase]
     facts: list[Fact] = []
+    # From rules version 14 on: usage from this instant on may draw in another order, because the change may
+    # move the expiry of a yearly allowance.
+    reorders_ns: Int64 = TIME_END_NS
 
     def applied_to(self, timeline: Timeline) -> Timeline:
         """Return the group's timeline after the change."""

@@ -6,7 +6,7 @@ from tallymark import Rollover
 from tallymark_core.layouts import Tranche as Fields
 from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_store.ledger.rules.draw_order import DrawCandidate, Rank, Tranche, split_cost
-from tallymark_store.ledger.rules.rollover import rollover_after_month
+from tallymark_store.ledger.rules.rollover import rollover_after_window
 from tallymark_store.ledger.storage.tranches import Tranches
 
 
@@ -28,8 +28,8 @@ def test_usage_draws_on_the_remaining_tranches_by_expiry_and_then_by_rank():
 
 def test_an_own_amount_that_lapses_is_used_before_carried_amounts_but_not_in_folded_months():
     def left(rollover, *, is_by_expiry):
-        return rollover_after_month(
-            ((4, 50),), rollover, own=20, used=30, is_whole_month=True, is_by_expiry=is_by_expiry
+        return rollover_after_window(
+            ((4, 50),), rollover, own=20, used=30, months=1, is_by_expiry=is_by_expiry
         )
 
     assert left(None, is_by_expiry=True) == left(Rollover(months=1), is_by_expiry=True) == ((3, 40),)

@@ -55,7 +55,7 @@ PLANS = {
         Plan("rolling", {"api": Allowance(100, limit="soft", rollover=Rollover(150, 3))}, version=1),
         Plan("saving", {"api": Allowance(60, rollover=Rollover())}, version=1),
         Plan("daily", {"api": Allowance(15, "day", "soft")}, version=1),
-        Plan("yearly", {"api": Allowance(700, "year")}, version=1),
+        Plan("yearly", {"api": Allowance(700, "year", rollover=Rollover(900, 24))}, version=1),
         Plan("once", {"api": Allowance(300, None)}, version=1),
         Plan("more", {"api": Allowance(30, rollover=Rollover(None, 1))}, kind="add_on", version=1),
     )

@@ -100,7 +100,7 @@ const planFields = (prefix, known) => [
   input(`${prefix}rollover`, "What is left rolls over", { type: "checkbox", checked: Boolean(known?.rollover) }),
   shownIf((valueOf) => valueOf(`${prefix}rollover`),
     input(`${prefix}rollover_max`, "Cap on all that is carried", { ...OPTIONAL, value: known?.rollover?.max, placeholder: "none" }),
-    input(`${prefix}rollover_months`, "Months until it expires", { type: "number", min: 1, value: known?.rollover?.months, placeholder: "never" })),
+    input(`${prefix}rollover_months`, "Months until it expires", { type: "number", min: 1, value: known?.rollover?.months, placeholder: "never; if yearly: 12, 24, …" })),
 ];
 
 /**

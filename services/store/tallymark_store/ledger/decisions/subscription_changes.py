@@ -33,6 +33,7 @@ from tallymark_store.fold.rules import NEVER
 from tallymark_store.ledger.grants.windows import DefaultAllowance
 from tallymark_store.ledger.records import TimelineChange
 from tallymark_store.ledger.rules.downgrades import is_downgrade
+from tallymark_store.ledger.rules.draw_order import reordered_since_ns
 from tallymark_store.ledger.rules.facts import (
     Anchoring,
     Cancellation,
@@ -449,15 +450,17 @@ class Schedule:
             old, timeline, len(known), ends=same < len(timeline) and not timeline[same].subscriptions()
         )
         stored = self._ledger.subscriptions.facts_of(self._account, group)
+        changed_ns = min(
+            (one[same].start_ns for one in (old, timeline) if same < len(one)), default=TIME_END_NS
+        )
+        is_upgraded = self._ledger.prorates_by_windows
         return TimelineChange(
             self._account,
             group,
-            min(
-                (phases[same].start_ns for phases in (old, timeline) if same < len(phases)),
-                default=TIME_END_NS,
-            ),
+            changed_ns,
             [replace(phase, number=at) for at, phase in enumerate(timeline[same:], number)],
             [*known[len(stored) :], *new] if self.has_terms else [],
+            reordered_since_ns(old, self._plans, changed_ns) if is_upgraded else TIME_END_NS,
         )
 
     def _known_facts(self, group: str) -> Sequence[Fact]:

@@ -337,12 +337,14 @@ class GrantWindows:
         """Return the rollover from a plan grant's window into the next window."""
         if not plan.rolls_over:
             return ()
-        if plan.has_own_windows:
+        if plan.window_months == YEAR and all(one.from_ns != window.end_ns for one in plan.cycles):
+            is_cut = False  # a new billing day cuts only months short
+        elif plan.has_own_windows:
             is_cut = self._plan_periods(plan).is_cut_short(window.end_ns)
         else:
             is_cut = Calendar(self._months, self._zone).is_restart(window.end_ns)
         return plan.rollover_after(
-            window, carried, used, is_whole_month=not is_cut, is_by_expiry=window.start_ns >= self._terms_ns
+            window, carried, used, is_whole=not is_cut, is_by_expiry=window.start_ns >= self._terms_ns
         )
 
     def skip_unused_months(
@@ -352,6 +354,8 @@ class GrantWindows:
 
         All months under one step and one billing day are alike, so the work doesn't grow with their number.
         """
+        if plan.window_months == YEAR:  # years are few
+            return window, carried
         start_ns = window.start_ns
         if time_ns - start_ns < 2 * _SKIP_MARGIN_NS or plan.step_at(start_ns).start_ns >= start_ns:
             return window, carried

@@ -13,14 +13,17 @@ computed here.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from tallymark_protocol.definitions.features import EVERY_ADD_ON, UNLIMITED
 from tallymark_protocol.periods.anchors import Anchor
-from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
-from tallymark_store.ledger.rules.plan_grants import PlanGrant
+from tallymark_store.ledger.rules.phases import Timeline, phases_from
+from tallymark_store.ledger.rules.plan_grants import PlanGrant, Plans
 from tallymark_store.ledger.rules.rollover import FOREVER, Carried, total, unexpired_rollover
+
+_YEARLY_WINDOW_NS: Final = 2 * 366 * DAY_NS  # a new anchor can lengthen a year by another year
 
 
 class Tranche(NamedTuple):
@@ -52,13 +55,15 @@ def tranches_of(
     """Return the tranches of a plan grant's window, under the step that applies at `time_ns`.
 
     Units above `Rollover.max` expire with the window. The grant's end affects only its last window, so a
-    cancellation never changes the draw order of earlier months. A trial or a pause doesn't change it at all.
+    cancellation never changes the draw order of past windows. A trial or a pause doesn't change it at all.
     """
     amount = plan.amount_at(time_ns, window.start_ns, carried)
     if amount == UNLIMITED or plan.lost_ns <= window.end_ns or not plan.rolls_over:
         return [Tranche(min(window.end_ns, plan.lost_ns), amount)]
     own = plan.amount_at(time_ns, window.start_ns, ())
-    later = unexpired_rollover(carried, plan.step_at(time_ns).included.rollover, own=own)
+    later = unexpired_rollover(
+        carried, plan.step_at(time_ns).included.rollover, own=own, months=plan.window_months
+    )
     end = Anchor.at(window.end_ns, zone)
     return [
         Tranche(window.end_ns, amount - total(later)),
@@ -70,6 +75,20 @@ def tranches_of(
             for months, units in later
         ),
     ]
+
+
+def reordered_since_ns(timeline: Timeline, plans: Plans, change_ns: int) -> int:
+    """Return since when a change of a subscription may reorder the draws on its yearly allowances.
+
+    A cancellation in December makes the whole year the last window, so May's usage may draw on the plan in
+    place of credits. Return TIME_END_NS if the subscription had no yearly allowance.
+    """
+    since_ns = change_ns - _YEARLY_WINDOW_NS
+    for phase in phases_from(timeline, since_ns):
+        allowances = plans[phase.plan, phase.version].allowances | phase.overrides if phase.plan else {}
+        if any(one.every == "year" for one in allowances.values()):
+            return max(phase.start_ns, since_ns)
+    return TIME_END_NS
 
 
 def plan_seniorities(plans: Iterable[PlanGrant]) -> dict[int, int]:

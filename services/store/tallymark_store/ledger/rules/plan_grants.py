@@ -23,8 +23,8 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.rules.phases import Phase, PlanVersion, Timeline, Timelines
 from tallymark_store.ledger.rules.rollover import (
     Carried,
-    rollover_after_month,
     rollover_after_unused_months,
+    rollover_after_window,
     total,
 )
 from tallymark_store.ledger.rules.terms import MONTH, YEAR, Cycle, with_phase_cycle
@@ -202,6 +202,11 @@ class PlanGrant(NamedTuple):
         """Whether any step of this grant, or the grant that it resumes, has a rollover."""
         return self.resumes_rollover or any(step.included.rollover is not None for step in self.steps)
 
+    @property
+    def window_months(self) -> int:
+        """The length of the windows of a grant that `rolls_over`."""
+        return LENGTHS[self.steps[0].included.every]
+
     def amount_at(self, time_ns: int, window_start_ns: int, carried: Carried) -> int:
         """Return the amount of a window at `time_ns`, including the rollover that was `carried` into it."""
         step = self.step_at(time_ns)
@@ -212,13 +217,21 @@ class PlanGrant(NamedTuple):
         return min(amount, limits.VALUE_MAX)
 
     def rollover_after(
-        self, window: Period, carried: Carried, used: int, *, is_whole_month: bool, is_by_expiry: bool
+        self, window: Period, carried: Carried, used: int, *, is_whole: bool, is_by_expiry: bool
     ) -> Carried:
-        """Return the rollover from a window into the next, under the step in effect at the window's end."""
+        """Return the rollover from a window into the next, under the step in effect at the window's end.
+
+        A window that was cut short doesn't age the carried amounts.
+        """
         own = self.amount_at(window.end_ns - 1, window.start_ns, ())
         rollover = self.step_at(window.end_ns - 1).included.rollover
-        return rollover_after_month(
-            carried, rollover, own=own, used=used, is_whole_month=is_whole_month, is_by_expiry=is_by_expiry
+        return rollover_after_window(
+            carried,
+            rollover,
+            own=own,
+            used=used,
+            months=self.window_months if is_whole else 0,
+            is_by_expiry=is_by_expiry,
         )
 
     def rollover_after_unused(self, first: Period, count: int, carried: Carried) -> Carried:

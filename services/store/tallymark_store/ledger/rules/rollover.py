@@ -7,6 +7,8 @@ its months left, the running month included. At the end of a month:
 2. The own amount is added, for `Rollover.months`. Without a rollover it expires.
 3. The excess over `Rollover.max` expires, beginning with the units that would expire first.
 4. The month's usage is subtracted: first from the units that have just expired, then in order of expiry.
+
+A yearly allowance follows the same rules at the end of a year, at which its amounts become 12 months older.
 """
 
 from __future__ import annotations
@@ -24,16 +26,16 @@ Carried = tuple[tuple[int, Int64], ...]  # pairs of months left and amount, sort
 FOREVER: Final = limits.ROLLOVER_MONTHS_MAX + 1  # the months left of an amount that doesn't expire
 
 
-def rollover_after_month(
+def rollover_after_window(
     carried: Carried,
     rollover: Rollover | None,
     *,
     own: int,
     used: int,
-    is_whole_month: bool,
+    months: int,
     is_by_expiry: bool,
 ) -> Carried:
-    """Return the rollover from a month into the next month.
+    """Return the rollover from a window into the next window, which ages the amounts by `months`.
 
     If the own amount is UNLIMITED, usage doesn't draw on the carried amounts. `is_by_expiry` is False for a
     month from before rules version 13, whose usage drew on the carried amounts first, even if the own amount
@@ -43,16 +45,14 @@ def rollover_after_month(
         own = used = 0
     if not is_by_expiry:
         own, carried, used = max(own - max(used - total(carried), 0), 0), _subtract_earliest(carried, used), 0
-    left = unexpired_rollover(carried, rollover, own=own, is_whole_month=is_whole_month)
+    left = unexpired_rollover(carried, rollover, own=own, months=months)
     expired = total(carried) + own - total(left)
     return _subtract_earliest(left, max(used - expired, 0))
 
 
-def unexpired_rollover(
-    carried: Carried, rollover: Rollover | None, *, own: int, is_whole_month: bool = True
-) -> Carried:
-    """Return the rollover from a month without usage. A month that was cut short doesn't age the amounts."""
-    left = _age_by_months(carried, 1) if is_whole_month else carried
+def unexpired_rollover(carried: Carried, rollover: Rollover | None, *, own: int, months: int) -> Carried:
+    """Return the rollover from a window without usage, which ages the amounts by `months`."""
+    left = _age_by_months(carried, months)
     if rollover is not None:
         left = _add_carried(left, [(rollover_months(rollover), own)])
     return _limit_to_max(left, rollover)
@@ -61,7 +61,7 @@ def unexpired_rollover(
 def rollover_after_unused_months(
     carried: Carried, rollover: Rollover | None, *, own: int, count: int
 ) -> Carried:
-    """Return the rollover after `count` whole months without usage, as repeated `rollover_after_month` would.
+    """Return the rollover after `count` whole months without usage, as repeated `rollover_after_window` does.
 
     Applying `Rollover.max` once at the end is enough, because it always keeps the units that expire last.
     """

@@ -56,8 +56,8 @@ def _flag_subscription_changes(fold: Fold, change: SubscriptionChanges, offset: 
     for account, end_ns, lines in map(astuple, change.frozen):
         freeze(fold.month_records, account, end_ns, lines)
     for one in change.changes:
-        if one.from_ns < fold.bills.flags.until_ns:
-            fold.bills.flags.flag(one.account, ReviewFlag(max(one.from_ns, 0), TIME_END_NS), offset)
+        if (since_ns := min(one.from_ns, one.reorders_ns)) < fold.bills.flags.until_ns:
+            fold.bills.flags.flag(one.account, ReviewFlag(max(since_ns, 0), TIME_END_NS), offset)
 
 
 def _flag_backdated_grants(flags: ReviewFlags, recount: AccountRecount, offset: int) -> None:
