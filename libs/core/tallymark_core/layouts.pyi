@@ -888,6 +888,61 @@ class CapRequest:
     COUNTS: int
     WORDS: int
 
+class CostSource:
+    SLOT: int
+    DRAW: int
+    SIGN: int
+    HIDDEN: int
+    WORDS: int
+
+class FeatureRates:
+    DRAWS: int
+    VALUE_RATES: int
+    TEXTS: int
+    SOURCES: int
+    SOURCE_COUNT: int
+    FEATURE: int
+    WORDS: int
+
+class Cost:
+    ACCOUNT: int
+    FIRST_NS: int
+    LAST_NS: int
+    SLOT: int
+    GROUP: int
+    AMOUNT: int
+    FLAGS: int
+    WORDS: int
+
+class SpendRange:
+    ACCOUNT: int
+    START_NS: int
+    END_NS: int
+    SUM: int
+    SUM_LO: int
+    SUM_HI: int
+    WORDS: int
+
+class SpendSum:
+    RANGE: int
+    BUCKET: int
+    GROUP: int
+    SUM: int
+    SUM_LO: int
+    SUM_HI: int
+    WORDS: int
+
+class Spend:
+    RANGES: int
+    RANGE_COUNT: int
+    KEEPS_RANGES: int
+    BOUNDS: int
+    BOUND_COUNT: int
+    SUMS: int
+    INDEX: int
+    INDEX_SIZE: int
+    WORDS: int
+
 class Merged:
     COMBINATION: int
     DAY: int
@@ -903,12 +958,6 @@ class Merged:
     MOMENT_HI: int
     LAST_TIME: int
     LAST_OFFSET: int
-    WORDS: int
-
-class CostSource:
-    SLOT: int
-    DRAW: int
-    SIGN: int
     WORDS: int
 
 class RecentCosts:

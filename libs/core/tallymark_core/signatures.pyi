@@ -740,6 +740,35 @@ class Signatures:
     ) -> int: ...
     def index_counts(self, caps: Pointer, row: int, /) -> int: ...
     def digest_counts(self, counts: Pointer, texts: Pointer, count: int, /) -> int: ...
+    def account_day_costs(
+        self,
+        rates: Pointer,
+        fold: Pointer,
+        schemas: Pointer,
+        dimensions: Pointer,
+        account: int,
+        slot: int,
+        first: int,
+        end: int,
+        found: Pointer,
+        capacity: int,
+        /,
+    ) -> int: ...
+    def all_day_costs(
+        self,
+        rates: Pointer,
+        fold: Pointer,
+        dimensions: Pointer,
+        first: int,
+        end: int,
+        row: Pointer,
+        found: Pointer,
+        capacity: int,
+        /,
+    ) -> int: ...
+    def add_spend(self, spend: Pointer, sum_count: int, costs: Pointer, count: int, /) -> int: ...
+    def index_spend(self, spend: Pointer, sum_count: int, /) -> None: ...
+    def find_spend_ranges(self, spend: Pointer, costs: Pointer, count: int, found: Pointer, /) -> None: ...
     def running_total(
         self, fold: Address, schemas: Address, metric: int, account: int, time: int, found: Address, /
     ) -> bool: ...
@@ -947,19 +976,19 @@ class Signatures:
         self, scan: Pointer, events: Pointer, first: int, last: int, memo: Pointer, /
     ) -> int: ...
     def select_archived(self, events: Pointer, choice: Pointer, last: int, found: Pointer, /) -> int: ...
-    def match_property_values(
+    def number_property_values(
         self,
         data: Pointer,
         sets: Pointer,
         count: int,
         key: Pointer,
         key_length: int,
-        texts: Pointer,
+        index: Pointer,
+        index_size: int,
         values: Pointer,
-        value_count: int,
         found: Pointer,
         /,
-    ) -> None: ...
+    ) -> int: ...
     def property_sets_from_json(
         self, data: Pointer, ends: Pointer, count: int, out: Pointer, capacity: int, bounds: Pointer, /
     ) -> int: ...

@@ -28,6 +28,7 @@
 #include "api/cell_files.h" /* spilling cells to files, and reloading them */
 #include "api/ledger.h"     /* grants, monthly usage, overage and alerts of features */
 #include "api/caps.h"       /* counting and enforcing caps */
+#include "api/costs.h"      /* the costs of days, and sums of spend */
 #include "api/queries.h"    /* totals from cells, balances, estimates */
 #include "api/scans.h"      /* scans over raw events in the log and the archive */
 #include "api/archive.h"    /* converting and sorting events for the archive */

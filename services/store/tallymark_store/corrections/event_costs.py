@@ -67,7 +67,13 @@ def _within_range_of(ascending: Ints, numbers: Ints) -> Ints:
 
 
 def event_costs_of(versions: Versions, feature_index: int, slot: UsageSlot, events: Values) -> Costs:
-    """Return the costs of a slot's events, omitting the events that don't draw on the feature.
+    """Return the costs of a slot's events, omitting the events that don't draw on the feature."""
+    costs = all_event_costs(versions, feature_index, slot, events)
+    return costs.where(costs.amounts > 0)
+
+
+def all_event_costs(versions: Versions, feature_index: int, slot: UsageSlot, events: Values) -> Costs:
+    """Return the cost of each of a slot's events, which may be 0.
 
     `events.choices` must have been scanned with the dimension values of `Versions.values_with_own_rates`.
     """
@@ -99,7 +105,7 @@ def event_costs_of(versions: Versions, feature_index: int, slot: UsageSlot, even
         amounts[values > limits.VALUE_MAX // rates.clip(1)] = limits.VALUE_MAX
     if BEFORE_TRACKING in charges[1]:
         times_ns = np.where(sources == BEFORE_TRACKING, events.stored_ns, times_ns)
-    return Costs(events.accounts, times_ns, amounts, sources, precedes).where(amounts > 0)
+    return Costs(events.accounts, times_ns, amounts, sources, precedes)
 
 
 def _group_equal_events(traits: Sequence[Ints], count: int) -> tuple[Ints, Ints]:

@@ -35,7 +35,7 @@ from tallymark_store.corrections.event_costs import (
     voided_costs,
 )
 from tallymark_store.corrections.plans import Overlay, overlay_of
-from tallymark_store.corrections.whole_days import REACH_NS, DayAmountFn, DayCosts, overage_amount, whole_days
+from tallymark_store.corrections.whole_days import REACH_NS, DayReader, cost_days, overage_days, whole_days
 from tallymark_store.corrections.work import Tools
 from tallymark_store.fold.files.wanted_groups import groups_between
 from tallymark_store.ledger.features.versions import OWN_EVENTS, UNMEASURED, UsageSlot
@@ -43,6 +43,7 @@ from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.storage.tables import Rows, Tables
 from tallymark_store.ledger.storage.usage_rows import UsageRow, read_usage_row
 from tallymark_store.partition.partition import Partition
+from tallymark_store.queries.daily_costs import DailyCosts
 from tallymark_store.queries.raw_reads import Window
 from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.value_pages import Values
@@ -70,13 +71,9 @@ class Measurement:
         self._end = partition.log_end
         self._versions = ledger.versions
         self._corrections = partition.fold.corrections.fixed_copy()
-        self._slots = ledger.usage_slots(schemas, feature_index)
-        self._voids = {
-            one.slot: own
-            for slot, own in self._slots.items()
-            for one in schemas.parts_of(slot)
-            if one.part.subtracts
-        }
+        self._days = DailyCosts(partition.fold, ledger, schemas, feature_index)
+        self._slots = {slot: one.usage for slot, one in self._days.slots.items() if one.voids < 0}
+        self._voids = {slot: one.usage for slot, one in self._days.slots.items() if one.voids >= 0}
         # The slots of the overage metric and of the withheld overage metric; -1 before a metric's first
         # event.
         self._tracking_slots = [
@@ -100,11 +97,9 @@ class Measurement:
         overlay = await offload(overlay_of, self._corrections)
         await self._load_day_cells()
         await self._measure_overage(overlay)
+        days = partial(cost_days, self._days, self._versions.recount_starts[self._feature_index].append_ns)
         for slot, usage in self._slots.items():
-            days = DayCosts(self._partition.fold, self._versions, self._feature_index, slot, usage)
-            windows = self._add_whole_days(
-                slot, self._times, overlay, days.dimensions, days, usage.source, "cost"
-            )
+            windows = self._add_whole_days(slot, self._times, overlay, days, usage.source, "cost")
             async for page in self._scan_values(
                 slot, windows, self._versions.values_with_own_rates(usage.metric_uid)
             ):
@@ -134,7 +129,8 @@ class Measurement:
         times = {one: self._times[one] for one, rows in self._rows.items() if any(row.over for row in rows)}
         for slot, field in zip(self._tracking_slots, ("over", "withheld"), strict=True):
             if times and slot >= 0:
-                windows = self._add_whole_days(slot, times, overlay, [], overage_amount, OWN_EVENTS, field)
+                days = partial(overage_days, self._partition.fold)
+                windows = self._add_whole_days(slot, times, overlay, days, OWN_EVENTS, field)
                 async for page in self._scan_values(slot, windows, {}):
                     await self._add_rows(await self._tools.offload(_overage_amounts, page, times), field)
 
@@ -153,8 +149,7 @@ class Measurement:
         slot: int,
         times: Mapping[int, Period],
         overlay: Overlay,
-        dimensions: list[int],
-        amount_of: DayAmountFn,
+        read: DayReader,
         source: int,
         field: str,
     ) -> Iterator[Window]:
@@ -167,9 +162,7 @@ class Measurement:
             account, (start_ns, end_ns), runs = window.account, window.times, []
             if account is not None and self._are_cells_current(overlay):
                 end_at = partial(_interval_end, self._account_grants(account))
-                runs = whole_days(
-                    partition.fold, account, slot, times[account], dimensions, amount_of, end_at
-                )
+                runs = whole_days(partition.fold, account, slot, times[account], read, end_at)
             raw, later = self._tools.reads.of(partition).raw, (self._end, partition.fold.applied)
             windows = []
             for run in runs:

@@ -20,7 +20,7 @@ from tallymark_store.fold.rules import NEVER
 from tallymark_store.ledger.caps.counter import Caps
 from tallymark_store.ledger.caps.legacy_budgets import BudgetUpgrade
 from tallymark_store.ledger.caps.sources import AccountCaps
-from tallymark_store.ledger.features.draw_tables import MetricDraw, draw_tables
+from tallymark_store.ledger.features.draw_tables import MetricDraw
 from tallymark_store.ledger.features.feature_rows import FeatureRows
 from tallymark_store.ledger.features.metric_uses import (
     FeatureMetrics,
@@ -222,7 +222,7 @@ class LedgerState:
             self.metrics.rebuild(
                 self.features, [record for _, record in self.feature_log], self.versions, schemas
             )
-            self.tables.set_fields(**draw_tables(self.metrics.draws, schemas.count)._asdict())
+            self.tables.set_fields(**self.metrics.draw_tables._asdict())
             # By feature index, the offsets at which its metrics and their loads were defined.
             offsets: dict[int, list[int]] = {}
             for slot, usage in self.usage_slots(schemas).items():

@@ -20,7 +20,7 @@ listed_events            raw events in the form in which they are listed
 raw_reads                raw events for corrections
 
 entitlements, estimates  an account's balance of a feature, and its pace
-daily_costs              an account's cost of a feature by day
+daily_costs              what each day's events drew on a feature
 customers, account_slices
                          the list of a feature's customers
 

@@ -1,30 +1,37 @@
-"""Reads what an account's events drew on a feature each day, from day cells and the feature's rates.
+"""Reads what events drew on a feature each day, from day cells and the feature's rates (ADR 69).
 
-The days are those of each metric's time zone. Loads count, and voids are subtracted. Cells don't always
-determine the exact cost, so a result says whether it is exact.
+The days are those of each metric's time zone. The core computes the costs, and flags the days whose cells
+don't determine the exact cost. Spend, what-if and the ledger's measurements all read them here.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from tallymark_core.layouts import Floors, Merged
-from tallymark_protocol.messages import GroupValue
-from tallymark_protocol.model import Draw
+import numpy as np
+
+from tallymark_core.layouts import Cost, CostSource, Counters, Floors
+from tallymark_core.library import core
+from tallymark_protocol import limits
+from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import ZoneTable
 from tallymark_store.fold import Fold, SchemaTable
+from tallymark_store.fold.files.cell_groups import day_kind
 from tallymark_store.fold.files.wanted_groups import WantedGroups, groups_between
-from tallymark_store.fold.reads.account_totals import Ints, merged_days
+from tallymark_store.fold.reads.account_totals import Ints
+from tallymark_store.fold.spilled_copies import spilled_copies
+from tallymark_store.fold.tables.state_arrays import StateArrays
 from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.features.versions import OWN_EVENTS, Rate, UsageSlot
+from tallymark_store.ledger.features.versions import OWN_EVENTS, UsageSlot
 
+INEXACT: Final = 1  # the core's COST_INEXACT
+DAY_NS_MAX: Final = DAY_NS + DAY_NS // 12  # a day is longer when daylight saving time ends
 _UNDECLARED: Final = 2  # the kind of a `GroupValue` that stands for all undeclared values
-_WORD: Final = 2**64 - 1
-_DAY_NS_MAX: Final = DAY_NS + DAY_NS // 12  # a day is longer when daylight saving time ends
+_FIRST_ROWS: Final = 256
+_BATCH_ROWS: Final = 16_384  # more than the cells of one day
 
 Days = dict[int, int]  # costs by the start of a day, in no order
 
@@ -43,157 +50,160 @@ class Costs(NamedTuple):
         return self.by_value.get((), {})
 
 
-class _RatedSlot(NamedTuple):
-    number: int
+class CostSlot(NamedTuple):
+    """A metric, a load, or the voided events of either."""
+
     usage: UsageSlot
-    sign: int  # -1 for the internal metric of voided events
-    rates: Sequence[Rate]
-    rate_dimensions: list[str]  # the dimensions on which any of its rates depends
+    voids: int = -1  # the slot whose voided events it has; -1: its own events count
 
 
 class DailyCosts:
-    """Reads the daily costs of one feature: the amounts that events drew on it.
+    """Reads the daily costs of one feature, at the rates that the ledger had when the object was made.
 
-    An object serves until the partition's metrics or features change.
+    Costs are rows of `layouts.Cost`. Reads raise DamagedError if a file of spilled cells is damaged.
 
     Attributes:
+        slots: everything that has ever drawn on the feature, by slot. Voided events come last.
         zones: the time zones of the feature's metrics.
+        legacy_ns: events that were stored until then may cost what their offset says, which cells don't have.
     """
 
     def __init__(self, fold: Fold, ledger: Ledger, schemas: SchemaTable, feature_index: int) -> None:
         """`schemas` is the judge's table of metrics, which the ledger uses too."""
         ledger.sync_metrics(schemas)
-        self._fold, self._ledger, self._feature_index = fold, ledger, feature_index
+        self._fold, self._billings, self._loads = fold, ledger.billings, ledger.loads
         usages = ledger.usage_slots(schemas, feature_index)
-        signed = [(slot, usage, 1) for slot, usage in usages.items()]
-        signed += [
-            (one.slot, usage, -1)
-            for slot, usage in usages.items()
-            for one in schemas.parts_of(slot)
-            if one.part.subtracts
-        ]
-        versions = ledger.versions
-        self._slots = [
-            _RatedSlot(
-                slot,
-                usage,
-                sign,
-                versions.rates[usage.metric_uid],
-                [*versions.values_with_own_rates(usage.metric_uid)],
-            )
-            for slot, usage, sign in signed
-            if slot < fold.schemas.count
-        ]
-        self.zones: list[ZoneTable] = [schemas.record(one.number).zone for one in self._slots]
+        self.slots = {slot: CostSlot(usage) for slot, usage in usages.items()}
+        sources = np.zeros((schemas.count, CostSource.WORDS), np.int64)
+        for slot, usage in usages.items():
+            hidden = _hidden_rates(ledger, schemas, slot, usage)
+            sources[slot] = slot, slot, 1, hidden
+            for one in schemas.parts_of(slot):
+                if one.part.subtracts:
+                    self.slots[one.slot], sources[one.slot] = (
+                        CostSlot(usage, slot),
+                        (one.slot, slot, -1, hidden),
+                    )
+        self._rates = core.structures["feature_rates"](
+            **ledger.metrics.draw_tables._asdict(),
+            sources=sources,
+            source_count=len(sources),
+            feature=feature_index,
+        )
+        self.zones: list[ZoneTable] = [schemas.record(slot).zone for slot in self._folded_slots()]
+        starts = ledger.versions.recount_starts.values()
+        self.legacy_ns = max((one.append_ns for one in starts if one.has_opening_balance), default=0)
+
+    def _folded_slots(self) -> list[int]:
+        return [slot for slot in self.slots if slot < self._fold.schemas.count]
 
     def has_dimension(self, key: str) -> bool:
         """Return whether a property is a dimension of all of the feature's metrics."""
-        filters = (self._fold.schemas.record(one.number).schema.filters for one in self._slots)
+        filters = (self._fold.schemas.record(slot).schema.filters for slot in self._folded_slots())
         return all(any(dimension.key == key for dimension in some) for some in filters)
 
     def wanted_groups(self, accounts: Sequence[int], times: Period) -> WantedGroups:
         """Return the spilled cells that `account_costs` would read, so that a thread can load them first."""
-        days = 0, times.start_ns - _DAY_NS_MAX, times.end_ns
-        return groups_between(self._fold.state.spilled, [one.number for one in self._slots], accounts, [days])
+        days = 0, times.start_ns - DAY_NS_MAX, times.end_ns
+        return groups_between(self._fold.state.spilled, self._folded_slots(), accounts, [days])
+
+    def of_account(self, account: int, slot: int, first_ns: int, end_ns: int) -> Iterator[Ints]:
+        """Yield the costs of an account's days that start in a range, in batches of whole days."""
+        fold, capacity = self._fold, _FIRST_ROWS
+        arrays = fold.state.arrays.native, fold.schemas.arrays.native, fold.dimensions.arrays.native
+        while slot < fold.schemas.count:
+            rows = np.empty((capacity, Cost.WORDS), np.int64)
+            count = core.account_day_costs(
+                self._rates, *arrays, account, slot, first_ns, end_ns, rows, capacity
+            )
+            if count < 0:
+                raise fold.state.spilled.damaged()
+            if count <= capacity:
+                yield rows[:count]
+                return
+            first_ns, capacity = rows.item(-1, Cost.FIRST_NS), _BATCH_ROWS
+            yield rows[rows[:, Cost.FIRST_NS] < first_ns]
+
+    def of_all(self, first_ns: int, end_ns: int) -> Iterator[Ints]:
+        """Yield the costs of all accounts' days that start in a range. A batch is valid until the next."""
+        fold, rows = self._fold, np.empty((_BATCH_ROWS, Cost.WORDS), np.int64)
+
+        def batches(state: StateArrays) -> Iterator[Ints]:
+            position, arrays = np.zeros(1, np.int64), (state.native, fold.dimensions.arrays.native)
+            while position[0] < state.counters[Counters.CELLS]:
+                yield rows[
+                    : core.all_day_costs(self._rates, *arrays, first_ns, end_ns, position, rows, len(rows))
+                ]
+
+        yield from batches(fold.state.arrays)
+        for slot in self._folded_slots():
+            for copy in spilled_copies(fold, day_kind(slot), first_ns, end_ns):
+                yield from batches(copy)
+
+    def without_unapplied_loads(self, rows: Ints, months_of: Callable[[int], AccountMonths]) -> Ints:
+        """Return the costs without those of loads that don't count, and flag days that count in part."""
+        loads = self._loads
+        for slot in np.flatnonzero(np.bincount(rows[:, Cost.SLOT])).tolist():
+            source = self.slots[slot].usage.source
+            if source == OWN_EVENTS or (source in loads.applied and source not in loads.partial):
+                continue
+            counts = rows[:, Cost.SLOT] != slot
+            if source in loads.partial:
+                own = np.flatnonzero(~counts)
+                own = own[rows[own, Cost.ACCOUNT].argsort(kind="stable")]
+                common = loads.counted_time_ranges(source, NO_BILLINGS)
+                for some in np.split(own, np.flatnonzero(np.diff(rows[own, Cost.ACCOUNT])) + 1):
+                    months = months_of(rows.item(some[0], Cost.ACCOUNT) & limits.ACCOUNT_ID_MAX)
+                    spans = np.array(
+                        loads.counted_time_ranges(source, months) if months.billings else common, np.int64
+                    )
+                    first, last = spans.searchsorted(rows[some, Cost.FIRST_NS : Cost.LAST_NS + 1], "right").T
+                    rows[some[first < last], Cost.FLAGS] |= INEXACT
+                    counts[some] = (first % 2 == 1) | (first < last)
+            rows = rows[counts]
+        return rows
 
     def account_costs(self, account: int, times: Period, per: Sequence[str] = ()) -> Costs:
-        """Return an account's costs on the days that overlap a range, split by the dimensions `per`.
-
-        Raises:
-            DamagedError: a file of spilled cells is damaged.
-        """
+        """Return an account's costs on the days that overlap a range, split by the dimensions `per`."""
         fold, is_exact = self._fold, True
         by_value: defaultdict[tuple[str, ...], Days] = defaultdict(dict)
-        for slot in self._slots:
-            spans = None
-            if slot.usage.source != OWN_EVENTS:
-                spans = self._ledger.loads.counted_time_ranges(
-                    slot.usage.source, self._ledger.billings.months_of(account)
+        for slot in self._folded_slots():
+            first_ns = fold.schemas.day_of(slot, times.start_ns)[0]
+            is_exact &= days_kept_ns(fold, slot) <= max(first_ns, 0)
+            dimensions = [fold.dimensions.dimension(fold.schemas, slot, key) for key in per]
+            for rows in self.of_account(account, slot, first_ns, times.end_ns):
+                counted = rows
+                if self.slots[slot].usage.source != OWN_EVENTS:
+                    counted = self.without_unapplied_loads(rows, self._billings.months_of)
+                days, amounts, flags = (
+                    counted[:, one].tolist() for one in (Cost.FIRST_NS, Cost.AMOUNT, Cost.FLAGS)
                 )
-                if not spans:
-                    continue
-            keys = list(dict.fromkeys([*slot.rate_dimensions, *per]))
-            dimensions = [fold.dimensions.dimension(fold.schemas, slot.number, key) for key in keys]
-            starts = fold.schemas.day_of(slot.number, times.start_ns)[0], times.end_ns
-            merged = merged_days(fold, account, slot.number, starts, None, dimensions, per_day=True)
-            is_exact &= self._are_costs_exact(slot, merged, starts[0])
-            rows, last = self._daily_amounts(slot, merged, dimensions), slot.rates[-1]
-            if (
-                not (keys or spans or by_value)
-                and last.since_ns <= starts[0]
-                and last.feature_index == self._feature_index
-            ):
-                rate = slot.sign * (last.draw.rate if last.draw else 0)  # most metrics have one rate
-                by_value[()] = {day_ns: rate * amount for _, day_ns, amount in rows}
-                continue
-            for group, day_ns, amount in rows:
-                if spans is not None and not bisect_right(spans, day_ns) % 2:
-                    continue
-                draw = self._draw_rates_on_day(slot, day_ns)
-                if draw is None:
-                    continue
-                value, rate = tuple[str, ...](), draw.rate
-                if keys:
-                    values = dict(zip(keys, group, strict=True))
-                    rate = draw.rate_of({key: one.value for key, one in values.items() if not one.kind})
-                    is_exact &= not self._mixes_needed_values(slot, draw, values, per)
-                    value = tuple(values[key].value for key in per)
-                days = by_value[value]
-                days[day_ns] = days.get(day_ns, 0) + slot.sign * rate * amount
+                is_exact &= not any(one & INEXACT for one in set(flags))
+                values: list[tuple[str, ...]] = [()] * len(days)
+                if per:
+                    groups = list(fold.dimensions.groups(counted[:, Cost.GROUP], dimensions))
+                    is_exact &= not any(one.kind == _UNDECLARED for group in groups for one in group)
+                    values = [tuple(one.value for one in group) for group in groups]
+                for value, day_ns, amount in zip(values, days, amounts, strict=True):
+                    own = by_value[value]
+                    own[day_ns] = own.get(day_ns, 0) + amount
         return Costs(by_value, is_exact)
 
-    def _daily_amounts(
-        self, slot: _RatedSlot, merged: Ints, dimensions: list[int]
-    ) -> Iterator[tuple[Sequence[GroupValue], int, int]]:
-        """Yield each merged cell's dimension values, the start of its day, and its sum or event count."""
-        merged = merged[merged[:, Merged.COMBINATION] >= 0]
-        columns = merged[:, Merged.DAY : Merged.HI + 1].T.tolist()
-        days, counts, lows, highs = columns
-        amounts = counts
-        if slot.usage.has_values:
-            amounts = [
-                0 if high < 0 else high << 64 | low & _WORD for low, high in zip(lows, highs, strict=True)
-            ]
-        groups = (
-            self._fold.dimensions.groups(merged[:, Merged.COMBINATION], dimensions) if dimensions else None
-        )
-        return zip(groups or [()] * len(days), days, amounts, strict=True)
 
-    def _draw_rates_on_day(self, slot: _RatedSlot, day_ns: int) -> Draw | None:
-        rate = slot.rates[-1]
-        if day_ns < rate.since_ns:
-            rate = self._ledger.versions.rate_at(slot.usage.metric_uid, day_ns)
-        return rate.draw if rate.feature_index == self._feature_index else None
+def days_kept_ns(fold: Fold, slot: int) -> int:
+    """Return the instant before which retention has deleted a metric's day cells."""
+    floors = fold.state.floors
+    return max(int(floors[slot, Floors.DAYS]), 0) if slot < len(floors) else 0
 
-    def _are_costs_exact(self, slot: _RatedSlot, merged: Ints, first_ns: int) -> bool:
-        floors = self._fold.state.floors
-        if slot.number < len(floors) and first_ns < floors.item(slot.number, Floors.DAYS):
-            return False
-        if not len(merged):
-            return True
-        if merged[:, Merged.COMBINATION].min() < 0 or (
-            slot.usage.has_values and merged[:, Merged.MIN].min() < 0
-        ):
-            return False
-        changes = (rate.since_ns for rate in slot.rates if rate.since_ns > first_ns)
-        days = ((one, self._fold.schemas.day_of(slot.number, one)[0]) for one in changes)
-        return not any(day_ns < change_ns and day_ns in merged[:, Merged.DAY] for change_ns, day_ns in days)
 
-    def _mixes_needed_values(
-        self, slot: _RatedSlot, draw: Draw, values: dict[str, GroupValue], per: Sequence[str]
-    ) -> bool:
-        """Return whether a cell of undeclared values mixes values that `per` or the rates must tell apart."""
-        if any(values[key].kind == _UNDECLARED for key in per):
-            return True
-        schemas = self._fold.schemas
-        for key in draw.dimensions:
-            if not values[key].kind and values[key].value in draw.rates:
-                break
-            if values[key].kind == _UNDECLARED:
-                declared = schemas.declared(slot.number)[
-                    self._fold.dimensions.dimension(schemas, slot.number, key)
-                ]
-                first, _ = schemas.offsets_of(slot.number)
-                if any(declared.get(value, first + 1) > first for value in draw.rates):
-                    return True
-        return False
+def _hidden_rates(ledger: Ledger, schemas: SchemaTable, slot: int, usage: UsageSlot) -> int:
+    """Return a bit for each dimension whose cell of undeclared values may have events with own rates."""
+    declared = schemas.declared(slot)
+    if not any(declared):
+        return 0
+    rated, (first, _) = ledger.versions.values_with_own_rates(usage.metric_uid), schemas.offsets_of(slot)
+    return sum(
+        any(declared[number].get(value, first + 1) > first for value in rated.get(dimension.key, ()))
+        << number
+        for number, dimension in enumerate(schemas.record(slot).schema.filters)
+    )

@@ -79,9 +79,9 @@ class Estimator:
                 drawing.feature_index == feature_index
                 and ledger.features[feature_index].tracking_uids is not None
             ):
-                rows.append((slot, slot, 1))
+                rows.append((slot, slot, 1, 0))
                 parts = (one for one in schemas.parts_of(slot) if one.part.spans[-1:] == [TIME_END_NS])
-                rows += [(one.slot, slot, -1 if one.part.subtracts else 1) for one in parts]
+                rows += [(one.slot, slot, -1 if one.part.subtracts else 1, 0) for one in parts]
         rows = [row for row in rows if row[0] < partition.fold.schemas.count]
         self.sources = np.array(rows, np.int64).reshape(-1, layouts.CostSource.WORDS)
         self._sources = self.sources.tobytes(), len(rows)

@@ -12,7 +12,7 @@ from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.raw_totals import ROWS_MAX, TotalsScan
 from tallymark_store.queries.scan.record_source import rows_between
 from tallymark_store.queries.scan.scanned_metric import GroupKey
-from tallymark_store.queries.scan.value_pages import ValuesScan
+from tallymark_store.queries.scan.value_pages import ValueNumbers, ValuesScan
 from tallymark_store.queries.stepped_reads import SteppedRead
 
 _PAGE_EVENTS: Final = 100_000
@@ -60,7 +60,13 @@ class RawReads:
         )
         return SteppedRead([scan], lambda: scan)
 
-    def values(self, slot: int, window: Window, choices: Mapping[str, Sequence[str]]) -> ValuesScan:
+    def values(
+        self,
+        slot: int,
+        window: Window,
+        choices: Mapping[str, Sequence[str]],
+        numbered: Sequence[ValueNumbers] = (),
+    ) -> ValuesScan:
         """Prepare to read a window's events as columns."""
         return ValuesScan(
             self._binder.source,
@@ -71,6 +77,7 @@ class RawReads:
             limit=_PAGE_VALUES,
             archived=self._binder.archive(),
             choices=choices,
+            numbered=numbered,
         )
 
     def totals(

@@ -3,6 +3,7 @@
 #define TM_API_QUERIES_H
 
 #include "api/caps.h"
+#include "api/costs.h"
 #include "api/fold.h"
 #include "api/ledger.h"
 
@@ -81,14 +82,6 @@ TM_LONG uint64_t tm_digest_state(const tm_fold *fold, const tm_dimensions *dimen
 #define RECENT_DAYS 14
 #define PACE_DAYS 7 /* a whole week, so that one weekend is included */
 #define DAYS_AHEAD_MAX 3650
-
-/* A metric whose day cells count towards a feature's pace. It may be the internal metric of a load or of
- * voided events. */
-typedef struct {
-    int64_t slot;
-    int64_t draw; /* slot of the metric whose rates apply */
-    int64_t sign; /* -1 for voided events, else 1 */
-} tm_cost_source;
 
 /* The daily cost of an account's events on the last complete days, at the feature's current rates. */
 typedef struct {

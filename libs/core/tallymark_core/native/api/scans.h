@@ -296,11 +296,12 @@ TM_LONG int64_t tm_scan_archived(
 /* Collect the matching rows with offsets below `last`, as (offset, row) pairs. Return how many there are. */
 TM_LONG int64_t tm_select_archived(
     const tm_archived_events *events, const tm_event_filter *choice, int64_t last, tm_hit *found);
-/* For each binary property set, look up the value of `key` in the sorted list `values`. Write its index plus
- * one, or 0 if the key or the value is missing. The code is in record_scans.c. */
-TM_LONG void tm_match_property_values(const uint8_t *data, const tm_interval *sets, int64_t count,
-    const uint8_t *key, int64_t key_length, const uint8_t *texts, const tm_interval *values,
-    int64_t value_count, int64_t *found);
+/* Number the distinct values of `key` in binary property sets, from 1; 0: the key is missing. Write each set's
+ * number to `found`, and each value's range in `data` to `values`. Return the number of values. `index` has
+ * `index_size` zeros, a power of two above `count`. */
+TM_LONG int64_t tm_number_property_values(const uint8_t *data, const tm_interval *sets, int64_t count,
+    const uint8_t *key, int64_t key_length, int32_t *index, int64_t index_size, tm_interval *values,
+    int64_t *found);
 /* Convert property sets from JSON to the log's binary form. String k is `data[ends[k]:ends[k + 1]]`, and its
  * result goes to `bounds[k + 1]`; `bounds[0]` is the empty set. Return the bytes written, or -1 if a string
  * isn't in the format that `tm_property_sets_to_json` writes. */

@@ -1,8 +1,8 @@
 /* Computes an account's pace from its day cells, and its future usage at that pace (ADR 57). */
 #include "queries/pace.h"
 
-#include "fold/cell_groups.h"
 #include "metrics/calendar.h"
+#include "queries/day_costs.h"
 
 enum {
     ACTIVE_DAYS_MIN = 3, /* an account with usage on fewer recent days has no pace */
@@ -107,69 +107,6 @@ int64_t tm_time_at_pace(const tm_schemas *schemas, const tm_pace *pace, int64_t 
 
 /* ---------------------------------------------------------------- recent costs */
 
-/* The state for converting one metric's day cells to costs, at its current rates. */
-typedef struct {
-    const tm_ledger *ledger;
-    const tm_dimensions *dimensions;
-    const tm_draw *rule;
-    int64_t dimension;      /* the dimension on which the rate depends; -1: none */
-    int64_t else_dimension; /* the one that decides if the value of `dimension` has no rate; -1: none */
-    int64_t cells;          /* number of cells read; -1: a file is damaged */
-} cost_reader;
-
-static int64_t rate_dimension(const cost_reader *reader, int64_t slot, int64_t width, span name) {
-    const tm_draw *rule = reader->rule;
-    int64_t length = name.end - name.start;
-    for (int64_t d = 0; d < width && rule->first_value_rate < rule->end_value_rate; d++) {
-        const tm_dimension *one = &reader->dimensions->dimensions[slot * DIMENSIONS_MAX + d];
-        const uint8_t *key = reader->dimensions->pool + one->key_start;
-        if (one->key_end - one->key_start == length &&
-            !memcmp(key, reader->ledger->texts + name.start, (size_t)length))
-            return d;
-    }
-    return -1;
-}
-
-/* Return the rate for a cell's value of a dimension; -1: it has none. */
-static int64_t rate_of_cell(const cost_reader *reader, const tm_cell *cell, int64_t dimension) {
-    const tm_dimensions *dimensions = reader->dimensions;
-    if (dimension < 0) return -1;
-    int64_t code = dimensions->combinations[cell->combination].codes[dimension];
-    if (code < CODE_VALUES) return -1;
-    const tm_dimension_value *value = &dimensions->values[code - CODE_VALUES];
-    return rate_for_value(dimensions->pool, (span){value->start, value->end}, reader->rule, reader->ledger);
-}
-
-static int64_t cost_of_cell(cost_reader *reader, const tm_cell *cell) {
-    reader->cells++;
-    int64_t rate = rate_of_cell(reader, cell, reader->dimension);
-    if (rate < 0) rate = rate_of_cell(reader, cell, reader->else_dimension);
-    if (rate < 0) rate = reader->rule->rate;
-    wide amount = reader->rule->counts ? cell->count : to_wide((tm_total){cell->lo, cell->hi});
-    return amount > 0 ? clamp_to_int64((wide)clamp_to_int64(amount) * rate) : 0;
-}
-
-static wide cost_of_day(
-    cost_reader *reader, const tm_fold *fold, const tm_schemas *schemas, tm_group_name group) {
-    wide cost = 0;
-    int64_t row = find_group_in_memory(fold, schemas, group);
-    if (row >= 0 || fold->file_count == 0) {
-        for (; row >= 0; row = next_cell_in_day(&fold->cells[row]))
-            cost += cost_of_cell(reader, &fold->cells[row]);
-        return cost;
-    }
-    int64_t number = find_group_in_files(fold, group, &row);
-    int64_t length = number < 0 ? 0 : group_length(&fold->files[number], row);
-    bool is_valid = number != DAMAGED && length >= 0;
-    for (int64_t record = row; is_valid && record < row + length; record++) {
-        const tm_cell *cell = file_record(&fold->files[number], record);
-        is_valid = cell->combination < reader->dimensions->counters->combinations;
-        if (is_valid) cost += cost_of_cell(reader, cell);
-    }
-    if (!is_valid) reader->cells = -1;
-    return cost;
-}
-
 int64_t tm_read_recent_costs(const tm_ledger *ledger, const tm_fold *fold, const tm_schemas *schemas,
     const tm_dimensions *dimensions, const tm_cost_source *sources, int64_t source_count, uint64_t account,
     int64_t now, tm_recent_costs *found) {
@@ -177,21 +114,15 @@ int64_t tm_read_recent_costs(const tm_ledger *ledger, const tm_fold *fold, const
      */
     enum { DAYS_MAX = RECENT_DAYS + PACE_DAYS - 1 };
     wide costs[DAYS_MAX] = {0};
-    cost_reader reader = {ledger, dimensions, NULL, -1, -1, 0};
+    cost_reader reader = {.ledger = ledger, .dimensions = dimensions, .feature = ANY_FEATURE};
     *found = (tm_recent_costs){.today_ns = now};
     for (const tm_cost_source *source = sources; source < sources + source_count; source++) {
         const tm_metric *metric = &schemas->metrics[source->slot];
-        reader.rule = &ledger->draws[source->draw];
-        span key = {reader.rule->key_start, reader.rule->key_end};
-        span else_key = {reader.rule->else_key_start, reader.rule->else_key_end};
-        reader.dimension = rate_dimension(&reader, source->slot, metric->dimensions, key);
-        reader.else_dimension = rate_dimension(&reader, source->slot, metric->dimensions, else_key);
         int64_t start = found->today_ns = find_interval(&metric->day, schemas->bounds, now).start;
         found->slot = source->slot;
         for (int64_t day = 0; day < DAYS_MAX && start > 0; day++) {
             start = find_interval(&metric->day, schemas->bounds, start - 1).start;
-            tm_group_name group = {source->slot << 1, account, start};
-            costs[day] += source->sign * cost_of_day(&reader, fold, schemas, group);
+            costs[day] += cost_of_day(&reader, fold, schemas, source, account, start);
             if (reader.cells < 0) return -1;
         }
     }

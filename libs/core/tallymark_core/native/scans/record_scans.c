@@ -177,28 +177,12 @@ void tm_describe_events(const uint8_t *data, int64_t size, const tm_record *reco
     }
 }
 
-/* Return the index, plus one, of a string in a sorted list; 0 if it isn't in the list. */
-static int64_t find_sorted_string(
-    const uint8_t *text, int64_t length, const uint8_t *texts, const tm_interval *values, int64_t count) {
-    for (int64_t low = 0, high = count; low < high;) {
-        int64_t middle = (low + high) >> 1, other = values[middle].end - values[middle].start;
-        int64_t order = memcmp(text, texts + values[middle].start, (size_t)min_i64(length, other));
-        if (order == 0) order = length - other;
-        if (order == 0) return middle + 1;
-        if (order > 0)
-            low = middle + 1;
-        else
-            high = middle;
-    }
-    return 0;
-}
-
-void tm_match_property_values(const uint8_t *data, const tm_interval *sets, int64_t count, const uint8_t *key,
-    int64_t key_length, const uint8_t *texts, const tm_interval *values, int64_t value_count,
+int64_t tm_number_property_values(const uint8_t *data, const tm_interval *sets, int64_t count,
+    const uint8_t *key, int64_t key_length, int32_t *index, int64_t index_size, tm_interval *values,
     int64_t *found) {
     /* Results are cached, because most events have the same property set as an earlier event. */
     enum { REMEMBERED = 256 };
-    int64_t earlier[REMEMBERED] = {0};
+    int64_t earlier[REMEMBERED] = {0}, value_count = 0;
     for (int64_t i = 0; i < count; i++) {
         int64_t *known = &earlier[mix64((uint64_t)sets[i].start) % REMEMBERED];
         if (*known < i && sets[*known].start == sets[i].start && sets[*known].end == sets[i].end) {
@@ -207,15 +191,27 @@ void tm_match_property_values(const uint8_t *data, const tm_interval *sets, int6
         }
         *known = i;
         found[i] = 0;
-        for (int64_t at = sets[i].start; at < sets[i].end;) {
+        for (int64_t at = sets[i].start; at < sets[i].end && !found[i];) {
             property one = property_at(data, at);
-            if (one.key.end - one.key.start == key_length &&
-                equal_bytes(data + one.key.start, key, key_length))
-                found[i] = find_sorted_string(
-                    data + one.value.start, one.value.end - one.value.start, texts, values, value_count);
             at = one.value.end;
+            if (one.key.end - one.key.start != key_length ||
+                !equal_bytes(data + one.key.start, key, key_length))
+                continue;
+            int64_t length = one.value.end - one.value.start;
+            for (uint64_t hash = hash_bytes(data + one.value.start, length, 0); !found[i]; hash++) {
+                int32_t *entry = &index[hash & (uint64_t)(index_size - 1)];
+                if (!*entry) {
+                    values[value_count++] = (tm_interval){one.value.start, one.value.end};
+                    *entry = (int32_t)value_count;
+                }
+                tm_interval value = values[*entry - 1];
+                if (value.end - value.start == length &&
+                    equal_bytes(data + value.start, data + one.value.start, length))
+                    found[i] = *entry;
+            }
         }
     }
+    return value_count;
 }
 
 int64_t tm_count_unaccepted_events(const uint8_t *data, int64_t size, const tm_record *records,

@@ -14,7 +14,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.metrics.parts import for_account
 from tallymark_store.fold.reads.cell_stats import aggregation
-from tallymark_store.ledger.features.draw_tables import MetricDraw, SlotDraws
+from tallymark_store.ledger.features.draw_tables import MetricDraw, SlotDraws, draw_tables
 from tallymark_store.ledger.features.versions import Versions
 from tallymark_store.ledger.storage.arrays import Ints
 
@@ -54,6 +54,7 @@ class FeatureMetrics:
         schema_changes: `SchemaTable.changes` when these maps were built; -1 if they are out of date.
         drawing: how each metric draws on a feature at present.
         draws: how each metric, and each of its loads, has drawn over time.
+        draw_tables: `draws`, encoded for the core.
         loads: the state of those loads.
         grant_metrics: for each internal metric that holds a feature's grants, the feature's index.
         voids: for each slot that holds the voided events of a metric that has ever drawn, the metric's slot.
@@ -63,6 +64,7 @@ class FeatureMetrics:
         self.schema_changes = -1
         self.drawing: dict[int, MetricDraw] = {}
         self.draws: dict[int, SlotDraws] = {}
+        self.draw_tables = draw_tables({}, 0)
         self.loads = Loads()
         self.grant_metrics: dict[int, int] = {}
         self.voids: dict[int, int] = {}
@@ -96,6 +98,7 @@ class FeatureMetrics:
             if one.part.subtracts
         }
         self._rebuild_draws(versions, schemas)
+        self.draw_tables = draw_tables(self.draws, schemas.count)
 
     def _rebuild_draws(self, versions: Versions, schemas: SchemaTable) -> None:
         self.draws = {

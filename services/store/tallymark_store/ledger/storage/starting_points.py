@@ -7,7 +7,7 @@ the judge's offset.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -119,6 +119,10 @@ class ShedSummaries:
     def accounts(self, feature_index: int) -> Collection[int]:
         """Return the accounts that have shed months of a feature."""
         return self._by_feature.get(feature_index, {}).keys()
+
+    def summaries(self, feature_index: int) -> Mapping[int, bytes]:
+        """Return the encoded summaries by account. Each change of a chain's month records replaces one."""
+        return self._by_feature.get(feature_index, {})
 
     def chains_with_loads(self, sources: Collection[int]) -> Iterator[tuple[int, int]]:
         """Yield the chains that have shed usage rows of any of the given loads."""

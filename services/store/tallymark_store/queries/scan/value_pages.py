@@ -40,26 +40,34 @@ class Values(NamedTuple):
     choices: IntArray
 
 
-class _DimensionMatcher:
-    """A dimension, and those of its values that the caller distinguishes."""
+class ValueNumbers:
+    """Numbers the values of a dimension from 1: the given ones, or else all, as scans meet them.
 
-    def __init__(self, key: str, values: Sequence[str]) -> None:
-        encoded = [value.encode() for value in values]
-        order = sorted(range(len(values)), key=encoded.__getitem__)
-        ends = np.cumsum([0, *(len(encoded[index]) for index in order)], dtype=np.int64)
-        self._key = key.encode()
-        self._texts = b"".join(encoded[index] for index in order)
-        self._bounds = np.column_stack([ends[:-1], ends[1:]])
-        self._positions = np.array([0, *(index + 1 for index in order)], np.int64)
+    Attributes:
+        values: in the order of their numbers.
+    """
+
+    def __init__(self, key: str, values: Sequence[str] | None = None) -> None:
+        self.values = list(values or ())
+        self._key, self._is_open = key.encode(), values is None
+        self._numbers = {value.encode(): number for number, value in enumerate(self.values, 1)}
+
+    def _number_of(self, value: bytes) -> int:
+        if self._is_open and value not in self._numbers:
+            self.values.append(value.decode(errors="replace"))
+            self._numbers[value] = len(self.values)
+        return self._numbers.get(value, 0)
 
     def value_indexes(self, data: ByteArray, sets: IntArray) -> IntArray:
         """Return the row of `Values.choices` for some property sets, given their byte ranges in `data`."""
-        found = np.empty(len(sets), np.int64)
-        core.match_property_values(
-            data, np.ascontiguousarray(sets), len(sets), self._key, len(self._key), self._texts, self._bounds,
-            len(self._bounds), found,
+        found, values = np.empty(len(sets), np.int64), np.empty((len(sets), 2), np.int64)
+        index = np.zeros(2 << len(sets).bit_length(), np.int32)
+        count = core.number_property_values(
+            data, np.ascontiguousarray(sets), len(sets), self._key, len(self._key), index, len(index), values,
+            found,
         )  # fmt: skip
-        return self._positions[found]
+        texts = (data[start:end].tobytes() for start, end in values[:count].tolist())
+        return np.array([0, *map(self._number_of, texts)], np.int64)[found]
 
 
 class _LogCallbackScan(EventsScan):
@@ -80,7 +88,7 @@ class ValuesScan:
     """Reads the events of a metric in pages: `step` until `done`, call `values`, and repeat until `is_over`.
 
     The arguments are those of `EventsScan`, but `limit` is only the approximate size of a page. `choices`
-    lists, by dimension, the values that `Values.choices` distinguishes.
+    lists, by dimension, the values that `Values.choices` distinguishes. The rows of `numbered` follow.
     """
 
     def __init__(
@@ -94,9 +102,10 @@ class ValuesScan:
         limit: int,
         archived: Archived | None,
         choices: Mapping[str, Sequence[str]],
+        numbered: Sequence[ValueNumbers] = (),
     ) -> None:
         self._account, self._uid, self._times, self._limit = account, metric.uid, times, limit
-        self._choices = [_DimensionMatcher(key, values) for key, values in choices.items()]
+        self._choices = [*(ValueNumbers(key, values) for key, values in choices.items()), *numbered]
         self._pieces: list[Values] = []
         self._count = 0  # number of events in the pieces
         self._log = _LogCallbackScan(
@@ -118,7 +127,7 @@ class ValuesScan:
                 Wanted(metric.uid, account, starts, ends, first, last),
                 has_numbers=True,
                 has_members=False,
-                has_sets=bool(choices),
+                has_sets=bool(self._choices),
                 appends_from=0,
             )
 
