@@ -195,7 +195,7 @@ async def test_a_refusal_is_raised_at_once_and_before_the_model_is_called(world,
     async with asynchronous(world.client, world.url, retries=2) as apis, blocking(world, retries=2) as others:
         with billed_to("acme"):
             with pytest.raises(
-                LimitReachedError, match=r"has \$0.01 of 'ai' left, and this call can cost \$0\.[0-9]+$"
+                LimitReachedError, match=r": \$0.01 left, and this request needs up to \$0\.\d\d$"
             ) as raised:
                 await apis.create(api, most=10_000, stream=True)
             with pytest.raises(LimitReachedError):

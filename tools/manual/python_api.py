@@ -68,7 +68,7 @@ def _class(name: str, kind: type) -> Iterator[str]:
     rows = [
         (
             f"`{one.name}`",
-            f"`{one.annotation.replace('ScaledInt', 'int')}`",
+            f"`{_plain_type(one.annotation)}`",
             one.value and f"`{one.value}`",
             one.comment,
         )
@@ -117,3 +117,11 @@ def page() -> Iterator[str]:
                 yield _signature(thing)
             yield _text(thing)
     yield from _class("Server", Server)
+
+
+def _plain_type(annotation: str) -> str:
+    return (
+        annotation.replace("ScaledInt", "int")
+        .replace("ScaledFloat", "float")
+        .replace("Amount", "int | Decimal")
+    )

@@ -269,7 +269,7 @@ export class Client {
     const id = options.id ?? newId();
     const { allowed, left, expiresAt, cap, capLeft, message, retryAfter } = await this.#postWithId("/v1/reservations", { ...options, id, account, feature, amount, properties: textsOf(options.properties) });
     await this.#tracker.learnCluster();
-    if (!allowed) throw new LimitReachedError(cap ? message : `${account} has ${left} of ${feature} left, too little for ${amount}`, left, { cap, capLeft, retryAfter });
+    if (!allowed) throw new LimitReachedError(message, left, { cap, capLeft, retryAfter });
     return { id, left, expiresAt };
   }
 

@@ -87,6 +87,7 @@ from tallymark.cluster.operations import AsyncOperations, Operation
 from tallymark.cluster.plans import AsyncPlans
 from tallymark.cluster.senders import AsyncSenders, Backlog, Sender, Unclear
 from tallymark.cluster.webhooks import AsyncWebhooks, DeadLetter, DeadLetters, Webhook
+from tallymark.connections.amounts import AmountWarning
 from tallymark.history.adjustments import AsyncAdjustments, SettledAdjustments
 from tallymark.history.corrections import Voided
 from tallymark.history.explanations import Explanation, Line
@@ -158,6 +159,7 @@ __all__ = [
     "Allowance",
     "AllowanceChange",
     "AlreadyExistsError",
+    "AmountWarning",
     "AsyncAccounts",
     "AsyncAdjustments",
     "AsyncAlerts",

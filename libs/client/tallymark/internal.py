@@ -73,6 +73,12 @@ def node_client(
     return client
 
 
+def without_amount_warnings(client: AsyncClient) -> AsyncClient:
+    """Switch `AmountWarning` off for a client whose integers were scaled from units, and return it."""
+    client._warns_of_amounts = False
+    return client
+
+
 def known_gateways(client: AsyncClient) -> list[str]:
     """Return the addresses of the gateways that a connected client knows now."""
     return client._gateways._addresses()

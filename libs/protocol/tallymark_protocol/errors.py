@@ -32,6 +32,7 @@ from typing import Any, ClassVar, Final
 import msgspec
 
 from tallymark_protocol import limits
+from tallymark_protocol.amounts import Left, with_decimals
 
 
 class ErrorCode(enum.IntEnum):
@@ -164,7 +165,7 @@ class NotFoundError(TallymarkError):
 class LimitReachedError(TallymarkError):
     """The account's remaining balance of a feature is too low for the request, or a cap refuses it.
 
-    `left` is the balance.
+    `left` is the balance. The message is fit to show to the customer.
     """
 
     default_code = ErrorCode.LIMIT_REACHED
@@ -186,6 +187,14 @@ class LimitReachedError(TallymarkError):
         """What is left of that cap in its running window; None unless it refused for lack of room."""
         value = self.details.get("cap_left")
         return value if type(value) is int else None
+
+    @property
+    def in_units(self) -> Any:
+        """An object with `left` and `cap_left` as Decimals in the feature's unit."""
+        decimals = self.details.get("decimals")
+        return with_decimals(
+            Left(self.left, self.cap_left), decimals if type(decimals) is int else None
+        ).in_units
 
     @property
     def retry_after(self) -> int | None:

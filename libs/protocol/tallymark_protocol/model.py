@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, NamedTuple, get_args
 
 import msgspec
 
+from tallymark_protocol.amounts import Amount, HasAmounts
 from tallymark_protocol.arithmetic.aggregations import Aggregation, aggregation_of
 
 # It belongs to the model.
@@ -181,7 +182,7 @@ A hard limit refuses the event, and a soft limit accepts it as overage.
 
 # `Draw.rate` and `Allowance.every` use default factories so that they are encoded despite `omit_defaults`, as
 # stored feature records require.
-class Draw(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class Draw(HasAmounts, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A metric whose events consume a feature, at a fixed rate or at a rate that depends on a dimension.
 
     The **rate** is the amount of the feature consumed per event of a COUNT metric, or per 1 of a SUM metric's
@@ -189,10 +190,10 @@ class Draw(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
     """
 
     metric: str  # the code of a COUNT or SUM metric
-    rate: int = msgspec.field(default_factory=lambda: 1)  # the rate of all events if `by` is None
+    rate: Amount = msgspec.field(default_factory=lambda: 1)  # the rate of all events if `by` is None
     by: str | None = None  # the dimension that the rate depends on, if any
-    rates: dict[str, int] = {}  # maps values of the `by` dimension to rates; 0 means free
-    otherwise: int | None = None  # the rate if the value is missing or not in `rates`; required with `by`
+    rates: dict[str, Amount] = {}  # maps values of the `by` dimension to rates; 0 means free
+    otherwise: Amount | None = None  # the rate if the value is missing or not in `rates`; required with `by`
     else_by: str | None = None  # a dimension whose value is looked up in `rates` before `otherwise` applies
 
     @property
@@ -210,21 +211,21 @@ class Draw(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
         return self.otherwise
 
 
-class Cap(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class Cap(HasAmounts, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The most that may be taken of a feature in a window.
 
     A cap only refuses: it gives nothing, and changes no bill.
     """
 
     code: str  # names the cap in refusals; a plan's or an account's cap replaces one with the same code
-    amount: int | None  # per window, as a scaled integer; None means unlimited
+    amount: Amount | None  # per window; None means unlimited
     # "minute", "15 minutes", "hour", "day", "week" or "month", by the account's time zone and billing day
     every: str
     from_first_use: bool = (
         False  # the first use opens a window, such as one of "5 hours", rather than the clock
     )
     per: str | None = None  # a property, such as "member", whose values each have their own count
-    amounts: dict[str, int | None] = {}  # other amounts for named values of `per`
+    amounts: dict[str, Amount | None] = {}  # other amounts for named values of `per`
     where: dict[str, str] = {}  # count only the events with this value of one property
     if_missing: Literal["refuse", "share"] = (
         "refuse"  # takes without the property are refused, or share one count
@@ -234,23 +235,23 @@ class Cap(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     name: str = ""  # for display; without one, a cap shows the name of the cap that it replaces
 
 
-class Rollover(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class Rollover(HasAmounts, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Carries what is left of a plan's monthly or yearly allowance into the following months or years."""
 
-    max: int | None = None  # the cap on everything that is carried, as a scaled integer; None means no cap
+    max: Amount | None = None  # the cap on everything that is carried; None means no cap
     # For how many months a carried amount can be used: for a yearly allowance 12, 24 and so on. None means it
     # never expires.
     months: int | None = None
 
 
-class Allowance(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class Allowance(HasAmounts, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """How much of a feature an account may use: by a plan, or by the feature's default."""
 
-    amount: int | None  # the amount per window; None means unlimited
+    amount: Amount | None  # the amount per window; None means unlimited
     # The allowance resets every day, month or year. None makes it a one-time allowance.
     every: Every | None = msgspec.field(default_factory=lambda: "month")
     limit: Limit = "hard"  # "hard" refuses takes beyond the amount; "soft" accepts them as overage
-    max_overage: int | None = None  # soft limits only: the maximum overage per window; None means unlimited
+    max_overage: Amount | None = None  # soft limits only: the most overage per window; None: unlimited
     per_seat: bool = (
         False  # plans only: the subscription's quantity multiplies the amount and the rollover's cap
     )
@@ -258,7 +259,7 @@ class Allowance(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     caps: list[Cap] = []  # plans only; a feature has its own `caps`
     # Soft limits of plans only: the maximum overage of a whole trial, which nobody pays for. None means
     # "unlimited", with a warning.
-    trial_overage: int | Literal["unlimited"] | None = None
+    trial_overage: Amount | Literal["unlimited"] | None = None
 
 
 Term = Literal["month", "year"]
@@ -266,7 +267,7 @@ PlanKind = Literal["base", "add_on", "pack"]
 OnUpgrade = Literal["whole", "prorated"]
 
 
-class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class Plan(HasAmounts, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A named set of allowances to which accounts subscribe. Each change of a plan makes a new version."""
 
     code: str  # the unique identifier
@@ -292,14 +293,14 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
 class Unit(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """What a feature's amounts are shown in.
 
-    With `Unit("USD", 9)`, a rate of 2,500 is $0.0000025, and 5 * 10**9 reads as $5.00.
+    With `Unit("USD", 9)`, `Decimal("5")` and the integer 5 * 10**9 are both $5.00.
     """
 
     name: str  # a currency's code, such as "USD", or a word, such as "credits"
     decimals: int = 0  # of the rates. The feature's amounts have these besides those of its metrics
 
 
-class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class Feature(HasAmounts, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Something that accounts may use: a quantity that metrics draw on, or, without `draws`, a switch."""
 
     code: str  # the unique identifier
@@ -310,7 +311,7 @@ class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     alert_at_percent: list[
         int
     ] = []  # alert when an account has used these percentages of its recurring grants
-    alert_below: list[int] = []  # alert when an account's remaining balance falls below these amounts
+    alert_below: list[Amount] = []  # alert when an account's balance falls below these amounts
     caps: list[Cap] = []  # for every account
     unit: Unit | None = None  # what its amounts are shown in
     name: str = ""  # for display, such as "AI credits"

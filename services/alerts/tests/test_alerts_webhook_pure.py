@@ -318,6 +318,8 @@ def test_the_body_of_an_alert() -> None:
         period_start_ns=1_761_955_200 * SECOND,
         period_end_ns=1_764_547_200 * SECOND,
         triggered_at_ns=1_763_718_123 * SECOND + 45_600_000,
+        decimals=9,
+        unit="USD",
     )
     assert json.loads(body_of(alert)) == {
         "type": "alert.raised",
@@ -338,6 +340,8 @@ def test_the_body_of_an_alert() -> None:
             "event_offset": 120,
             "partition": 3,
             "position": 12,
+            "decimals": 9,
+            "unit": "USD",
         },
     }
     assert body_of(alert) == body_of(alert)

@@ -8,11 +8,11 @@ import msgspec
 import pytest
 
 from tallymark import Period
-from tallymark.answers.feature_usage import ScaledInt
 from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import MetricCode, TextOrNull, Units, read_from
 from tallymark_documents.fields.mirrors import mirrors
 from tallymark_documents.fields.schemas import schema_components
+from tallymark_protocol.amounts import ScaledInt
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):

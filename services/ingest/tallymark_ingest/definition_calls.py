@@ -11,6 +11,7 @@ from functools import partial
 from typing import TypeVar
 
 from tallymark import AsyncClient, internal
+from tallymark_ingest.definitions.feature_units import feature_decimals, feature_units
 from tallymark_ingest.definitions.features import FeatureAdmin
 from tallymark_ingest.definitions.file_values import check_decimals, may_change_units
 from tallymark_ingest.definitions.metrics import Covered, MetricsAdmin
@@ -18,8 +19,9 @@ from tallymark_ingest.definitions.plans import PlanAdmin
 from tallymark_ingest.history.loads import LoadAdmin
 from tallymark_ingest.ingestion.gateway import Gateway
 from tallymark_ingest.leaders import Leaders, seconds_left
+from tallymark_protocol import limits
 from tallymark_protocol.definitions.metrics import MetricRecord
-from tallymark_protocol.errors import TallymarkError, UnavailableError
+from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import (
     BeginsResult,
     BillsPage,
@@ -28,6 +30,8 @@ from tallymark_protocol.messages import (
     FeatureDelete,
     FeatureList,
     FeaturesResult,
+    FeatureUnits,
+    FeatureUnitsGet,
     FeatureUpdate,
     MetricBegins,
     MetricCreate,
@@ -80,6 +84,7 @@ class DefinitionCalls:
         self.metrics = MetricsAdmin(coordinator)
         self.features = FeatureAdmin(coordinator)
         self._plans = PlanAdmin(coordinator, subscribers)
+        self._coordinator = coordinator
         self._leaders = leaders
         self._core = core
         self._loads = loads
@@ -192,16 +197,26 @@ class DefinitionCalls:
     async def _list_features(self, call: FeatureList, origin: Origin) -> FeaturesResult:
         result = await self.features.listed(call)
         permissions = origin.permissions
+        features = [feature for feature in result.features if covers_feature(permissions, feature.code)]
         return FeaturesResult(
-            [feature for feature in result.features if covers_feature(permissions, feature.code)],
+            features,
             {code: found for code, found in result.found.items() if covers_feature(permissions, code)},
+            await feature_decimals(self._coordinator, (feature.code for feature in features)),
         )
+
+    @handles
+    async def _get_units(self, call: FeatureUnitsGet) -> FeatureUnits:
+        if len(call.features) > limits.FEATURES_MAX:
+            raise InvalidRequestError(f"a call names at most {limits.FEATURES_MAX} features")
+        return FeatureUnits(await feature_units(self._coordinator, call.features, with_names=call.with_names))
 
     async def _change_feature(self, change: Awaitable[Feature], origin: Origin) -> FeaturesResult:
         known = self.features.revision
         feature = await change
         await self._announce_features(known, self.features.revision)
-        return FeaturesResult([feature] if covers_feature(origin.permissions, feature.code) else [])
+        if not covers_feature(origin.permissions, feature.code):
+            return FeaturesResult([])
+        return FeaturesResult([feature], decimals=await feature_decimals(self._coordinator, [feature.code]))
 
     @handles
     async def _store_plan(self, call: PlanCreate | PlanUpdate | PlanPreview) -> PlansResult:
@@ -213,13 +228,17 @@ class DefinitionCalls:
 
     @handles
     async def _list_plans(self, call: PlanList) -> PlansResult:
-        return PlansResult(await self._plans.listed(call.code))
+        return await self._plans_result(await self._plans.listed(call.code))
 
     async def _change_plan(self, change: Awaitable[Plan]) -> PlansResult:
         known = self._plans.features_revision
         plan = await change
         await self._announce_features(known, self._plans.features_revision)
-        return PlansResult([plan])
+        return await self._plans_result([plan])
+
+    async def _plans_result(self, plans: list[Plan]) -> PlansResult:
+        codes = (code for plan in plans for code in plan.features)
+        return PlansResult(plans, await feature_decimals(self._coordinator, codes))
 
     async def _announce_features(self, known: int, revision: int) -> None:
         """Have the caller's next events go by the features as of a revision, if it is above a known one."""

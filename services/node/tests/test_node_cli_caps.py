@@ -68,7 +68,7 @@ def test_usage_refusals_and_alerts_name_the_cap(tally, client):
         assert alerts.next(timeout=30)
     tally(*take, "member=bob", "2.5")
     refused = tally(*take, "member=ann", "1", status=1).stdout
-    assert "the cap 'member' has too little left in its window; 0 left of the cap; retry at 20" in refused
+    assert "the cap 'member': 0 left, and this request needs 1; retry at 20" in refused
     refused = json.loads(tally(*take, "member=ann", "1", "--json", status=1).stdout)
     assert (refused["cap"], refused["retry_after"] > 17_000) == ("member", True)
     refusals = client.refusals("acme", "api")

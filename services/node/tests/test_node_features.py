@@ -381,7 +381,7 @@ def test_all_of_it_over_http(client, api):
     found = api("POST", "/v1/take", event | {"id": "r2", "value": 8})[1]
     assert found.pop("resets_at")
     assert found.pop("retry_after") > 0
-    assert "too little left" in found.pop("message")
+    assert "7.75 left, and this request needs 8" in found.pop("message")
     assert found == {
         "allowed": False,
         "left": "7.75",

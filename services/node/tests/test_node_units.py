@@ -50,7 +50,11 @@ def words(result):
     ("typed", "measure", "stored", "shown"),
     [
         ("5", InUnit(9, "USD"), 5 * DOLLAR, "$5.00"),
-        ("$4.9971235", InUnit(9, "USD"), 4_997_123_500, "$4.9971235"),
+        ("$4.9971235", InUnit(9, "USD"), 4_997_123_500, "$5.00"),
+        ("0.7549", InUnit(4, "EUR"), 7_549, "€0.75"),
+        ("0.009", InUnit(3, "USD"), 9, "<$0.01"),
+        ("0", InUnit(9, "USD"), 0, "$0.00"),
+        ("0.009", InUnit(3, "hours"), 9, "0.009 hours"),
         ("¥1200", InUnit(0, "JPY"), 1_200, "¥1,200"),
         ("1200", InUnit(0, "credits"), 1_200, "1,200 credits"),
         ("unlimited", InUnit(9, "USD"), None, "unlimited"),
@@ -159,16 +163,16 @@ def test_the_command_shows_dollars(tally):
     """The account has the default $5.00 and a grant of $2.50, and uses 1,000 tokens."""
     assert words(tally("grants", "create", "acme", "ai", "$2.5", "--id", "gift")) == "granted $2.50 of ai"
     assert "ai gift $2.50 once hard $2.50" in words(tally("grants", "list", "acme", "ai"))
-    assert words(tally("send", "acme", "tokens", 1_000, "--take")) == "stored; $7.4975 left"
+    assert words(tally("send", "acme", "tokens", 1_000, "--take")) == "stored; $7.50 left"
     refused = tally("send", "acme", "tokens", 4_000_000, "--take", "--json", status=1)
     assert json.loads(refused.stdout)["left"] == "7.4975"
     shown = words(tally("entitlement", "acme", "ai"))
-    assert "left $7.4975 used $0.0025" in shown
-    assert "take $10.00 $7.4975 $0.00" in shown
+    assert "left $7.50 used <$0.01" in shown
+    assert "take $10.00 $7.50 $0.00" in shown
     assert json.loads(tally("entitlement", "acme", "ai", "--json").stdout)["left"] == 7_497_500_000
     assert "phone yes €10.00 €0.00 €0.00" in words(tally("entitlement", "acme"))
-    assert "$0.0025 $0.0025 $0.00" in words(tally("entitlement", "acme", "ai", "--period", "current"))
-    assert "$0.0025 $0.0025 $0.00" in words(tally("bills", "show", "acme"))
+    assert "<$0.01 <$0.01 $0.00" in words(tally("entitlement", "acme", "ai", "--period", "current"))
+    assert "<$0.01 <$0.01 $0.00" in words(tally("bills", "show", "acme"))
     (line,) = json.loads(tally("bills", "show", "acme", "--json").stdout)["features"]
     assert (line["used"], line["unit"]) == ("0.0025", "USD")
     assert "daily: $1.00 per day" in words(tally("features", "caps", "set", "acme", "ai", "daily=$1/day"))

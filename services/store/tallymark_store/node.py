@@ -15,7 +15,7 @@ from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import Call, Message
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_runtime.catalogs.erasures import Erasure, ErasureCatalog
-from tallymark_runtime.catalogs.metrics import FeatureCatalog, MetricCatalog, SourceCatalog
+from tallymark_runtime.catalogs.metrics import MetricCatalog, ScaledFeatureCatalog, SourceCatalog
 from tallymark_store import memory_budget
 from tallymark_store.calls.threshold_watch import is_watched
 from tallymark_store.composition import Erasures, StoreParts, background_coroutines, compose
@@ -49,7 +49,7 @@ class StoreNode:
         self.failed = asyncio.Event()
         self.catalog = MetricCatalog(ports.coordinator, self._on_metric_change)
         self.sources = SourceCatalog(ports.coordinator, self._on_sources_change)
-        self.features = FeatureCatalog(ports.coordinator, self._on_features_change)
+        self.features = ScaledFeatureCatalog(ports.coordinator, self._on_features_change)
         self._erasures = Erasures(ErasureCatalog(ports.coordinator, self._on_erasure), {})
         self._erased: set[int] = set()  # the accounts in `_erasures`, for lookups
         self._has_erasure = asyncio.Event()

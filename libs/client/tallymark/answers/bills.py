@@ -14,9 +14,10 @@ import msgspec
 
 from tallymark.answers.corrections import Adjustment, adjustment_of
 from tallymark.answers.feature_lines import FeatureLine, PlanLine, feature_line_of, plan_line_of
-from tallymark.answers.feature_usage import FeatureUsage, ScaledInt
+from tallymark.answers.feature_usage import FeatureUsage
 from tallymark.answers.results import AccountTotal, BreakdownRow, Other, Totals, group_of, totals_of, wide
 from tallymark_protocol import messages
+from tallymark_protocol.amounts import HasAmounts, ScaledInt, with_decimals
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.messages import LineSource
 from tallymark_protocol.model import AggType
@@ -63,7 +64,7 @@ class AdjustmentLine(Adjustment, frozen=True, kw_only=True):
         return in_units(self.change.difference, self.decimals)
 
 
-class Bill(msgspec.Struct, frozen=True, kw_only=True):
+class Bill(HasAmounts, frozen=True, kw_only=True):
     """An account's quantities for one billing period, without prices. Lines without usage are omitted."""
 
     account_id: int
@@ -145,22 +146,29 @@ def account_totals(
     ]
 
 
-def feature_usage_of(
+def feature_usages_of(page: messages.BillsPage) -> list[FeatureUsage]:
+    """Read the features' lines of a page."""
+    sources = {source.uid: source for source in page.sources}
+    return [_feature_usage(bill, line, sources[line.uid]) for bill in page.bills for line in bill.features]
+
+
+def _feature_usage(
     owner: messages.BillInfo | messages.FeatureShare,
     month: messages.FeatureLine | messages.FeatureShare,
-    feature: str,
+    source: LineSource,
 ) -> FeatureUsage:
     """Read a month of an account."""
     included, over = wide(month.included), wide(month.over)
-    return FeatureUsage(
+    result = FeatureUsage(
         account_id=owner.account_id,
         account=name_of(owner),
-        feature=feature,
+        feature=source.code,
         period=Period(month.start_ns, month.end_ns),
         used=included + over,
         included=included,
         over=over,
     )
+    return with_decimals(result, source.decimals or 0)
 
 
 def _usage_line(line: messages.UsageLine, source: LineSource) -> UsageLine:
@@ -187,7 +195,7 @@ def _usage_line(line: messages.UsageLine, source: LineSource) -> UsageLine:
 
 def _feature_line(bill: messages.BillInfo, line: messages.FeatureLine, source: LineSource) -> FeatureLine:
     period = Period(line.start_ns, line.end_ns)
-    accounts = [feature_usage_of(one, one, source.code) for one in line.shares or ()]
+    accounts = [_feature_usage(one, one, source) for one in line.shares or ()]
     return feature_line_of(line, source, bill.account_id, name_of(bill), period, accounts)
 
 

@@ -7,19 +7,20 @@ import datetime as dt
 import msgspec
 
 from tallymark_protocol import messages
+from tallymark_protocol.amounts import HasAmounts, ScaledInt, with_decimals
 from tallymark_protocol.model import Cap
 from tallymark_protocol.periods.instants import from_ns
 
 
-class CapUsage(msgspec.Struct, frozen=True, kw_only=True):
+class CapUsage(HasAmounts, frozen=True, kw_only=True):
     """What is used of a cap in its running window. Amounts are scaled integers, as in `grant`."""
 
     # Of the cap's `per` dimension; None for the whole account, or for events without the dimension.
     value: str | None
-    amount: int | None  # None if unlimited
-    used: int
-    held: int  # by reservations
-    left: int | None  # None if unlimited
+    amount: ScaledInt | None  # None if unlimited
+    used: ScaledInt
+    held: ScaledInt  # by reservations
+    left: ScaledInt | None  # None if unlimited
     resets_at: dt.datetime | None  # when the window ends; None if no window is open
 
 
@@ -36,7 +37,7 @@ class CapState(CapUsage, frozen=True, kw_only=True):
 
 def cap_state_of(info: messages.CapInfo) -> CapState:
     """Read a cap from a message."""
-    return CapState(
+    result = CapState(
         **msgspec.structs.asdict(_usage_of(info.count)),
         feature=info.feature,
         cap=info.cap,
@@ -45,6 +46,7 @@ def cap_state_of(info: messages.CapInfo) -> CapState:
         values=[*map(_usage_of, info.values)],
         value_count=info.value_count,
     )
+    return with_decimals(result, info.decimals)
 
 
 def _usage_of(count: messages.CapCount) -> CapUsage:
@@ -56,15 +58,3 @@ def _usage_of(count: messages.CapCount) -> CapUsage:
         left=None if count.amount is None else max(count.amount - count.used - count.held, 0),
         resets_at=from_ns(count.resets_ns) if count.resets_ns else None,
     )
-
-
-def refusal_text(refusal: messages.CapRefusal) -> str:
-    """Return why a cap has refused, as a sentence."""
-    cap, dimensions = f"the cap {refusal.code!r}", " and ".join(map(repr, refusal.dimensions))
-    return {
-        "full": f"{cap} has too little left in its window",
-        "too_large": f"the amount is larger than {cap} allows in a whole window",
-        "missing": f"{cap} needs the property {dimensions}",
-        "late": f"the timestamp is before the running window of {cap}: omit the timestamp, or use ingest",
-        "values": f"{cap} counts as many values of the account as it can",
-    }[refusal.reason]

@@ -14,6 +14,7 @@ import msgspec
 from tallymark.answers.feature_lines import PlanLine, plan_line_of
 from tallymark.answers.results import StoredEvent, from_message, stored_event_of, wide
 from tallymark_protocol import messages
+from tallymark_protocol.amounts import HasAmounts
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import from_ns
 
@@ -83,7 +84,7 @@ class Correction(msgspec.Struct, frozen=True, kw_only=True):
         return Period(self.terms.choice.start_ns, self.terms.choice.end_ns)
 
 
-class Adjustment(msgspec.Struct, frozen=True, kw_only=True):
+class Adjustment(HasAmounts, frozen=True, kw_only=True):
     """A change to a line of a closed bill.
 
     It is settled on a later bill, by a sender, or by a credit note or an invoice.

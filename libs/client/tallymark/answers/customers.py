@@ -9,13 +9,14 @@ import datetime as dt
 import msgspec
 
 from tallymark.answers.entitlements import Entitlement, entitlement_of
+from tallymark_protocol.amounts import HasAmounts
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
 from tallymark_protocol.messages import CustomerList, CustomerPosition, CustomerRow, CustomersPage
 from tallymark_protocol.periods.instants import from_ns
 from tallymark_protocol.rules.customers import share_of
 
 
-class Customer(msgspec.Struct, frozen=True, kw_only=True):
+class Customer(HasAmounts, frozen=True, kw_only=True):
     """An account in the list of a feature's customers."""
 
     account: str  # the account's name, or its number as text
@@ -28,7 +29,7 @@ class Customer(msgspec.Struct, frozen=True, kw_only=True):
     entitlement: Entitlement  # with `total_used`, `amount`, `overage` and `estimate`
 
 
-class Customers(msgspec.Struct, frozen=True, kw_only=True):
+class Customers(HasAmounts, frozen=True, kw_only=True):
     """A page of a feature's customers."""
 
     rows: list[Customer]

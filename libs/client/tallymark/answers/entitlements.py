@@ -7,12 +7,11 @@ import functools
 import re
 from collections.abc import Callable
 
-import msgspec
-
-from tallymark.answers.caps import refusal_text
 from tallymark.answers.failures import unknown_feature, unknown_metric
 from tallymark.answers.receipt import Receipt
+from tallymark.answers.refusal_texts import refusal_text
 from tallymark.answers.results import StoredEvent
+from tallymark_protocol.amounts import HasAmounts, ScaledFloat, ScaledInt, with_decimals
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY, UNLIMITED
 from tallymark_protocol.errors import (
@@ -31,19 +30,19 @@ from tallymark_protocol.rules.entitlements import is_in_force, sums_of
 NO_ROOM = frozenset({Reason.LIMIT_REACHED, Reason.NO_FEATURE})
 
 
-class Estimate(msgspec.Struct, frozen=True, kw_only=True):
+class Estimate(HasAmounts, frozen=True, kw_only=True):
     """What happens if an account goes on at its recent pace. Amounts are stored values, as in `grant`."""
 
-    per_day: float  # the average usage on the last complete days
+    per_day: ScaledFloat  # the average usage on the last complete days
     # When nothing will be left of the grants or of a cap; None if they last, or have run out already.
     runs_out_at: dt.datetime | None
-    month_total: int  # the usage, with overage, at which the account's billing month will end
+    month_total: ScaledInt  # the usage, with overage, at which the account's billing month will end
     month_ends_at: dt.datetime
     days: int  # how many days the pace rests on; at most 7
     has_run_out: bool = False  # nothing is left, or takes are refused with less than a day's usage left
 
 
-class Entitlement(msgspec.Struct, frozen=True, kw_only=True):
+class Entitlement(HasAmounts, frozen=True, kw_only=True):
     """Whether an account may use a feature now, and how much it has left.
 
     The object is truthy if `allowed` is. Amounts are scaled integers, as in `grant`. A grant's window is its
@@ -51,21 +50,23 @@ class Entitlement(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     allowed: bool  # whether the grants, and the caps on the whole account, allow more now
-    left: int | None  # the remaining amount; None if unlimited
-    used: int  # the amount used from the active grants in their current windows
-    held: int  # what reservations hold of the active grants; not included in `left`
-    overage: int  # usage in the current windows that no grant covered
+    left: ScaledInt | None  # the remaining amount; None if unlimited
+    used: ScaledInt  # the amount used from the active grants in their current windows
+    held: ScaledInt  # what reservations hold of the active grants; not included in `left`
+    overage: ScaledInt  # usage in the current windows that no grant covered
     resets_at: dt.datetime | None  # when the next recurring grant resets; None if none does
     as_of: dt.datetime  # the server's time of the check
     limit: Limit = "hard"  # "soft" if any active grant has a soft limit
     # The overage cap of a soft limit in the current windows; None if there is no cap.
-    max_overage: int | None = None
-    rolled_over: int = 0  # the amount that earlier months have carried into this month, used or not
-    amount: int | None = 0  # what the active grants give in their current windows; None if unlimited
+    max_overage: ScaledInt | None = None
+    rolled_over: ScaledInt = 0  # the amount that earlier months have carried into this month, used or not
+    amount: ScaledInt | None = 0  # what the active grants give in their current windows; None if unlimited
     name: str = ""  # the feature's name for display, if it has one
     is_switch: bool = False  # True if no metric draws on the feature, as on single sign-on or seats
     estimate: Estimate | None = None  # None while there is too little recent usage to go by
-    debt: int = 0  # with `carry_debt`: unpaid excess over a hard limit, which the next one-time grants pay
+    debt: ScaledInt = (
+        0  # with `carry_debt`: unpaid excess over a hard limit, which the next one-time grants pay
+    )
 
     @property
     def total_used(self) -> int:
@@ -76,16 +77,16 @@ class Entitlement(msgspec.Struct, frozen=True, kw_only=True):
         return self.allowed
 
 
-class NearestCap(msgspec.Struct, frozen=True):
+class NearestCap(HasAmounts, frozen=True):
     """The cap with room for the fewest further equal takes. Amounts are scaled integers, as in `grant`."""
 
     code: str
-    amount: int | None  # for each window; None if unlimited
-    left: int  # in the running window, after the take
+    amount: ScaledInt | None  # for each window; None if unlimited
+    left: ScaledInt  # in the running window, after the take
     resets_at: dt.datetime | None  # when the window ends; None if the cap has refused, and waiting won't help
 
 
-class Taken(msgspec.Struct, frozen=True, kw_only=True):
+class Taken(HasAmounts, frozen=True, kw_only=True):
     """The result of `take`, `take_all` or `hold`. The object is truthy if `allowed` is.
 
     The usual reasons for a refusal are `LIMIT_REACHED` and `NO_FEATURE`. `take_all` also reports invalid
@@ -93,16 +94,20 @@ class Taken(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     allowed: bool  # True if the event is stored, by this call or by an earlier call with the same id
-    left: int | None  # the balance after the event, whatever the caps allow; None if unlimited or unknown
+    left: (
+        ScaledInt | None
+    )  # the balance after the event, whatever the caps allow; None if unlimited or unknown
     # When the next recurring grant resets, or for a refusal when another allowance starts before that; None
     # if neither happens.
     resets_at: dt.datetime | None
     reason: Reason | None  # why the event was refused; None if it was not
-    message: str = ""  # the reason as readable text
+    message: str = ""  # the reason as text, fit to show to the customer if a limit is reached
     is_certain: bool = True  # False if the server didn't respond, and `allowed` is the caller's `otherwise`
-    over: int = 0  # the account's overage in the current window, after the event
+    over: ScaledInt = 0  # the account's overage in the current window, after the event
     cap: str | None = None  # the code of the cap that refused the event
-    cap_left: int | None = None  # what is left of that cap in its window, if it refused for lack of units
+    cap_left: ScaledInt | None = (
+        None  # what is left of that cap in its window, if it refused for lack of units
+    )
     retry_at: dt.datetime | None = None  # when a refused event may be allowed; None if waiting won't help
     retry_after: int | None = None  # the same in whole seconds from now, for a `Retry-After` header
     nearest_cap: NearestCap | None = None  # of a take; None if the balance is the nearer limit
@@ -111,20 +116,20 @@ class Taken(msgspec.Struct, frozen=True, kw_only=True):
         return self.allowed
 
 
-class GrantState(msgspec.Struct, frozen=True, kw_only=True):
+class GrantState(HasAmounts, frozen=True, kw_only=True):
     """A grant and its current balance. Amounts are scaled integers, as in `grant`."""
 
     id: EventId | None  # the grant's id; None if the raw event that created the grant was dropped
-    amount: int | None  # the amount per window; None if unlimited
-    left: int | None  # the remaining amount; None if unlimited, 0 if the grant is not active
-    used: int  # the amount used in the current window
-    overage: int  # usage beyond the amount in the current window
+    amount: ScaledInt | None  # the amount per window; None if unlimited
+    left: ScaledInt | None  # the remaining amount; None if unlimited, 0 if the grant is not active
+    used: ScaledInt  # the amount used in the current window
+    overage: ScaledInt  # usage beyond the amount in the current window
     every: Every | None  # how often the grant resets; None for a one-time grant
     starts_at: dt.datetime
     expires_at: dt.datetime | None  # None if the grant never expires
     resets_at: dt.datetime | None  # the next reset; None if there is none
     limit: Limit = "hard"  # a soft limit allows overage
-    max_overage: int | None = None  # the overage cap per window; None if there is no cap
+    max_overage: ScaledInt | None = None  # the overage cap per window; None if there is no cap
     paid: bool = False  # whether the customer has bought the amount
     label: str = ""  # what the customer sees; empty if the grant has no label
 
@@ -153,7 +158,7 @@ class GrantState(msgspec.Struct, frozen=True, kw_only=True):
 def entitlement_of(found: EntitlementResult) -> Entitlement:
     """Return what an account may use by its grants in force, or else by the default allowance."""
     sums = sums_of(found)
-    return Entitlement(
+    result = Entitlement(
         allowed=sums.is_allowed,
         left=sums.left,
         used=sums.used,
@@ -170,6 +175,7 @@ def entitlement_of(found: EntitlementResult) -> Entitlement:
         estimate=None if found.estimate is None else _estimate_of(found.estimate),
         debt=found.debt,
     )
+    return with_decimals(result, found.decimals)
 
 
 def _estimate_of(found: PaceEstimate) -> Estimate:
@@ -225,16 +231,15 @@ def taken_of(receipt: Receipt, now_ns: Callable[[], int]) -> list[Taken]:
     if (only := receipt.room_of_single_event()) is not None:  # what nearly every `take` gets
         left = None if only.left == UNLIMITED else only.left
         nearest = None if only.nearest_cap is None else _nearest_cap(only.nearest_cap)
-        return [
-            Taken(
-                allowed=True,
-                left=left,
-                resets_at=_instant(only.resets_ns),
-                reason=None,
-                over=only.over,
-                nearest_cap=nearest,
-            )
-        ]
+        taken = Taken(
+            allowed=True,
+            left=left,
+            resets_at=_instant(only.resets_ns),
+            reason=None,
+            over=only.over,
+            nearest_cap=nearest,
+        )
+        return [with_decimals(taken, only.decimals)]
     refused = {one.index: (one.reason, without_index(one.message)) for one in receipt.rejected}
     for conflict in receipt.conflicts:
         refused[conflict.index] = Reason.CONFLICT, "another event is stored under this id"
@@ -247,13 +252,17 @@ def taken_of(receipt: Receipt, now_ns: Callable[[], int]) -> list[Taken]:
         cap, retry_ns = None, TIME_END_NS
         if reason == Reason.LIMIT_REACHED and room is not None:
             cap, retry_ns = room.cap, room.resets_ns if room.cap is None else room.cap.retry_ns
+            retry_ns, message = (
+                retry_ns if room.refusal is None else room.refusal.retry_ns,
+                refusal_text(room),
+            )
         found.append(
             Taken(
                 allowed=reason is None,
                 left=None if left == UNLIMITED else left,
                 resets_at=None if room is None else _instant(room.resets_ns),
                 reason=None if reason is None else Reason(reason),
-                message=message if cap is None else refusal_text(cap),
+                message=message,
                 over=0 if room is None else room.over,
                 cap=None if cap is None else cap.code,
                 cap_left=None if cap is None else cap.left,
@@ -264,6 +273,7 @@ def taken_of(receipt: Receipt, now_ns: Callable[[], int]) -> list[Taken]:
                 else max((retry_ns - now_ns()) // SECOND_NS + 1, 1),
             )
         )
+        with_decimals(found[-1], None if room is None else room.decimals)
     return found
 
 

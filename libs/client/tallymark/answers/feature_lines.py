@@ -7,11 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import msgspec
-
-from tallymark.answers.feature_usage import FeatureUsage, ScaledInt
+from tallymark.answers.feature_usage import FeatureUsage
 from tallymark.answers.results import from_message, wide
 from tallymark_protocol import messages
+from tallymark_protocol.amounts import HasAmounts, ScaledInt
 from tallymark_protocol.model import Term
 from tallymark_protocol.periods.boundaries import Period
 
@@ -33,7 +32,7 @@ class FeatureLine(FeatureUsage, frozen=True, kw_only=True):
     debt_paid: ScaledInt = 0
 
 
-class PlanLine(msgspec.Struct, frozen=True, kw_only=True):
+class PlanLine(HasAmounts, frozen=True, kw_only=True):
     """A bill's line for a time in which the account was on a plan."""
 
     plan: str  # the plan's code

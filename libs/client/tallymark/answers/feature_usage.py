@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import datetime as dt
-from typing import Annotated
 
 import msgspec
 
+from tallymark_protocol.amounts import HasAmounts, ScaledInt, with_decimals
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_protocol.messages import BillingResult, RefusalsResult
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import from_ns
-
-ScaledInt = Annotated[int, "scaled"]  # units times 10^decimals; JSON documents have the units
 
 
 class Billing(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,7 +25,7 @@ class Billing(msgspec.Struct, frozen=True, kw_only=True):
     next_time_of_day: dt.time = dt.time()  # takes effect with `next_day`
 
 
-class FeatureUsage(msgspec.Struct, frozen=True, kw_only=True):
+class FeatureUsage(HasAmounts, frozen=True, kw_only=True):
     """An account's usage of a feature in one billing month. Amounts are scaled integers, as in `grant`."""
 
     account_id: int
@@ -39,15 +37,15 @@ class FeatureUsage(msgspec.Struct, frozen=True, kw_only=True):
     over: ScaledInt  # the overage
 
 
-class Refusal(msgspec.Struct, frozen=True, kw_only=True):
+class Refusal(HasAmounts, frozen=True, kw_only=True):
     """A take or a reservation that was refused because the account had too little left."""
 
     at: dt.datetime
-    amount: int  # the requested amount of the feature
-    left: int  # the balance at that time, whatever the caps allowed
-    over: int  # the account's overage at that time; a soft limit refuses at its overage cap
+    amount: ScaledInt  # the requested amount of the feature
+    left: ScaledInt  # the balance at that time, whatever the caps allowed
+    over: ScaledInt  # the account's overage at that time; a soft limit refuses at its overage cap
     cap: str | None = None  # the code of the cap that refused the request
-    cap_left: int | None = None  # what was left of that cap, if it refused for lack of room
+    cap_left: ScaledInt | None = None  # what was left of that cap, if it refused for lack of room
     cap_value: str | None = None  # the member, or other value, for which that cap counts
     is_reservation: bool  # False for a take
 
@@ -62,7 +60,7 @@ class RefusalDay(msgspec.Struct, frozen=True, kw_only=True):
     cap_value: str | None = None  # as in `Refusal`, of the last one
 
 
-class Refusals(msgspec.Struct, frozen=True, kw_only=True):
+class Refusals(HasAmounts, frozen=True, kw_only=True):
     """An account's refused takes and reservations for one feature."""
 
     feature: str
@@ -85,7 +83,7 @@ def billing_of(result: BillingResult) -> Billing:
     )
 
 
-def refusals_of(result: RefusalsResult) -> Refusals:
+def refusals_of(found: RefusalsResult) -> Refusals:
     """Read an account's refusals."""
     last = [
         Refusal(
@@ -98,7 +96,7 @@ def refusals_of(result: RefusalsResult) -> Refusals:
             cap_value=row.cap_value or None,
             is_reservation=row.is_reservation,
         )
-        for row in result.last
+        for row in found.last
     ]
     days = [
         RefusalDay(
@@ -108,11 +106,12 @@ def refusals_of(result: RefusalsResult) -> Refusals:
             cap=row.cap or None,
             cap_value=row.cap_value or None,
         )
-        for row in result.days
+        for row in found.days
     ]
-    return Refusals(
-        feature=result.feature, count=result.count, since=from_ns(result.since_ns), last=last, days=days
+    result = Refusals(
+        feature=found.feature, count=found.count, since=from_ns(found.since_ns), last=last, days=days
     )
+    return with_decimals(result, found.decimals)
 
 
 def is_unknown_call(error: InvalidRequestError) -> bool:

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, TypeVar
 import msgspec
 
 from tallymark_framing.turns import listed
+from tallymark_protocol.amounts import HasAmounts, ScaledInt, with_decimals
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.arithmetic.quotients import NOTHING_HELD, QUOTIENT_DECIMALS, Held, held_of
 from tallymark_protocol.definitions.features import UNLIMITED
@@ -305,7 +306,7 @@ class StoredEvents(list[StoredEvent]):
     next: str
 
 
-class Alert(msgspec.Struct, frozen=True, kw_only=True):
+class Alert(HasAmounts, frozen=True, kw_only=True):
     """A record that an account crossed a metric's threshold or a feature's alert threshold.
 
     `id` is stable across reads, so use it to detect redeliveries. It is built from the partition, the event's
@@ -320,9 +321,9 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     account: str  # the account's name, or its number as text
     metric_code: str
     threshold_code: str
-    threshold_value: int  # as a scaled integer
+    threshold_value: ScaledInt  # as a scaled integer
     period: Period  # the period in which the threshold was crossed
-    value_at_cross: int  # the total after the event that crossed the threshold, as a scaled integer
+    value_at_cross: ScaledInt  # the total after the event that crossed the threshold, as a scaled integer
     first_multiple: int  # the first multiple of `threshold_value` that the event crossed; 1 unless recurring
     last_multiple: int  # the last multiple that the event crossed
     triggered_at: dt.datetime  # when the event was stored
@@ -330,9 +331,9 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     partition: int
     position: int  # the alert's position in the partition's sequence of alerts
     feature: str | None = None  # the feature's code
-    used: int | None = None  # the usage of the active recurring grants, including their overage
-    included: int | None = None  # the amount of those grants; None if unlimited
-    left: int | None = None  # the amount remaining in all active grants; None if unlimited
+    used: ScaledInt | None = None  # the usage of the active recurring grants, including their overage
+    included: ScaledInt | None = None  # the amount of those grants; None if unlimited
+    left: ScaledInt | None = None  # the amount remaining in all active grants; None if unlimited
     # The code of the cap that raised the alert; the three amounts above are then the cap's.
     cap: str | None = None
     cap_value: str | None = None  # the value of that cap's `per` dimension
@@ -533,7 +534,7 @@ def alert_of(record: AlertRecord) -> Alert:
             "cap_value": record.cap_value,
             "runs_out_at": from_ns(record.runs_out_ns) if record.runs_out_ns else None,
         }
-    return Alert(
+    result = Alert(
         id=record.id,
         account_id=record.account_id,
         account=record.account or str(record.account_id),
@@ -550,6 +551,7 @@ def alert_of(record: AlertRecord) -> Alert:
         position=record.position,
         **of_feature,
     )
+    return with_decimals(result, record.decimals)
 
 
 def filters_of(filters: Filters | None) -> list[Filter]:

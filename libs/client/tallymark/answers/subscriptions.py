@@ -8,6 +8,7 @@ import msgspec
 
 from tallymark.answers.results import from_message
 from tallymark_protocol import messages
+from tallymark_protocol.amounts import HasAmounts, with_decimals
 from tallymark_protocol.model import Allowance, PlanKind, Term
 from tallymark_protocol.periods.instants import from_ns
 
@@ -21,7 +22,7 @@ class ScheduledChange(msgspec.Struct, frozen=True, kw_only=True):
     quantity: int | None
 
 
-class Subscription(msgspec.Struct, frozen=True, kw_only=True):
+class Subscription(HasAmounts, frozen=True, kw_only=True):
     """An account's subscription to a plan."""
 
     account_id: int
@@ -44,7 +45,7 @@ class Subscription(msgspec.Struct, frozen=True, kw_only=True):
     term_ends_at: dt.datetime | None = None  # the end of the running term or trial; None if none is running
 
 
-class AllowanceChange(msgspec.Struct, frozen=True, kw_only=True):
+class AllowanceChange(HasAmounts, frozen=True, kw_only=True):
     """How a feature's allowance differs between two versions of a plan."""
 
     from_version: int
@@ -53,7 +54,7 @@ class AllowanceChange(msgspec.Struct, frozen=True, kw_only=True):
     after: Allowance | None
 
 
-class Migration(msgspec.Struct, frozen=True, kw_only=True):
+class Migration(HasAmounts, frozen=True, kw_only=True):
     """What a migration changes, or would change."""
 
     plan: str
@@ -78,7 +79,7 @@ def subscription_of(info: messages.SubscriptionInfo) -> Subscription:
             version=change.version if change.plan else None,
             quantity=change.quantity if change.plan else None,
         )
-    return from_message(
+    result = from_message(
         Subscription,
         info,
         account=info.account or str(info.account_id),
@@ -89,3 +90,4 @@ def subscription_of(info: messages.SubscriptionInfo) -> Subscription:
         anchor=from_ns(info.anchor_ns) if info.anchor_ns else None,
         term_ends_at=from_ns(info.term_ends_ns) if info.term_ends_ns else None,
     )
+    return with_decimals(result, info.decimals)

@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol import messages
+from tallymark_protocol.amounts import HasAmounts, ScaledInt, known_decimals, with_decimals
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.messages import GapKind, WhatIfEffect
 from tallymark_protocol.periods.boundaries import Period
@@ -22,39 +23,41 @@ _FIRST_DAY: Final = dt.date(1970, 1, 1).toordinal()
 _EFFECTS: Final = ("worse", "better", "same")  # in the order of the rows
 
 
-class WhatIfMonth(msgspec.Struct, frozen=True, kw_only=True):
+class WhatIfMonth(HasAmounts, frozen=True, kw_only=True):
     """An account's usage of a feature in one of its billing months."""
 
     period: Period
-    used: int  # `included` plus `over`
-    included: int  # the usage that grants and allowances cover
-    over: int  # the overage, and the usage that a cap refuses
-    beyond_limit: int  # the part of `over` that `take` refuses: beyond a hard limit, `max_overage` or a cap
+    used: ScaledInt  # `included` plus `over`
+    included: ScaledInt  # the usage that grants and allowances cover
+    over: ScaledInt  # the overage, and the usage that a cap refuses
+    beyond_limit: (
+        ScaledInt  # the part of `over` that `take` refuses: beyond a hard limit, `max_overage` or a cap
+    )
 
 
-class WhatIfOutcome(msgspec.Struct, frozen=True, kw_only=True):
+class WhatIfOutcome(HasAmounts, frozen=True, kw_only=True):
     """An account's last months under one plan."""
 
     months: list[WhatIfMonth]  # the current month last
-    over: int  # the sum over the months, as the next field
-    beyond_limit: int
-    from_grants: int  # the usage that grants cover which no plan gives, such as prepaid credits
-    left: int | None  # what is left now, without regard to reservations; None if unlimited
+    over: ScaledInt  # the sum over the months, as the next field
+    beyond_limit: ScaledInt
+    from_grants: ScaledInt  # the usage that grants cover which no plan gives, such as prepaid credits
+    left: ScaledInt | None  # what is left now, without regard to reservations; None if unlimited
     over_from: dt.date | None  # the first day with overage, in the metric's time zone
     refused_from: dt.date | None  # the first day with usage beyond the limit
     are_days_exact: bool  # False if the two days are estimates, as after a change of a rate within a day
 
 
-class WhatIfCap(msgspec.Struct, frozen=True, kw_only=True):
+class WhatIfCap(HasAmounts, frozen=True, kw_only=True):
     """The usage that a new or changed cap would have refused. It is a part of `beyond_limit`."""
 
     cap: str  # the cap's code
-    amount: int
+    amount: ScaledInt
     windows: int  # the number of windows in which the usage exceeded the cap
     refused_from: dt.date
 
 
-class WhatIfAccount(msgspec.Struct, frozen=True, kw_only=True):
+class WhatIfAccount(HasAmounts, frozen=True, kw_only=True):
     """What has happened to an account's usage of a feature, and what would have happened."""
 
     account_id: int
@@ -66,17 +69,17 @@ class WhatIfAccount(msgspec.Struct, frozen=True, kw_only=True):
     caps: list[WhatIfCap]  # the caps that would have refused
 
 
-class WhatIfTotals(msgspec.Struct, frozen=True, kw_only=True):
+class WhatIfTotals(HasAmounts, frozen=True, kw_only=True):
     """All accounts' last months of a feature under one plan."""
 
     accounts_over: int  # the number of accounts with overage
     accounts_refused: int  # the number of accounts with usage beyond a limit, or beyond a new cap
-    over: int
-    beyond_limit: int
+    over: ScaledInt
+    beyond_limit: ScaledInt
     accounts_over_by_month: list[int]  # each account's current month last
 
 
-class WhatIfFeature(msgspec.Struct, frozen=True, kw_only=True):
+class WhatIfFeature(HasAmounts, frozen=True, kw_only=True):
     """The summary for a feature whose allowance changes."""
 
     feature: str
@@ -97,7 +100,7 @@ class WhatIfUnknown(msgspec.Struct, frozen=True, kw_only=True):
     message: str  # the same as readable text
 
 
-class WhatIf(msgspec.Struct, frozen=True, kw_only=True):
+class WhatIf(HasAmounts, frozen=True, kw_only=True):
     """The last months of a plan's accounts, as they were and as they would have been under another plan."""
 
     plan: str  # the code of the plan that was tried
@@ -141,7 +144,7 @@ def _account_of(row: messages.WhatIfRow) -> WhatIfAccount:
         )
         for one in row.caps
     ]
-    return WhatIfAccount(
+    result = WhatIfAccount(
         account_id=row.account_id,
         account=row.account or str(row.account_id),
         feature=row.feature,
@@ -150,6 +153,7 @@ def _account_of(row: messages.WhatIfRow) -> WhatIfAccount:
         what_if=_outcome_of(row.what_if),
         caps=caps,
     )
+    return with_decimals(result, row.decimals)
 
 
 def _outcome_of(replayed: messages.Replayed) -> WhatIfOutcome:
@@ -188,7 +192,7 @@ def _order_of(one: WhatIfAccount) -> tuple[int, int, int, str]:
 
 def _summary_of(feature: str, accounts: list[WhatIfAccount], months: int) -> WhatIfFeature:
     effects = Counter(one.effect for one in accounts)
-    return WhatIfFeature(
+    result = WhatIfFeature(
         feature=feature,
         accounts=len(accounts),
         worse=effects["worse"],
@@ -196,6 +200,7 @@ def _summary_of(feature: str, accounts: list[WhatIfAccount], months: int) -> Wha
         actual=_totals_of(((one.actual, False) for one in accounts), months),
         what_if=_totals_of(((one.what_if, bool(one.caps)) for one in accounts), months),
     )
+    return with_decimals(result, known_decimals(accounts[0]))
 
 
 def _totals_of(outcomes: Iterable[tuple[WhatIfOutcome, bool]], months: int) -> WhatIfTotals:

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from types import GenericAlias
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, get_args, get_type_hints
+
+from tallymark.connections.amounts import CALLER
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -80,7 +83,12 @@ def blocking(
     """Make a method that waits for the result of an asynchronous one."""
 
     def call(self: BlockingCalls, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self._wait(self._begin(method, *args, **kwargs))
+        frame = sys._getframe().f_back
+        token = CALLER.set(frame and (frame.f_code.co_filename, frame.f_lineno, frame.f_globals))
+        try:
+            return self._wait(self._begin(method, *args, **kwargs))
+        finally:
+            CALLER.reset(token)
 
     _dress(call, method, method.__annotations__["return"])
     return call

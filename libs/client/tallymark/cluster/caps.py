@@ -9,6 +9,9 @@ import msgspec
 from tallymark.answers.caps import CapState, cap_state_of
 from tallymark.cluster.conditional_updates import Ask, change
 from tallymark.connections.account_numbers import Account
+from tallymark.connections.amounts import (
+    scaled,
+)
 from tallymark.connections.calls import AsyncCalls
 from tallymark_protocol.definitions.caps import check_cap, check_cap_code
 from tallymark_protocol.errors import NotAllowedError
@@ -82,6 +85,7 @@ class AsyncCaps:
             NotFoundError: no feature has this code.
             InvalidRequestError: the cap is invalid, or the account has too many.
         """
+        cap, timeout = await scaled(self._client, feature, cap, timeout)
         check_cap(cap)
         expires_ns = 0 if expires_at is None else max(instant_of_argument(expires_at), 1)
         try:

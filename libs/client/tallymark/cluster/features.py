@@ -6,8 +6,12 @@ from typing import Any, Final
 
 from tallymark.answers.failures import unknown_feature
 from tallymark.cluster.conditional_updates import Ask, change, delete
+from tallymark.connections.amounts import (
+    scaled_feature,
+)
 from tallymark.connections.calls import AsyncCalls
 from tallymark.connections.gateways import details_repeated
+from tallymark_protocol.amounts import with_decimals
 from tallymark_protocol.definitions.features import check_feature
 from tallymark_protocol.errors import AlreadyExistsError
 from tallymark_protocol.messages import (
@@ -46,12 +50,13 @@ class AsyncFeatures:
             NotFoundError: one of the feature's metrics doesn't exist.
             InvalidRequestError: the definition is invalid.
         """
+        feature, timeout = await scaled_feature(self._client, feature, timeout)
         check_feature(feature)
         try:
             return _single(await self._call(FeatureCreate(feature), FeaturesResult, timeout))
         except AlreadyExistsError as error:
-            if error.identical and details_repeated(error):
-                return feature  # an earlier try of this call created the feature, but its answer was lost
+            if error.identical and details_repeated(error):  # the answer to an earlier try was lost
+                return await self.get(feature.code, timeout=timeout)
             raise
 
     async def update(self, feature: Feature, *, timeout: float | None = None) -> Feature:
@@ -64,6 +69,7 @@ class AsyncFeatures:
             NotFoundError: no feature has this code, or one of the metrics doesn't exist.
             InvalidRequestError: the definition is invalid.
         """
+        feature, timeout = await scaled_feature(self._client, feature, timeout)
         check_feature(feature)
 
         async def attempt(ask: Ask) -> Feature:
@@ -86,7 +92,7 @@ class AsyncFeatures:
     async def list(self, *, timeout: float | None = None) -> list[Feature]:
         """Return all features, sorted by code."""
         found = await self._call(FeatureList(**_KNOWS), FeaturesResult, timeout)
-        return sorted(found.features, key=lambda feature: feature.code)
+        return sorted(_features_of(found), key=lambda feature: feature.code)
 
     async def delete(self, code: str, *, timeout: float | None = None) -> None:
         """Delete a feature, together with its grants and its accounts' monthly usage and overage.
@@ -110,4 +116,11 @@ async def _found(ask: Ask, code: str) -> Found | None:
 
 
 def _single(result: FeaturesResult) -> Feature:
-    return result.features[0]
+    return _features_of(result)[0]
+
+
+def _features_of(result: FeaturesResult) -> list[Feature]:
+    for feature in result.features:
+        with_decimals(feature, result.decimals.get(feature.code))
+        with_decimals(feature.draws, 0 if feature.unit is None else feature.unit.decimals)
+    return result.features

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import datetime as dt
 
-import msgspec
-
 from tallymark.cluster.operations import AsyncOperations
 from tallymark.connections.account_numbers import Account
+from tallymark.connections.amounts import (
+    units_if_quick,
+)
 from tallymark.connections.calls import AsyncCalls
+from tallymark_protocol.amounts import HasAmounts, ScaledInt, with_decimals
 from tallymark_protocol.messages import JoinInfo, JoinList, JoinRequest, JoinsResult, SeparateRequest
 from tallymark_protocol.periods.instants import from_ns
 from tallymark_protocol.wire.codec import decode
 
 
-class Join(msgspec.Struct, frozen=True, kw_only=True):
+class Join(HasAmounts, frozen=True, kw_only=True):
     """The most recent join of an account into another account."""
 
     account: str  # the joined account's name, or its number as text
@@ -24,7 +26,7 @@ class Join(msgspec.Struct, frozen=True, kw_only=True):
     is_joined: bool  # False if the accounts were separated again
     changed_at: dt.datetime  # when the accounts were joined or separated
     # By feature, the credits that this change moved, as scaled integers; None while they are still moving.
-    credits: dict[str, int] | None
+    credits: dict[str, ScaledInt] | None
 
 
 class AsyncJoinCalls:
@@ -86,7 +88,8 @@ class AsyncJoinCalls:
         They are sorted by the joined account's number.
         """
         found = await self._client._call_new(JoinList(), JoinsResult, timeout)
-        return [_join_of(info, {}) for info in found.joins if info.is_joined or info.moved is None]
+        joins = [_join_of(info, {}) for info in found.joins if info.is_joined or info.moved is None]
+        return await self._with_decimals(joins, timeout)
 
     async def _changes(self, number: int, timeout: float | None) -> int:
         """Return how often an account was joined or separated.
@@ -98,7 +101,13 @@ class AsyncJoinCalls:
 
     async def _run(self, request: JoinRequest | SeparateRequest, timeout: float | None) -> Join:
         status = await self._operations._run(request, timeout)
-        return _join_of(decode(JoinInfo, status.result), status.names)
+        join = _join_of(decode(JoinInfo, status.result), status.names)
+        return (await self._with_decimals([join], timeout))[0]
+
+    async def _with_decimals(self, joins: list[Join], timeout: float | None) -> list[Join]:
+        codes = {code for join in joins for code in join.credits or ()}
+        units = await units_if_quick(self._client, codes, timeout) if codes else {}
+        return with_decimals(joins, {code: unit.decimals for code, unit in units.items()})
 
 
 def _join_of(info: JoinInfo, names: dict[int, str]) -> Join:

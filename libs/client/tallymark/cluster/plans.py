@@ -14,9 +14,13 @@ from tallymark.answers.subscriptions import AllowanceChange, Migration, Subscrip
 from tallymark.answers.what_if import WhatIf, what_if_of
 from tallymark.cluster.conditional_updates import Ask, change, delete
 from tallymark.cluster.operations import AsyncOperations
+from tallymark.connections.amounts import (
+    scaled_plan,
+)
 from tallymark.connections.calls import AsyncCalls
 from tallymark.connections.gateways import details_repeated
 from tallymark_protocol import messages
+from tallymark_protocol.amounts import with_decimals
 from tallymark_protocol.definitions.plans import check_name, check_plan, is_same_definition
 from tallymark_protocol.errors import AlreadyExistsError, InvalidRequestError, NotFoundError
 from tallymark_protocol.messages import MigrationResult, PlansResult, SubscriptionsResult
@@ -40,7 +44,7 @@ class AsyncPlans:
 
     async def _ask(self, call: messages.PlanCall, timeout: float | None) -> builtins.list[Plan]:
         found = await self._client._call_new(call, PlansResult, timeout)
-        return found.plans
+        return with_decimals(found.plans, found.decimals)
 
     async def create(self, plan: Plan, *, timeout: float | None = None) -> Plan:
         """Create a plan, and return it with its version.
@@ -51,6 +55,7 @@ class AsyncPlans:
             NotFoundError: one of the plan's features doesn't exist.
             InvalidRequestError: the definition is invalid.
         """
+        plan, timeout = await scaled_plan(self._client, plan, timeout)
         check_plan(plan)
         try:
             return (await self._ask(messages.PlanCreate(plan), timeout))[0]
@@ -70,6 +75,7 @@ class AsyncPlans:
             NotFoundError: no plan has this code, or one of the features doesn't exist.
             InvalidRequestError: the definition is invalid, or is based on an outdated version.
         """
+        plan, timeout = await scaled_plan(self._client, plan, timeout)
         check_plan(plan)
 
         async def attempt(ask: Ask) -> Plan:
@@ -81,7 +87,7 @@ class AsyncPlans:
                 )
             asked = messages.PlanUpdate(msgspec.structs.replace(plan, version=current.version))
             found: PlansResult = await ask(asked, PlansResult)
-            return found.plans[0]
+            return with_decimals(found.plans[0], found.decimals)
 
         return await change(self._client, attempt, timeout)
 
@@ -90,6 +96,7 @@ class AsyncPlans:
 
         Raises as they do.
         """
+        plan, timeout = await scaled_plan(self._client, plan, timeout)
         check_plan(plan)
         return (await self._ask(messages.PlanPreview(plan), timeout))[0]
 
@@ -118,6 +125,7 @@ class AsyncPlans:
             NotFoundError: there is no such plan to replace, no such version, or no such feature.
             InvalidRequestError: the definition is invalid, or a new plan lacks `instead_of`.
         """
+        plan, timeout = await scaled_plan(self._client, plan, timeout)
         check_plan(plan)
         code = plan.code if instead_of is None else instead_of
         listed = None if versions is None else [*versions]

@@ -15,6 +15,7 @@ from tallymark.cluster.conditional_updates import Ask, change, delete
 from tallymark.connections.account_numbers import Account
 from tallymark.connections.calls import AsyncCalls
 from tallymark.reading.alerts import accounts_of, metrics_of
+from tallymark_protocol.amounts import HasAmounts
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, ServerError
 from tallymark_protocol.messages import (
     DeadLettersResult,
@@ -54,7 +55,7 @@ class Webhook(msgspec.Struct, frozen=True, kw_only=True):
         return f"Webhook(id={self.id!r}, url={self.url!r}, pending={self.pending}, dead={self.dead})"
 
 
-class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
+class DeadLetter(HasAmounts, frozen=True, kw_only=True):
     """An alert that could not be delivered to a webhook."""
 
     alert: Alert

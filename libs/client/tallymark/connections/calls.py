@@ -25,7 +25,14 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.limits import ACCOUNT_NAMES_CALL_MAX
-from tallymark_protocol.messages import AccountNumbers, AccountNumbersResult, CallOrder, Message, Topology
+from tallymark_protocol.messages import (
+    AccountNumbers,
+    AccountNumbersResult,
+    CallOrder,
+    FeatureUnit,
+    Message,
+    Topology,
+)
 from tallymark_protocol.values.account_names import account_of, account_to_read, plain_number
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 
@@ -53,6 +60,8 @@ class AsyncCalls:
     _names: NameCache
     _deferred_names: DeferredNames
     _awaits_names = False  # as in `internal.node_client`
+    _warns_of_amounts: bool  # False for Tallymark's own programs, which have read their amounts in units
+    _units: dict[str, tuple[FeatureUnit, float]]  # for that warning, by feature; each with its expiry
     _rng: random.Random
     _loop: asyncio.AbstractEventLoop | None  # None before connect, after a fork, and between two loops
     _timeout: float  # the default of all calls, in seconds

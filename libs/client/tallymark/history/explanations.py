@@ -11,6 +11,7 @@ from tallymark.answers.results import PeriodLike, Refused, Totals, months_of_arg
 from tallymark.connections.account_numbers import Account
 from tallymark.reading.bill_pages import billed_range, line_page
 from tallymark.reading.queries import AsyncQueryCalls
+from tallymark_protocol.amounts import HasAmounts
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
     EventsPage,
@@ -39,7 +40,7 @@ class Line(msgspec.Struct, frozen=True, kw_only=True):
     account: str = ""  # the joined account to which the events were sent; "" for the explained account
 
 
-class Explanation(msgspec.Struct, frozen=True, kw_only=True):
+class Explanation(HasAmounts, frozen=True, kw_only=True):
     """The components of a total at one moment. The lines add up to `value`, with voided lines subtracted."""
 
     account: str

@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from decimal import Decimal
 from typing import overload
 
 from msgspec import UNSET, UnsetType
 
-from tallymark.answers.bills import feature_usage_of
+from tallymark.answers.bills import feature_usages_of
 from tallymark.answers.customers import Customers, customers_of, position_of
 from tallymark.answers.entitlements import Entitlement, GrantState, entitlement_of, granted
 from tallymark.answers.feature_usage import FeatureUsage, Refusals, refusals_of
 from tallymark.answers.results import PeriodLike, months_of_argument
 from tallymark.cluster.operations import AsyncOperations
 from tallymark.connections.account_numbers import Account
+from tallymark.connections.amounts import (
+    scaled,
+)
 from tallymark.limits.reservation_calls import AsyncReservationCalls
 from tallymark.reading.bill_pages import bill_page, bill_pages
 from tallymark.reading.queries import AsyncQueryCalls
+from tallymark_protocol.amounts import with_decimals
 from tallymark_protocol.definitions.features import change_event, grant_event, grants_metric
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
@@ -45,14 +50,14 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         self,
         account: Account,
         feature: str,
-        amount: int | None,
+        amount: int | Decimal | None,
         *,
         id: EventId | None = None,  # noqa: A002 - as in `Event`
         every: Every | None = None,
         starts_at: Instant | None = None,
         expires_at: Instant | None = None,
         limit: Limit = "hard",
-        max_overage: int | None = None,
+        max_overage: int | Decimal | None = None,
         paid: bool = False,
         label: str = "",
         timeout: float | None = None,
@@ -64,8 +69,8 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         Args:
             account: the account's name or number.
             feature: the feature's code.
-            amount: a scaled integer, with the decimals of the feature's metrics and those of its unit: five
-                dollars are `scale(5, 9)`. None means unlimited.
+            amount: a `Decimal` in the feature's unit: five dollars are `Decimal("5")`. An integer is scaled
+                by the decimals of the feature's metrics and its unit. None means unlimited.
             id: an idempotency key that never expires: the grant is made only once. With None, each call makes
                 a new grant.
             every: "day", "month" or "year" makes the grant recurring. It resets relative to its start, or
@@ -85,15 +90,16 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             UnavailableError, OutcomeUnknownError: as for `ingest`. The call is safe to retry if it has an
                 `id`.
         """
+        (whole, most), timeout = await scaled(self, feature, (amount, max_overage), timeout)
         event = grant_event(
             account,
             feature,
-            amount,
+            whole,
             every=every,
             starts_at=starts_at,
             expires_at=expires_at,
             limit=limit,
-            max_overage=max_overage,
+            max_overage=most,
             paid=paid,
             label=label,
             id=self._rng.getrandbits(128) if id is None else id,
@@ -111,10 +117,10 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         feature: str,
         id: EventId,  # noqa: A002 - as in `grant`
         *,
-        amount: int | UnsetType | None = UNSET,
+        amount: int | Decimal | UnsetType | None = UNSET,
         expires_at: Instant | UnsetType | None = UNSET,
         limit: Limit | None = None,
-        max_overage: int | None = None,
+        max_overage: int | Decimal | None = None,
         paid: bool | None = None,
         label: str | None = None,
         timeout: float | None = None,
@@ -130,14 +136,15 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             NotFoundError: there is no such feature, or the account has no grant with this id.
             UnavailableError, OutcomeUnknownError: as for `ingest`; call again.
         """
+        (whole, most), timeout = await scaled(self, feature, (amount, max_overage), timeout)
         event = change_event(
             account,
             feature,
             id,
-            amount=amount,
+            amount=whole,
             expires_at=expires_at,
             limit=limit,
-            max_overage=max_overage,
+            max_overage=most,
             paid=paid,
             label=label,
             id=self._rng.getrandbits(128),
@@ -211,7 +218,7 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         page = await bill_page(
             self, QueryBills(months_of_argument(period), number, [], [feature], by_line=True), timeout
         )
-        return [feature_usage_of(bill, line, feature) for bill in page.bills for line in bill.features]
+        return feature_usages_of(page)
 
     async def list_feature_usage(
         self, feature: str, period: PeriodLike | str, *, timeout: float | None = None
@@ -223,9 +230,8 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         asked = QueryBills(months_of_argument(period), None, [], [feature], by_line=True)
         async with self.operations._reading([grants_metric(feature)], timeout):
             async for page in bill_pages(self, asked, timeout):
-                for bill in page.bills:
-                    for line in bill.features:
-                        yield feature_usage_of(bill, line, feature)
+                for month in feature_usages_of(page):
+                    yield month
 
     async def customers(
         self,
@@ -310,7 +316,8 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             end_offset=made_grants[-1].offset + 1 if made_grants else 0,
         )
         made = {event.offset: event async for event in self._events(asked, timeout)}
-        return [GrantState.of(balance, found.now_ns, made.get(balance.offset)) for balance in made_grants]
+        result = [GrantState.of(balance, found.now_ns, made.get(balance.offset)) for balance in made_grants]
+        return with_decimals(result, found.decimals)
 
     async def _balances(self, account: Account, feature: str, timeout: float | None) -> EntitlementResult:
         number = await self._number_to_read(account, timeout)

@@ -11,6 +11,7 @@ import contextlib
 import datetime as dt
 import logging
 from collections.abc import Coroutine, Mapping
+from decimal import Decimal
 from functools import partial
 from typing import Any, Final
 
@@ -20,6 +21,9 @@ from tallymark.answers.entitlements import Taken, granted
 from tallymark.answers.failures import IngestError
 from tallymark.cluster.features import AsyncFeatures
 from tallymark.connections.account_numbers import Account
+from tallymark.connections.amounts import (
+    scaled,
+)
 from tallymark.events.sender import Flight
 from tallymark.limits.reservations import SECONDS as RESERVED_SECONDS
 from tallymark.limits.reservations import (
@@ -88,7 +92,7 @@ class AsyncReservationCalls(AsyncTakeCalls):
         self,
         account: Account,
         feature: str,
-        amount: int,
+        amount: int | Decimal,
         *,
         id: EventId | None = None,  # noqa: A002 - as in `Event`
         seconds: float = RESERVED_SECONDS,
@@ -105,7 +109,7 @@ class AsyncReservationCalls(AsyncTakeCalls):
         Args:
             account: the account's name or number.
             feature: the feature's code.
-            amount: the most that the block expects to use, as a scaled integer.
+            amount: the most that the block expects to use, as in `grant`.
             id: the reservation's id; None generates an id. Only one block runs under an id, in all processes.
             seconds: how long until the reservation expires.
             properties: those of the usage, such as its member. Caps count the reservation by them.
@@ -126,14 +130,17 @@ class AsyncReservationCalls(AsyncTakeCalls):
             self._ready()
             if not self._is_node:
                 self._start_tracker()  # which settles the block if the loop or the process ends first
+            whole, left_s = await self._reserved(
+                feature, amount, timeout if own_timeout is None else own_timeout
+            )
             key, own_attempt, unanswered = (plain_account(account), feature, name_of(name)), attempt, None
             if id is not None and attempt is None:  # no other block has a generated id
                 unanswered = self._unanswered_attempts.pop(key, None)
                 own_attempt = unanswered or self._new_name()
-            event = _hold_event(account, feature, amount, name, seconds, properties, own_attempt)
+            event = _hold_event(account, feature, whole, name, seconds, properties, own_attempt)
             sent: list[Flight] = []
             try:
-                (answer,) = await self._take([event], timeout if own_timeout is None else own_timeout, sent)
+                (answer,) = await self._take([event], left_s, sent)
             except BaseException as error:
                 if unanswered is None and not any(flight.chunk.sent for flight in sent):
                     raise
@@ -162,7 +169,7 @@ class AsyncReservationCalls(AsyncTakeCalls):
         self,
         account: Account,
         feature: str,
-        amount: int,
+        amount: int | Decimal,
         *,
         id: EventId,  # noqa: A002 - as in `Event`
         seconds: float = RESERVED_SECONDS,
@@ -178,9 +185,18 @@ class AsyncReservationCalls(AsyncTakeCalls):
         A call with the same `id` and `attempt` is a retry, and is allowed again. If two pieces of work can
         have one id, give each a new `attempt`, such as a UUID: only the first is then allowed.
         """
-        event = _hold_event(account, feature, amount, id, seconds, properties, attempt)
+        whole, timeout = await self._reserved(feature, amount, timeout)
+        event = _hold_event(account, feature, whole, id, seconds, properties, attempt)
         (answer,) = await self._take([event], timeout, None)
         return held_or_refused(answer, feature)
+
+    async def _reserved(
+        self, feature: str, amount: int | Decimal, timeout: float | None
+    ) -> tuple[int, float | None]:
+        """Return a reservation's scaled amount, and the rest of the timeout. Less than a cent is usual."""
+        if type(amount) is int:
+            return amount, timeout
+        return await scaled(self, feature, amount, timeout, warns=False)
 
     def _remember_unanswered(self, key: tuple[int | str, str, str], attempt: str) -> None:
         attempts = self._unanswered_attempts

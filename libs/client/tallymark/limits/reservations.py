@@ -17,6 +17,7 @@ from tallymark.answers.entitlements import NO_ROOM, Taken, without_index
 from tallymark.answers.failures import unknown_feature, unknown_metric
 from tallymark.answers.receipt import Receipt
 from tallymark.connections.account_numbers import Account
+from tallymark_protocol.amounts import Decimals, Left, known_decimals, with_decimals
 from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.chunks.sections import GIVE_UP, property_set
 from tallymark_protocol.errors import (
@@ -70,6 +71,7 @@ class AsyncReservation:
         self.id = reservation
         self.left: int | None = None
         self.expires_at: dt.datetime | None = None
+        self._decimals: Decimals = None
         self._hold = hold
         # Queues usage at once, for an id or else a new one. Its last argument says whether the caller was
         # interrupted.
@@ -81,6 +83,11 @@ class AsyncReservation:
         self._stop_following: Callable[[], None] | None = None
         self._used: Counter[str | tuple[str, Properties]] = Counter()
         self._is_active: Callable[[], bool] = bool  # whether this is a model call for which `close` waits
+
+    @property
+    def in_units(self) -> Any:
+        """An object with `left` as a Decimal in the feature's unit."""
+        return with_decimals(Left(self.left), self._decimals).in_units
 
     def use(self, used: Mapping[str, int], properties: Mapping[str, str] | None = None) -> None:
         """Report usage, which is stored when the block exits. Several reports add up.
@@ -116,6 +123,7 @@ class AsyncReservation:
         """
         answer = await self._hold(timeout)
         self.left, self.expires_at = answer.left, answer.resets_at
+        self._decimals = known_decimals(answer)
         self._blocks[self] = None
         return self
 
@@ -346,12 +354,13 @@ def held_or_refused(answer: Taken, feature: str) -> Taken:
         if answer.reason not in NO_ROOM:
             raise InvalidRequestError(answer.message, details={"reason": answer.reason})
         raise LimitReachedError(
-            answer.message if answer.cap else f"the account has {answer.left} of {feature!r:.80} left",
+            answer.message,
             details={
                 "left": answer.left,
                 "cap": answer.cap,
                 "cap_left": answer.cap_left,
                 "retry_after": answer.retry_after,
+                "decimals": known_decimals(answer),
             },
         )
     return answer

@@ -152,7 +152,9 @@ class Shares:
         answer, left = last.answer, last.answer.left
         if left is not None:
             left += answer.rate * (share.remaining if share is last else share.remaining + last.remaining)
-        return Taken(allowed=True, left=left, resets_at=last.resets_at, reason=None, over=answer.over)
+        taken = Taken(allowed=True, left=left, resets_at=last.resets_at, reason=None, over=answer.over)
+        taken.__dict__["_decimals"] = answer.decimals  # `with_decimals` is too slow for a local take
+        return taken
 
     # ------------------------------------------------------------ requests
 

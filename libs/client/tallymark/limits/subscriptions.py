@@ -11,6 +11,9 @@ from tallymark.answers.entitlements import Entitlement, entitlement_of
 from tallymark.answers.subscriptions import Subscription, subscription_of
 from tallymark.cluster.conditional_updates import Ask, change
 from tallymark.connections.account_numbers import Account
+from tallymark.connections.amounts import (
+    scaled_by_feature,
+)
 from tallymark.reading.queries import AsyncQueryCalls
 from tallymark_protocol import messages
 from tallymark_protocol.definitions.plans import check_allowances
@@ -93,6 +96,8 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
             InvalidRequestError: the arguments are invalid, or the change needs raw events that were dropped.
             UnavailableError: no response within the timeout; call again.
         """
+        if overrides:
+            overrides, timeout = await scaled_by_feature(self, overrides, timeout)
         check_allowances(overrides or {})
         kind = messages.Subscribe if anchor is None and term is None else messages.SubscribeWithTerms
         call = kind(
@@ -149,6 +154,8 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
             NotFoundError: there is no such plan or feature, or no account has this name.
             InvalidRequestError: the arguments are invalid, or the account has no subscription to the plan.
         """
+        if overrides:
+            overrides, timeout = await scaled_by_feature(self, overrides, timeout)
         check_allowances(overrides or {})
         own = None if overrides is None else dict(overrides)
         call = messages.SubscriptionUpdate(

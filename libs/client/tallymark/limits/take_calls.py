@@ -25,6 +25,7 @@ from tallymark.limits.unanswered_takes import UnansweredTakes, is_stored
 from tallymark.tracking.calls import AsyncTrackCalls
 from tallymark.tracking.entries import Refund, Withdrawal, plain_account, plain_text
 from tallymark.tracking.queues import held_briefly
+from tallymark_protocol.amounts import known_decimals, with_decimals
 from tallymark_protocol.definitions.features import UNCHECKED
 from tallymark_protocol.errors import (
     BackpressureError,
@@ -309,7 +310,7 @@ class AsyncTakeCalls(AsyncTrackCalls):
         else:
             self._withdraw((*subject, event.id), sent)
         if refusal is not None:
-            return replace(refusal, is_certain=False)
+            return with_decimals(replace(refusal, is_certain=False), known_decimals(refusal))
         return Taken(allowed=allows, left=None, resets_at=None, reason=None, is_certain=False)
 
     def _allow_unchecked(self, event: Event, sent: list[Flight], *, has_own_id: bool) -> None:

@@ -13,9 +13,9 @@ from typing import Any, Final, Union, cast, get_args, get_origin
 import msgspec
 
 from tallymark import Period
-from tallymark.answers.feature_usage import ScaledInt
 from tallymark_documents.fields.conversion import Document, attribute_of
 from tallymark_documents.fields.kinds import Interval, Timestamp, Units
+from tallymark_protocol.amounts import ScaledInt
 
 _TYPES: Final[dict[Any, Any]] = {ScaledInt: Units, Decimal: Units, dt.datetime: Timestamp, Period: Interval}
 _SDK_ONLY: Final = ("account_id", "decimals")  # a document has the account as text, and amounts in units

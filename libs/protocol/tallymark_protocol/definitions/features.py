@@ -310,7 +310,9 @@ def _check_types_of_rates(feature: Feature) -> None:
                     "all other values"
                 )
             if type(rate) is not int:
-                raise _invalid(f"the rate of {value!r:.60} must be a whole number, not {rate!r:.40}")
+                raise _invalid(
+                    f"the rate of {value!r:.60} must be a whole number or a Decimal, not {rate!r:.40}"
+                )
 
 
 def _check_rates(draw: Draw) -> None:
@@ -411,8 +413,7 @@ def check_amount(amount: int | None) -> None:
     if amount is not None and (type(amount) is not int or not 0 <= amount <= limits.VALUE_MAX):
         raise InvalidRequestError(
             f"an amount must be a whole number from 0 to 2^63-1, not {amount!r:.40}: "
-            "for a feature with decimals, such as dollars, it is the scaled integer that `scale(amount, "
-            "decimals)` returns"
+            "in Python, it can also be a Decimal in the feature's unit"
         )
 
 

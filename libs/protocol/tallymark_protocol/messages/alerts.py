@@ -60,6 +60,13 @@ class AlertRecord(Message, frozen=True):
     cap_value: str | None = None
     cap_label: int = 0  # stands for these two within a store
     runs_out_ns: int = 0  # of an alert on the pace: when the grants will be used up
+    decimals: int | None = None  # of the amounts; None: unknown, as for a deleted metric
+    unit: str = ""  # the name of the feature's unit
+
+    @property
+    def metric_uid(self) -> int:
+        """The uid of the metric, which is a part of the id."""
+        return int(self.id.split("-")[3])
 
 
 class AlertsResult(Message, frozen=True):

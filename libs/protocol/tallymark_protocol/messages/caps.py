@@ -72,6 +72,7 @@ class CapInfo(Message, frozen=True):
     count: CapCount
     values: list[CapCount] = []
     value_count: int = 0  # with usage in their running windows
+    decimals: int | None = None  # of the feature's amounts; None: unknown
 
 
 class CapsResult(Message, frozen=True):

@@ -56,6 +56,7 @@ class CapRefusal(Message, frozen=True):
     retry_ns: int  # when the event would be allowed; 2^63-1: never
     dimensions: list[str] = []  # that the cap goes by
     left: int | None = None  # of the cap, in its running window; only for "full" and "too_large"
+    name: str = ""  # for display
 
 
 class CapRoom(Message, frozen=True):
@@ -67,6 +68,16 @@ class CapRoom(Message, frozen=True):
     resets_ns: int  # when there is more room; 2^63-1: never
 
 
+class TakeRefusal(Message, frozen=True):
+    """What a customer is told about a taking event for which the balance or a cap has no room."""
+
+    title: str  # the feature's display name, or its code
+    unit: str  # the name of the feature's unit
+    cost: int
+    is_reservation: bool
+    retry_ns: int  # when the event may be allowed; 2^63-1: never
+
+
 class TakeBalance(Message, frozen=True):
     """What an account has left of a feature after a taking event."""
 
@@ -76,6 +87,8 @@ class TakeBalance(Message, frozen=True):
     over: int = 0  # the overage in the present window
     cap: CapRefusal | None = None
     nearest_cap: CapRoom | None = None
+    decimals: int | None = None  # of the feature's amounts; None: unknown
+    refusal: TakeRefusal | None = None
 
 
 class Receipt(Message, frozen=True):
@@ -121,6 +134,9 @@ class Appended(Message, frozen=True):
     overs: dict[int, int] = {}  # by the position of such an event its overage, unless that is 0
     caps: dict[int, CapRefusal] = {}  # by the position of such an event, where a cap has refused it
     nearest_caps: dict[int, CapRoom] = {}  # by the position of such an event, as in TakeBalance
+    refusals: dict[int, TakeRefusal] = {}  # by the position of such an event, if it lacks room
+    features: list[int] = []  # for each such event, the uid of its feature, or -1
+    decimals: list[int | None] = []  # of these features; added after the judge, which doesn't know them
 
 
 class StoreEvents(NodeCall, frozen=True, tag="store_events"):

@@ -192,6 +192,7 @@ class RefusalsResult(Message, frozen=True):
     since_ns: int = 0  # earlier refusals aren't known
     last: list[RefusalRow] = []  # the newest first
     days: list[RefusalDayRow] = []  # by their last refusals, the newest first
+    decimals: int | None = None  # of the feature's amounts; None: unknown
 
 
 FeatureUsageCall = (

@@ -69,6 +69,7 @@ class EntitlementResult(Message, frozen=True):
     # By the name of each move of debt to or from the account, its revision and its amount (`DebtStep`).
     # None: the feature has never carried debt.
     debt_moves: dict[str, tuple[int, int]] | None = None
+    decimals: int | None = None  # of the feature's amounts; None: unknown
 
 
 class _FeatureChange(Call, frozen=True):
@@ -139,6 +140,32 @@ class FeaturesResult(Message, frozen=True):
 
     features: list[Feature]
     found: dict[str, Found] = {}  # their versions, by code
+    decimals: dict[str, int] = {}  # of the amounts, by feature
+
+
+class FeatureUnitsGet(Call, frozen=True, tag="feature_units_get"):
+    """Ask how the amounts of some features are scaled. The answer is a FeatureUnits."""
+
+    features: list[str]
+    with_names: bool = False  # of the units
+
+    rule = Rule(*Right, accounts=Accounts.UNCHECKED, for_customers=True)
+
+    def _check_metrics(self, permissions: Permissions) -> None:
+        check_metrics(permissions, map(grants_metric, self.features))
+
+
+class FeatureUnit(Message, frozen=True):
+    """How a feature's amounts are scaled and shown."""
+
+    decimals: int  # those of its metrics plus those of its unit
+    name: str = ""
+
+
+class FeatureUnits(Message, frozen=True):
+    """The answer to FeatureUnitsGet."""
+
+    units: dict[str, FeatureUnit]  # by code, of the features that exist
 
 
 class Entitlement(Call, frozen=True, tag="entitlement"):
@@ -177,6 +204,7 @@ class Share(Message, frozen=True):
     now_ns: int
     count_only: bool  # whether each event takes 1 of `granted`, whatever its value
     rate: int = 1  # how much of the feature is reserved for each 1 of `granted`
+    decimals: int | None = None  # of the feature's amounts; None: unknown
 
 
 class SharesInUse(Message, frozen=True):

@@ -87,6 +87,7 @@ class PlansResult(Message, frozen=True):
     """Plans, each with its version."""
 
     plans: list[Plan]
+    decimals: dict[str, int] = {}  # of the amounts, by feature
 
 
 class SubscriberCount(Call, frozen=True, tag="subscriber_count"):
@@ -248,6 +249,7 @@ class SubscriptionInfo(Message, frozen=True):
     anchor_ns: int = 0  # 0: the terms follow the account's billing months
     term: Term = "month"
     term_ends_ns: int = 0  # of the running term; 0: none is running
+    decimals: dict[str, int] = {}  # of the amounts, by feature
 
 
 class SubscriptionsResult(Message, frozen=True):

@@ -72,6 +72,7 @@ class WhatIfRow(Message, frozen=True, array_like=True, gc=False):
     what_if: Replayed
     caps: list[CapExcess]
     account: str = ""  # the account's name, if it has one
+    decimals: int | None = None  # of the feature's amounts; None: unknown
 
 
 class WhatIfGap(Message, frozen=True):

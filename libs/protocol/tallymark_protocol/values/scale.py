@@ -12,6 +12,7 @@ import re
 from decimal import Decimal
 
 from tallymark_protocol import limits
+from tallymark_protocol.amounts import in_units as in_units  # noqa: PLC0414
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import SCALE
 
@@ -77,13 +78,6 @@ def unscale(v: int, decimals: int = DECIMALS) -> Decimal:
         ) from None
     # The constructor keeps every digit; arithmetic would round to the context's precision.
     return Decimal((int(whole < 0), tuple(int(digit) for digit in str(abs(whole))), -decimals))
-
-
-def in_units(v: int, decimals: int) -> Decimal:
-    """Return what `unscale` does, without zeros at the end: `in_units(45_500_000, 6) == Decimal("45.5")`."""
-    whole, fraction = divmod(abs(operator.index(v)), 10**decimals)
-    digits = f"{whole}.{fraction:0{decimals}}".rstrip("0") if fraction else whole
-    return Decimal(f"-{digits}" if v < 0 else digits)
 
 
 def whole_number(total: int | Decimal, decimals: int) -> int:

@@ -11,7 +11,27 @@ from tallymark_protocol.values.scale import in_units
 _CURRENCIES: Final = {"USD": ("$", 2), "EUR": ("€", 2), "GBP": ("£", 2), "JPY": ("¥", 0)}
 
 
+def is_currency(unit: str) -> bool:
+    """Return whether the name of a unit has the form of a currency's code, such as USD or CHF."""
+    return len(unit) == 3 and unit.isascii() and unit.isalpha() and unit.isupper()
+
+
+def is_below_a_cent(amount: int, decimals: int, unit: str) -> bool:
+    """Return whether a stored amount is money, and between 0 and a hundredth of its unit."""
+    return is_currency(unit) and 0 < amount * 100 < int(10**decimals)
+
+
 def amount_in_words(amount: int, decimals: int | None, unit: str = "") -> str:
+    """Return a stored amount for people. A currency with a symbol is rounded half up: `$0.76`, `<$0.01`."""
+    if unit not in _CURRENCIES or (decimals or 0) <= (shown := _CURRENCIES[unit][1]):
+        return exact_amount_in_words(amount, decimals, unit)
+    cent, sign = 10 ** ((decimals or 0) - shown), "-" if amount < 0 else ""
+    if 0 < abs(amount) < cent:
+        return f"{sign}<{exact_amount_in_words(1, shown, unit)}"
+    return sign + exact_amount_in_words((abs(amount) + cent // 2) // cent, shown, unit)
+
+
+def exact_amount_in_words(amount: int, decimals: int | None, unit: str = "") -> str:
     """Return a stored amount with all its digits, in the unit of that name."""
     number = in_units(abs(amount), decimals or 0)
     sign = "-" if amount < 0 else ""

@@ -6,11 +6,11 @@ another gateway.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import msgspec
 
-from tallymark_protocol.definitions.features import FeatureRecord
+from tallymark_protocol.definitions.features import FeatureRecord, grants_metric
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.model import EventSource, Feature
 from tallymark_runtime.cluster.catalog import Catalog, RecordCatalog
@@ -229,3 +229,55 @@ class FeatureCatalog(Catalog):
         if key not in self._records:
             await self.catch_up()
         return self._records.get(key)
+
+
+class ScaledFeatureCatalog(FeatureCatalog):
+    """The features with the decimals of their amounts. A feature appears only when its decimals are known.
+
+    Attributes:
+        decimals: by the uid of each feature.
+    """
+
+    def __init__(self, coordinator: Coordinator, on_change: Callable[[], None] = lambda: None) -> None:
+        super().__init__(coordinator, on_change)
+        self._units = Catalog(coordinator, UNITS)
+        self.decimals: dict[int, int] = {}
+
+    async def start(self) -> None:
+        """Begin to follow; return when the present items are known."""
+        await self._units.start()
+        await super().start()
+
+    async def close(self) -> None:
+        """Stop following."""
+        await super().close()
+        await self._units.close()
+
+    async def _prepare(self, items: Iterable[KeyValue]) -> None:
+        if any(item.create_revision > self._units.revision for item in items):
+            await self._units.renew()
+
+    def on_put(self, item: KeyValue) -> None:
+        """Take a feature that was created or changed."""
+        super().on_put(item)
+        record = self._records[item.key]
+        units = self._units.item(units_key(grants_metric(record.feature.code)))
+        self.decimals.setdefault(record.uid, decimals_of(item, units) or 0)
+
+    def on_delete(self, item: KeyValue) -> None:
+        """Forget a feature that was deleted."""
+        if (record := self._records.get(item.key)) is not None:
+            self.decimals.pop(record.uid, None)
+        super().on_delete(item)
+
+    def decimals_of(self, code: str) -> int | None:
+        """Return the decimals of a feature's amounts; None if the catalog lacks the feature."""
+        record = self.get(code)
+        return None if record is None else self.decimals.get(record.uid)
+
+    def metric_decimals(self, metrics: MetricCatalog, record: MetricRecord) -> int:
+        """Return the decimals of the thresholds of one of a catalog's metrics."""
+        item = metrics.item(metric_key(record.schema.code))
+        if item is None or not record.schema.aggregation.has_values:
+            return 0
+        return decimals_of(item, self._units.item(units_key(record.schema.code))) or 0

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar
 
 import msgspec
@@ -118,8 +118,12 @@ class Catalog:
     def on_delete(self, item: KeyValue) -> None:
         """Take notice that a key was deleted; `item` is its last state. For subclasses."""
 
+    async def _prepare(self, items: Iterable[KeyValue]) -> None:
+        """Read what `on_put` needs for some items; for subclasses."""
+
     async def _list(self) -> None:
         listed = await self.coordinator.range(self._prefix)
+        await self._prepare(listed.items)
         self._take_snapshot(Snapshot(listed.items, listed.revision))
 
     async def _follow(self) -> None:
@@ -127,8 +131,10 @@ class Catalog:
             try:
                 async for news in follow(self.coordinator, self._prefix):
                     if isinstance(news, Snapshot):
+                        await self._prepare(news.items)
                         self._take_snapshot(news)
                         continue
+                    await self._prepare(event.item for event in news)
                     for event in news:
                         if event.item.mod_revision > self.revision:
                             self._take(event.item, deleted=event.kind is EventKind.DELETE)

@@ -45,6 +45,8 @@ class AlertData(msgspec.Struct, frozen=True):
     event_offset: int
     partition: int
     position: int
+    decimals: int | None  # an amount in units is its integer divided by 10^decimals; None: unknown
+    unit: str | None  # the name of a feature's unit
 
 
 class FeatureAlertData(AlertData, frozen=True):
@@ -78,7 +80,7 @@ class AlertMessage(msgspec.Struct, frozen=True):
 
 
 def body_of(alert: AlertRecord) -> bytes:
-    """Return an alert's body: the same bytes at every attempt, unless the account's name is forgotten."""
+    """Return an alert's body: the same bytes at every attempt, unless its account's name or unit changes."""
     raised = utc_text(alert.triggered_at_ns)
     data = AlertData(
         id=alert.id,
@@ -96,6 +98,8 @@ def body_of(alert: AlertRecord) -> bytes:
         event_offset=alert.event_offset,
         partition=alert.partition,
         position=alert.position,
+        decimals=alert.decimals,
+        unit=alert.unit or None,
     )
     if alert.balance is not None:
         included, left = (None if amount == UNLIMITED else str(amount) for amount in alert.balance)

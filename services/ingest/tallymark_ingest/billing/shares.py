@@ -189,6 +189,7 @@ class ShareCalls:
             now_ns=found.now_ns,
             count_only=drawing.count_only,
             rate=rate,
+            decimals=found.decimals,
         )
 
     async def _standing(

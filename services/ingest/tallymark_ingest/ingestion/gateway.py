@@ -468,6 +468,8 @@ class Gateway(AppendSender):
                         appended.overs.get(start, 0),
                         appended.caps.get(start),
                         appended.nearest_caps.get(start),
+                        appended.decimals[start] if start < len(appended.decimals) else None,
+                        appended.refusals.get(start),
                     )
                 )
             else:
@@ -480,6 +482,8 @@ class Gateway(AppendSender):
                         appended.overs.get(at, 0),
                         appended.caps.get(at),
                         appended.nearest_caps.get(at),
+                        appended.decimals[at] if at < len(appended.decimals) else None,
+                        appended.refusals.get(at),
                     )
                     for at, (index, balance) in found
                 ]

@@ -29,7 +29,6 @@ from tallymark_ingest.models.settlements import PricedCall
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     InvalidRequestError,
-    LimitReachedError,
     NotFoundError,
 )
 from tallymark_protocol.limits import VALUE_MAX
@@ -47,7 +46,6 @@ from tallymark_protocol.periods.instants import SECOND_NS, to_ns
 from tallymark_protocol.permissions import EVERYTHING, check_metrics
 from tallymark_protocol.rules.missing_rates import UNRATED_SCHEMA, MissingRate
 from tallymark_protocol.rules.model_calls import MODEL, REPORTED_COST, check_own_properties, draw_of_kind
-from tallymark_protocol.values.units import amount_in_words
 from tallymark_runtime.auth.delegation import on_behalf_of, with_right_to_read
 from tallymark_runtime.server.handlers import Origin, handles
 from tallymark_runtime.system.clock import Clock
@@ -107,12 +105,9 @@ class ModelCalls:
         draws = filter(None, [*rates.draws.values(), draw_of_kind(rates.feature, REPORTED_COST)])
         _check_covered(call, origin, [draw.metric for draw in draws])
         client, model = await self._connected(), max(by_model, key=by_model.__getitem__)
-        try:
-            if others := {name: part for name, part in by_model.items() if name != model}:
-                await _check_caps(client, call, others)
-            held = await _hold(client, call, model, amount)
-        except LimitReachedError as error:
-            raise error if error.cap else _too_little(error, rates, amount) from None
+        if others := {name: part for name, part in by_model.items() if name != model}:
+            await _check_caps(client, call, others)
+        held = await _hold(client, call, model, amount)
         expires_ns = to_ns(held.resets_at or 0)
         reserved_ns = max(expires_ns - round(call.seconds * SECOND_NS), 0)  # the same for a retry
         text = msgspec.json.encode(msgspec.structs.replace(terms, reserved_ns=reserved_ns)).decode()
@@ -265,13 +260,3 @@ def _check_covered(call: ModelCallReserve | ModelCallSettle, origin: Origin, met
     check_metrics(origin.permissions, codes)
     if call.covered is not None:
         check_metrics(EVERYTHING._replace(metrics=frozenset(call.covered)), codes)
-
-
-def _too_little(error: LimitReachedError, rates: Rates, amount: int) -> LimitReachedError:
-    feature = rates.feature
-    left, cost = (
-        amount_in_words(one, rates.decimals, feature.unit.name if feature.unit else "")
-        for one in (error.left or 0, amount)
-    )
-    text = f"the account has {left} of {feature.code!r} left, and this call can cost {cost}"
-    return LimitReachedError(text, details=error.details)

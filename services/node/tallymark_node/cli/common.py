@@ -325,7 +325,7 @@ async def connected(options: Options) -> AsyncIterator[AsyncClient]:
     # Commands report errors in their own words, so the SDK's log messages are dropped.
     logging.getLogger("tallymark").addHandler(logging.NullHandler())
     await probe(options)
-    client = AsyncClient(options.addresses, timeout=options.timeout)
+    client = internal.without_amount_warnings(AsyncClient(options.addresses, timeout=options.timeout))
     progress = OperationProgress()
     internal.report_progress(client, progress.show)
     await client.connect()

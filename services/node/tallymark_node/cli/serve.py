@@ -279,7 +279,7 @@ async def _serve(settings: Settings, file: DefinitionsFile | None, stop: asyncio
 
 async def _apply(settings: Settings, address: str, file: DefinitionsFile | None) -> None:
     """Apply a definitions file to the server that this process has started, with the admin key."""
-    from tallymark import AsyncClient
+    from tallymark import AsyncClient, internal
     from tallymark_framing.addresses import join_address, split_address
     from tallymark_runtime.network.tls import node_context
 
@@ -288,7 +288,9 @@ async def _apply(settings: Settings, address: str, file: DefinitionsFile | None)
     host, port = split_address(address)
     own = join_address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port)  # noqa: S104
     tls = node_context(settings.tls_ca) if settings.tls_cert else False
-    async with AsyncClient([own], key=settings.admin_key or None, tls=tls) as client:
+    async with internal.without_amount_warnings(
+        AsyncClient([own], key=settings.admin_key or None, tls=tls)
+    ) as client:
         await apply_at_start(client, file, print_progress)
 
 

@@ -90,7 +90,7 @@ def _settings(request: dict[str, Any], folder: str) -> Settings:
 
 async def _serve(request: dict[str, Any], folder: str, gateway: socket.socket, api: socket.socket) -> None:
     """Run a server until the next request."""
-    from tallymark import AsyncClient
+    from tallymark import AsyncClient, internal
     from tallymark_node import dev
     from tallymark_node.protection import new_secret
     from tallymark_node.roles import open_coordinator
@@ -107,7 +107,9 @@ async def _serve(request: dict[str, Any], folder: str, gateway: socket.socket, a
         if file is not None:
             # The file's senders and webhooks have the addresses and the secrets of production.
             file.document = msgspec.structs.replace(file.document, senders={}, webhooks={})
-            async with AsyncClient([node.address], key=settings.admin_key, tls=False) as client:
+            async with internal.without_amount_warnings(
+                AsyncClient([node.address], key=settings.admin_key, tls=False)
+            ) as client:
                 await apply_at_start(client, file, lambda _: None)
         _answer({"address": node.address, "url": f"http://{node.api_address}"})
         await asyncio.to_thread(_next_request)

@@ -22,6 +22,7 @@ from tallymark_runtime.server.handlers import Handlers, handles
 from tallymark_store.calls.entitlements import EntitlementCalls
 from tallymark_store.calls.erasures import ErasureCalls
 from tallymark_store.calls.reads import ReadCalls
+from tallymark_store.calls.response_units import response_with_units
 from tallymark_store.calls.status import StatusCalls
 from tallymark_store.engine.store import Store
 from tallymark_store.immutable_files import FileDamagedError
@@ -77,7 +78,7 @@ class Calls:
         with refusing_damage(
             self._store, DamagedError if type(call) in self._reading_files else FileDamagedError
         ):
-            return await self._handlers.answer(call, caller)
+            return response_with_units(self._store, call, await self._handlers.answer(call, caller))
 
     @handles
     async def _tail(self, call: StoreTail, caller: Hashable) -> Message:

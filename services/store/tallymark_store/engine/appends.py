@@ -111,6 +111,7 @@ class Appends:
         on_damage: Callable[[Partition, DamagedError], None],
     ) -> None:
         self._wal = wal
+        self._decimals = definitions.features.decimals
         self._partitions = partitions
         self._catalog = definitions.metrics
         self._features = definitions.features
@@ -325,6 +326,8 @@ class Appends:
             if prepared.refused and self._ledger_keeper.write_refusal_alerts(partition, prepared.refused):
                 prepared = msgspec.structs.replace(prepared, commit_offset=index.log_end)
         count_judged_payload(self._counters, prepared, n)
+        for uid in prepared.answer.features:
+            prepared.answer.decimals.append(self._decimals.get(uid))
         outcomes = prepared.answer.chunks
         if checked is not None and outcomes is not None:
             slots = checked.metrics.slots

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from tallymark_runtime.catalogs.metrics import FeatureCatalog, MetricCatalog, SourceCatalog
+from tallymark_runtime.catalogs.metrics import MetricCatalog, ScaledFeatureCatalog, SourceCatalog
 from tallymark_store.engine.derived_metrics import DerivedMetrics
 
 
@@ -13,5 +13,5 @@ class Definitions(NamedTuple):
 
     metrics: MetricCatalog
     sources: SourceCatalog
-    features: FeatureCatalog
+    features: ScaledFeatureCatalog
     derived_metrics: DerivedMetrics  # computed from `sources`

@@ -169,13 +169,22 @@ def merge_verdicts(answer: Appended, usage: NewUsage, stored: Appended) -> Appen
     chunks = list(answer.chunks)
     chunks[usage.chunk] = outcome
     remaining_after, overs, caps = list(answer.balances), dict(answer.overs), dict(answer.caps)
-    nearest = dict(answer.nearest_caps)
+    nearest, refusals = dict(answer.nearest_caps), dict(answer.refusals)
     for at, (row, remaining) in enumerate(zip(usage.rows, stored.balances, strict=False)):
         if row < len(remaining_after):
             remaining_after[row], overs[row] = remaining, stored.overs.get(at, 0)
             caps |= {row: stored.caps[at]} if at in stored.caps else {}
             nearest |= {row: stored.nearest_caps[at]} if at in stored.nearest_caps else {}
-    return Appended(chunks, answer.base_offset, remaining_after, overs, caps, nearest)
+            refusals |= {row: stored.refusals[at]} if at in stored.refusals else {}
+    return msgspec.structs.replace(
+        answer,
+        chunks=chunks,
+        balances=remaining_after,
+        overs=overs,
+        caps=caps,
+        nearest_caps=nearest,
+        refusals=refusals,
+    )
 
 
 class _VoidLookup:

@@ -29,7 +29,7 @@ from tallymark_protocol.chunks.single_events import (
 )
 from tallymark_protocol.definitions.features import SHARE_PROPERTIES, UNLIMITED, hold_of, is_of_join, terms_of
 from tallymark_protocol.errors import Reason
-from tallymark_protocol.messages import Appended, CapRefusal, CapRoom, ChunkOutcome, RefusalRow
+from tallymark_protocol.messages import Appended, CapRefusal, CapRoom, ChunkOutcome, RefusalRow, TakeRefusal
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
@@ -39,6 +39,7 @@ from tallymark_store.ledger.caps.counter import Caps
 from tallymark_store.ledger.features.draw_tables import MetricDraw, event_cost
 from tallymark_store.ledger.grants.balances import PAST, PRESENT, FeatureBalance
 from tallymark_store.ledger.grants.windows import NOTHING
+from tallymark_store.ledger.reads.retry_times import RetryTimes
 from tallymark_store.ledger.records import Shortage
 from tallymark_store.ledger.updates.grant_changes import was_moved_by_join
 from tallymark_store.partition.prepared import Bytes, Ints
@@ -55,9 +56,9 @@ _COMPETING_DRAWS: Final = {
 
 
 # What an account has after an event: the amount that is left, when it resets, the overage, the cap that
-# refuses the event, and the cap that is nearer than the balance.
-Remaining = tuple[int, int, int, CapRefusal | None, CapRoom | None]
-_NOTHING_REMAINS: Final = (0, TIME_END_NS, 0, None, None)
+# refuses the event, the cap that is nearer than the balance, the feature's uid, and the refusal.
+Remaining = tuple[int, int, int, CapRefusal | None, CapRoom | None, int, TakeRefusal | None]
+_NOTHING_REMAINS: Final = (0, TIME_END_NS, 0, None, None, -1, None)
 _REPEAT: Final = int(Reason.REPEAT)
 _LIMIT_REACHED: Final = int(Reason.LIMIT_REACHED)
 
@@ -67,8 +68,11 @@ def build_append_response(
 ) -> Appended:
     """Return the response to a payload. `remaining_after` has an entry per take, and is empty otherwise."""
     response = Appended(chunks, base_offset)
-    for event, (left, resets_ns, over, cap, nearest) in enumerate(remaining_after):
+    for event, (left, resets_ns, over, cap, nearest, uid, refusal) in enumerate(remaining_after):
         response.balances.append((left, resets_ns))
+        response.features.append(uid)
+        if refusal is not None:
+            response.refusals[event] = refusal
         if over:
             response.overs[event] = over
         if cap is not None:
@@ -221,7 +225,7 @@ def judge_single_take(
             return None
         nearest = _nearest_cap(caps, balance, cost, cost)
     left, resets_ns, over = _remaining_after(balance, cost, 0)
-    return left, resets_ns, over, None, nearest
+    return left, resets_ns, over, None, nearest, ledger.features[drawing.feature_index].uid, None
 
 
 def _nearest_cap(caps: Caps, balance: FeatureBalance, taken: int, cost: int) -> CapRoom | None:
@@ -291,6 +295,29 @@ class _CapJudge:
         """Return the refusing cap's code, what is left of it, and the last event's dimension value."""
         value = parse_properties(self._properties).get(cap.dimensions[0], "") if cap.dimensions else ""
         return cap.code, cap.left, value[: limits.REFUSAL_VALUE_CHARACTERS_MAX]
+
+
+class _Waits:
+    """Tells when the accounts that one payload refuses get more."""
+
+    def __init__(self, ledger: Ledger, append_ns: int) -> None:
+        self._ledger, self._append_ns = ledger, append_ns
+        self._next_grants: dict[tuple[int, int], int] = {}  # by account and feature
+        self._retry_times: dict[tuple[int, int], RetryTimes] = {}
+
+    def with_next_grant(self, account: int, feature_index: int, balance: FeatureBalance) -> FeatureBalance:
+        """Return a balance that resets when the account's next grant starts, if that is earlier."""
+        if (chain := (account, feature_index)) not in self._next_grants:
+            self._next_grants[chain] = self._ledger.next_grant_ns(*chain, self._append_ns)
+        return balance._replace(resets_ns=min(balance.resets_ns, self._next_grants[chain]))
+
+    def retry_ns(self, account: int, feature_index: int, balance: FeatureBalance, cost: int) -> int:
+        """Return when a balance from `with_next_grant` may cover a cost; TIME_END_NS means never."""
+        if balance.resets_ns >= TIME_END_NS:
+            return TIME_END_NS
+        if (chain := (account, feature_index)) not in self._retry_times:
+            self._retry_times[chain] = RetryTimes(self._ledger, *chain, balance.resets_ns)
+        return self._retry_times[chain].retry_ns(cost)
 
 
 def judge_takes(
@@ -379,7 +406,7 @@ def _judge_takes(
     )
     capped = frozenset() if ledger.caps is None else ledger.caps.feature_indexes.intersection(feature_indexes)
     by_caps = _CapJudge(ledger, ledger.caps, data, columns, append_ns) if capped and ledger.caps else None
-    renewals: dict[tuple[int, int], int] = {}  # by account and feature
+    waits = _Waits(ledger, append_ns)
     events = zip(accounts, metrics, values, times, verdicts.tolist(), keys, balances, strict=True)
     for event, (account, metric, value, sent_ns, verdict, key, present) in enumerate(events):
         if only is not None and account not in only:
@@ -408,11 +435,12 @@ def _judge_takes(
         used, reserved = taken.get((account, feature_index, balance.draws_on), (0, 0))
         is_new = verdict == _ACCEPTED and key not in known
         fits = _balance_covers(balance, used + reserved, cost)
-        cap = nearest = None
+        cap = nearest = refusal = None
+        retry_ns = 0  # when the balance may cover the cost, if it doesn't now
         if not fits and (is_new or verdict == _REPEAT):
-            if (account, feature_index) not in renewals:
-                renewals[account, feature_index] = ledger.next_grant_ns(account, feature_index, append_ns)
-            balance = balance._replace(resets_ns=min(balance.resets_ns, renewals[account, feature_index]))
+            balance = waits.with_next_grant(account, feature_index, balance)
+            if only is None:  # a logged refusal gets no response
+                retry_ns = waits.retry_ns(account, feature_index, balance, cost)
         # The response to a retried chunk names the cap too, in case its first attempt was refused.
         if by_caps is not None and feature_index in capped and cost > 0 and (is_new or verdict == _REPEAT):
             cap = by_caps.refusal(
@@ -430,7 +458,17 @@ def _judge_takes(
                 own = cost if is_new and cap is None else 0
                 nearest = _nearest_cap(by_caps.caps, balance, used + reserved + own, cost)
             if cap is not None and not fits:
-                cap = msgspec.structs.replace(cap, retry_ns=max(cap.retry_ns, balance.resets_ns))
+                cap = msgspec.structs.replace(cap, retry_ns=max(cap.retry_ns, retry_ns))
+        record = ledger.features[feature_index]
+        if cap is not None or retry_ns:
+            title, unit = record.feature.name or record.feature.code, record.feature.unit
+            refusal = TakeRefusal(
+                title,
+                unit.name if unit else "",
+                min(cost, limits.VALUE_MAX),
+                is_reservation,
+                retry_ns if cap is None else cap.retry_ns,
+            )
         if is_new:
             if cost < 0:
                 verdicts[event] = int(Reason.VALUE_OUT_OF_RANGE)
@@ -458,7 +496,9 @@ def _judge_takes(
                     refused.append(Refusal(account, feature_index, row, shortage))
         left, resets_ns, over = _remaining_after(balance, used, reserved)
         is_held = is_reservation and not (is_new and (cap is not None or not fits))
-        remaining_after.append((left, until_ns if is_held else resets_ns, over, cap, nearest))
+        remaining_after.append(
+            (left, until_ns if is_held else resets_ns, over, cap, nearest, record.uid, refusal)
+        )
     return remaining_after
 
 

@@ -131,7 +131,7 @@ async def reserve_model_call(context: ApiContext, call: Call) -> Answer:
     try:
         found = await internal.call_new(context.client, asked, ModelCallReserved, limits.CALL_SECONDS)
     except LimitReachedError as error:
-        refusal = refused_reservation(error, error.message, decimals)
+        refusal = refused_reservation(error, decimals)
         return Answer(200, ModelCallAnswer(**msgspec.structs.asdict(refusal)))
     answer = ModelCallAnswer(
         allowed=True,

@@ -158,13 +158,12 @@ async def reserve(context: ApiContext, call: Call) -> Answer:
             attempt=wanted.attempt,
         )
     except LimitReachedError as error:
-        message = error.message if error.cap else "the account has too little left for this reservation"
-        return Answer(200, refused_reservation(error, message, decimals))
+        return Answer(200, refused_reservation(error, decimals))
     left, expires_at = values.shown_amount(found.left, decimals), values.shown_instant(found.resets_at)
     return Answer(200, ReservationAnswer(allowed=True, left=left, expires_at=expires_at))
 
 
-def refused_reservation(error: LimitReachedError, message: str, decimals: int | None) -> ReservationAnswer:
+def refused_reservation(error: LimitReachedError, decimals: int | None) -> ReservationAnswer:
     """Return the document of a reservation for which too little is left."""
     return ReservationAnswer(
         allowed=False,
@@ -172,7 +171,7 @@ def refused_reservation(error: LimitReachedError, message: str, decimals: int | 
         expires_at=None,
         cap=error.cap,
         cap_left=values.shown_amount(error.cap_left, decimals),
-        message=message,
+        message=error.message,
         retry_after=error.retry_after,
     )
 

@@ -342,7 +342,7 @@ def _default(feature: Feature, plan: Plan | None, measure: Measure) -> str:
 
 
 def _alert_thresholds(feature: Feature, measure: Measure) -> str:
-    below = [f"below {amount_text(threshold, measure)}" for threshold in feature.alert_below]
+    below = [f"below {amount_text(threshold, measure, is_exact=True)}" for threshold in feature.alert_below]
     return "; ".join(
         [
             *(f"{threshold}%" for threshold in feature.alert_at_percent),

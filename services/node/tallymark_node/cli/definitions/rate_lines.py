@@ -17,14 +17,14 @@ import tomlkit
 
 from tallymark_protocol.model import Draw
 from tallymark_protocol.rules.model_calls import DOLLARS
-from tallymark_protocol.values.units import amount_in_words
+from tallymark_protocol.values.units import exact_amount_in_words
 
 _EXACT: Final = re.compile(r"(?:, )?rounded up from ([0-9]{1,60}(?:\.[0-9]{1,60}|/[1-9][0-9]{0,60})?)$")
 
 
 def price_text(rate: int, count: int = 10**6) -> str:
     """Return what so many tokens or searches cost at a rate."""
-    return amount_in_words(rate * count, DOLLARS.decimals, DOLLARS.name)
+    return exact_amount_in_words(rate * count, DOLLARS.decimals, DOLLARS.name)
 
 
 class RateLine(NamedTuple):

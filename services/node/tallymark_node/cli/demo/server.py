@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from tallymark import AsyncClient, MetricSchema
+from tallymark import AsyncClient, MetricSchema, internal
 from tallymark_node import output
 from tallymark_node.cli.common import Units, clocks
 from tallymark_node.cli.launcher import until
@@ -68,7 +68,9 @@ async def serve(
         settings = load(None, {}, given)
         async with dev.running(settings, report) as node:
             output.line(f"a server runs at {node.address}; metering {subject}")
-            async with AsyncClient([node.address], timeout=options.timeout) as client:
+            async with internal.without_amount_warnings(
+                AsyncClient([node.address], timeout=options.timeout)
+            ) as client:
                 outcome = await show(client)
             if outcome is None:
                 return 0

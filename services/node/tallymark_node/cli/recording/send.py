@@ -148,9 +148,7 @@ def _show_taken(options: Options, taken: Taken, measure: Measure) -> int | None:
         output.document(json_output.take(taken, measure))
     else:
         outcome = "stored" if taken else f"refused: {taken.message}"
-        if taken.cap_left is not None:
-            outcome += f"; {amount_text(taken.cap_left, measure)} left of the cap"
-        elif taken.left is not None and taken.cap is None:
+        if taken and taken.left is not None:
             outcome += f"; {amount_text(taken.left, measure)} left"
         if taken.retry_at is not None:
             outcome += f"; retry at {output.moment(taken.retry_at)} UTC"

@@ -124,16 +124,17 @@ def allowance_text(allowance: Allowance | None, measure: Measure) -> str:
 def _included_text(allowance: Allowance, measure: Measure) -> str:
     if allowance.amount is None:
         return UNLIMITED
-    text = amount_text(allowance.amount, measure) + " per seat" * allowance.per_seat
+    text = amount_text(allowance.amount, measure, is_exact=True) + " per seat" * allowance.per_seat
     text += f" per {allowance.every}" if allowance.every else ""
     if allowance.limit == "soft":
         most = allowance.max_overage
-        text += ", and overage" + ("" if most is None else f" of {amount_text(most, measure)}")
+        text += ", and overage" + ("" if most is None else f" of {amount_text(most, measure, is_exact=True)}")
     if (in_trial := allowance.trial_overage) is not None:
-        text += f" ({amount_text(in_trial, measure) if isinstance(in_trial, int) else UNLIMITED} in a trial)"
+        most = in_trial if isinstance(in_trial, int) else None
+        text += f" ({amount_text(most, measure, is_exact=True)} in a trial)"
     if (rollover := allowance.rollover) is not None:
         text += ", rolls over"
-        text += "" if rollover.max is None else f" up to {amount_text(rollover.max, measure)}"
+        text += "" if rollover.max is None else f" up to {amount_text(rollover.max, measure, is_exact=True)}"
         text += (
             "" if rollover.months is None else f" for {rollover.months} month{'s' * (rollover.months > 1)}"
         )

@@ -75,12 +75,14 @@ def parse_amount(text: str, measure: Measure) -> int | None:
     return parse.amount(text, decimals or 0)
 
 
-def amount_text(amount: int | None, measure: Measure) -> str:
-    """Return an amount of a feature for people."""
-    from tallymark_protocol.values.units import amount_in_words
+def amount_text(amount: int | None, measure: Measure, *, is_exact: bool = False) -> str:
+    """Return an amount of a feature for people. Money is rounded to cents, unless `is_exact` is set."""
+    from tallymark_protocol.values.units import amount_in_words, exact_amount_in_words
 
     if amount is None:
         return UNLIMITED
     if isinstance(measure, InUnit):
-        return amount_in_words(amount, measure.decimals, measure.name)
+        return (exact_amount_in_words if is_exact else amount_in_words)(
+            amount, measure.decimals, measure.name
+        )
     return output.number(amount, measure or 0)

@@ -88,11 +88,13 @@ def cap_text(cap: Cap, measure: Measure) -> str:
     """Return a cap's terms for people, without its code."""
     if cap.amount is None and not cap.amounts:
         return UNLIMITED
-    text = amount_text(cap.amount, measure) + " of overage" * (cap.counts == "overage")
+    text = amount_text(cap.amount, measure, is_exact=True) + " of overage" * (cap.counts == "overage")
     text += f" per {cap.every}" + " from the first use" * cap.from_first_use
     text += "" if cap.per is None else f" for each {cap.per}"
     text += "".join(f" where {key}={value}" for key, value in cap.where.items())
-    notes = [f"{value}: {amount_text(amount, measure)}" for value, amount in cap.amounts.items()]
+    notes = [
+        f"{value}: {amount_text(amount, measure, is_exact=True)}" for value, amount in cap.amounts.items()
+    ]
     if len(notes) > _AMOUNTS_SHOWN_MAX:
         notes = [f"{len(notes):,} values have other amounts"]
     notes += ["also events without the dimension"] * (cap.if_missing == "share")

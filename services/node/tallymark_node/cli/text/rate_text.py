@@ -79,4 +79,4 @@ def _quantity(draw: Draw, unit: Unit) -> tuple[int, str]:
 
 
 def _price(rate: int, unit: Unit) -> str:
-    return amount_text(rate, InUnit(unit.decimals, unit.name))
+    return amount_text(rate, InUnit(unit.decimals, unit.name), is_exact=True)

@@ -254,6 +254,7 @@ class Caps:
                     state[CapState.RETRY_NS],
                     [*filter(None, [cap.per]), *cap.where],
                     None if state[CapState.LEFT] < 0 else state[CapState.LEFT],
+                    cap.name,
                 )
             self._serve_core_request(found, TENTATIVE, now_ns)
         return None
