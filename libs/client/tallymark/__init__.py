@@ -49,6 +49,7 @@ from tallymark.answers.results import (
     Totals,
     Usage,
 )
+from tallymark.answers.spend import Spend, SpendRow
 from tallymark.answers.subscriptions import AllowanceChange, Migration, ScheduledChange, Subscription
 from tallymark.answers.what_if import (
     WhatIf,
@@ -260,6 +261,8 @@ __all__ = [
     "Senders",
     "ServerError",
     "SettledAdjustments",
+    "Spend",
+    "SpendRow",
     "Statement",
     "StoredEvent",
     "StoredEvents",

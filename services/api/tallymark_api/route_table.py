@@ -23,6 +23,7 @@ from tallymark_api.routes.allowances import (
     model_calls,
     plans,
     shares,
+    spend,
     subscriptions,
     takes,
 )
@@ -70,6 +71,7 @@ ROUTES: Final[list[Route]] = [
     *entitlements.ROUTES,
     *customer_view.ROUTES,
     *feature_usage.ROUTES,
+    *spend.ROUTES,
     *takes.ROUTES,
     *shares.ROUTES,
     *model_calls.ROUTES,

@@ -299,6 +299,7 @@ RULES = {
     "GET /v1/feature-usage": Rule(
         "r", "amc", "?account=acme&feature=plan", None, lambda c: c.feature_usage("acme", "plan", "current")
     ),
+    "GET /v1/spend": Rule("r", "amc", "?account=acme&feature=plan", None, lambda c: c.spend("acme", "plan")),
     "GET /v1/refusals": Rule(
         "r", "am", "?account=acme&feature=plan", None, lambda c: c.refusals("acme", "plan")
     ),

@@ -13,6 +13,7 @@ from tallymark_protocol.messages import (
     QueryEvents,
     QueryLatest,
     QueryRealtime,
+    QuerySpend,
     QueryStatement,
     QuerySums,
     QueryTop,
@@ -33,6 +34,7 @@ KINDS: dict[type[Call], str] = {
     QueryStatement: "statement",
     QueryAlerts: "alerts",
     QueryBills: "bills",
+    QuerySpend: "spend",
 }
 
 

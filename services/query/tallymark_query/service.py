@@ -58,6 +58,7 @@ from tallymark_query.bills.calls import BillCalls
 from tallymark_query.bills.dependencies import Surroundings
 from tallymark_query.counters import QueryCounters
 from tallymark_query.joined_reads import JoinedReads
+from tallymark_query.spend import SpendCalls
 from tallymark_runtime.auth.access import OPEN, Guard
 from tallymark_runtime.catalogs.joins import JoinCatalog
 from tallymark_runtime.catalogs.metrics import MetricCatalog, UnitsCatalog
@@ -116,7 +117,7 @@ class QueryService(HandlerBase):
         self._access = guard.access
         around = Surroundings(coordinator, clock, self._asking, self._joins, self._metrics)
         self._bills = BillCalls(around, config.partition_count, self._metric)
-        self._handlers = Handlers(self, self._bills)
+        self._handlers = Handlers(self, SpendCalls(around, config.partition_count, self._metric), self._bills)
         self._passed_on = 0  # questions under way without a task
 
     async def start(self) -> None:

@@ -32,6 +32,7 @@ from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.retention import RetentionCalls
 from tallymark_store.calls.single_changes.calls import SingleChanges
 from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
+from tallymark_store.calls.spend.calls import SpendCalls
 from tallymark_store.calls.status import StatusCalls
 from tallymark_store.calls.threshold_watch import ThresholdWatch
 from tallymark_store.calls.withdrawals import WithdrawalCalls
@@ -400,7 +401,7 @@ def _make_calls(
         StatusCalls(base.files, checkpointer, capacity, node_id=config.node_id),
         EntitlementCalls(parts, ports.rng),
         ErasureCalls(store, *base.erasures, purger, partition_count=partition_count),
-        reading_files=[corrections, single_changes],
+        reading_files=[corrections, single_changes, SpendCalls(parts)],
         others=[
             NameCalls(store, lease, partition_count=partition_count, names_max=names_max),
             backups,

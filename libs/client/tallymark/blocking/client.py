@@ -365,6 +365,7 @@ class Client(BlockingCalls):
     refusals = blocking(AsyncClient.refusals)
     bill = blocking(AsyncClient.bill)
     bills = iterating(AsyncClient.bills)
+    spend = blocking(AsyncClient.spend)
     close_bills = blocking(AsyncClient.close_bills)
     advance_clock = blocking(AsyncClient.advance_clock)
     list_billed = iterating(AsyncClient.list_billed)

@@ -7,12 +7,21 @@ from collections.abc import AsyncIterator, Sequence
 from msgspec.structs import replace
 
 from tallymark.answers.bills import Bill, Closed, account_totals, bills_of, name_of
-from tallymark.answers.results import AccountTotal, PeriodLike, from_message, months_of_argument
+from tallymark.answers.results import (
+    AccountTotal,
+    Filters,
+    PeriodLike,
+    filters_of,
+    from_message,
+    months_of_argument,
+)
+from tallymark.answers.spend import Spend
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
 from tallymark.reading.bill_pages import bill_page, bill_pages
+from tallymark.reading.spend import read_spend
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.messages import CloseRequest, ClosingResult, QueryBills
+from tallymark_protocol.messages import CloseRequest, ClosingResult, QueryBills, QuerySpend
 from tallymark_protocol.periods.bill_periods import named_month
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.totals.bill_lines import is_empty
@@ -103,6 +112,54 @@ class AsyncBillCalls(AsyncClusterCalls):
         async for page in bill_pages(self, asked, timeout):
             for bill in bills_of(page):
                 yield bill
+
+    async def spend(
+        self,
+        account: Account | None,
+        feature: str,
+        period: PeriodLike | str = "current",
+        *,
+        group_by: Sequence[str] | str = (),
+        unit: str | None = None,
+        time_zone: str | None = None,
+        filters: Filters | None = None,
+        limit: int | None = None,
+        billed: bool = False,
+        timeout: float | None = None,
+    ) -> Spend:
+        """Return a feature's usage in its unit, such as dollars, with each event at the rate of its time.
+
+        Args:
+            account: the account's name or number; None for all accounts.
+            feature: the feature's code.
+            period: any range, or a name such as "2026-11", by the calendar of the feature's time zone. For
+                one account, "current" and "last" name its bills.
+            group_by: dimension keys, "metric" and "account".
+            unit: "day" or "month", for a row for each.
+            time_zone: of these days or months; by default the feature's.
+            filters: by dimension key or "metric", as in `query`.
+            limit: the most rows. With `group_by="account"`, the result is a ranking.
+            billed: whether the period names bills, as in `bills`. The rows then add up to their `used`, with
+                the adjustments of these lines.
+            timeout: in seconds, including retries.
+
+        Raises:
+            NotFoundError: no feature has this code.
+            InvalidRequestError: no metric of the feature has a dimension, or the range or a filter divides
+                usage whose raw events are gone.
+        """
+        asked = QuerySpend(
+            feature,
+            months_of_argument(period),
+            None if account is None else await self._number_of(account, timeout),
+            group_by=_listed(group_by),
+            filters=filters_of(filters),
+            unit=unit,
+            zone=time_zone or "",
+            limit=limit,
+            is_billed=billed,
+        )
+        return await read_spend(self, asked, timeout)
 
     async def close_bills(
         self, month: str, *, account: Account | None = None, timeout: float | None = None

@@ -50,6 +50,7 @@ from tallymark_protocol.messages.plans import *
 from tallymark_protocol.messages.retention import *
 from tallymark_protocol.messages.senders import *
 from tallymark_protocol.messages.single_changes import *
+from tallymark_protocol.messages.spend import *
 from tallymark_protocol.messages.totals import *
 from tallymark_protocol.messages.what_if import *
 

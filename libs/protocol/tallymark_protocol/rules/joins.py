@@ -226,6 +226,10 @@ class Joins:
         """Return the other accounts for which an account's events count at some time."""
         return sorted({term.into_id for term in self._own.get(account_id, ())})
 
+    def paid_ranges(self, account_id: int, uid: int) -> list[tuple[int, int, int]]:
+        """Return the start, the end and the paying account of each of an account's terms for a metric."""
+        return [(*term.range_of(uid), term.into_id) for term in self._own.get(account_id, ())]
+
     def joined_into(self, account_id: int) -> list[int]:
         """Return the other accounts whose events count for an account at some time."""
         return list(self._others.get(account_id, ()))

@@ -14,8 +14,9 @@ from typing import Final
 
 from tallymark_protocol.chunks.events import Body, seal
 from tallymark_protocol.errors import NotAllowedError
-from tallymark_protocol.messages import Call, FrameType, Message, MetricList, QueryBills
+from tallymark_protocol.messages import Call, FrameType, Message, MetricList, QueryBills, QuerySpend
 from tallymark_protocol.permissions import EVERYTHING, Permissions, Right
+from tallymark_protocol.totals.spend_rows import needs_metrics
 from tallymark_runtime.auth.access import allows_without_parsing, check_call, check_events
 
 _permissions: Final = ContextVar("permissions", default=EVERYTHING)
@@ -80,8 +81,12 @@ class CallersRights:
         assert isinstance(message, Call), "clients send calls"
         covered = _permissions.get().metrics
         # A query node would show a node everything.
-        if isinstance(message, QueryBills) and covered is not None:
-            named = message.metrics is not None and message.features is not None
+        if isinstance(message, QueryBills | QuerySpend) and covered is not None:
+            named = (
+                None not in (message.metrics, message.features)
+                if isinstance(message, QueryBills)
+                else not needs_metrics(message)
+            )
             if not named and (message.covered is None or not covered.issuperset(message.covered)):
                 raise NotAllowedError("the key is bound to metrics: name them")
         # Nearly all work needs the metrics' definitions. The routes that list them leave out those that a key

@@ -30,6 +30,7 @@ from tallymark_protocol.messages import (
     StoreEvents,
     StoreNameList,
     StoreRealtime,
+    StoreSpend,
     StoreTotals,
 )
 from tallymark_protocol.wire.codec import decode, encode
@@ -40,7 +41,7 @@ from tallymark_runtime.server.frame_server import call_deadline
 from tallymark_runtime.stores.connections import StoreConnections
 
 T = TypeVar("T")
-Question = StoreTotals | StoreRealtime | StoreEvents | StoreAlerts | StoreNameList | StoreBills
+Question = StoreTotals | StoreRealtime | StoreEvents | StoreAlerts | StoreNameList | StoreBills | StoreSpend
 
 RETRY_S: Final = 0.02  # between attempts to reach a partition's leader; doubled up to ...
 RETRY_MAX_S: Final = 0.5

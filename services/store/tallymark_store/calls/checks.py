@@ -34,3 +34,22 @@ async def find_metric(store: Store, code: str) -> MetricRecord:
     if record is None:
         raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
     return record
+
+
+async def find_feature_index(store: Store, partition: Partition, code: str) -> int:
+    """Return a feature's index in the ledger, first writing the feature to the log if needed."""
+    record = await store.features.fetch(code)
+    if record is None:
+        raise NotFoundError(f"there is no feature {code!r:.80}", code=ErrorCode.NOT_FOUND)
+    uid = record.uid
+    feature_index = partition.judged.ledger.feature_index_of(uid)
+    if feature_index < 0:
+        store.raise_rules(partition)
+        store.control_records.refresh_schemas(store.leading(partition.partition))
+        feature_index = partition.judged.ledger.feature_index_of(uid)
+    if feature_index < 0:
+        raise UnavailableError(
+            "features require all stores in the cluster to run a release that supports them: finish the "
+            "upgrade"
+        )
+    return feature_index

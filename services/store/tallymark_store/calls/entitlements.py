@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol.definitions.caps import has_budget_alerts
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError, UnavailableError
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import (
     AuditEntry,
     BillingGet,
@@ -54,7 +54,7 @@ from tallymark_store.calls.audited_changes import AuditedChanges
 from tallymark_store.calls.billing_days import checked_billing_change, zone_of
 from tallymark_store.calls.bills.layouts import check_tracks_usage
 from tallymark_store.calls.call_orders import LatestCalls
-from tallymark_store.calls.checks import check_still_leading, find_metric, require_rules
+from tallymark_store.calls.checks import check_still_leading, find_feature_index, find_metric, require_rules
 from tallymark_store.calls.customer_calls import CustomerCalls
 from tallymark_store.calls.customer_lists import CustomerLists
 from tallymark_store.calls.deleted_months import check_feature_months_kept
@@ -88,6 +88,7 @@ class EntitlementCalls:
     def __init__(self, parts: LeaderParts, rng: random.Random) -> None:
         self._parts = parts
         self._store = parts.store
+        self._feature_index_of = functools.partial(find_feature_index, parts.store)
         self._latest_calls = LatestCalls()
         self._lists = CustomerLists(parts.store)
         self._customers = CustomerCalls()
@@ -371,21 +372,3 @@ class EntitlementCalls:
             )
             for code, feature_index in feature_indexes.items()
         }
-
-    async def _feature_index_of(self, partition: Partition, code: str) -> int:
-        """Return a feature's index in the ledger, first writing the feature to the log if needed."""
-        record = await self._store.features.fetch(code)
-        if record is None:
-            raise NotFoundError(f"there is no feature {code!r:.80}", code=ErrorCode.NOT_FOUND)
-        uid = record.uid
-        feature_index = partition.judged.ledger.feature_index_of(uid)
-        if feature_index < 0:
-            self._store.raise_rules(partition)
-            self._store.control_records.refresh_schemas(self._store.leading(partition.partition))
-            feature_index = partition.judged.ledger.feature_index_of(uid)
-        if feature_index < 0:
-            raise UnavailableError(
-                "features require all stores in the cluster to run a release that supports them: finish the "
-                "upgrade"
-            )
-        return feature_index

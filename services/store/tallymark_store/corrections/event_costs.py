@@ -87,7 +87,7 @@ def all_event_costs(versions: Versions, feature_index: int, slot: UsageSlot, eve
     ):
         if len(within := _within_range_of(np.array(bounds, np.int64), numbers)):
             traits.append(within.searchsorted(numbers, side="right"))
-    kinds, samples = _group_equal_events(traits, len(times_ns))
+    kinds, samples = group_equal_events(traits, len(times_ns))
     charges = np.zeros((3, len(samples)), np.int64)  # rows: rate, source, precedes_feature
     for kind, sample in enumerate(samples.tolist()):
         when = events.offsets.item(sample), events.times_ns.item(sample), events.stored_ns.item(sample)
@@ -108,7 +108,7 @@ def all_event_costs(versions: Versions, feature_index: int, slot: UsageSlot, eve
     return Costs(events.accounts, times_ns, amounts, sources, precedes)
 
 
-def _group_equal_events(traits: Sequence[Ints], count: int) -> tuple[Ints, Ints]:
+def group_equal_events(traits: Sequence[Ints], count: int) -> tuple[Ints, Ints]:
     """Group the events that are equal in all `traits`, which are columns of small integers.
 
     Returns each event's group number, and the index of one sample event per group.

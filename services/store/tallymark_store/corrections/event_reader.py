@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import compress
-from typing import Protocol, TypeVar
+from typing import Final, NoReturn, Protocol, TypeVar
 
 import numpy as np
 
@@ -13,6 +13,7 @@ from tallymark_core.layouts import ScanRow
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.definitions.voids import voided_place
+from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.messages import EventRecord, StoreTotals, TotalsResult
 from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 from tallymark_store.corrections.selection import (
@@ -28,9 +29,12 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.raw_reads import RawReads, Window
 from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.scan.erased_events import without_erased
+from tallymark_store.queries.scan.value_pages import ValueNumbers, Values
 from tallymark_store.queries.stepped_reads import SteppedRead
 
 Answer = TypeVar("Answer")
+
+SEPARATE_SCANS_MAX: Final = 16  # up to this many accounts are scanned separately; more share one scan
 
 
 class StoreReads(Protocol):
@@ -52,6 +56,42 @@ class StoreReads(Protocol):
 
         `plan` creates the read unless `first` is given, and creates it again after a damaged archive file.
         """
+
+
+async def event_pages(
+    reads: StoreReads, partition: Partition, slot: int, window: Window
+) -> AsyncIterator[list[EventRecord]]:
+    """Yield a window's events in pages, in offset order."""
+    first: int | None = window.offsets[0]
+    while first is not None:
+        rest = window._replace(offsets=(first, window.offsets[1]))
+        page = await reads.run(partition, partial(reads.of(partition).raw.events, slot, rest))
+        yield page.events
+        first = page.next_offset
+
+
+async def value_pages(
+    reads: StoreReads,
+    partition: Partition,
+    slot: int,
+    window: Window,
+    choices: Mapping[str, Sequence[str]],
+    numbered: Sequence[ValueNumbers] = (),
+) -> AsyncIterator[Values]:
+    """Yield a window's events as pages of columns; see `ValuesScan`."""
+    scan = reads.of(partition).raw.values(slot, window, choices, numbered)
+    while not scan.is_over:
+        yield await reads.run(partition, _refuse_replan, SteppedRead([scan], scan.values))
+
+
+def _refuse_replan() -> NoReturn:
+    """Raise instead of planning a scan again after damage: the scan's earlier pages are already counted."""
+    raise UnavailableError("a file of the archive was damaged while usage was being measured: try again")
+
+
+def is_loss_of_events(error: TallymarkError) -> bool:
+    """Return whether raw events are gone for good. Damage can be repaired, so a recount waits for that."""
+    return not error.retriable and error.code != ErrorCode.PARTITION_DAMAGED
 
 
 def time_range_of(events: Iterable[SlotEvent]) -> tuple[int, int]:
@@ -119,12 +159,9 @@ class EventReader:
         self, slot: int, window: Window, consume: Callable[[list[EventRecord]], object]
     ) -> None:
         """Pass a window's events to `consume`, one page at a time. `consume` runs in a thread."""
-        first: int | None = window.offsets[0]
-        while first is not None:
-            rest = window._replace(offsets=(first, min(window.offsets[1], self.end)))
-            page = await self.run(partial(self.raw.events, slot, rest))
-            await self.offload(consume, without_erased(self.erased, page.events))
-            first = page.next_offset
+        window = window._replace(offsets=(window.offsets[0], min(window.offsets[1], self.end)))
+        async for events in event_pages(self._reads, self.partition, slot, window):
+            await self.offload(consume, without_erased(self.erased, events))
 
     async def events(
         self, slot: int, window: Window, is_wanted: Callable[[EventRecord], bool]

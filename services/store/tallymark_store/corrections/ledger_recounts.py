@@ -14,11 +14,12 @@ from collections.abc import Container, Mapping, Sequence
 from typing import Final
 
 from tallymark_framing.shields import shield
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
+from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.periods.bill_periods import FIRST_MONTH
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_runtime.system.loops import shared_task
+from tallymark_store.corrections.event_reader import is_loss_of_events
 from tallymark_store.corrections.leadership import check_generation, wait_folded
 from tallymark_store.corrections.usage_rows import DraftMeasurement, Measurement
 from tallymark_store.corrections.work import Tools
@@ -265,7 +266,7 @@ class LedgerRecounts:
         try:
             measured = await measurement.run()
         except (InvalidRequestError, UnavailableError) as error:
-            if not _is_loss_of_events(error):
+            if not is_loss_of_events(error):
                 raise
             if len(times) > 1:  # bisect: other accounts may still have their raw events
                 for half in (chains[::2], chains[1::2]):
@@ -297,11 +298,6 @@ class LedgerRecounts:
         try:
             return (await measurement.run())[terms.account]
         except (InvalidRequestError, UnavailableError) as error:
-            if not _is_loss_of_events(error):
+            if not is_loss_of_events(error):
                 raise
             return None
-
-
-def _is_loss_of_events(error: TallymarkError) -> bool:
-    """Return whether raw events are gone for good. Damage can be repaired, so a recount waits for that."""
-    return not error.retriable and error.code != ErrorCode.PARTITION_DAMAGED

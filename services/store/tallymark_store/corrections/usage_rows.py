@@ -15,13 +15,12 @@ from collections import Counter as Sums
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Final, NoReturn
+from typing import Final
 
 import numpy as np
 
 from tallymark_core.library import core
 from tallymark_protocol import limits
-from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
@@ -34,6 +33,7 @@ from tallymark_store.corrections.event_costs import (
     sum_by_interval,
     voided_costs,
 )
+from tallymark_store.corrections.event_reader import SEPARATE_SCANS_MAX, event_pages, value_pages
 from tallymark_store.corrections.plans import Overlay, overlay_of
 from tallymark_store.corrections.whole_days import REACH_NS, DayReader, cost_days, overage_days, whole_days
 from tallymark_store.corrections.work import Tools
@@ -45,11 +45,8 @@ from tallymark_store.ledger.storage.usage_rows import UsageRow, read_usage_row
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.daily_costs import DailyCosts
 from tallymark_store.queries.raw_reads import Window
-from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.value_pages import Values
-from tallymark_store.queries.stepped_reads import SteppedRead
 
-_SEPARATE_SCANS_MAX: Final = 16  # up to this many accounts are scanned separately; more share one scan
 _ACCOUNTS_PER_ITERATION: Final = 50
 
 _GroupedCosts = list[tuple[int, int, Costs]]  # each: an account, a `Charge.source`, and their costs
@@ -118,7 +115,7 @@ class Measurement:
     async def _load_day_cells(self) -> None:
         """Have a thread read the spilled day cells that `_add_whole_days` may need."""
         slots = [slot for slot in (*self._slots, *self._tracking_slots) if slot >= 0]
-        for account, period in self._times.items() if len(self._times) <= _SEPARATE_SCANS_MAX else ():
+        for account, period in self._times.items() if len(self._times) <= SEPARATE_SCANS_MAX else ():
             days = 0, max(period.start_ns, period.end_ns - REACH_NS), period.end_ns  # 0: day cells
             groups = groups_between(self._partition.fold.state.spilled, slots, [account], [days])
             if not groups.are_loaded():
@@ -138,7 +135,7 @@ class Measurement:
         """Yield scan windows that contain all events in the accounts' time ranges, and possibly more."""
         periods = times.values()
         everybody = {None: Period(min(one.start_ns for one in periods), max(one.end_ns for one in periods))}
-        for account, period in (times if len(times) <= _SEPARATE_SCANS_MAX else everybody).items():
+        for account, period in (times if len(times) <= SEPARATE_SCANS_MAX else everybody).items():
             # An event with a future event time draws at its append time, which may lie in the range. Scan
             # such later event times too.
             bounds = period.start_ns, min(period.end_ns + limits.TIME_FUTURE_NS_MAX, TIME_END_NS)
@@ -192,24 +189,14 @@ class Measurement:
     async def _scan_values(
         self, slot: int, windows: Iterable[Window], choices: Mapping[str, Sequence[str]]
     ) -> AsyncIterator[Values]:
-        reads, partition = self._tools.reads, self._partition
         for window in windows:
-            scan = reads.of(partition).raw.values(slot, window, choices)
-            while not scan.is_over:
-                yield await reads.run(partition, _refuse_replan, SteppedRead([scan], scan.values))
+            async for page in value_pages(self._tools.reads, self._partition, slot, window, choices):
+                yield page
 
     async def _scan_events(self, slot: int) -> AsyncIterator[list[EventRecord]]:
-        reads, partition = self._tools.reads, self._partition
-
-        def plan(window: Window) -> SteppedRead[EventsScan]:
-            return reads.of(partition).raw.events(slot, window)
-
         for window in self._scan_windows(self._times):
-            first: int | None = 0
-            while first is not None:
-                page = await reads.run(partition, partial(plan, window._replace(offsets=(first, self._end))))
-                yield page.events
-                first = page.next_offset
+            async for page in event_pages(self._tools.reads, self._partition, slot, window):
+                yield page
 
     def _subtract_stored_rows(self) -> None:
         """Subtract the stored rows that overlap each account's range, and extend the range to their ends."""
@@ -308,15 +295,10 @@ def _interval_end(terms: AccountGrants, time_ns: int) -> int:
     return terms.interval_at(time_ns, terms.month_at(time_ns)).end_ns
 
 
-def _refuse_replan() -> NoReturn:
-    """Raise instead of planning a scan again after damage: the scan's earlier pages are already counted."""
-    raise UnavailableError("a file of the archive was damaged while usage was being measured: try again")
-
-
 def _copy_usage_rows(tables: Tables, accounts: Sequence[int], feature_index: int) -> Rows:
     """Return a copy of the accounts' usage rows for one feature."""
     usages = tables.usages
-    if len(accounts) > _SEPARATE_SCANS_MAX:
+    if len(accounts) > SEPARATE_SCANS_MAX:
         is_own = np.isin(usages["account"], np.array(accounts, np.uint64))
         rows = np.flatnonzero(is_own & (usages["feature"] == feature_index))
     else:

@@ -1,0 +1,43 @@
+"""The result types for spend: a feature's usage in its unit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from tallymark.answers.feature_usage import ScaledInt
+from tallymark.answers.results import wide
+from tallymark_protocol.messages import SpendResult
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.totals.spend_rows import ACCOUNT
+
+
+class SpendRow(msgspec.Struct, frozen=True, kw_only=True):
+    """The spend of one group in one period."""
+
+    # By the keys of `group_by`. "" is a missing property, "(other)" an undeclared value, and "(all)" usage
+    # that can't be split.
+    group: dict[str, str]
+    period: Period | None  # absent unless rows are by day or month, and where the time isn't known
+    used: ScaledInt
+
+
+class Spend(msgspec.Struct, frozen=True, kw_only=True):
+    """A feature's usage in its unit, included usage and overage together."""
+
+    feature: str
+    decimals: int  # the number of decimal places in the amounts
+    used: ScaledInt  # the sum of all rows, also of those beyond a limit
+    rows: list[SpendRow]  # by period, then the largest first; there are no rows of 0
+
+
+def spend_rows_of(found: SpendResult, keys: Sequence[str]) -> Iterator[SpendRow]:
+    """Read the rows of a response."""
+    for row in found.rows:
+        group = dict(zip(keys, row.group, strict=True))
+        if ACCOUNT in group:
+            group[ACCOUNT] = row.account or str(row.account_id)
+        yield SpendRow(
+            group=group, period=Period(*row.period) if row.period[1] else None, used=wide(row.used)
+        )

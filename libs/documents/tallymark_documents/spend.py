@@ -1,0 +1,41 @@
+"""The JSON document for spend."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from tallymark import Spend
+from tallymark_documents import values
+from tallymark_documents.fields.kinds import Interval, Units, interval
+
+
+class SpendRowDocument(msgspec.Struct, frozen=True):
+    """The spend of one group in one period."""
+
+    # By the keys of `group_by`. "" is a missing property, "(other)" an undeclared value, and "(all)" usage
+    # that can't be split.
+    group: dict[str, str]
+    period: Interval | None  # Null unless rows are by day or month, and where the time isn't known.
+    used: Units
+
+
+class SpendDocument(msgspec.Struct, frozen=True):
+    """A feature's usage in its unit, included usage and overage together."""
+
+    feature: str
+    used: Units  # The sum of all rows, also of those beyond the limit.
+    rows: list[SpendRowDocument]  # By period, then the largest first. There are no rows of 0.
+
+
+def spend_document(found: Spend, rows: list[SpendRowDocument]) -> SpendDocument:
+    """Return spend as documents have it, with some of its `spend_rows`."""
+    return SpendDocument(found.feature, values.shown(found.used, found.decimals), rows)
+
+
+def spend_rows(found: Spend) -> Iterator[SpendRowDocument]:
+    """Yield the rows of spend as documents have them."""
+    for row in found.rows:
+        period = None if row.period is None else interval(row.period)
+        yield SpendRowDocument(row.group, period, values.shown(row.used, found.decimals))

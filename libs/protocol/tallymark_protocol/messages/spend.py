@@ -1,0 +1,70 @@
+"""Messages for spend: a feature's usage, split by time, account, metric and dimension (ADR 69)."""
+
+from __future__ import annotations
+
+from tallymark_protocol.messages.base import Consistency, Message
+from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, QueryCall, Rule
+from tallymark_protocol.messages.totals import Filter
+from tallymark_protocol.periods.names import PeriodSpec
+from tallymark_protocol.permissions import Right
+
+
+class QuerySpend(Call, QueryCall, frozen=True, tag="query_spend"):
+    """Ask for the spend of an account, or of all. The answer is a SpendResult."""
+
+    feature: str
+    period: PeriodSpec
+    account_id: int | None = None
+    group_by: list[str] = []
+    filters: list[Filter] = []
+    unit: str | None = None  # "day" or "month"
+    zone: str = ""  # of the days or months; "": the feature's
+    limit: int | None = None  # of rows
+    is_billed: bool = False  # the period names bills
+    covered: list[str] | None = None  # as in QueryBills
+    # Only the paying accounts count whose numbers leave the remainder `part` when divided by `parts`.
+    part: int = 0
+    parts: int = 1
+
+    rule = Rule(Right.READ, accounts=Accounts.ONE, metrics=Metrics.FEATURE, for_customers=True)
+
+
+class SpendPayer(Message, frozen=True):
+    """An account that pays for joined accounts."""
+
+    account_id: int
+    bounds: list[int]  # of the feature's lines on the bills that were asked for, ascending
+    account: str = ""  # its name, if it has one
+
+
+class StoreSpend(NodeCall, frozen=True, tag="store_spend"):
+    """Ask a leader for the spend of its accounts. The answer is a SpendResult."""
+
+    partition: int
+    asked: QuerySpend
+    now_ns: int  # by which the period is resolved
+    accounts: list[int] = []  # empty: all
+    joins: dict[int, list[tuple[int, int, int]]] = {}  # by joined account: start, end and payer of each term
+    payers: list[SpendPayer] = []
+    wants_payers: bool = False  # answer only with a SpendPayer for each of `accounts`
+    consistency: Consistency = Consistency.LEADER
+
+
+class SpendInfo(Message, frozen=True, gc=False):
+    """A row of spend."""
+
+    used: bytes  # 16 bytes
+    period: tuple[int, int]  # zeros: the row has none
+    account_id: int  # 0 unless the rows are split by account
+    group: tuple[str, ...]  # in the order of `group_by`; the account's value is empty
+    account: str = ""  # its name, if it has one
+
+
+class SpendResult(Message, frozen=True):
+    """Spend. Only a query node orders the rows, and sets `decimals`."""
+
+    rows: list[SpendInfo]
+    used: bytes = b""  # 16 bytes; includes the rows beyond the limit
+    decimals: int = 0
+    uid: int = 0  # of the feature
+    payers: list[SpendPayer] = []

@@ -1,0 +1,104 @@
+"""Numbers the groups into which a query of spend splits its costs."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+import numpy as np
+
+from tallymark_protocol import limits
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.messages import QuerySpend
+from tallymark_protocol.model import MetricSchema
+from tallymark_protocol.totals.spend_rows import ACCOUNT, METRIC, UNDECLARED, dimension_of
+from tallymark_store.corrections.event_costs import group_equal_events
+from tallymark_store.distinct_values import sorted_distinct
+from tallymark_store.fold import Fold
+from tallymark_store.fold.metrics.dimensions import C_CODES, C_SLOT, OTHER
+from tallymark_store.fold.reads.account_totals import Ints
+from tallymark_store.queries.scan.raw_totals import too_many_rows
+
+_FILTERED: Final = -1  # the number of all groups that a filter excludes
+
+
+def check_keys(asked: QuerySpend, metrics: Collection[MetricSchema]) -> None:
+    """Refuse groups and filters that a feature's metrics can't have. Raises InvalidRequestError."""
+    known = sorted({one.key for metric in metrics for one in metric.filters})
+    for key, values in [
+        *((key, []) for key in asked.group_by),
+        *((one.key, one.values) for one in asked.filters),
+    ]:
+        if key == METRIC and (unknown := set(values) - {metric.code for metric in metrics}):
+            raise InvalidRequestError(f"the metric {min(unknown)!r:.80} doesn't draw on {asked.feature!r}")
+        if (name := dimension_of(key)) is None:
+            continue
+        if name not in known:
+            raise InvalidRequestError(
+                f"no metric of the feature {asked.feature!r} has the dimension {name!r:.80}: its spend can "
+                f"be split by {', '.join([ACCOUNT, METRIC, *known])}"
+            )
+        for one in (one for metric in metrics for one in metric.filters if one.key == name and one.values):
+            if unknown := set(values) - {*one.values, "", UNDECLARED}:
+                raise InvalidRequestError(
+                    f"dimension {name!r} doesn't declare the value {min(unknown)!r:.200}: such events are in "
+                    f"the row {UNDECLARED}"
+                )
+
+
+class Groups:
+    """Numbers the combinations of a query's keys, other than the account. `metrics` is by slot.
+
+    Attributes:
+        values: of each group, in the order of `group_by`. The account's is empty.
+    """
+
+    def __init__(self, asked: QuerySpend, metrics: Mapping[int, MetricSchema]) -> None:
+        self.values: list[tuple[str, ...]] = []
+        self._asked, self._metrics = asked, metrics
+        self._numbers: dict[tuple[str, ...], int] = {}
+        self._needed = {dimension_of(key) for key in (*asked.group_by, *(one.key for one in asked.filters))}
+        self._of_combination = np.zeros(0, np.int32)  # group numbers plus two; 0: not known yet
+
+    def dimensions(self, slot: int) -> dict[int, str]:
+        """Return by their positions those of a slot's dimensions that the query needs."""
+        return {at: one.key for at, one in enumerate(self._metrics[slot].filters) if one.key in self._needed}
+
+    def number_of(self, slot: int, values: Sequence[str]) -> int:
+        """Return the group of a slot's events that have some values in its `dimensions`."""
+        properties = dict(zip(self.dimensions(slot).values(), values, strict=True))
+
+        def value_of(key: str) -> str:
+            return self._metrics[slot].code if key == METRIC else properties.get(dimension_of(key) or "", "")
+
+        if any(value_of(one.key) not in one.values for one in self._asked.filters):
+            return _FILTERED
+        group = tuple(map(value_of, self._asked.group_by))
+        if group not in self._numbers:
+            if len(self.values) == limits.QUERY_ROWS_MAX:
+                raise too_many_rows(limits.QUERY_ROWS_MAX)
+            self._numbers[group] = len(self.values)
+            self.values.append(group)
+        return self._numbers[group]
+
+    def of_cells(self, fold: Fold, combinations: Ints) -> Ints:
+        """Return the groups of cells, given their `Cost.GROUP`. The fold must not change between calls."""
+        if not len(self._of_combination):
+            self._of_combination = np.zeros(fold.dimensions.combo_count + fold.schemas.count, np.int32)
+        known, table = self._of_combination, fold.dimensions.arrays.combos
+        new = sorted_distinct(combinations[known[combinations] == 0])
+        slots = np.where(new < 0, -1 - new, table[new.clip(0), C_SLOT])
+        for slot in sorted_distinct(slots).tolist():
+            own = new[slots == slot]
+            codes = [table[own, C_CODES + at].astype(np.int64) for at in self.dimensions(slot)]
+            kinds, samples = group_equal_events(codes, len(own))
+            numbers = [
+                self.number_of(slot, [_text_of(fold, column.item(sample)) for column in codes])
+                for sample in samples.tolist()
+            ]
+            known[own] = np.array(numbers, np.int32)[kinds] + 2
+        return known[combinations].astype(np.int64) - 2
+
+
+def _text_of(fold: Fold, code: int) -> str:
+    return UNDECLARED if code == OTHER else fold.dimensions.group_value(code).value

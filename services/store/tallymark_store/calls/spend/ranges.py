@@ -1,0 +1,284 @@
+"""Determines the ranges of time in which each account's costs count for a query of spend.
+
+A range that is a whole billing month has the ledger's total, against which its split is checked.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from tallymark_framing.turns import Turns
+from tallymark_protocol.definitions.features import EVERY_DEFAULT
+from tallymark_protocol.messages import StoreSpend
+from tallymark_protocol.model import PeriodType
+from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths
+from tallymark_protocol.periods.bill_periods import bill_periods, line_ranges
+from tallymark_protocol.periods.boundaries import Period, month_of, resolve
+from tallymark_protocol.periods.names import PeriodKind, PeriodSpec
+from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
+from tallymark_store.distinct_values import sorted_distinct
+from tallymark_store.engine.ports import Offload
+from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.recount.ended_months import EndedMonths, Month
+from tallymark_store.ledger.storage.tables import Rows
+
+RANGE: Final = np.dtype(
+    [
+        ("account", "<u8"),
+        ("start_ns", "<i8"),
+        ("end_ns", "<i8"),
+        ("total", "<u8", 2),  # of 128 bits
+        ("has_total", "?"),
+        ("payer", "<u8"),
+        ("month_ns", "<i8"),  # `start_ns`, even if the feature applied to the account only later
+        ("line", "<i8", 2),  # the start and the end of the line on the payer's bill
+    ]
+)
+_WORD: Final = 2**64 - 1
+_ACCOUNTS_PER_LOAD: Final = 500
+
+
+def line_bounds(months: AccountMonths, spec: PeriodSpec, now_ns: int, zone: ZoneTable) -> list[int]:
+    """Return the ascending bounds of a feature's lines on the bills that a period names."""
+    base = partial(month_of, zone=zone)
+    lines = [months.month_at(now_ns, base)]
+    if spec.kind is not PeriodKind.CURRENT_BILLING_PERIOD:
+        bills = bill_periods(months, spec, now_ns)
+        lines = [line for bill in bills for line in line_ranges(months, bill, base, zone)]
+    return [*(line.start_ns for line in lines[:1]), *(line.end_ns for line in lines)]
+
+
+class _ShedMonths(NamedTuple):
+    summary: bytes  # of the chain, when the months were read
+    until_ns: int  # months that end by then are shed
+    months: list[Month]
+
+
+class _Snapshot(NamedTuple):
+    grants: Rows
+    months: Rows  # of the ledger's table
+    shed: Mapping[int, _ShedMonths]
+    stale: list[int]
+    with_billings: Rows
+    payers_change: dict[int, list[int]]  # by joined account, the starts of the months with another payer
+    begun_ns: int  # from then on the feature applies to all accounts
+
+
+class Scope:
+    """The accounts and times of one query.
+
+    Attributes:
+        period: the calendar range; for bills, a range in which all their lines lie.
+    """
+
+    def __init__(self, ledger: Ledger, feature_index: int, call: StoreSpend) -> None:
+        self._ledger, self._feature_index, self._call = ledger, feature_index, call
+        self._zone = zone = ledger.features[feature_index].zone
+        self.period = resolve(call.asked.period, call.now_ns, PeriodType.CALENDAR, 1, zone)
+        self._has_whole_months = all(
+            not 0 < one < TIME_END_NS or month_of(one, zone).start_ns == one
+            for one in (self.period.start_ns, self.period.end_ns)
+        )
+        self._common_lines: list[int] = []  # of the accounts without a billing day
+        self._lines = {one.account_id: one.bounds for one in call.payers}
+        self._shed: dict[int, _ShedMonths] = {}
+
+    async def find_lines(self) -> None:
+        """Determine the lines of each account's bills."""
+        call, billings, turns = self._call, self._ledger.billings, Turns()
+        self._common_lines = line_bounds(NO_BILLINGS, call.asked.period, call.now_ns, self._zone)
+        for account in call.accounts or sorted_distinct(billings.rows["account"]).tolist():
+            months = billings.months_of(account)
+            self._lines.setdefault(account, line_bounds(months, call.asked.period, call.now_ns, self._zone))
+            await turns.step()
+        ends = [one for own in (self._common_lines, *self._lines.values()) for one in own[:1] + own[-1:]]
+        self.period = Period(min(ends, default=0), max(ends, default=0))
+
+    def _changed_chains(self, ended: EndedMonths) -> list[int]:
+        """Return in order the accounts whose shed months have yet to be read."""
+        if not ended.shed_months(self.period):
+            return []
+        summaries, known = self._ledger.shed.summaries(self._feature_index), self._shed
+        return sorted(
+            one
+            for one in self._call.accounts or summaries
+            if one in summaries and (one not in known or known[one].summary is not summaries[one])
+        )
+
+    def _read_shed(self, ended: EndedMonths, account: int, months: list[int]) -> None:
+        shed, feature_index = self._ledger.shed, self._feature_index
+        records = (ended.record(account, feature_index, month) for month in months)
+        self._shed[account] = _ShedMonths(
+            shed.summaries(feature_index).get(account, b""),
+            shed.of(account, feature_index).point.time_ns,
+            [month for record in records if record is not None for month in record.months],
+        )
+
+    async def load_shed_months(self, ended: EndedMonths, offload: Offload) -> None:
+        """Read the months that have left the ledger's tables, so that `snapshot` needn't."""
+        accounts = self._changed_chains(ended)
+        step = 1 if self._call.accounts else _ACCOUNTS_PER_LOAD
+        turns = Turns()
+        for first in range(0, len(accounts), step):
+            some = accounts[first : first + step]
+            await ended.load(offload, ended.shed_months(self.period), some[0], some[-1])
+            for account in some:
+                self._read_shed(ended, account, ended.shed_months(self.period))
+                await turns.step()
+
+    def stale_accounts(self) -> list[int]:
+        """Return the query's accounts whose months wait for a recount."""
+        if self._call.accounts:
+            return [one for one in self._call.accounts if self._ledger.is_stale(one, self._feature_index)]
+        return [account for account, own in self._ledger.stale_chains() if own == self._feature_index]
+
+    def snapshot(self, ended: EndedMonths, by_month: Collection[int] | None) -> Callable[[], Rows]:
+        """Copy the ledger's state, and return a function by which a thread gets the sorted `RANGE` rows.
+
+        The accounts `by_month` get their whole billing months, even beyond the period. None stands for all.
+        """
+        ledger, feature_index, call = self._ledger, self._feature_index, self._call
+        for account in self._changed_chains(ended):
+            self._read_shed(ended, account, ended.shed_months(self.period))
+        tables, start = ledger.tables, ledger.versions.recount_starts[feature_index]
+        if call.accounts:
+            chains = [list(tables.chain(one, feature_index)) for one in call.accounts]
+            grants = tables.grants.take([row for chain in chains for row in chain])
+            months = tables.months.take(
+                [row for one in chains if one for row in tables.month_row_numbers(one[0])]
+            )
+            billed = np.array(
+                [one for one in call.accounts if ledger.billings.months_of(one).billings], np.uint64
+            )
+        else:
+            grants = tables.grants.compress(tables.grants["feature"] == feature_index)
+            months = tables.months.compress(tables.months["feature"] == feature_index)
+            billed = ledger.billings.rows["account"].copy()
+        changes = {
+            account: [
+                ledger.month_of(account, feature_index, time_ns).start_ns
+                for term in terms
+                for time_ns in term[:2]
+                if 0 < time_ns < TIME_END_NS
+            ]
+            for account, terms in call.joins.items()
+        }
+        begun_ns = 0 if start.has_opening_balance else start.append_ns
+        found = _Snapshot(grants, months, self._shed, self.stale_accounts(), billed, changes, begun_ns)
+        return partial(self._ranges, found, by_month)
+
+    def _ranges(self, found: _Snapshot, by_month: Collection[int] | None) -> Rows:
+        asked, period = self._call.asked, self.period
+        ranges = _month_ranges(found)
+        ranges = ranges[(ranges["start_ns"] < period.end_ns) & (period.start_ns < ranges["end_ns"])]
+        if not asked.is_billed and by_month is not None:
+            # The other accounts get the period as it is: the ends of their months may need raw events.
+            others = sorted_distinct(found.grants["account"])
+            if self._has_whole_months:
+                others = others[np.isin(others, found.with_billings)]
+            others = others[~_are_in(others, by_month)]
+            ranges = np.concatenate(
+                [ranges[~np.isin(ranges["account"], others)], self._period_ranges(found, others)]
+            )
+        ranges["payer"], ranges["month_ns"] = ranges["account"], ranges["start_ns"]
+        for row in np.flatnonzero(_are_in(ranges["account"], self._call.joins)).tolist():
+            ranges["payer"][row] = self._payer(
+                found, ranges["account"].item(row), ranges["end_ns"].item(row) - 1
+            )
+        ranges["has_total"] &= ~_are_in(ranges["account"], found.stale)
+        ranges["start_ns"] = np.maximum(ranges["start_ns"], _applies_ns(found, ranges["account"]))
+        counts = (ranges["start_ns"] < ranges["end_ns"]) & (ranges["payer"] % asked.parts == asked.part)
+        if asked.account_id is not None:
+            counts &= ranges["payer"] == np.uint64(asked.account_id)
+        ranges = self._on_lines(ranges[counts]) if asked.is_billed else ranges[counts]
+        return ranges.take(np.lexsort((ranges["start_ns"], ranges["account"])))
+
+    def _payer(self, found: _Snapshot, account: int, time_ns: int) -> int:
+        """Return who pays for an instant: a month counts for the account that has its last instant."""
+        starts = iter(found.payers_change[account])
+        for *bounds, payer in self._call.joins[account]:
+            start_ns, end_ns = (next(starts) if 0 < one < TIME_END_NS else one for one in bounds)
+            if start_ns <= time_ns < end_ns:
+                return payer
+        return account
+
+    def _period_ranges(self, found: _Snapshot, accounts: Rows) -> Rows:
+        """Return the period for each account, divided where its payer changes."""
+        start_ns, end_ns = self.period.start_ns, self.period.end_ns
+        is_joined = _are_in(accounts, found.payers_change)
+        plain = np.zeros(len(accounts) - int(is_joined.sum()), RANGE)
+        plain["account"], plain["start_ns"], plain["end_ns"] = accounts[~is_joined], start_ns, end_ns
+        joined = [
+            (account, *bounds, None)
+            for account in accounts[is_joined].tolist()
+            for bounds in pairwise(
+                sorted(
+                    {
+                        start_ns,
+                        end_ns,
+                        *(one for one in found.payers_change[account] if start_ns < one < end_ns),
+                    }
+                )
+            )
+        ]
+        return np.concatenate([plain, _as_ranges(joined)])
+
+    def _on_lines(self, ranges: Rows) -> Rows:
+        """Return the months that end within a line of their payer's bills."""
+        lines = []
+        for payer, end_ns in zip(ranges["payer"].tolist(), ranges["end_ns"].tolist(), strict=True):
+            bounds = self._lines.get(payer, self._common_lines)
+            at = bisect_left(bounds, end_ns)
+            lines.append(bounds[at - 1 : at + 1] if 0 < at < len(bounds) else [0, 0])
+        ranges["line"] = np.array(lines, np.int64).reshape(-1, 2)
+        return ranges.compress(ranges["line"][:, 1] > 0)
+
+
+def _are_in(accounts: Rows, some: Iterable[int]) -> Rows:
+    return np.isin(accounts, np.fromiter(some, np.uint64))
+
+
+def _as_ranges(rows: Iterable[tuple[int, int, int, int | None]]) -> Rows:
+    """Return `RANGE` rows, given their accounts, starts, ends and totals."""
+    found = [
+        (*fields, ((total or 0) & _WORD, (total or 0) >> 64 & _WORD), total is not None, 0, 0, (0, 0))
+        for *fields, total in rows
+    ]
+    return np.array(found, RANGE)
+
+
+def _month_ranges(found: _Snapshot) -> Rows:
+    """Return the ledger's months, from its table and from its month records."""
+    months, shed = found.months, found.shed
+    if shed:
+        until_ns = [shed[one].until_ns if one in shed else 0 for one in months["account"].tolist()]
+        months = months[months["end_ns"] > np.array(until_ns, np.int64)]
+    ranges = np.zeros(len(months), RANGE)
+    for name in ("account", "start_ns", "end_ns"):
+        ranges[name] = months[name]
+    ranges["total"], ranges["has_total"] = months["included"] + months["over"], True
+    ranges["total"][:, 1] += ranges["total"][:, 0] < months["over"][:, 0]  # the carry
+    earlier = (
+        (account, one.start_ns, one.end_ns, one.included + one.over)
+        for account, own in shed.items()
+        for one in own.months
+    )
+    return np.concatenate([ranges, _as_ranges(earlier)])
+
+
+def _applies_ns(found: _Snapshot, accounts: Rows) -> Rows:
+    """Return `AccountGrants.applies_ns` of each account: the feature's creation, or an earlier grant."""
+    early = found.grants[
+        (found.grants["every"] != EVERY_DEFAULT) & (found.grants["starts_ns"] < found.begun_ns)
+    ]
+    if not len(early):
+        return np.full(len(accounts), found.begun_ns)
+    order = np.lexsort((early["starts_ns"], early["account"]))
+    rows = order[early["account"][order].searchsorted(accounts).clip(max=len(early) - 1)]
+    return np.where(early["account"][rows] == accounts, early["starts_ns"][rows], found.begun_ns)
