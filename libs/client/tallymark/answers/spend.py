@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-import msgspec
-
-from tallymark.answers.feature_usage import ScaledInt
 from tallymark.answers.results import wide
+from tallymark_protocol.amounts import HasAmounts, ScaledInt
 from tallymark_protocol.messages import SpendResult
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.totals.spend_rows import ACCOUNT
 
 
-class SpendRow(msgspec.Struct, frozen=True, kw_only=True):
+class SpendRow(HasAmounts, frozen=True, kw_only=True):
     """The spend of one group in one period."""
 
     # By the keys of `group_by`. "" is a missing property, "(other)" an undeclared value, and "(all)" usage
@@ -23,7 +21,7 @@ class SpendRow(msgspec.Struct, frozen=True, kw_only=True):
     used: ScaledInt
 
 
-class Spend(msgspec.Struct, frozen=True, kw_only=True):
+class Spend(HasAmounts, frozen=True, kw_only=True):
     """A feature's usage in its unit, included usage and overage together."""
 
     feature: str

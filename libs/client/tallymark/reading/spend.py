@@ -10,6 +10,7 @@ from tallymark.answers.results import wide
 from tallymark.answers.spend import Spend, spend_rows_of
 from tallymark.connections.calls import AsyncCalls
 from tallymark_framing.turns import listed
+from tallymark_protocol.amounts import with_decimals
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_protocol.messages import QuerySpend, SpendResult
 
@@ -20,8 +21,10 @@ _PARTS_MAX = _DIVISOR**4
 async def read_spend(client: AsyncCalls, asked: QuerySpend, timeout: float | None) -> Spend:
     """Return the answer to a query."""
     found = await client._call_new(asked, SpendResult, timeout, "query")
-    rows = await listed(spend_rows_of(found, asked.group_by))
-    return Spend(feature=asked.feature, decimals=found.decimals, used=wide(found.used), rows=rows)
+    rows = await listed(with_decimals(row, found.decimals) for row in spend_rows_of(found, asked.group_by))
+    spend = Spend(feature=asked.feature, decimals=found.decimals, used=wide(found.used), rows=[])
+    with_decimals(spend, found.decimals).rows.extend(rows)
+    return spend
 
 
 async def spend_parts(client: AsyncCalls, asked: QuerySpend, timeout: float | None) -> AsyncIterator[Spend]:
