@@ -77,6 +77,7 @@ GO: Final = {
         tags={"every": "every"},
         comments={"amount": _UNLIMITED, "every": "Empty: EveryMonth."},
     ),
+    "BalanceHistory": GoType("BalanceHistoryDocument"),
     "Bill": GoType("BillDocument"),
     "CancelRequest": GoType("CancelRequest", has_idempotency_key=True),
     "Cap": GoType("CapDocument", comments={"amount": _UNLIMITED}),
@@ -112,6 +113,7 @@ GO: Final = {
     ),
     "Migration": GoType("MigrationDocument", types={"accounts": "int64"}),
     "PauseRequest": GoType("PauseRequest", has_idempotency_key=True),
+    "PaidCredits": GoType("PaidCreditsDocument"),
     "Plan": GoType("PlanDocument", "code features"),
     "RemoveCapRequest": GoType("RemovedCap", tags={"by_customer": "by_customer"}),
     "SetCapRequest": GoType(
@@ -167,6 +169,9 @@ TYPESCRIPT_WITHOUT: Final = {"AdjustmentLine": "created_at settled_by reference"
 TYPESCRIPT: Final = {
     "Alert": TsType("AlertOut"),
     "Allowance": TsType("PlanAllowanceDocument", is_generic=True),
+    "BalanceEntry": TsType("BalanceEntry"),
+    "BalanceHistory": TsType("BalanceHistoryDocument"),
+    "BalanceSource": TsType("BalanceSource"),
     "Bill": TsType("BillDocument"),
     "Cap": TsType("CapDocument", is_generic=True),
     "CapState": TsType("CapStateDocument", extends="CapUsage"),
@@ -185,6 +190,7 @@ TYPESCRIPT: Final = {
     "Metric": TsType("Metric"),
     "MigrateOptions": TsType("MigrationRequest", "", "WriteOptions", types={"when": '"now" | "month_end"'}),
     "Migration": TsType("MigrationDocument"),
+    "PaidCredits": TsType("PaidCreditsDocument"),
     "Period": TsType("Interval"),
     "Plan": TsType("PlanDocument"),
     "PlanLine": TsType("PlanLine"),

@@ -179,6 +179,66 @@ type AllowanceChange struct {
 	After       *Allowance
 }
 
+// BalanceEntry: A change of a balance. Amounts are text in units.
+type BalanceEntry struct {
+	// One of "allowance", "correction", "debt_paid", "expired", "grant", "moved", "paused", "refunded",
+	// "reserved", "unlimited", "used".
+	Kind string
+	// Of an entry that adds up several changes: the first addition, or the last deduction.
+	Time time.Time
+	// Negative if the balance falls.
+	Amount string
+	// Whether it concerns a paid grant.
+	Paid bool
+	// The grant's label, or the plan's display name.
+	Label string
+	// The code of the plan whose allowance it concerns.
+	Plan string
+}
+
+// BalanceHistory: How an account's balance has changed: Opening and the entries add up to Closing.
+// Amounts are text in units.
+type BalanceHistory struct {
+	Account string
+	Feature string
+	Period  Period
+	State   BillState
+	// Why the history can't be told. It then has no amounts and no entries.
+	Unknown string
+	Opening string
+	// In a running month: what is left now, including what reservations hold.
+	Closing string
+	// The part of Opening that paid grants have.
+	PaidOpening string `json:"paid_opening"`
+	PaidClosing string `json:"paid_closing"`
+	// What stayed in the balance when its window ended.
+	RolledOver string `json:"rolled_over"`
+	// The overage, which takes nothing from the balance.
+	Over string
+	// Whether an unlimited grant is active at the end. Balances have only limited amounts.
+	IsUnlimited bool `json:"is_unlimited"`
+	// The oldest first.
+	Entries []BalanceEntry
+	// In a running month: what Closing consists of.
+	Sources []BalanceSource
+}
+
+// BalanceSource: An allowance or a grant that has something left. Amounts are text in units.
+type BalanceSource struct {
+	// One of "allowance", "grant".
+	Kind   string
+	Amount string
+	Left   string
+	// The part of Amount that earlier windows have left.
+	RolledOver string `json:"rolled_over"`
+	// When it resets or expires, if ever.
+	Ends time.Time
+	Paid bool
+	// The grant's label, or the plan's display name.
+	Label string
+	Plan  string
+}
+
 // Bill: An account's quantities for one of its billing periods, without prices.
 type Bill struct {
 	// The account's name, or its number as text.
@@ -485,6 +545,17 @@ type Migration struct {
 	// By former version, the accounts that change later.
 	Scheduled map[int]int64
 	Changes   []AllowanceChange
+}
+
+// PaidCredits: What all accounts have left of paid grants at one instant. Amounts are text in units.
+type PaidCredits struct {
+	Feature     string
+	Time        time.Time
+	Outstanding string
+	// How many accounts have paid credits left.
+	Accounts int
+	// Whether each account with a paid grant has a closed bill for that instant.
+	IsFinal bool `json:"is_final"`
 }
 
 // PauseRequest: The subscriptions that are paused, or resumed.

@@ -490,6 +490,14 @@ export class Client {
     return found[0];
   }
 
+  async balanceHistory(account, feature, period = "current") {
+    return this.#get("/v1/balance-history", { account: named(account), feature, period });
+  }
+
+  async paidCredits(feature, month) {
+    return this.#get("/v1/paid-credits", { feature, month });
+  }
+
   async closeBills(account, month, options = {}) {
     return this.#write("/v1/bills/close", { document: { account: accountText(account), month } }, options);
   }

@@ -1,8 +1,8 @@
 // The types of the API's documents are generated, in types.d.ts.
 
 import type {
-  Alert, Allowance, Bill, Cap, CapState, ChangeKind, ChangeSubscriptionOptions, Closed, Correction, CorrectionEffect, Entitlement,
-  Every, Feature, Limit, Metric, MigrateOptions, Migration, Period, Plan, SubscribeOptions, Subscription, Taken, Totals, Usage,
+  Alert, Allowance, BalanceHistory, Bill, Cap, CapState, ChangeKind, ChangeSubscriptionOptions, Closed, Correction, CorrectionEffect, Entitlement,
+  Every, Feature, Limit, Metric, MigrateOptions, Migration, PaidCredits, Period, Plan, SubscribeOptions, Subscription, Taken, Totals, Usage,
   Voided, WhatIf, WhatIfOptions,
 } from "./types.js";
 
@@ -401,6 +401,10 @@ export class Client {
   bill(account: Account, period?: string, options?: { groupBy?: string | string[] | undefined }): Promise<Bill>;
   /** Iterates over the bills of a period. A null account selects all accounts; `limit` is the page size. */
   bills(account: Account | null, period?: string, options?: { groupBy?: string | string[] | undefined; limit?: number | undefined }): AsyncGenerator<Bill>;
+  /** Returns how an account's balance of a feature has changed in a billing month. The period is as for `bill`. */
+  balanceHistory(account: Account, feature: string, period?: string): Promise<BalanceHistory>;
+  /** Returns what all accounts have left of paid grants: now, or at the end of a calendar month such as "2026-11". */
+  paidCredits(feature: string, month?: string): Promise<PaidCredits>;
   /** Closes a month's bills whose periods have ended. A null account selects all accounts. A closed bill never changes. */
   closeBills(account: Account | null, month: string, options?: WriteOptions): Promise<Closed>;
 

@@ -64,6 +64,62 @@ export interface Allowance<A = Amount> {
   trialOverage?: A | null | undefined;
 }
 
+/** A change of a balance. */
+export interface BalanceEntry {
+  kind: "allowance" | "correction" | "debt_paid" | "expired" | "grant" | "moved" | "paused" | "refunded" | "reserved" | "unlimited" | "used";
+  /** Of an entry that adds up several changes: the first addition, or the last deduction. */
+  time: string;
+  /** Negative if the balance falls. */
+  amount: Exact;
+  /** Whether it concerns a paid grant. */
+  paid: boolean;
+  /** The grant's label, or the plan's display name. */
+  label: string | null;
+  /** The code of the plan whose allowance it concerns. */
+  plan: string | null;
+}
+
+/** How an account's balance has changed: `opening` and the entries add up to `closing`. */
+export interface BalanceHistory {
+  account: string;
+  feature: string;
+  period: Period;
+  state: "closed" | "ended" | "running";
+  /** Why the history can't be told. It then has no amounts and no entries. */
+  unknown: string | null;
+  opening: Exact | null;
+  /** In a running month: what is left now, including what reservations hold. */
+  closing: Exact | null;
+  /** The part of `opening` that paid grants have. */
+  paidOpening: Exact | null;
+  paidClosing: Exact | null;
+  /** What stayed in the balance when its window ended. */
+  rolledOver: Exact | null;
+  /** The overage, which takes nothing from the balance. */
+  over: Exact | null;
+  /** Whether an unlimited grant is active at the end. Balances have only limited amounts. */
+  isUnlimited: boolean;
+  /** The oldest first. */
+  entries: BalanceEntry[];
+  /** In a running month: what `closing` consists of. */
+  sources: BalanceSource[];
+}
+
+/** An allowance or a grant that has something left. */
+export interface BalanceSource {
+  kind: "allowance" | "grant";
+  amount: Exact;
+  left: Exact;
+  /** The part of `amount` that earlier windows have left. */
+  rolledOver: Exact;
+  /** When it resets or expires, if ever. */
+  ends: string | null;
+  paid: boolean;
+  /** The grant's label, or the plan's display name. */
+  label: string | null;
+  plan: string | null;
+}
+
 /** An account's quantities for one of its billing periods, without prices. */
 export interface Bill {
   /** The account's name, or its number as text. */
@@ -476,6 +532,17 @@ export interface Migration {
     before: Allowance<Exact> | null;
     after: Allowance<Exact> | null;
   }[];
+}
+
+/** What all accounts have left of paid grants at one instant. */
+export interface PaidCredits {
+  feature: string;
+  time: string;
+  outstanding: Exact;
+  /** How many accounts have paid credits left. */
+  accounts: number;
+  /** Whether each account with a paid grant has a closed bill for that instant. */
+  isFinal: boolean;
 }
 
 /** A time range from `start` (inclusive) to `end` (exclusive). A null `end` means no end. */

@@ -321,6 +321,16 @@ test("a late event is an adjustment on the next bill", async () => {
   await assert.rejects(admin.closeBills(undefined, "2025-04"), { code: "invalid_argument" });
 });
 
+test("a balance's history names a top-up", async () => {
+  const [feature, account] = [`history_${Date.now()}`, "buyer"];
+  const metric = await newFeature(feature);
+  await admin.grant(account, feature, 10, { id: "payment", paid: true, label: "Top-up" });
+  await admin.ingest({ account, metric, value: 3 });
+  const { entries, paidClosing } = await admin.balanceHistory(account, feature);
+  assert.deepEqual(entries.map(({ kind, amount, label }) => [kind, amount, label]), [["grant", "10", "Top-up"], ["used", "-3", "Top-up"]]);
+  assert.deepEqual([paidClosing, (await admin.paidCredits(feature)).outstanding], ["7", "7"]);
+});
+
 /** Returns the code of a new metric, on which a new feature draws. */
 async function newFeature(code, more) {
   const metric = await newMetric(more);

@@ -26,6 +26,7 @@ Use `AsyncClient` in asyncio code, and `Client`, which has the same methods, in 
 #     hosts.py       how the programs that host a client fork, exit and run threads
 
 from tallymark import _former_paths
+from tallymark.answers.balances import BalanceEntry, BalanceHistory, BalanceSource, PaidCredits
 from tallymark.answers.bills import AdjustmentLine, Bill, Closed, UsageLine
 from tallymark.answers.caps import CapState, CapUsage
 from tallymark.answers.corrections import Adjustment, Correction, CorrectionEffect, TotalChange
@@ -179,6 +180,9 @@ __all__ = [
     "Backfilled",
     "Backlog",
     "BackpressureError",
+    "BalanceEntry",
+    "BalanceHistory",
+    "BalanceSource",
     "Bill",
     "Billing",
     "BlockingAlertSubscription",
@@ -239,6 +243,7 @@ __all__ = [
     "Original",
     "OutboxFullError",
     "OutcomeUnknownError",
+    "PaidCredits",
     "Period",
     "PeriodType",
     "Plan",

@@ -35,6 +35,7 @@ from tallymark.connections.gateways import Gateways
 from tallymark.events.sender import Sender
 from tallymark.events.unresolved import UnresolvedEvents
 from tallymark.history.adjustments import AsyncAdjustments
+from tallymark.history.balances import AsyncBalanceCalls
 from tallymark.history.bills import AsyncBillCalls
 from tallymark.history.calls import AsyncCorrectionCalls
 from tallymark.history.named_corrections import AsyncCorrections
@@ -68,7 +69,12 @@ _clients: weakref.WeakSet[AsyncClient] = weakref.WeakSet()
 
 
 class AsyncClient(
-    AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls, AsyncBillCalls, AsyncClockCalls
+    AsyncLimitCalls,
+    AsyncSubscriptionCalls,
+    AsyncCorrectionCalls,
+    AsyncBalanceCalls,
+    AsyncBillCalls,
+    AsyncClockCalls,
 ):
     """A Tallymark client for asyncio code.
 

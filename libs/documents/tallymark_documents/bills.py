@@ -15,7 +15,7 @@ from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import Count, MetricCode, TextOrNull, Total, converted_by
 from tallymark_documents.fields.mirrors import mirrors
 from tallymark_documents.plan_lines import PlanLine
-from tallymark_protocol.messages.bills import BillState
+from tallymark_protocol.messages import BillState
 
 
 def _shown(group: dict[str, Any], _decimals: int | None = None) -> dict[str, Any]:

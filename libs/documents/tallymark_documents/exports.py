@@ -13,13 +13,18 @@ from tallymark.answers.bills import name_of, total_decimals
 from tallymark.answers.corrections import change_of
 from tallymark.answers.results import Other, group_of, period_of_argument, wide
 from tallymark.history.adjustments import SETTLED_MAX
+from tallymark.history.balances import balance_pages
 from tallymark.reading.bill_pages import bill_pages
+from tallymark_documents import values
+from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.definitions.features import grants_metric, overage_metric
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.messages import (
     AdjustmentDetails,
     AdjustmentLine,
+    BalanceRow,
+    BalancesPage,
     BillsPage,
     FeatureLine,
     LineSource,
@@ -40,6 +45,10 @@ METRIC_COLUMNS: Final = ("account", "account_id", "metric", "from", "to", "total
 FEATURE_COLUMNS: Final = ("account", "account_id", "feature", "from", "to", "used", "included", "over")
 HARD_COLUMN: Final = "over_hard_limit"  # on request, behind these
 DEBT_COLUMNS: Final = ("debt_incurred", "debt_paid")  # likewise
+BALANCE_COLUMNS: Final = (
+    *("account", "account_id", "feature", "from", "to"),
+    *("amount", "paid", "kind", "time", "label", "plan", "state"),
+)
 TOTAL: Final = 5  # the column of the total, which may begin with a minus, as the numbers behind it may
 _UNUSED: Final = FeatureLine(0, 0, 0, bytes(16), bytes(16))
 _ROWS: Final = 10_000  # written at once
@@ -350,10 +359,45 @@ def _differences(
     return found
 
 
+async def balance_lines(client: AsyncClient, feature: str, month: str) -> Lines:
+    """Yield the lines of all accounts' balances, with the `BALANCE_COLUMNS`."""
+    async for page in balance_pages(client, feature, month, None):
+        yield [line for row in page.rows for line in _history_lines(row, feature, page)]
+
+
+def _history_lines(row: BalanceRow, feature: str, page: BalancesPage) -> Iterator[Line]:
+    names = [row.account or str(row.account_id), str(row.account_id), feature]
+
+    def line(
+        kind: str, time_ns: int, amount: bytes | None, paid: bytes | None, label: str = "", plan: str = ""
+    ) -> Line:
+        amounts = [
+            values.shown(int128.from_bytes(one), page.decimals) if one else "" for one in (amount, paid)
+        ]
+        return names, row.start_ns, row.end_ns, [*amounts, kind, rfc3339(time_ns), label, plan, row.state]
+
+    if (figures := row.figures) is None:
+        yield line("unknown", row.start_ns, None, None, row.unknown)
+    else:
+        yield line("opening", row.start_ns, figures.opening, figures.paid_opening)
+        for one in row.entries:
+            paid = one.amount if one.is_paid else int128.ZERO
+            yield line(one.kind, one.time_ns, one.amount, paid, one.label, one.plan)
+        yield line("closing", row.end_ns, figures.closing, figures.paid_closing)
+        if any(figures.rolled_over):
+            yield line("rolled_over", row.end_ns, figures.rolled_over, int128.ZERO)
+    if row.outstanding is None:
+        yield line("unknown", page.month_end_ns, None, None, "the outstanding paid credits aren't known")
+    elif any(row.outstanding):
+        yield line("outstanding", page.month_end_ns, None, row.outstanding)
+
+
 def csv_rows(file: IO[str], columns: Sequence[str]) -> Callable[[list[list[str]]], None]:
     """Write the header of a CSV file, and return a function that writes rows."""
     file.write(csv_line(columns) + "\n")
     numbers = range(TOTAL, len(columns) if columns[2] == "feature" else len(METRIC_COLUMNS))
+    if tuple(columns) == BALANCE_COLUMNS:  # labels are text
+        numbers = range(TOTAL, columns.index("kind"))
 
     def write(rows: list[list[str]]) -> None:
         file.write("".join(f"{csv_line(row, numbers)}\n" for row in rows))

@@ -1,12 +1,14 @@
-"""The JSON document for a grant and its balance."""
+"""The JSON documents for a grant, and for the history of a balance."""
 
 from __future__ import annotations
 
 import msgspec
 
+import tallymark
 from tallymark import GrantState
 from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import Timestamp, Units
+from tallymark_documents.fields.mirrors import mirrors
 from tallymark_protocol.model import Every, Limit
 from tallymark_protocol.values.identifiers import text_of_event_id
 
@@ -34,3 +36,26 @@ def grant_document(grant: GrantState, decimals: int | None) -> GrantDocument:
     return convert(
         GrantDocument, grant, decimals, id=None if grant.id is None else text_of_event_id(grant.id)
     )
+
+
+@mirrors(tallymark.BalanceEntry)
+class BalanceEntry(msgspec.Struct):
+    """A change of a balance."""
+
+
+@mirrors(tallymark.BalanceSource)
+class BalanceSource(msgspec.Struct):
+    """An allowance or a grant that has something left."""
+
+
+@mirrors(tallymark.BalanceHistory)
+class BalanceHistoryDocument(msgspec.Struct):
+    """How an account's balance has changed: `opening` and the entries add up to `closing`."""
+
+    entries: list[BalanceEntry]
+    sources: list[BalanceSource]
+
+
+@mirrors(tallymark.PaidCredits)
+class PaidCreditsDocument(msgspec.Struct):
+    """What all accounts have left of paid grants at one instant."""

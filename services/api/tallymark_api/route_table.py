@@ -27,7 +27,16 @@ from tallymark_api.routes.allowances import (
     subscriptions,
     takes,
 )
-from tallymark_api.routes.billing import bills, corrections, exports, revenue, senders, stripe, voids
+from tallymark_api.routes.billing import (
+    balances,
+    bills,
+    corrections,
+    exports,
+    revenue,
+    senders,
+    stripe,
+    voids,
+)
 from tallymark_api.routes.metering import (
     accounts,
     changes,
@@ -50,6 +59,7 @@ ROUTES: Final[list[Route]] = [
     *usage.ROUTES,
     *changes.ROUTES,
     *bills.ROUTES,
+    *balances.ROUTES,
     *exports.ROUTES,
     *customers.ROUTES,
     *event_lists.ROUTES,

@@ -300,6 +300,11 @@ RULES = {
         "r", "amc", "?account=acme&feature=plan", None, lambda c: c.feature_usage("acme", "plan", "current")
     ),
     "GET /v1/spend": Rule("r", "amc", "?account=acme&feature=plan", None, lambda c: c.spend("acme", "plan")),
+    "GET /v1/balance-history": Rule(
+        "r", "amc", "?account=acme&feature=plan", None, lambda c: c.balance_history("acme", "plan")
+    ),
+    "GET /v1/balance-history/export": Rule("r", "m", "?feature=plan&month=2026-11"),
+    "GET /v1/paid-credits": Rule("r", "m", "?feature=plan", None, lambda c: c.paid_credits("plan")),
     "GET /v1/refusals": Rule(
         "r", "am", "?account=acme&feature=plan", None, lambda c: c.refusals("acme", "plan")
     ),

@@ -91,10 +91,10 @@ def test_uncommitted_marks_are_in_no_checkpoint_and_are_rolled_back():
     marks.add(2, MarkChange(5, 0, True, None), 5)
     marks.add(2, MarkChange(6, 0, True, None), 5)
     marks.erase_labels(1, 7)
-    assert (marks.of(1), marks.encode(5)) == ({3: (True, "")}, committed[0])
+    assert (marks.of(1), marks.encode(5)) == ({3: (True, "", False)}, committed[0])
     marks.roll_back(5)
     assert (marks.encode(9), marks.memory_bytes) == committed
     assert [GrantMarks(committed[0]).of(1, ns) for ns in (50, 51)] == [
-        {3: (False, "Gift")},
-        {3: (True, "Gift")},
+        {3: (False, "Gift", False)},
+        {3: (True, "Gift", False)},
     ]

@@ -9,9 +9,11 @@ from tallymark_protocol.messages import (
     Call,
     QueryAccounts,
     QueryAlerts,
+    QueryBalances,
     QueryBills,
     QueryEvents,
     QueryLatest,
+    QueryPaidCredits,
     QueryRealtime,
     QuerySpend,
     QueryStatement,
@@ -35,6 +37,8 @@ KINDS: dict[type[Call], str] = {
     QueryAlerts: "alerts",
     QueryBills: "bills",
     QuerySpend: "spend",
+    QueryBalances: "bills",
+    QueryPaidCredits: "bills",
 }
 
 

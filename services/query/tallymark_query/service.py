@@ -54,6 +54,7 @@ from tallymark_protocol.rules.joins import Joins, is_joinable
 from tallymark_protocol.values.partitions import Move, Partitioning
 from tallymark_protocol.wire.codec import decode, encode
 from tallymark_query import plan, statements
+from tallymark_query.bills.balances import BalanceCalls
 from tallymark_query.bills.calls import BillCalls
 from tallymark_query.bills.dependencies import Surroundings
 from tallymark_query.counters import QueryCounters
@@ -117,7 +118,8 @@ class QueryService(HandlerBase):
         self._access = guard.access
         around = Surroundings(coordinator, clock, self._asking, self._joins, self._metrics)
         self._bills = BillCalls(around, config.partition_count, self._metric)
-        self._handlers = Handlers(self, SpendCalls(around, config.partition_count, self._metric), self._bills)
+        readers = (kind(around, config.partition_count, self._metric) for kind in (SpendCalls, BalanceCalls))
+        self._handlers = Handlers(self, self._bills, *readers)
         self._passed_on = 0  # questions under way without a task
 
     async def start(self) -> None:

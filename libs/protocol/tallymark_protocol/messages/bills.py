@@ -9,6 +9,7 @@ import enum
 from typing import Literal
 
 from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.messages.balances import BalancesRead, BillState
 from tallymark_protocol.messages.base import Consistency, Message
 from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, QueryCall, Rule
 from tallymark_protocol.messages.corrections import AdjustmentLine, LineSource
@@ -17,8 +18,6 @@ from tallymark_protocol.messages.line_fields import Description, LineKey, Quanti
 from tallymark_protocol.messages.totals import Row, Stats
 from tallymark_protocol.periods.names import PeriodSpec
 from tallymark_protocol.permissions import Permissions, Right, check_metrics, check_shown
-
-BillState = Literal["running", "ended", "closed"]
 
 
 class UsageShare(Message, frozen=True):
@@ -72,6 +71,10 @@ class BillInfo(Message, frozen=True, gc=False):
     present: Lines | None = None  # see `View`
     plans: list[PlanLine] = []  # only where a caller asks for whole bills
     keeps_plans: bool = False  # whether closing stores `plans`, or has stored them
+    # Only in a closing and in a stored bill: the histories of the account's balances, as its store encodes
+    # them (ADR 70). None: the bill was closed without them.
+    balances: bytes | None = None
+    has_only_balances: bool = False  # whether the bill is stored for `balances` alone
 
 
 class Unanswered(Message, frozen=True):
@@ -316,7 +319,7 @@ class StoreBills(NodeCall, frozen=True, tag="store_bills"):
     """A call about bills for the leader of a partition."""
 
     partition: int
-    call: BillsRead | ReviewFlagsGet | OpenSince | BillsStore | BillsChange
+    call: BillsRead | BalancesRead | ReviewFlagsGet | OpenSince | BillsStore | BillsChange
     consistency: Consistency = Consistency.LEADER
 
 

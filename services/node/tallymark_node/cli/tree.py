@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import click
 
+from tallymark_node.cli.billing import balances
 from tallymark_node.cli.billing.bills import bill, bills
 from tallymark_node.cli.billing.export import export
 from tallymark_node.cli.billing.revenue import check_revenue
@@ -73,7 +74,15 @@ SECTIONS: Final[dict[str, list[click.Command]]] = {
 _SUBCOMMANDS: Final[dict[click.Group, dict[str, click.Command]]] = {
     metrics: {"top": top},
     features: {"caps": caps},
-    _GRANTS: {"create": grants.grant, "list": grants.list_grants, "change": grants.change, "end": grants.end},
+    _GRANTS: {
+        "create": grants.grant,
+        "list": grants.list_grants,
+        "change": grants.change,
+        "end": grants.end,
+        "history": balances.history,
+        "export": balances.export,
+        "outstanding": balances.outstanding,
+    },
     bills: {
         "show": bill,
         "export": export,

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Callable
-from typing import Final
 
 import msgspec
 
@@ -30,17 +28,13 @@ from tallymark_protocol.permissions import EVERYTHING, ONLY_NODES, Permissions
 from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.totals.bill_lines import is_empty
 from tallymark_protocol.values.identifiers import check_account_id
+from tallymark_query.bills.cursors import next_cursor, position_of
 from tallymark_query.bills.dependencies import Surroundings
 from tallymark_query.bills.month_close import Closing
 from tallymark_query.bills.reader import BillReader, Page
 from tallymark_query.bills.reviews import Reviews
 from tallymark_query.statements import ClosedLine
-from tallymark_runtime.cluster.late_changes import changed
 from tallymark_runtime.server.handlers import Origin, handles
-
-# The number of partitions, the version of the joins, the partition, and the account after which its page
-# begins.
-_CURSOR: Final = re.compile(r"(\d{1,6})\.(\d{1,19})\.(\d{1,6})\.(-1|\d{1,20})")
 
 
 class BillCalls:
@@ -97,7 +91,7 @@ class BillCalls:
         joins = self._around.joins.joins
         account = call.account_id
         partition, after = (
-            self._position(call.cursor, joins)
+            position_of(call.cursor, self._count, joins)
             if account is None
             else (self._reader.partition_of(account), -1)
         )
@@ -119,13 +113,11 @@ class BillCalls:
         if account is not None and page.unanswered:
             raise InvalidRequestError(page.unanswered[0].reason)
         bills = page.bills if account is not None else [bill for bill in page.bills if not is_empty(bill)]
-        position = (partition, page.stored.after) if page.stored.after is not None else (partition + 1, -1)
-        has_more = account is None and position[0] < self._count
         return BillsPage(
             page.stored.sources,
             [_for_customer(bill) for bill in bills] if permissions.is_customer else bills,
             page.unanswered,
-            ".".join(map(str, (self._count, joins.version, *position))) if has_more else "",
+            next_cursor(partition, page.stored.after, self._count, joins) if account is None else "",
             page.stored.counting,
         )
 
@@ -162,20 +154,6 @@ class BillCalls:
         ):
             return spec, None
         return to_spec(period), ClosedLine(line, bill.closed_ns) if bill.state == "closed" else None
-
-    def _position(self, cursor: str, joins: Joins) -> tuple[int, int]:
-        """Return the partition of a page, and the account after which it begins."""
-        if not cursor:
-            return 0, -1
-        match = _CURSOR.fullmatch(cursor)
-        if match is None or int(match[3]) >= int(match[1]) or int(match[4]) >= 2**64:
-            raise InvalidRequestError(f"{cursor!r:.80} is not a cursor of bills")
-        count, version, partition, after = map(int, match.groups())
-        if version > joins.version:
-            raise UnavailableError("this query node has yet to learn of a join: call again")
-        if (count, version) != (self._count, joins.version):
-            raise changed("the accounts", "were joined, separated or moved")
-        return partition, after
 
     async def _reviewed(self, partition: int, read: BillsRead, joins: Joins) -> Page:
         """Return bills with all adjustments that are due, each saying whether it is being changed."""

@@ -11,6 +11,7 @@ from tallymark_query.bills.senders import Sender, SenderRecord
 from tallymark_runtime.catalogs.joins import JoinCatalog
 from tallymark_runtime.catalogs.metrics import MetricCatalog
 from tallymark_runtime.catalogs.operations import OperationCatalog, shares_accounts
+from tallymark_runtime.catalogs.plans import PlanCatalog
 from tallymark_runtime.cluster.catalog import readable
 from tallymark_runtime.cluster.records import SENDERS
 from tallymark_runtime.coordinator import Coordinator
@@ -46,10 +47,21 @@ class Surroundings:
         self._metrics = metrics
         self._operations = OperationCatalog(coordinator, lambda: None)
         self._is_following = False  # a node that makes no bills follows no operations
+        self._plans: PlanCatalog | None = None  # likewise
 
     async def close(self) -> None:
-        """Stop following the operations."""
+        """Stop following the operations and the plans."""
         await self._operations.close()
+        if self._plans is not None:
+            await self._plans.close()
+
+    async def plan_names(self) -> Callable[[str], str]:
+        """Return a function from a plan's code to its display name."""
+        if self._plans is None:
+            self._plans = PlanCatalog(self._coordinator)
+            await self._plans.start()
+        await self._plans.wait_revision(1)
+        return self._plans.name_of
 
     async def final_joins(self) -> Joins:
         """Return the newest joins, once no change of them is under way."""

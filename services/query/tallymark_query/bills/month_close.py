@@ -86,12 +86,12 @@ class Closing:
         if account is not None and (await self._around.busy_since(revision, joins, call.operation))(account):
             raise UnavailableError("an operation is changing an account that is joined into this one")
         # An empty bill is stored where nothing else would say that it is closed, or whose lines it had.
-        bills = [
-            bill
-            for bill in page.bills
-            if bill.state == "ended"
-            and (account is not None or bill.account_id in joins.accounts or not is_empty(bill))
-        ]
+        bills = []
+        for bill in (one for one in page.bills if one.state == "ended"):
+            if account is not None or bill.account_id in joins.accounts or not is_empty(bill):
+                bills.append(bill)
+            elif bill.balances:
+                bills.append(msgspec.structs.replace(bill, has_only_balances=True))
         if bills:
             await self._store(partition, call.month, page, bills, joins)
         states = [bill.state for bill in page.bills]

@@ -137,6 +137,7 @@ class Ledger(LedgerState):
             features=self.feature_rows.array,
             billings=self.billings.native,
             tranches_ns=self.terms_ns,
+            histories_ns=self.histories_ns,
             has_v14_alerts=int(self._budget_upgrade is not None),
         )
         self.metrics.schema_changes = -1

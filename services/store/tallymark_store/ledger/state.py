@@ -109,6 +109,14 @@ class LedgerState:
         self.boundary_tables = BoundaryTables()
 
     @property
+    def histories_ns(self) -> int:
+        """After this instant, closings store histories, and calendar months end usage rows (ADR 70).
+
+        It is the start of rules version 14: NEVER before that version, and 0 if the log had no bills by then.
+        """
+        return NEVER if self._budget_upgrade is None else self._budget_upgrade.append_ns
+
+    @property
     def first_feature_offset(self) -> int:
         """The offset of the first FEATURE record. Only later events draw on features."""
         return self.feature_log[0][0]

@@ -48,7 +48,7 @@ def entitlement_result(
                 one.carried,
                 one.offset in moved,
                 moved.get(one.offset, (0, 0)),
-                *marks.get(one.offset, UNMARKED),
+                *marks.get(one.offset, UNMARKED)[:2],
             )
             for one in balances
         ],

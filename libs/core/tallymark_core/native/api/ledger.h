@@ -322,6 +322,7 @@ typedef struct {
     int64_t tranche_start_count;
     int64_t tranches_ns;    /* plan grants have tranches in windows that start at or after this instant */
     int64_t has_v14_alerts; /* whether the log has reached rules version 14 */
+    int64_t histories_ns;   /* after this instant, the end of a calendar month ends every usage row */
 } tm_ledger;
 
 /* ---------------------------------------------------------------- functions */

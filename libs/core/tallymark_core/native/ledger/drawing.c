@@ -394,6 +394,8 @@ static void incur_debt(
  * first (see `find_drawable_grants`). */
 static bool draw_with_usage_rows(const tm_ledger *ledger, const feature_use *event, drawable_grants grants) {
     int64_t since = last_chain_change_time(ledger, event, grants), month_row = -1;
+    int64_t calendar_start = ledger->features[event->feature].month.start;
+    if (calendar_start > ledger->histories_ns) since = max_i64(since, calendar_start);
     if (event->source == 0 && event->time >= since) {
         month_row = find_or_add_month(ledger, event, grants.first);
         if (month_row < 0) return false;

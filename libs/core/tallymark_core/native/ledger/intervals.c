@@ -139,7 +139,9 @@ bool find_usage_interval(const tm_ledger *ledger, int64_t first, int64_t time, t
     own_month month = account_month_at(ledger->billings, head->account, time);
     interval_search at = {ledger, head->account, time, month.is_own, false, {0, TIME_END}};
     narrow_to_window(&at, month.month);
-    if (!month.is_own) narrow_to_window(&at, local_month_or_year(ledger->zones + feature->zone, time, false));
+    tm_interval calendar = local_month_or_year(ledger->zones + feature->zone, time, false);
+    if (!month.is_own || calendar.start > ledger->histories_ns) narrow_at_boundary(&at, calendar.start);
+    if (!month.is_own || calendar.end > ledger->histories_ns) narrow_at_boundary(&at, calendar.end);
     narrow_by_rules(&at, boundaries.rules);
     if (!boundaries.is_whole) narrow_by_grant_rows(&at, first, feature);
     *found = at.found;

@@ -95,8 +95,18 @@ async def export(context: ApiContext, call: Call) -> Answer:
         )
         codes = [schema.code for schema in schemas]
         sources = [partial(rows.of_metrics, schemas, are_all=params.metric is None)]
+    return await csv_answer(context, columns, codes, sources)
+
+
+async def csv_answer(
+    context: ApiContext,
+    columns: Sequence[str],
+    codes: Sequence[str],
+    sources: Sequence[Callable[[], exports.Lines]],
+) -> Answer:
+    """Return a CSV file. The last two arguments are as for `write_lines`."""
     files: list[bytes] = []
-    await exports.write_lines(client, codes, sources, partial(_writer, columns, files))
+    await exports.write_lines(context.client, codes, sources, partial(_writer, columns, files))
     return Answer(200, files[0], _CSV)
 
 

@@ -19,6 +19,14 @@ from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.limits import DECIMALS_MAX
 
 _ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
+OUTPUT: Final = click.option(
+    "--output",
+    "-o",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="File to write: Parquet if the name ends with .parquet, otherwise CSV. [default: CSV on standard "
+    "output]",
+)
 
 
 @click.command(short_help="Export a period's bill lines as CSV or Parquet.")
@@ -66,14 +74,7 @@ _ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
     help="Add a row for each open adjustment, and mark it as settled by the invoice run RUN, such as "
     "2026-12.",
 )
-@click.option(
-    "--output",
-    "-o",
-    type=click.Path(dir_okay=False, path_type=Path),
-    metavar="FILE",
-    help="File to write: Parquet if the name ends with .parquet, otherwise CSV. [default: CSV on standard "
-    "output]",
-)
+@OUTPUT
 @client_command
 async def export(
     options: Options,
@@ -152,7 +153,7 @@ async def export(
             columns.append(_ADJUSTMENT)
         decimals = max([DECIMALS_MAX, *(schema.total_decimals for schema in schemas)])
         codes = (*(schema.code for schema in schemas), *map(grants_metric, features))
-        written = await write_lines(client, codes, lines, partial(_writer, output, columns, decimals))
+        written = await write_lines(client, codes, lines, partial(row_writer, output, columns, decimals))
     if rows.hard_lines and not has_hard:
         tell(
             f"{rows.hard_lines:,} of the lines have overage that occurred under a hard limit or in a trial: "
@@ -173,7 +174,7 @@ async def export(
 
 
 @contextlib.contextmanager
-def _writer(path: Path | None, columns: list[str], decimals: int = DECIMALS_MAX) -> Iterator[Any]:
+def row_writer(path: Path | None, columns: list[str], decimals: int = DECIMALS_MAX) -> Iterator[Any]:
     """Yield a function that writes rows.
 
     They appear, in a file or on standard output, once they are whole. Parquet has `decimals`.
@@ -204,9 +205,11 @@ def _parquet(path: Path, columns: list[str], decimals: int) -> Iterator[Any]:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    from tallymark_documents.exports import DEBT_COLUMNS, FEATURE_COLUMNS, HARD_COLUMN, TOTAL
+    from tallymark_documents.exports import BALANCE_COLUMNS, DEBT_COLUMNS, FEATURE_COLUMNS, HARD_COLUMN, TOTAL
 
     amounts = [*FEATURE_COLUMNS[TOTAL:], HARD_COLUMN, *DEBT_COLUMNS] if columns[2] == "feature" else ["total"]
+    if tuple(columns) == BALANCE_COLUMNS:
+        amounts = ["amount", "paid"]
     kinds = {"account_id": pa.uint64(), "events": pa.int64()} | dict.fromkeys(
         amounts, pa.decimal128(38, decimals)
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 from collections import defaultdict
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -12,6 +13,7 @@ import msgspec
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import (
+    BalancesRead,
     BillInfo,
     BillsAdjust,
     BillsChange,
@@ -33,12 +35,13 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.metric_kinds import PLANS_UID
 from tallymark_protocol.periods.bill_periods import bill_at, line_ranges
 from tallymark_runtime.server.handlers import handles
+from tallymark_store.calls.bills.balance_pages import BalancePages
 from tallymark_store.calls.bills.damaged_accounts import DamagedAccounts
-from tallymark_store.calls.bills.layouts import Layouts, all_subjects, wanted_subjects
+from tallymark_store.calls.bills.layouts import Layouts, all_subjects, check_tracks_usage, wanted_subjects
 from tallymark_store.calls.bills.legacy_shedding import BillShedding
 from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.calls.bills.stored_bills import last_closed_bill
-from tallymark_store.calls.checks import check_still_leading
+from tallymark_store.calls.checks import check_still_leading, find_feature_index
 from tallymark_store.calls.leader_parts import LeaderParts
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
@@ -92,6 +95,8 @@ class BillCalls:
         try:
             if isinstance(call, BillsRead):
                 found = await self._read_bills(partition, call)
+            elif isinstance(call, BalancesRead):
+                found = await self._read_balances(partition, call)
             elif isinstance(call, ReviewFlagsGet):
                 found = await self._review_flags(partition, call)
             elif isinstance(call, OpenSince):
@@ -175,6 +180,26 @@ class BillCalls:
             raise UnavailableError("a metric or a load changed while the bills were being read: try again")
         if min(partition.frozen_end, partition.log_end) > as_of:  # the ledger was ahead of the fold
             raise UnavailableError("a subscription changed while closed bills were being read: try again")
+        return found
+
+    async def _read_balances(self, partition: Partition, read: BalancesRead) -> Message:
+        store, code = self._store, read.asked.feature
+        feature_index = await find_feature_index(store, partition, code)
+        check_tracks_usage(partition.judged.ledger.features[feature_index], code)
+        await store.wait_applied(partition)
+        fold, horizons = partition.fold, partition.fold.rules.horizons
+        found = await BalancePages(
+            partition,
+            feature_index,
+            self._parts.reads.offload,
+            lambda: partition.judged.stamp(store.clock.now_ns()),
+            partial(self._parts.recounts.catch_up, partition),
+        ).answer(read)
+        store.folding.check_not_discarded(partition)
+        if partition.fold is not fold or fold.rules.horizons != horizons:
+            raise UnavailableError(
+                "months were deleted or reloaded while balances were being read: try again"
+            )
         return found
 
     async def _review_flags(self, partition: Partition, call: ReviewFlagsGet) -> ReviewFlagsResult:

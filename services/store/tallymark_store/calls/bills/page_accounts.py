@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 import numpy as np
@@ -23,6 +24,7 @@ from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import Fold
 from tallymark_store.fold.month_records import RecordKind
 from tallymark_store.immutable_files import FileDamagedError
+from tallymark_store.ledger.history.accounts import accounts_with_grants
 from tallymark_store.ledger.reads.monthly_usage import accounts_with_usage
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.partition.partition import Partition
@@ -88,6 +90,8 @@ class PageAccounts:
                 for spec in layout.usage:
                     accounts, has_more = await self._usage.list_accounts(spec)
                     self._add_accounts(accounts, has_more=has_more)
+        if read.view is View.CLOSING and not all(map(self._is_closed_for_all, self._bill_months())):
+            await self._add_balance_accounts(subjects)
         await self._add_stored_bill_accounts(has_plans=has_plans)
         accounts = sorted(account for account in self._found if account <= self._last)
         has_more = self._last < limits.ACCOUNT_ID_MAX or len(accounts) > read.asked.limit
@@ -122,6 +126,32 @@ class PageAccounts:
         return np.array(
             accounts_with_usage(ended, feature_index, starts, after, self._fetch_count), np.uint64
         )
+
+    async def _add_balance_accounts(self, subjects: Sequence[Subject]) -> None:
+        """Add the accounts whose balances may have a history to store, even without usage."""
+        ledger, records = self._partition.judged.ledger, self._fold.month_records
+        features = [one.number for one in subjects if one.source.is_feature and one.number >= 0]
+        has_calendar = all(layout.has_ended for layout in self._layouts.common)
+        for feature_index in features:
+            accounts = accounts_with_grants(ledger, feature_index, range_covering_bills(self._layouts.ends))
+            self._add_lowest_accounts(
+                accounts if has_calendar else accounts[np.isin(accounts, self._fold.billings.accounts)]
+            )
+        # A backdated change may have removed the grant with which a neighbouring month was closed.
+        neighbours = {month + step for month in self._bill_months() for step in (-1, 1) if features}
+        for month in sorted(neighbours.intersection(records.months(RecordKind.BILL))):
+            with suppress(FileDamagedError):
+                found = await accounts_with_records(
+                    records,
+                    self._offload,
+                    RecordKind.BILL,
+                    month,
+                    after=self._read.after,
+                    count=self._fetch_count,
+                )
+                own = [one for one in found if has_calendar or ledger.subscriptions.of(one)]
+                has_more = len(found) >= self._fetch_count
+                self._add_accounts([*own, *found[-1:] * has_more], has_more=has_more)
 
     # ------------------------------------------------------------ closed bills
 

@@ -44,6 +44,7 @@ from tallymark_protocol.totals.bill_lines import (
 )
 from tallymark_protocol.wire.codec import encode
 from tallymark_store.calls.bills.damaged_accounts import DamagedAccounts
+from tallymark_store.calls.bills.histories import Histories
 from tallymark_store.calls.bills.layouts import Layout, Layouts, LineSpec, Subject, is_wanted
 from tallymark_store.calls.bills.page_accounts import PageAccounts, needs_fresh_lines
 from tallymark_store.calls.bills.stored_bills import StoredBillReader, last_closed_bill
@@ -51,7 +52,7 @@ from tallymark_store.calls.bills.usage_lines import UsageLines
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.billing.frozen_plan_lines import frozen_lines
 from tallymark_store.fold.metrics.parts import loads_checksum
-from tallymark_store.fold.rules import V13_TERMS, V14_DEBT
+from tallymark_store.fold.rules import V13_TERMS, V14_BALANCE_HISTORIES, V14_DEBT
 from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.ledger.reads.debts import paid_so_far
 from tallymark_store.ledger.reads.plan_lines import plan_lines
@@ -105,6 +106,8 @@ class BillsPage:
             self._has_plans &= read.has_plans
         self._is_any_plan = bool(ledger.subscriptions.accounts or ledger.versions.default_plans)
         self._feature_indexes = {one.source.uid: one.number for one in subjects if one.source.is_feature}
+        has_histories = read.view is View.CLOSING and partition.judged.rules.version >= V14_BALANCE_HISTORIES
+        self._histories = Histories(partition, reads.offload) if has_histories else None
 
     async def run(self, as_of: int) -> StoredBills:
         """Return the page. An account whose lines can't be read is listed as `Unanswered`.
@@ -119,6 +122,8 @@ class BillsPage:
             count = await self._usage.prefetch_raw_events(self._accounts, self._specs_needing_raw_events)
             self._accounts, has_more = self._accounts[:count], has_more or count < len(self._accounts)
         self._stored.accounts = self._accounts
+        if self._histories is not None and self._accounts and self._feature_indexes:
+            await self._histories.load(self._layouts.ends, self._accounts[0], self._accounts[-1])
         bills: list[BillInfo] = []
         adjustments: list[AdjustmentLine] = []
         unanswered, done, until_s = [], 0, loop.time() + _PAGE_S
@@ -132,6 +137,8 @@ class BillsPage:
                 unanswered.append(
                     Unanswered(account, name, error.message, isinstance(error, FileDamagedError))
                 )
+            if self._histories is not None:
+                await self._turns.step()
             if not done % _ACCOUNTS_PER_ITERATION:
                 await asyncio.sleep(0)
             if done < len(self._accounts) and (self._bytes > _PAGE_BYTES or loop.time() > until_s):
@@ -205,6 +212,8 @@ class BillsPage:
                 layout,
                 keeps_empty=account in self._joined or (bool(own) and read.view >= View.REVIEW),
             )
+            if self._histories is not None and bill.state == "ended":
+                bill = self._with_balances(bill, layout, self._histories)
             is_omitted = outline.is_before_signup and read.view is View.SHOWN and not _may_adjust(own, bill)
             is_omitted = is_omitted and bool(self._partition.judged.ledger.subscriptions.of(account))
             if read.asked.by_line and read.accounts is not None and not (is_omitted and is_empty(bill)):
@@ -219,6 +228,7 @@ class BillsPage:
                 or account in self._joined
                 or not is_empty(bill)
                 or bill.present is not None
+                or bill.balances
                 or (read.view is View.CLOSING and self._is_listed_in_closing(bill, layout))
             ):
                 found.append(bill)
@@ -244,6 +254,13 @@ class BillsPage:
         return all(layout.bill.end_ns <= flag.since_ns for layout in layouts) and all(
             spec.end_ns <= flag.since_ns for layout in layouts for spec in (*layout.usage, *layout.features)
         )
+
+    def _with_balances(self, bill: BillInfo, layout: Layout, histories: Histories) -> BillInfo:
+        """Return an ended bill with its histories. The ledger must be as it was for the bill's lines."""
+        months = [(spec.subject.number, Period(spec.start_ns, spec.end_ns)) for spec in layout.features]
+        balances = histories.to_store(bill.account_id, months, self._layouts.now_ns)
+        self._bytes += len(balances)
+        return msgspec.structs.replace(bill, balances=balances)
 
     def _with_plan_lines(self, bill: BillInfo, usage: PlanUsage) -> BillInfo:
         """Return a bill with its plan lines added, both to the bill itself and to its `present` lines."""
@@ -312,9 +329,9 @@ class BillsPage:
 
     def _is_listed_in_closing(self, bill: BillInfo, layout: Layout) -> bool:
         """Return whether a read for a closing lists a bill even if empty: a running or a stored bill."""
-        return bill.state == "running" or (
-            bill.state == "closed" and self._stored.bill(bill.account_id, layout.bill) is not None
-        )
+        if bill.state != "closed":
+            return bill.state == "running"
+        return not bill.has_only_balances and self._stored.bill(bill.account_id, layout.bill) is not None
 
     def _adjustments_of(
         self, account: int, months: AccountMonths, layouts: list[Layout]
@@ -413,7 +430,7 @@ class BillsPage:
                 else None
             )
         if read.view is View.CLOSING:
-            return msgspec.structs.replace(stored, usage=[], features=[], plans=[])
+            return msgspec.structs.replace(stored, usage=[], features=[], plans=[], balances=None)
         # A query for one of a metric's own periods returns only that period's line.
         # In a billing month, all lines have the same range.
         is_partial = read.asked.by_line and not period.is_own
@@ -432,7 +449,9 @@ class BillsPage:
             if one.uid in self._sources or is_wanted(self._stored_sources[one.uid], read)
         ]
         plans = stored.plans if self._has_plans else []
-        return msgspec.structs.replace(stored, usage=usage, features=features, account=name, plans=plans)
+        return msgspec.structs.replace(
+            stored, usage=usage, features=features, account=name, plans=plans, balances=None
+        )
 
     def _feature_lines(
         self, account: int, specs: list[LineSpec], *, keeps_empty: bool

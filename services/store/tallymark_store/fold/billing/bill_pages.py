@@ -79,7 +79,15 @@ def encode_page(
         period = bill.month, bill.start_ns, bill.end_ns
         stored.append(
             BillInfo(
-                bill.account_id, *period, "closed", usage, features, plans=plans, keeps_plans=bill.keeps_plans
+                bill.account_id,
+                *period,
+                "closed",
+                usage,
+                features,
+                plans=plans,
+                keeps_plans=bill.keeps_plans,
+                balances=bill.balances,
+                has_only_balances=bill.has_only_balances,
             )
         )
     texts = {account: own for account, own in texts.items() if own and not is_erased(account)}

@@ -14,7 +14,7 @@ from typing import Final
 
 from tallymark_protocol.definitions.features import EVERY_DEFAULT, EVERY_PLAN, replaces_default
 from tallymark_protocol.periods.anchors import REMAINDER_NS
-from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.boundaries import Period, month_of
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.grants.windows import NOTHING, GrantWindows, PlanState
 from tallymark_store.ledger.notes import KeptWindow
@@ -373,6 +373,9 @@ class AccountGrants:
         """
         following = bisect_right(self.instants, time_ns)
         bounds = [month.start_ns, month.end_ns, *self.instants[max(following - 1, 0) : following + 1]]
+        if self._months.billings:  # paid credits are read at the end of each calendar month (ADR 70)
+            calendar = month_of(max(time_ns, 0), self._calendar.zone)
+            bounds += [one for one in (calendar.start_ns, calendar.end_ns) if one > self._ledger.histories_ns]
         for grant in self.in_force(time_ns):
             counter = self.counter(grant, time_ns)
             bounds += counter.start_ns, counter.end_ns

@@ -121,7 +121,7 @@ class DebtReplay:
         """Take back a grant's payments as far as its amount is below what it has covered. Return how much."""
         amount = grant.terms_at(time_ns).amount
         origins = sorted(origin for offset, origin in self._payments if offset == grant.offset)
-        if not origins or amount == UNLIMITED or self._has_moved(grant, time_ns):
+        if not origins or amount == UNLIMITED or self.has_moved(grant, time_ns):
             return 0
         counter, reopened = self._grants.counter(grant, time_ns), 0
         for origin in origins:
@@ -133,7 +133,7 @@ class DebtReplay:
             reopened += portion
         return reopened
 
-    def _has_moved(self, grant: ReplayGrant, time_ns: int) -> bool:
+    def has_moved(self, grant: ReplayGrant, time_ns: int) -> bool:
         """Return whether a join has set a grant's amount to 0 by `time_ns`, which is no refund."""
         chain = self._grants.account, self._grants.feature_index
         records = {one.offset for one in self._notes.of(*chain, GrantMoved) if one.grant == grant.offset}

@@ -132,15 +132,21 @@ def ended_coverage_of(
 class Replayer:
     """A single replay of an account's usage of a feature.
 
-    With `skips_measuring`, it never asks for raw events.
+    With `skips_measuring`, it never asks for raw events. `grants` replaces the account's own.
     """
 
     def __init__(
-        self, ledger: LedgerState, account: int, feature_index: int, *, skips_measuring: bool
+        self,
+        ledger: LedgerState,
+        account: int,
+        feature_index: int,
+        *,
+        skips_measuring: bool,
+        grants: AccountGrants | None = None,
     ) -> None:
         self._ledger, self._account, self._feature_index = ledger, account, feature_index
         self._first = next(ledger.tables.chain(account, feature_index), -1)
-        self.grants = AccountGrants(ledger, account, feature_index)
+        self.grants = grants or AccountGrants(ledger, account, feature_index)
         plans = [grant.plan for grant in self.grants.all if grant.plan is not None]
         self._order = GrantOrder(ledger, account, feature_index, plans)
         self._debt = DebtReplay(self.grants, self._order, ledger.notes)

@@ -7,7 +7,7 @@ for each event that has set them: about 25 bytes plus the label. An unmarked gra
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 import msgspec
@@ -20,6 +20,7 @@ class Mark(NamedTuple):
 
     is_paid: bool = False
     label: str = ""
+    is_moved_in: bool = False  # whether a join or a separation has made the grant
 
 
 class MarkChange(NamedTuple):
@@ -29,6 +30,7 @@ class MarkChange(NamedTuple):
     time_ns: int  # the append time of a change; 0 for the marks with which the grant was created
     is_paid: bool | None
     label: str | None
+    is_moved_in: bool = False
 
 
 UNMARKED: Final = Mark()
@@ -55,13 +57,28 @@ class GrantMarks:
     def of(self, account: int, before_ns: int = TIME_END_NS) -> dict[int, Mark]:
         """Return an account's marks by the grant's offset, without the changes from `before_ns` on."""
         found: dict[int, Mark] = {}
-        for grant, time_ns, is_paid, label in _decode(self._lines.get(account, b"")):
+        for grant, time_ns, is_paid, label, is_moved_in in _decode(self._lines.get(account, b"")):
             if time_ns < before_ns:
                 former = found.get(grant, UNMARKED)
                 found[grant] = Mark(
-                    former.is_paid if is_paid is None else is_paid, former.label if label is None else label
+                    former.is_paid if is_paid is None else is_paid,
+                    former.label if label is None else label,
+                    former.is_moved_in or is_moved_in,
                 )
         return found
+
+    @property
+    def accounts(self) -> Collection[int]:
+        """The accounts that have a mark."""
+        return self._lines.keys()
+
+    def paid(self, account: int, *, ever: bool) -> list[int]:
+        """Return the offsets of an account's paid grants. With `ever`, those that were paid count too."""
+        found: dict[int, bool] = {}
+        for change in _decode(self._lines.get(account, b"")):
+            if change.is_paid or (change.is_paid is not None and not ever):
+                found[change.grant] = change.is_paid
+        return [grant for grant, is_paid in found.items() if is_paid]
 
     def add(self, account: int, change: MarkChange, offset: int) -> None:
         """Apply an event of the record at `offset`."""

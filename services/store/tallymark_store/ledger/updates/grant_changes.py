@@ -14,15 +14,17 @@ import numpy as np
 from tallymark_core.layouts import LedgerCounters
 from tallymark_core.library import core
 from tallymark_protocol.chunks.payload import parse_properties
-from tallymark_protocol.chunks.single_events import SingleEvent, account_numbers
+from tallymark_protocol.chunks.single_events import SingleEvent, account_numbers, read_event
 from tallymark_protocol.definitions.debt_moves import debt_step_of
 from tallymark_protocol.definitions.features import (
     EVERY_ADDED,
+    JOIN_PREFIX,
     Terms,
     ended_by,
     hold_of,
     is_forwarded,
     is_of_join,
+    moves_credits,
     terms_of,
 )
 from tallymark_store.fold.rules import V7_EXACT_REFUNDS, V14_DEBT, V14_FORWARDED_CHANGES
@@ -59,6 +61,8 @@ def make_grants(
 ) -> None:
     """Create the grants of the events `[first, end)` of `found`."""
     feature_indexes, events = found.feature_indexes[first:end], found.events[first:end]
+    if ledger.histories_ns <= append_ns:
+        _mark_moved_grants(ledger, data, columns, events, offset)
     reviewed = {
         feature_index: account_numbers(data, columns)[events[feature_indexes == feature_index]]
         for feature_index in sorted(set(feature_indexes.tolist()))
@@ -104,6 +108,15 @@ def make_grants(
     if ledger.tables.counters.item(LedgerCounters.HAS_STALE) and len(events) <= _URGENT_GRANTS_MAX:
         chains = zip(account_numbers(data, columns)[events].tolist(), feature_indexes.tolist(), strict=True)
         ledger.urgent_recounts |= dict.fromkeys(chain for chain in chains if ledger.is_stale(*chain))
+
+
+def _mark_moved_grants(ledger: LedgerState, data: Bytes, columns: Ints, events: Ints, offset: int) -> None:
+    """Mark the new grants by which joins move credits. A grant's row has only the hash of its id."""
+    if len(events) <= _URGENT_GRANTS_MAX or JOIN_PREFIX.encode() in data.tobytes():
+        for position in events.tolist():
+            if moves_credits((event := read_event(data, columns, position)).id, {}):
+                change = MarkChange(offset + position, 0, None, None, is_moved_in=True)
+                ledger.marks.add(event.account, change, offset)
 
 
 def _mark_new_grants(

@@ -1,0 +1,82 @@
+"""The client calls that read the history of balances."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+from msgspec.structs import replace
+
+from tallymark.answers.balances import BalanceHistory, PaidCredits, history_of, paid_credits_of
+from tallymark.answers.results import PeriodLike, months_of_argument
+from tallymark.cluster.cluster_calls import AsyncClusterCalls
+from tallymark.connections.account_numbers import Account
+from tallymark.connections.calls import AsyncCalls
+from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.messages import BalancesPage, PaidCreditsResult, QueryBalances, QueryPaidCredits
+
+
+class AsyncBalanceCalls(AsyncClusterCalls):
+    """The calls of `AsyncClient` that read the history of balances."""
+
+    async def balance_history(
+        self,
+        account: Account,
+        feature: str,
+        period: PeriodLike | str = "current",
+        *,
+        timeout: float | None = None,
+    ) -> BalanceHistory:
+        """Return how an account's balance of a feature has changed in a billing month.
+
+        Args:
+            account: the account's name or number.
+            feature: the feature's code.
+            period: as for `bill`. If it selects several billing months, one history covers them all.
+            timeout: in seconds, including retries.
+
+        Raises:
+            NotFoundError: no feature has this code.
+            InvalidRequestError: the month hasn't begun, or retention has deleted it.
+        """
+        asked = QueryBalances(
+            feature, months_of_argument(period), await self._number_to_read(account, timeout)
+        )
+        page = await self._call_new(asked, BalancesPage, timeout, "query")
+        (row,) = page.rows
+        return history_of(replace(row, account=row.account or str(account)), feature, page.decimals)
+
+    async def balance_histories(
+        self, feature: str, month: str, *, timeout: float | None = None
+    ) -> AsyncIterator[BalanceHistory]:
+        """Iterate over the histories of all accounts with a grant, a plan or usage in a month.
+
+        `month` is such as "2026-11" or "last-month". Raises the same errors as `balance_history` and `bills`.
+        """
+        async with self.operations._reading([grants_metric(feature)], timeout):
+            async for page in balance_pages(self, feature, month, timeout):
+                for row in page.rows:
+                    yield history_of(row, feature, page.decimals)
+
+    async def paid_credits(
+        self, feature: str, month: str | None = None, *, timeout: float | None = None
+    ) -> PaidCredits:
+        """Return what all accounts have left of paid grants: now, or at the end of a calendar month.
+
+        `month` is such as "2026-11" or "last-month", in the feature's time zone. Raises the same errors as
+        `balance_histories`.
+        """
+        asked = QueryPaidCredits(feature, None if month is None else months_of_argument(month))
+        async with self.operations._reading([grants_metric(feature)], timeout):
+            return paid_credits_of(await self._call_new(asked, PaidCreditsResult, timeout, "query"), feature)
+
+
+async def balance_pages(
+    client: AsyncCalls, feature: str, month: str, timeout: float | None
+) -> AsyncIterator[BalancesPage]:
+    """Iterate over the pages with all accounts' histories."""
+    cursor = ""
+    while True:
+        asked = QueryBalances(feature, months_of_argument(month), cursor=cursor)
+        yield (page := await client._call_new(asked, BalancesPage, timeout, "query"))
+        if not (cursor := page.cursor):
+            return

@@ -1,0 +1,79 @@
+"""Handles a query node's calls about balances. A balance belongs to one account, even if joined."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import overage_metric
+from tallymark_protocol.definitions.metrics import MetricRecord
+from tallymark_protocol.messages import (
+    BalanceEntryRow,
+    BalanceSourceRow,
+    BalancesPage,
+    BalancesRead,
+    PaidCreditsResult,
+    QueryBalances,
+    QueryPaidCredits,
+    StoreBills,
+)
+from tallymark_protocol.values.identifiers import check_account_id, partition_of
+from tallymark_query.bills.cursors import next_cursor, position_of
+from tallymark_query.bills.dependencies import Surroundings
+from tallymark_runtime.server.handlers import handles
+
+Labelled = TypeVar("Labelled", BalanceEntryRow, BalanceSourceRow)
+
+
+class BalanceCalls:
+    """Asks the stores, and adds decimals and the names of plans. `metric` returns a metric with its units."""
+
+    def __init__(
+        self, around: Surroundings, partition_count: int, metric: Callable[[str], Awaitable[MetricRecord]]
+    ) -> None:
+        self._around, self._count, self._metric = around, partition_count, metric
+
+    @handles
+    async def _answer_histories(self, call: QueryBalances) -> BalancesPage:
+        joins, account = self._around.joins.joins, call.account_id
+        if account is None:
+            partition, after = position_of(call.cursor, self._count, joins)
+        else:
+            check_account_id(account)
+            partition, after = partition_of(account, self._count), -1
+        read = StoreBills(partition, BalancesRead(call, after))
+        page = await self._around.asking.ask(partition, read, BalancesPage)
+        name_of = await self._around.plan_names()
+
+        def named(lines: list[Labelled]) -> list[Labelled]:
+            return [replace(one, label=name_of(one.plan)) if one.plan else one for one in lines]
+
+        return BalancesPage(
+            [replace(row, entries=named(row.entries), sources=named(row.sources)) for row in page.rows],
+            page.month_end_ns,
+            cursor=next_cursor(partition, page.after, self._count, joins) if account is None else "",
+            decimals=await self._decimals(call.feature),
+        )
+
+    @handles
+    async def _answer_paid_credits(self, call: QueryPaidCredits) -> PaidCreditsResult:
+        parts: list[PaidCreditsResult] = []
+        for partition in range(self._count):
+            after: int | None = -1
+            while after is not None:
+                read = StoreBills(partition, BalancesRead(call, after))
+                parts.append(await self._around.asking.ask(partition, read, PaidCreditsResult))
+                after = parts[-1].after
+        return PaidCreditsResult(
+            max(one.time_ns for one in parts),
+            int128.to_bytes(sum(int128.from_bytes(one.outstanding) for one in parts)),
+            sum(one.accounts for one in parts),
+            all(one.is_final for one in parts),
+            decimals=await self._decimals(call.feature),
+        )
+
+    async def _decimals(self, feature: str) -> int | None:
+        return (await self._metric(overage_metric(feature))).schema.decimals
