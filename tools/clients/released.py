@@ -172,6 +172,7 @@ TYPESCRIPT: Final = {
     "BalanceEntry": TsType("BalanceEntry"),
     "BalanceHistory": TsType("BalanceHistoryDocument"),
     "BalanceSource": TsType("BalanceSource"),
+    "Backdating": TsType("BackdatingDocument"),
     "Bill": TsType("BillDocument"),
     "Cap": TsType("CapDocument", is_generic=True),
     "CapState": TsType("CapStateDocument", extends="CapUsage"),

@@ -523,7 +523,18 @@ export class Client {
   // Definitions
 
   metrics = this.#definitions("metrics");
-  features = this.#definitions("features");
+  features = {
+    ...this.#definitions("features"),
+    update: async (feature, options) => {
+      const { since, ...others } = typeof options === "object" ? options ?? {} : {}; // `map` passes an index
+      checkNone(others);
+      if (since === undefined) return this.#definitions("features").update(feature);
+      await this.features.backdate(feature, since);
+      return this.features.get(feature.code);
+    },
+    backdate: async (feature, since, { preview, ...options } = {}) =>
+      this.#write(`/v1/features/${segment(feature.code, "code")}/backdate`, { document: { feature, since, preview } }, options),
+  };
   keys = { token: async (account, options = {}) => (await this.#post("/v1/tokens", { ...options, account: named(account) === null ? null : String(account) })).token };
 
   #definitions(kind) {

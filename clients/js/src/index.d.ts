@@ -1,7 +1,7 @@
 // The types of the API's documents are generated, in types.d.ts.
 
 import type {
-  Alert, Allowance, BalanceHistory, Bill, Cap, CapState, ChangeKind, ChangeSubscriptionOptions, Closed, Correction, CorrectionEffect, Entitlement,
+  Alert, Allowance, Backdating, BalanceHistory, Bill, Cap, CapState, ChangeKind, ChangeSubscriptionOptions, Closed, Correction, CorrectionEffect, Entitlement,
   Every, Feature, Limit, Metric, MigrateOptions, Migration, PaidCredits, Period, Plan, SubscribeOptions, Subscription, Taken, Totals, Usage,
   Voided, WhatIf, WhatIfOptions,
 } from "./types.js";
@@ -294,6 +294,13 @@ export interface Definitions<T, Stored = T> {
   delete(code: string): Promise<void>;
 }
 
+export interface Features extends Definitions<Feature> {
+  /** Replaces the definition. With `since`, lower rates apply from that time on, as in `backdate`. */
+  update(feature: Feature, options?: { since?: Date | string }): Promise<Feature>;
+  /** Replaces the definition, and dates its lower rates back. Closed bills get adjustments. This can't be undone, and a retry is safe. */
+  backdate(feature: Feature, since: Date | string, options?: WriteOptions & { preview?: boolean }): Promise<Backdating>;
+}
+
 /** An `update` stores a new version, and subscribers keep their version until you `migrate` them. A plan with subscribers can't be deleted. */
 export interface Plans extends Definitions<Plan, PlanVersion> {
   /** Checks a new or changed plan, and returns it with the version that it would get. Stores nothing. */
@@ -432,7 +439,7 @@ export class Client {
   };
 
   readonly metrics: Definitions<Metric>;
-  readonly features: Definitions<Feature>;
+  readonly features: Features;
   readonly plans: Plans;
   readonly caps: Caps;
   readonly keys: {

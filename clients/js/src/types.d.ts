@@ -120,6 +120,24 @@ export interface BalanceSource {
   plan: string | null;
 }
 
+/** What backdated rates have changed, or would change. */
+export interface Backdating {
+  feature: string;
+  since: string;
+  /** The number of accounts whose usage gets cheaper. */
+  accounts: number;
+  /** By how much their usage gets cheaper in total. */
+  amount: Exact;
+  /** The number of closed bills with such usage, which get adjustments. */
+  closedBills: number;
+  /** The number of erased accounts with usage in that time, which keeps its cost. */
+  erasedAccounts: number;
+  /** The metrics that also have a higher rate than before, which isn't dated back. */
+  raised: string[];
+  /** Whether nothing was changed. */
+  isPreview: boolean;
+}
+
 /** An account's quantities for one of its billing periods, without prices. */
 export interface Bill {
   /** The account's name, or its number as text. */

@@ -383,6 +383,18 @@ test("a yearly subscription with an anchor gets seats, and is paused", async () 
   assert.deepEqual((await admin.resume("yearly", "annual")).map(({ state, quantity }) => [state, quantity]), [["active", 3]]);
 });
 
+test("a lower rate is dated back", async () => {
+  await admin.metrics.create({ code: "repriced", aggregation: "sum" });
+  const [at, since] = [(rate) => ({ code: "repriced", draws: [{ metric: "repriced", rate }], default: { amount: 100 } }), new Date(2020, 0)];
+  await admin.features.create(at(10));
+  await admin.ingest([{ account: "early", metric: "repriced", value: 3 }]);
+  const { accounts, amount, closedBills } = await admin.features.backdate(at(2), since, { preview: true });
+  assert.deepEqual([accounts, amount, closedBills], [1, "24", 0]);
+  await assert.rejects(admin.features.update(at(2), { since, preview: true }), /preview/);
+  assert.equal((await admin.features.update(at(2), { since })).draws[0].rate, 2);
+  assert.equal((await admin.entitlement("early", "repriced")).left, "94");
+});
+
 test("subscribers keep their version until they are migrated", async () => {
   await newFeature("versioned");
   const first = await admin.plans.create({ code: "growing", features: { versioned: { amount: 10 } } });

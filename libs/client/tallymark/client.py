@@ -157,7 +157,7 @@ class AsyncClient(
         self.accounts = AsyncAccounts(self, self.operations)
         self.metrics = AsyncMetrics(self)
         self._aggregations = Aggregations(self.metrics.list)
-        self.features = AsyncFeatures(self)
+        self.features = AsyncFeatures(self, self.operations)
         self.plans = AsyncPlans(self, self.operations)
         self.caps = AsyncCaps(self)
         self.loads = AsyncLoads(self)

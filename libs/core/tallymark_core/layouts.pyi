@@ -691,6 +691,7 @@ class Draw:
     ELSE_KEY_END: int
     FIRST_VALUE_RATE: int
     END_VALUE_RATE: int
+    CEILING: int
     SINCE_NS: int
     EARLIER: int
     SOURCE: int

@@ -7,10 +7,11 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from tallymark import Draw, Feature, Unit
+from tallymark import Backdating, Draw, Feature, Unit
 from tallymark_documents.amounts import AMOUNT, amount_of
 from tallymark_documents.caps import CapDocument, caps_of
 from tallymark_documents.fields.conversion import convert
+from tallymark_documents.fields.mirrors import mirrors
 from tallymark_documents.plans import AllowanceDocument, allowance_document, allowance_of
 
 
@@ -63,6 +64,16 @@ class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
     markup: float | UnsetType | None = UNSET
     # The markup that the rates include. Another `markup` is refused.
     markup_in_rates: float | UnsetType | None = UNSET
+
+
+@mirrors(Backdating, without=["decimals"])
+class BackdatingDocument(msgspec.Struct):
+    """What backdated rates have changed, or would change."""
+
+
+def backdating_document(found: Backdating) -> BackdatingDocument:
+    """Return the result of a backdating for JSON."""
+    return convert(BackdatingDocument, found, found.decimals)
 
 
 def unit_of(document: FeatureDocument) -> Unit | None:

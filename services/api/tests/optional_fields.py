@@ -33,6 +33,7 @@ VALUES = {
     "default": {"amount": 1},
     "dimensions": [{"key": "k", "values": ["v"]}],
     "draws": [{"metric": "secrets", "by": "k", "rates": {"v": 1}, "otherwise": 1}],
+    "feature": {"code": "plan", "draws": [{"metric": "secrets"}]},
     "estimated": ["gb"],
     "every": "month",
     "factor": "2",

@@ -52,6 +52,7 @@ REQUESTS = [
         "/v1/features/plan",
         {"code": "plan", "draws": [{"metric": "gb"}], "description": "A"},
     ),
+    ("POST /v1/features/{code}/backdate", "/v1/features/plan/backdate", {"since": "2020-01-01T00:00:00Z"}),
     ("POST /v1/plans", "", {"code": "pro", "features": {"plan": {"amount": 5}}}),
     ("POST /v1/subscriptions", "", {"account": "initech", "plan": "pro"}),
     ("PUT /v1/plans/{code}", "/v1/plans/pro", {"code": "pro", "features": {"plan": {"amount": 6}}}),

@@ -264,6 +264,13 @@ RULES = {
     "PUT /v1/features/{code}": Rule(
         "m", "m", "/v1/features/plan", FEATURE, lambda c: c.features.update(PLAN)
     ),
+    "POST /v1/features/{code}/backdate": Rule(
+        "m",
+        "m",
+        "/v1/features/plan/backdate",
+        {"since": "2020-01-01T00:00:00Z"},
+        lambda c: c.features.backdate(PLAN, "2020-01-01T00:00:00Z"),
+    ),
     "DELETE /v1/features/{code}": Rule(
         "m", "m", "/v1/features/gone", None, lambda c: c.features.delete("gone")
     ),

@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TypeVar
 
+import msgspec
+
 from tallymark import AsyncClient, internal
 from tallymark_ingest.definitions.feature_units import feature_decimals, feature_units
 from tallymark_ingest.definitions.features import FeatureAdmin
@@ -20,9 +22,12 @@ from tallymark_ingest.history.loads import LoadAdmin
 from tallymark_ingest.ingestion.gateway import Gateway
 from tallymark_ingest.leaders import Leaders, seconds_left
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.features import check_feature
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import (
+    BackdatingResult,
+    BackdatingStep,
     BeginsResult,
     BillsPage,
     BillsReview,
@@ -48,10 +53,12 @@ from tallymark_protocol.messages import (
     PlanUpdate,
     ReviewFlagsGet,
     ReviewFlagsResult,
+    StoreBackdating,
     StoreBills,
     StoreSources,
 )
 from tallymark_protocol.model import Feature, MetricSchema, Plan
+from tallymark_protocol.periods.instants import to_ns
 from tallymark_protocol.permissions import covers_feature
 from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.coordinator.port import Coordinator
@@ -187,6 +194,15 @@ class DefinitionCalls:
     @handles
     async def _update_feature(self, call: FeatureUpdate, origin: Origin) -> FeaturesResult:
         return await self._change_feature(self.features.update(call), origin)
+
+    @handles
+    async def _backdate(self, call: BackdatingStep) -> BackdatingResult:
+        check_feature(call.feature)
+        to_ns(call.since_ns)
+        decimals = await self.features.check_backdating(call.feature) if call.is_preview else None
+        partition = self._leaders.partition_of_page(call.partition, 0)
+        result = await self._leaders.ask(partition, StoreBackdating(call), BackdatingResult)
+        return msgspec.structs.replace(result, decimals=decimals)
 
     @handles
     async def _delete_feature(self, call: FeatureDelete, origin: Origin) -> FeaturesResult:

@@ -160,6 +160,25 @@ class Joining(Job):
         return "" if left == self._LEFT[ended] else f"the accounts have {left} credits left"
 
 
+class Backdating(Job):
+    """A rate is lowered for earlier usage of all partitions."""
+
+    async def prepare(self, client: AsyncClient) -> None:
+        await _create(client, "images")
+        await client.features.create(Feature("studio", [Draw("images", 10)]))
+        for account in ACCOUNTS:
+            await client.grant(account, "studio", 100, starts_at=self.used_ns, id="pack")
+        await self._use(client, "images", 1, 2)
+        found = (await client._call(messages.FeatureList(), messages.FeaturesResult, None)).found["studio"]
+        self.requests = [
+            messages.BackdateRequest(Feature("studio", [Draw("images", 4)]), found, self.used_ns)
+        ]
+
+    async def problem(self, client: AsyncClient, ended: int) -> str:
+        left = {(await client.entitlement(account, "studio")).left for account in ACCOUNTS}
+        return "" if left == {88 if ended else 70} else f"the accounts have {left} credits left"
+
+
 class Settling(Job):
     """An invoice settles adjustments of all partitions."""
 
@@ -190,4 +209,4 @@ class Erasing(Job):
         return "" if found == [True] * ended else f"whether erasures are finished: {found}"
 
 
-JOBS = (Replacing, Loading, Voiding, Backfilling, Joining, Settling, Erasing)
+JOBS = (Replacing, Loading, Voiding, Backfilling, Joining, Backdating, Settling, Erasing)

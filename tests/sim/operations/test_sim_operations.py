@@ -13,7 +13,7 @@ from .simulation import PROFILE
 
 CHANGING_STEPS = (
     "correction_apply correction_revert load_apply load_revert load_create ingest event_void account_join "
-    "account_separate "
+    "account_separate backdating_step "
     "join_settle adjustment_settle account_erase"
 )
 

@@ -52,6 +52,7 @@ class Features(Namespace):
     The blocking version of `AsyncFeatures`.
     """
 
+    backdate = blocking(AsyncFeatures.backdate)
     create = blocking(AsyncFeatures.create)
     delete = blocking(AsyncFeatures.delete)
     get = blocking(AsyncFeatures.get)

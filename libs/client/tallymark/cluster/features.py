@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any, Final
 
+from tallymark.answers.backdating import Backdating, backdating_of
 from tallymark.answers.failures import unknown_feature
 from tallymark.cluster.conditional_updates import Ask, change, delete
+from tallymark.cluster.operations import AsyncOperations
 from tallymark.connections.amounts import (
     scaled_feature,
 )
@@ -15,6 +18,8 @@ from tallymark_protocol.amounts import with_decimals
 from tallymark_protocol.definitions.features import check_feature
 from tallymark_protocol.errors import AlreadyExistsError
 from tallymark_protocol.messages import (
+    BackdateRequest,
+    BackdatingResult,
     FeatureCreate,
     FeatureDelete,
     FeatureList,
@@ -23,6 +28,10 @@ from tallymark_protocol.messages import (
     Found,
 )
 from tallymark_protocol.model import Feature
+from tallymark_protocol.periods.instants import Instant, instant_of_argument
+from tallymark_protocol.wire.codec import decode
+
+_log = logging.getLogger("tallymark")
 
 # What this release can read of a feature.
 _KNOWS: Final[dict[str, Any]] = dict.fromkeys(
@@ -37,7 +46,8 @@ class AsyncFeatures:
     time, or if a node of the cluster runs a release without support for features.
     """
 
-    def __init__(self, client: AsyncCalls) -> None:
+    def __init__(self, client: AsyncCalls, operations: AsyncOperations) -> None:
+        self._operations = operations
         self._client = client
         self._call = client._call
 
@@ -59,11 +69,16 @@ class AsyncFeatures:
                 return await self.get(feature.code, timeout=timeout)
             raise
 
-    async def update(self, feature: Feature, *, timeout: float | None = None) -> Feature:
+    async def update(
+        self, feature: Feature, *, since: Instant | None = None, timeout: float | None = None
+    ) -> Feature:
         """Replace a feature's definition, and return the stored feature.
 
         Everything can change but the code, the time zone and the decimals of the amounts.
         An update that arrives after its caller timed out never overwrites a newer update.
+
+        New rates apply to later events. With `since`, lower rates apply from that time on: see `backdate`,
+        which also has a preview. A higher rate is never dated back, and the client logs a warning about it.
 
         Raises:
             NotFoundError: no feature has this code, or one of the metrics doesn't exist.
@@ -71,12 +86,43 @@ class AsyncFeatures:
         """
         feature, timeout = await scaled_feature(self._client, feature, timeout)
         check_feature(feature)
+        if since is not None:
+            if raised := (await self.backdate(feature, since, timeout=timeout)).raised:
+                _log.warning("higher rates of %s aren't dated back", ", ".join(raised))
+            return await self.get(feature.code, timeout=timeout)
 
         async def attempt(ask: Ask) -> Feature:
             found = await _found(ask, feature.code)
             return _single(await ask(FeatureUpdate(feature, found, **_KNOWS), FeaturesResult))
 
         return await change(self._client, attempt, timeout)
+
+    async def backdate(
+        self, feature: Feature, since: Instant, *, preview: bool = False, timeout: float | None = None
+    ) -> Backdating:
+        """Replace a feature's definition, date its lower rates back, and return what that changes.
+
+        Each event from `since` on costs the lower of its rate so far and its new rate. Balances are
+        recounted, and closed bills get adjustments. This can't be undone, and a repeat changes nothing.
+
+        Args:
+            feature: the new definition, or the stored one if its rates are right already.
+            since: the event time from which the lower rates apply.
+            preview: only return what would change.
+            timeout: in seconds without progress. The server then finishes the operation by itself.
+
+        Raises:
+            NotFoundError: no feature has this code, or one of the metrics doesn't exist.
+            InvalidRequestError: the definition is invalid, or `since` is in the future or too early. If it is
+                too early, `details["earliest_ns"]` has the earliest possible time.
+        """
+        feature, timeout = await scaled_feature(self._client, feature, timeout)
+        check_feature(feature)
+        since_ns = instant_of_argument(since)
+        found = await _found(lambda call, kind: self._call(call, kind, timeout), feature.code)
+        request = BackdateRequest(feature, found or Found(), since_ns, bool(preview))
+        status = await self._operations._run(request, timeout)
+        return backdating_of(request, decode(BackdatingResult, status.result))
 
     async def get(self, code: str, *, timeout: float | None = None) -> Feature:
         """Return a feature's definition.

@@ -27,6 +27,7 @@ from tallymark_protocol.messages import calls
 from tallymark_protocol.messages.accounts import *
 from tallymark_protocol.messages.alerts import *
 from tallymark_protocol.messages.audit import *
+from tallymark_protocol.messages.backdating import *
 from tallymark_protocol.messages.balances import *
 from tallymark_protocol.messages.base import *
 from tallymark_protocol.messages.bills import *

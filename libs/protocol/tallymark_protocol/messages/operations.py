@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal, assert_never
 
 from tallymark_protocol.messages.audit import AuditEntry
+from tallymark_protocol.messages.backdating import BackdateRequest
 from tallymark_protocol.messages.base import Message
 from tallymark_protocol.messages.bills import ClosingStep
 from tallymark_protocol.messages.calls import Accounts, Call, Metrics, Rule
@@ -15,6 +16,7 @@ from tallymark_protocol.messages.corrections import (
     Settlement,
 )
 from tallymark_protocol.messages.erasures import AccountErase
+from tallymark_protocol.messages.features import FeatureUpdate
 from tallymark_protocol.messages.joins import AccountSeparate
 from tallymark_protocol.messages.metrics import LoadApply, MetricBegins
 from tallymark_protocol.messages.plans import MigrationStep
@@ -119,6 +121,7 @@ OperationRequest = (
     | EraseRequest
     | CloseRequest
     | MigrateRequest
+    | BackdateRequest
 )
 
 
@@ -218,6 +221,8 @@ def _check_request(permissions: Permissions, request: OperationRequest) -> None:
             ClosingStep("begin", request.month, 0, request.account_id).check_allowed(permissions)
         case MigrateRequest():
             MigrationStep(0, request.plan, request.version).check_allowed(permissions)
+        case BackdateRequest():
+            FeatureUpdate(request.feature).check_allowed(permissions)
         case EraseRequest():
             AccountErase(str(request.account_id)).check_allowed(permissions)
         case _:

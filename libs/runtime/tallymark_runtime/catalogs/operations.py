@@ -31,7 +31,7 @@ ALL_FEATURES: Final = MetricKind.GRANTS.value
 # Between two steps of these kinds, totals or credits are neither the old ones nor the new ones; or, in a
 # backfill, known to lack usage.
 WITH_HALF_STATES: Final = frozenset(
-    {"correct", "revert", "void", "amend", "join", "separate", "apply_loads", "backfill"}
+    {"correct", "revert", "void", "amend", "join", "separate", "apply_loads", "backfill", "backdate_rates"}
 )
 KEPT_RECORDS: Final = 200  # finished ones, at least; gateways turn older ones into events
 

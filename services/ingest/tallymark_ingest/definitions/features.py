@@ -176,23 +176,7 @@ class FeatureAdmin:
                     "limit, which this client's release would drop: update the client",
                     code=ErrorCode.INVALID_SCHEMA,
                 )
-            if old.feature.time_zone != feature.time_zone:
-                raise InvalidRequestError(
-                    f"time_zone of a feature can't change: {old.feature.time_zone} to {feature.time_zone}",
-                    code=ErrorCode.INVALID_SCHEMA,
-                )
-            metrics, decimals = await self._metrics(feature)
-            holder = await self._coordinator.txn(
-                [],
-                [Get(metric_key(grants_metric(feature.code))), Get(units_key(grants_metric(feature.code)))],
-            )
-            held = holder.results[0]
-            if (
-                held
-                and decimals_of(held[0], next(iter(holder.results[1]), None)) != decimals
-                and feature.draws
-            ):
-                raise InvalidRequestError(DECIMALS_CHANGED, code=ErrorCode.INVALID_SCHEMA)
+            metrics, decimals = await self._check_update(old, feature)
             tracking = (
                 ()
                 if old.tracking_uids
@@ -217,6 +201,42 @@ class FeatureAdmin:
                 self.revision = result.revision
                 return feature
         raise _contended(feature.code)
+
+    async def _check_update(
+        self, old: FeatureRecord, feature: Feature
+    ) -> tuple[Sequence[KeyValue], int | None]:
+        """Check that a definition can replace the stored one. Return the result of `_metrics`."""
+        if old.feature.time_zone != feature.time_zone:
+            raise InvalidRequestError(
+                f"time_zone of a feature can't change: {old.feature.time_zone} to {feature.time_zone}",
+                code=ErrorCode.INVALID_SCHEMA,
+            )
+        metrics, decimals = await self._metrics(feature)
+        holder = await self._coordinator.txn(
+            [],
+            [Get(metric_key(grants_metric(feature.code))), Get(units_key(grants_metric(feature.code)))],
+        )
+        held = holder.results[0]
+        if held and decimals_of(held[0], next(iter(holder.results[1]), None)) != decimals and feature.draws:
+            raise InvalidRequestError(DECIMALS_CHANGED, code=ErrorCode.INVALID_SCHEMA)
+        return metrics, decimals
+
+    async def check_backdating(self, feature: Feature) -> int | None:
+        """Check an update whose rates are to be dated back, and return the decimals of its amounts.
+
+        Raises as `update`.
+        """
+        old = feature_of(await self._find(feature.code))
+        if old.tracking_uids is None:
+            raise InvalidRequestError(
+                f"the feature {feature.code!r} has no monthly usage to recount: update it without `since`"
+            )
+        if removed := {one.metric for one in old.feature.draws} - {one.metric for one in feature.draws}:
+            raise InvalidRequestError(
+                f"the removal of the metric {min(removed)!r} can't be dated back: date back a draw with `by` "
+                "and the rate 0 as `otherwise`, or remove the metric without `since`"
+            )
+        return (await self._check_update(old, feature))[1]
 
     async def delete(self, call: FeatureDelete) -> Feature:
         """Delete a feature with its grants and usage tracking, and return it as it was.

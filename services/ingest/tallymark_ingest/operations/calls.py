@@ -25,6 +25,7 @@ from tallymark_protocol.errors import (
 )
 from tallymark_protocol.messages import (
     AuditEntry,
+    BackdateRequest,
     BackfillRequest,
     Change,
     CorrectionsPage,
@@ -41,6 +42,7 @@ from tallymark_protocol.messages import (
     VoidRequest,
 )
 from tallymark_protocol.metric_kinds import OF_FEATURES, kind_of
+from tallymark_protocol.release import FIRST_VERSION
 from tallymark_protocol.rules import audit
 from tallymark_protocol.wire.codec import encode
 from tallymark_runtime.catalogs.joins import join_key, join_records
@@ -162,6 +164,9 @@ class OperationCalls:
         await check_nodes(
             self._coordinator, lambda node: node.knows_operations, "doesn't support operations", ALL_ROLES
         )
+        if isinstance(request, BackdateRequest):
+            lacks = "can't date rates back"
+            await check_nodes(self._coordinator, lambda node: node.version != FIRST_VERSION, lacks, ALL_ROLES)
         put = put_record(record)
         others = [one for one in self._catalog.unfinished() if not isinstance(one.request, EraseRequest)]
         size = len(put.value) + sum(len(self._catalog.item_of(one).value) for one in others)

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from tallymark_ingest.operations import (
+    backdating,
     backfill,
     corrections,
     erasure,
@@ -18,10 +19,12 @@ from tallymark_ingest.operations import (
 from tallymark_ingest.operations.run import Outcome, Run
 from tallymark_protocol import limits
 from tallymark_protocol.definitions import plans
+from tallymark_protocol.definitions.features import check_feature, grants_metric
 from tallymark_protocol.definitions.loads import check_load_name
 from tallymark_protocol.definitions.metrics import check_metric_code
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
+    BackdateRequest,
     BackfillRequest,
     CloseRequest,
     CorrectRequest,
@@ -36,6 +39,7 @@ from tallymark_protocol.messages import (
     VoidRequest,
 )
 from tallymark_protocol.periods.bill_periods import month_name, month_spec
+from tallymark_protocol.periods.instants import rfc3339, to_ns
 from tallymark_protocol.rules.corrections import check_name, check_reason, check_settlement, check_terms
 from tallymark_protocol.values.identifiers import check_account_id
 from tallymark_runtime.catalogs.operations import ALL_FEATURES
@@ -52,6 +56,7 @@ STEPS: Final[dict[type, Callable[[Run, Any], Awaitable[Outcome]]]] = {
     EraseRequest: erasure.erase,
     CloseRequest: month_close.close,
     MigrateRequest: migration.migrate,
+    BackdateRequest: backdating.backdate,
 }
 
 
@@ -99,6 +104,13 @@ def concerned_by(request: OperationRequest) -> Concerned:
         case MigrateRequest():
             plans.check_name(request.plan, "the plan code")
             found = Concerned(kind, [ALL_FEATURES], subject=f"{request.plan} to version {request.version}")
+        case BackdateRequest(feature=feature):
+            check_feature(feature)
+            found = Concerned(
+                "preview_rates" if request.is_preview else kind,
+                [grants_metric(feature.code), *(draw.metric for draw in feature.draws)],
+                subject=f"{feature.code} since {rfc3339(to_ns(request.since_ns))}",
+            )
         case EraseRequest():
             found = Concerned(kind, accounts=[request.account_id])
         case CloseRequest():

@@ -9,7 +9,7 @@ import msgspec
 
 from tallymark import AsyncClient
 from tallymark_protocol.errors import ErrorCode, OutcomeUnknownError, TallymarkError
-from tallymark_protocol.messages import CloseRequest, Message
+from tallymark_protocol.messages import BackdateRequest, CloseRequest, Message
 from tallymark_protocol.values.partitions import Partitioning
 from tallymark_protocol.wire.codec import decode, encode
 from tallymark_runtime.catalogs.operations import OperationRecord, owner_key, put_record
@@ -26,9 +26,10 @@ _TRANSIENT: Final = frozenset({ErrorCode.PARTITION_DAMAGED, ErrorCode.CLOSED, Er
 def is_transient(error: TallymarkError, request: Message | None = None) -> bool:
     """Return whether an operation waits after an error of a step, and tries again.
 
-    A closing doesn't wait for a damaged file: it can be repeated, and all later operations would wait for it.
+    A closing or a backdating doesn't wait for a damaged file: it can be repeated, and later operations and
+    invoices would wait for it.
     """
-    if isinstance(request, CloseRequest) and error.code == ErrorCode.PARTITION_DAMAGED:
+    if isinstance(request, CloseRequest | BackdateRequest) and error.code == ErrorCode.PARTITION_DAMAGED:
         return False
     return error.retriable or error.code in _TRANSIENT or isinstance(error, OutcomeUnknownError)
 

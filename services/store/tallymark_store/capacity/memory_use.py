@@ -145,7 +145,8 @@ def _ledger_bytes_by_kind(ledger: Ledger) -> dict[str, int]:
         "caps": ledger.account_caps.memory_bytes,
         "reservations": ledger.reservations.memory_bytes,
         "ledger_notes": _NOTE_BYTES * len(ledger.notes) + ledger.marks.memory_bytes,
-        "definitions": _DEFINITION_BYTES * (len(ledger.feature_log) + len(ledger.subscriptions.plans)),
+        "definitions": _DEFINITION_BYTES
+        * (len(ledger.feature_log) + len(ledger.backdated_rates) + len(ledger.subscriptions.plans)),
     }
     if ledger.feature_log:
         tables, openings = ledger.tables, ledger.opening_balances

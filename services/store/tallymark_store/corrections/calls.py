@@ -1,4 +1,4 @@
-"""Handles calls about corrections and adjustments at the partition's leader.
+"""Handles calls about corrections, backdated rates and adjustments at the partition's leader.
 
 Work that outlasts a call continues in the background, and the caller calls again with the same token.
 """
@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Final, TypeVar
 
 import msgspec
@@ -25,6 +26,7 @@ from tallymark_protocol.errors import (
 from tallymark_protocol.messages import (
     AdjustmentSettle,
     AdjustmentsPage,
+    BackdatingResult,
     CorrectionEffect,
     CorrectionInfo,
     CorrectionList,
@@ -32,6 +34,7 @@ from tallymark_protocol.messages import (
     CorrectionsPage,
     CorrectionTerms,
     Message,
+    StoreBackdating,
     StoreCorrections,
 )
 from tallymark_protocol.metric_kinds import PLANS_CODE, PLANS_UID
@@ -40,6 +43,7 @@ from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.corrections.adjustment_lists import PAGE_ADJUSTMENTS, AdjustmentLists
 from tallymark_store.corrections.leadership import check_generation, wait_folded
+from tallymark_store.corrections.rates.run import backdate_rates
 from tallymark_store.corrections.work import CorrectionRun, Tools
 from tallymark_store.fold.billing.correction_steps import Settle
 from tallymark_store.partition.partition import Partition
@@ -53,10 +57,10 @@ _PAGE_CORRECTIONS: Final = 200  # corrections per response
 
 
 class _Job:
-    """One preview, application or revert of a correction, which runs in the background."""
+    """One preview, application or revert of a correction, or a backdating, which runs in the background."""
 
     def __init__(self) -> None:
-        self.result: CorrectionEffect | Exception = CorrectionEffect(is_done=False)
+        self.result: Message | Exception | None = None  # None: the job is running
         self.ended = asyncio.Event()
         self.awaited_s = 0.0  # the event loop time at which the caller stopped waiting, or will stop
 
@@ -84,7 +88,8 @@ class CorrectionCalls:
         if isinstance(call, CorrectionPreview):
             check_terms(call.terms, is_preview=type(call) is CorrectionPreview)
             await self._metric_uid(call.terms.metric_code)
-            return await self._poll_job(call, asked)
+            found = await self._poll_job((call.partition, call.token), partial(self._correct, call, asked))
+            return found or CorrectionEffect(is_done=False)
         is_of_plans = call.metric_code == PLANS_CODE and self._store.catalog.get(PLANS_CODE) is None
         uid = PLANS_UID if is_of_plans else await self._metric_uid(call.metric_code)
         if isinstance(call, AdjustmentSettle):
@@ -97,6 +102,19 @@ class CorrectionCalls:
             return _list_corrections(partition, call, uid)
         page, cursor = await AdjustmentLists(partition, self._tools.offload, uid, call.account_id).page(call)
         return AdjustmentsPage(page, cursor, _is_review_due(partition, call.account_id))
+
+    async def _correct(self, call: CorrectionPreview, asked: StoreCorrections) -> CorrectionEffect:
+        try:
+            return await CorrectionRun(self._tools, call, asked.derived_metrics, asked.joined).run()
+        except InvalidRequestError as error:
+            raise _with_advice(error) from None
+
+    @handles
+    async def _backdate(self, asked: StoreBackdating) -> Message:
+        step = asked.step
+        self._store.leading(step.partition)
+        found = await self._poll_job((step.partition, step.token), partial(backdate_rates, self._tools, step))
+        return found or BackdatingResult(is_done=False)
 
     @asynccontextmanager
     async def locked(self, partition: Partition) -> AsyncIterator[None]:
@@ -121,14 +139,15 @@ class CorrectionCalls:
         self._store.leading(partition.partition)
         await wait_folded(self._store, partition, self._store.generation(partition.partition))
 
-    async def _poll_job(self, call: CorrectionPreview, asked: StoreCorrections) -> CorrectionEffect:
-        key, loop = (call.partition, call.token), asyncio.get_running_loop()
+    async def _poll_job(self, key: tuple[int, int], work: Callable[[], Awaitable[Message]]) -> Message | None:
+        """Start the job of a partition and a token unless it exists. Return its result if it ends soon."""
+        loop = asyncio.get_running_loop()
         job = self._jobs.get(key)
         if job is None:
             if len(self._jobs) >= _JOBS_MAX:
                 raise BackpressureError("too many corrections are in progress")
             job = self._jobs[key] = _Job()
-            self._store.appends.run(self._run_job(job, call, asked))
+            self._store.appends.run(self._run_job(job, key, work))
         job.awaited_s = loop.time() + _WAIT_S
         try:
             with suppress(TimeoutError):
@@ -142,18 +161,18 @@ class CorrectionCalls:
             raise job.result
         return job.result
 
-    async def _run_job(self, job: _Job, call: CorrectionPreview, asked: StoreCorrections) -> None:
+    async def _run_job(self, job: _Job, key: tuple[int, int], work: Callable[[], Awaitable[Message]]) -> None:
         """Run a job once the partition's earlier jobs are done, unless its caller has stopped polling."""
         loop = asyncio.get_running_loop()
-        async with self._job_locks[call.partition]:
+        async with self._job_locks[key[0]]:
             try:
                 if loop.time() > job.awaited_s + _WAIT_S:
                     raise UnavailableError("timed out waiting for other corrections: try again")
-                job.result = await CorrectionRun(self._tools, call, asked.derived_metrics, asked.joined).run()
+                job.result = await work()
             except Exception as error:
-                job.result = _with_advice(error)
+                job.result = error
         job.ended.set()
-        loop.call_later(_RESULT_KEPT_S, self._forget_job, (call.partition, call.token), job)
+        loop.call_later(_RESULT_KEPT_S, self._forget_job, key, job)
 
     def _forget_job(self, key: tuple[int, int], job: _Job) -> None:
         if self._jobs.get(key) is job:
@@ -192,11 +211,10 @@ class CorrectionCalls:
         return AdjustmentsPage([known[name] for name in call.ids])
 
 
-def _with_advice(error: Exception) -> Exception:
-    """Return a job's error, with advice added if the cause is that raw events were deleted."""
+def _with_advice(error: InvalidRequestError) -> InvalidRequestError:
+    """Return a correction's error, with advice added if the cause is that raw events were deleted."""
     if (
-        not isinstance(error, InvalidRequestError)
-        or error.code != ErrorCode.EVENTS_DROPPED
+        error.code != ErrorCode.EVENTS_DROPPED
         or "erased_account" in error.details
         or "horizon_ns" in error.details
     ):

@@ -126,28 +126,27 @@ def group_equal_events(traits: Sequence[Ints], count: int) -> tuple[Ints, Ints]:
     return kinds, samples
 
 
+def voided_usage(slot: UsageSlot, copy: EventRecord) -> Usage | None:
+    """Return the `Usage` of the event that a copy voids; None if the copy names no numeric event."""
+    if not isinstance(copy.value, int) or (voided := voided_place(copy.properties)) is None:
+        return None
+    return slot.usage_of(copy, copy.value)._replace(
+        offset=voided.offset,
+        stored_ns=voided.stored_ns if voided.stored_ns >= 0 else copy.event_time_ns,
+        properties=voided_properties(copy.properties),
+    )
+
+
 def voided_costs(
     versions: Versions, feature_index: int, slot: UsageSlot, copies: Sequence[EventRecord]
 ) -> Costs:
     """Return the negated costs of a slot's voided events, given the copies that void them."""
     found = []
     for copy in copies:
-        if isinstance(copy.value, int) and (voided := voided_place(copy.properties)) is not None:
-            usage = slot.usage_of(copy, copy.value)._replace(
-                offset=voided.offset,
-                stored_ns=voided.stored_ns if voided.stored_ns >= 0 else copy.event_time_ns,
-                properties=voided_properties(copy.properties),
-            )
-            if (charge := versions.charge_of(usage)) is not None and charge.feature_index == feature_index:
-                found.append(
-                    (
-                        signed(copy.account_id),
-                        charge.time_ns,
-                        -charge.cost,
-                        charge.source,
-                        charge.precedes_feature,
-                    )
-                )
+        charge = None if (usage := voided_usage(slot, copy)) is None else versions.charge_of(usage)
+        if charge is not None and charge.feature_index == feature_index:
+            account = signed(copy.account_id)
+            found.append((account, charge.time_ns, -charge.cost, charge.source, charge.precedes_feature))
     return Costs._make(np.array(found, np.int64).reshape(-1, len(Costs._fields)).T)
 
 

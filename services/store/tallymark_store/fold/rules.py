@@ -100,6 +100,7 @@ V14_REARMING_RECOUNTS: Final = 14
 V14_PRORATED_WINDOWS: Final = 14  # also `on_upgrade`, `trial_overage`, and the rollover of years
 V14_BUDGETS: Final = 14  # budgets follow the invoiced subscription; budgets and refusals raise alerts
 V14_GRANT_MARKS: Final = 14  # a grant can be paid, and can have a label
+V14_BACKDATED_RATES: Final = 14
 V14_DEBT: Final = 14
 V14_BALANCE_HISTORIES: Final = 14
 V14_ERASED_TEXTS: Final = 14

@@ -16,6 +16,7 @@ from tallymark_core.library import core
 from tallymark_protocol.definitions.features import decode_feature, encode_feature
 from tallymark_store.ledger.caps.counts import from_checkpoint, to_checkpoint
 from tallymark_store.ledger.caps.sources import AccountCaps
+from tallymark_store.ledger.features.lowered_rates import BackdatedRates
 from tallymark_store.ledger.features.versions import RecountStart
 from tallymark_store.ledger.ledger import Ledger
 from tallymark_store.ledger.notes import Notes
@@ -95,7 +96,9 @@ def _recount_parts(ledger: Ledger, folded_offset: int) -> dict[str, Rows | bytes
         return {}
     times = {offset: time_ns for offset, time_ns in ledger.feature_times.items() if offset < folded_offset}
     openings = ledger.opening_balances.only_features([ledger.feature_index_of(uid) for uid in recount_starts])
+    backdated = {offset: one for offset, one in ledger.backdated_rates.items() if offset < folded_offset}
     return {
+        **({"ledger.backdated_rates": msgspec.msgpack.encode(backdated)} if backdated else {}),
         "ledger.versions": msgspec.msgpack.encode((times, recount_starts)),
         "ledger.usages": ledger.tables.folded_usages(folded_offset),
         "ledger.notes": ledger.notes.encode(folded_offset),
@@ -128,6 +131,10 @@ def restored_ledger(parts: Mapping[str, Any], salt: int) -> Ledger:
         ledger.shed = ShedSummaries(bytes(parts.get("ledger.shed", b"")))
         ledger.opening_balances = OpeningBalances(
             *(np.array(parts[f"ledger.opening_{name}"]) for name in ("grants", "months"))
+        )
+    if "ledger.backdated_rates" in parts:
+        ledger.backdated_rates = msgspec.msgpack.decode(
+            bytes(parts["ledger.backdated_rates"]), type=dict[int, BackdatedRates]
         )
     ledger.restore_features([(offset, decode_feature(data)) for offset, data in log])
     usages = np.asarray(parts.get("ledger.usages", np.zeros(0, USAGE)))

@@ -34,6 +34,7 @@ from tallymark_store.ledger.records import (
     AlertCheck,
     DropPendingEvents,
     LedgerChange,
+    LowerRates,
     PaceAlerts,
     Recount,
     RefusalAlerts,
@@ -50,6 +51,7 @@ from tallymark_store.ledger.storage.pending_events import PendingEvents
 from tallymark_store.ledger.storage.tables import Tables
 from tallymark_store.ledger.updates import batches, billing_records, draws, subscription_records, voids
 from tallymark_store.ledger.updates.cap_corrections import subtract_reverted_loads
+from tallymark_store.ledger.updates.lowered_costs import apply_lowered_costs
 from tallymark_store.ledger.updates.pace_alerts import apply_pace_alerts
 from tallymark_store.ledger.updates.recount_records import apply_recounts
 from tallymark_store.ledger.updates.refusal_alerts import apply_refusal_alerts
@@ -131,7 +133,9 @@ class Ledger(LedgerState):
         self._feature_indexes = {
             record.uid: feature_index for feature_index, record in enumerate(self.features)
         }
-        self.versions = Versions(self.feature_log, self.feature_times, self.recount_starts)
+        self.versions = Versions(
+            self.feature_log, self.feature_times, self.recount_starts, self.backdated_rates.values()
+        )
         self.feature_rows = FeatureRows(self.features, self.versions, self.terms_ns)
         self.tables.set_fields(
             features=self.feature_rows.array,
@@ -182,6 +186,13 @@ class Ledger(LedgerState):
                     self.spanning_reservations.forget(recount.account, feature_index)
             case PaceAlerts() if self.is_recounted(feature_index := self.feature_index_of(change.feature)):
                 apply_pace_alerts(self.tables, self.notes, feature_index, change.alerts, offset, append_ns)
+            case LowerRates() if self.is_recounted(
+                feature_index := self.feature_index_of(change.rates.feature)
+            ):
+                apply_lowered_costs(self, change, feature_index, offset, append_ns)
+                self.backdated_rates[offset] = change.rates
+                self.versions = self.versions.with_backdated_rates(change.rates)
+                self.metrics.schema_changes = -1
             case RefusalAlerts():
                 apply_refusal_alerts(self, change.shortages, offset, append_ns)
             case AlertCheck() if (feature_index := self.feature_index_of(change.feature)) >= 0:
@@ -300,6 +311,9 @@ class Ledger(LedgerState):
             uid: one for uid, one in self.recount_starts.items() if one.offset < folded_offset
         }
         self.marks.roll_back(folded_offset)
+        self.backdated_rates = {
+            offset: one for offset, one in self.backdated_rates.items() if offset < folded_offset
+        }
         self.notes.roll_back(folded_offset)
         self.shed.roll_back(folded_offset)
         self.urgent_recounts = {}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -12,6 +12,7 @@ from tallymark_protocol.messages import PlanLine
 from tallymark_protocol.model import Cap
 from tallymark_protocol.periods.names import CYCLE_DAY_MAX
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
+from tallymark_store.ledger.features.lowered_rates import BackdatedRates
 from tallymark_store.ledger.notes import MonthNote
 from tallymark_store.ledger.rules.facts import Fact
 from tallymark_store.ledger.rules.phases import Int64, Phase, Timeline, phases_before
@@ -231,8 +232,38 @@ class RefusalAlerts(msgspec.Struct, frozen=True, tag="refused", forbid_unknown_f
     shortages: list[Shortage]
 
 
+class CostDifference(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The difference in the cost of an account's events from `first_ns` to `last_ns`, inclusive."""
+
+    account: Annotated[int, msgspec.Meta(ge=0)]
+    first_ns: Annotated[int, msgspec.Meta(ge=0, lt=TIME_END_NS)]
+    last_ns: Annotated[int, msgspec.Meta(ge=0, lt=TIME_END_NS)]
+    source: Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
+    cost: _Int128Bytes
+
+
+class CappedDifference(NamedTuple):
+    """The difference in the cost of events that are in the same counts of caps, with one of these events."""
+
+    account: Annotated[int, msgspec.Meta(ge=0)]
+    cost: Int64
+    time_ns: Int64
+    stored_ns: Int64
+    offset: Int64
+    properties: dict[str, str]
+
+
+class LowerRates(msgspec.Struct, frozen=True, tag="lower_rates", forbid_unknown_fields=True):
+    """Dates rates back, with the differences for all events below this record. From rules version 14 on."""
+
+    rates: BackdatedRates
+    rows: list[CostDifference]
+    capped: list[CappedDifference]
+
+
 LedgerChange = (
     PaceAlerts
+    | LowerRates
     | RefusalAlerts
     | SetBilling
     | AlertCheck

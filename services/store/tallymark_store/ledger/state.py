@@ -22,6 +22,7 @@ from tallymark_store.ledger.caps.legacy_budgets import BudgetUpgrade
 from tallymark_store.ledger.caps.sources import AccountCaps
 from tallymark_store.ledger.features.draw_tables import MetricDraw
 from tallymark_store.ledger.features.feature_rows import FeatureRows
+from tallymark_store.ledger.features.lowered_rates import BackdatedRates
 from tallymark_store.ledger.features.metric_uses import (
     FeatureMetrics,
     Loads,
@@ -58,6 +59,7 @@ class LedgerState:
         feature_log: each FEATURE record, with its offset.
         feature_times: by offset, the append time of each FEATURE record from rules version 12 on.
         recount_starts: by the uid of each recounted feature, the record from which on it is recounted.
+        backdated_rates: by the offset of its record, each backdating of rates.
         versions: the rates and default allowances of the features, by event time.
         opening_balances: the balances from which recounts start, for features that are older than recounts.
         notes: the history that recounts need besides the rows.
@@ -84,6 +86,7 @@ class LedgerState:
         self.feature_log: list[tuple[int, FeatureRecord]] = []
         self.feature_times: dict[int, int] = {}
         self.recount_starts: dict[int, RecountStart] = {}
+        self.backdated_rates: dict[int, BackdatedRates] = {}
         self.versions = Versions()
         self.opening_balances = OpeningBalances()
         self.notes = Notes()

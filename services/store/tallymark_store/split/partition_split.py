@@ -62,7 +62,7 @@ _FLUSH_OFFSETS: Final = 4 * SLICE_EVENTS  # flush after this many offsets, to li
 _UNSPLIT_PARTS: Final = (
     "windows", "outcomes", "times", "keeps-chunks", "fold.fold_schemas", "fold.cell_floors",
     "ledger.features", "ledger.posted", "ledger.zones",
-    "ledger.versions",
+    "ledger.versions", "ledger.backdated_rates",
 )  # fmt: skip
 
 

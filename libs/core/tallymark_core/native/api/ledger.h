@@ -178,6 +178,7 @@ typedef struct {
     /* Range in `value_rates`, sorted by the length of the value, then by its bytes. */
     int64_t first_value_rate;
     int64_t end_value_rate;
+    int64_t ceiling;  /* a row whose rate applies where it is lower, after a backdating; 0: none */
     int64_t since_ns; /* events with earlier event times use the row `earlier` instead */
     int64_t earlier;
     int64_t source;    /* 0, or the slot of a load's metric plus one */

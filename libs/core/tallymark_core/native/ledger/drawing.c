@@ -581,6 +581,8 @@ bool read_feature_use(const uint8_t *data, const tm_columns *columns, int64_t po
     while (time < rule->since_ns) rule = &ledger->draws[rule->earlier];
     if (rule->feature < 0) return false;
     int64_t rate = event_rate(data, columns, position, rule, ledger);
+    for (int64_t row = rule->ceiling; row; row = ledger->draws[row].ceiling)
+        rate = min_i64(rate, event_rate(data, columns, position, &ledger->draws[row], ledger));
     *event = (feature_use){
         .offset = base_offset,
         .append_ns = append_ns,

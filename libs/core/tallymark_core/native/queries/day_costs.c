@@ -42,7 +42,7 @@ static int64_t rate_of_value(cost_reader *reader, int64_t code) {
     return reader->remembered[at].rate;
 }
 
-static int64_t rate_of_cell(cost_reader *reader, const tm_cost_source *source, const tm_draw *rule,
+static int64_t rate_by_rule(cost_reader *reader, const tm_cost_source *source, const tm_draw *rule,
     const tm_cell *cell, int64_t *flags) {
     if (reader->feature != ANY_FEATURE && rule->feature != reader->feature) return 0;
     if (rule->first_value_rate == rule->end_value_rate) return rule->rate;
@@ -61,6 +61,16 @@ static int64_t rate_of_cell(cost_reader *reader, const tm_cost_source *source, c
         if (reader->dimensions->values[code - CODE_VALUES].since < 0) *flags |= COST_INEXACT; /* erased */
     }
     return rule->rate;
+}
+
+/* Return a cell's lowest rate by a rule and its ceilings. */
+static int64_t rate_of_cell(cost_reader *reader, const tm_cost_source *source, const tm_draw *rule,
+    const tm_cell *cell, int64_t *flags) {
+    const tm_draw *draws = reader->ledger->draws;
+    int64_t rate = rate_by_rule(reader, source, rule, cell, flags);
+    for (int64_t row = rule->ceiling; row; row = draws[row].ceiling)
+        rate = min_i64(rate, rate_by_rule(reader, source, &draws[row], cell, flags));
+    return rate;
 }
 
 static int64_t cost_of_cell(

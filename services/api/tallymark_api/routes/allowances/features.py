@@ -10,7 +10,14 @@ import msgspec
 from tallymark import AlreadyExistsError, Feature, InvalidRequestError, MetricSchema
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
 from tallymark_api.requests.scopes import covered_metrics, nothing
-from tallymark_documents.features import FeatureDocument, feature_document, feature_of, unit_of
+from tallymark_documents.features import (
+    BackdatingDocument,
+    FeatureDocument,
+    backdating_document,
+    feature_document,
+    feature_of,
+    unit_of,
+)
 from tallymark_documents.plans import Decimals
 from tallymark_protocol.definitions.features import amount_decimals, grants_metric
 from tallymark_protocol.errors import NotFoundError
@@ -24,9 +31,17 @@ class FeatureDocuments(msgspec.Struct, frozen=True):
     features: list[FeatureDocument]
 
 
+class BackdatingRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Which rates are dated back, and how far."""
+
+    since: str  # RFC 3339: the event time from which the lower rates apply.
+    feature: FeatureDocument | None = None  # A new definition. Default: the stored one.
+    preview: bool = False  # Only return what would change.
+
+
 def _feature(call: Call) -> list[str]:
     """Return the metrics that a feature concerns: those that draw on it, and that of its grants."""
-    named: FeatureDocument | None = call.document
+    named = call.document.feature if isinstance(call.document, BackdatingRequest) else call.document
     codes = [] if named is None else [grants_metric(named.code), *(draw.metric for draw in named.draws)]
     return [grants_metric(call.path["code"]), *codes] if "code" in call.path else codes
 
@@ -75,11 +90,26 @@ async def update_feature(context: ApiContext, call: Call) -> Answer:
 
     Everything except the code and the time zone can change. Changes apply to later events.
     """
-    feature = await _feature_of(context, call.document)
-    if feature.code != call.path["code"]:
-        raise InvalidRequestError("the code in the body differs from the code in the path")
-    changed = await context.client.features.update(feature)
+    changed = await context.client.features.update(await _replacement(context, call, call.document))
     return Answer(200, await _document_of(context, changed))
+
+
+@ROUTES.add(
+    "POST", "/v1/features/{code}/backdate", {200: BackdatingDocument}, _DEFINING, body=BackdatingRequest
+)
+async def backdate_rates(context: ApiContext, call: Call) -> Answer:
+    """Date a feature's lower rates back.
+
+    Each event from `since` on costs the lower of its rate so far and its new rate. Closed bills get
+    adjustments. This can't be undone, and a repeat changes nothing.
+    """
+    wanted: BackdatingRequest = call.document
+    if wanted.feature is None:
+        feature = await context.client.features.get(call.path["code"])
+    else:
+        feature = await _replacement(context, call, wanted.feature)
+    found = await context.client.features.backdate(feature, wanted.since, preview=wanted.preview)
+    return Answer(200, backdating_document(found))
 
 
 @ROUTES.add("DELETE", "/v1/features/{code}", {204: None}, _DEFINING)
@@ -87,6 +117,12 @@ async def delete_feature(context: ApiContext, call: Call) -> Answer:
     """Delete a feature and its grants."""
     await context.client.features.delete(call.path["code"])
     return Answer(204)
+
+
+async def _replacement(context: ApiContext, call: Call, document: FeatureDocument) -> Feature:
+    if document.code != call.path["code"]:
+        raise InvalidRequestError("the code in the body differs from the code in the path")
+    return await _feature_of(context, document)
 
 
 async def _feature_of(context: ApiContext, document: FeatureDocument) -> Feature:

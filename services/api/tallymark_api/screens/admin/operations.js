@@ -15,6 +15,8 @@ const KINDS = { // the kinds whose own names say too little
   pause: "subscription paused",
   resume: "subscription resumed",
   withdraw_change: "scheduled change withdrawn",
+  backdate_rates: "rates dated back",
+  preview_rates: "preview of earlier rates",
   migrate: "subscribers migrated",
   plan_create: "plan created",
   plan_update: "plan changed",

@@ -197,6 +197,15 @@ class Counts:
         """The memory use of the undo log."""
         return self.state[CapState.CHANGES] * _UNDO_ENTRY.itemsize
 
+    def tentative_counts(self) -> tuple[tuple[int, int], ...]:
+        """Return the shape's digest and the start of each count that has a tentative change."""
+        found, at = [], self.state[CapState.CHANGES]
+        while at and (entry := self._undo_log.item(at - 1))[0] == TENTATIVE:
+            _, since_ns, *_, digest = self.rows.item(entry[1])
+            found.append((digest, since_ns))
+            at -= 1
+        return tuple(found)
+
     def roll_back(self, offset: int) -> None:
         """Undo the counting of the records from `offset` on."""
         core.roll_back_counts(self.native, offset)

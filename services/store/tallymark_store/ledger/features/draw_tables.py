@@ -9,6 +9,7 @@ import numpy as np
 
 from tallymark_core import layouts
 from tallymark_protocol.model import Draw
+from tallymark_store.ledger.features.lowered_rates import plain_draws
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 
 _ALWAYS_NS: Final = -(2**63)
@@ -41,14 +42,14 @@ def event_cost(draw: Draw, value: int, properties: Mapping[str, str], *, counts:
 class DrawTables(NamedTuple):
     """The arrays for the fields of the core's `tm_ledger` that have the same names."""
 
-    draws: Ints  # the current draw of each slot, followed by earlier draws
+    draws: Ints  # the current draw of each slot, followed by earlier draws and ceilings
     value_rates: Ints
     texts: Bytes
 
 
 def draw_tables(slots: Mapping[int, SlotDraws], metric_count: int) -> DrawTables:
     """Encode for the core how the events of `slots` draw on features. Other slots draw on no feature."""
-    nothing = (-1, 0, 0, 0, 0, 0, 0, 0, 0)
+    nothing = (-1, 0, 0, 0, 0, 0, 0, 0, 0, 0)
     draws: list[tuple[int, ...]] = [(*nothing, _ALWAYS_NS, 0, 0, 0)] * metric_count
     prices: list[tuple[int, int, int]] = []
     texts = bytearray()
@@ -70,7 +71,13 @@ def draw_tables(slots: Mapping[int, SlotDraws], metric_count: int) -> DrawTables
 
     for slot, (rates, counts, source, is_staged) in slots.items():
         for number, (since_ns, feature_index, draw) in enumerate(rates):
-            rule = nothing if draw is None else (feature_index, draw.rate_of({}), counts, *encode_rates(draw))
+            rule: tuple[int, ...] = nothing
+            for one in () if draw is None else plain_draws(draw):
+                ceiling = 0
+                if rule is not nothing:
+                    ceiling = len(draws)
+                    draws.append((*rule, _ALWAYS_NS, 0, 0, 0))
+                rule = (feature_index, one.rate_of({}), counts, *encode_rates(one), ceiling)
             if number:
                 draws.append(draws[slot])
             draws[slot] = (*rule, since_ns if number else _ALWAYS_NS, len(draws) - 1, source, is_staged)

@@ -9,15 +9,19 @@ from __future__ import annotations
 
 import copy
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import DefaultPlan, FeatureRecord
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.model import Draw
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.features.draw_tables import event_cost
 from tallymark_store.ledger.features.legacy_costs import cost_when_stored
+from tallymark_store.ledger.features.lowered_rates import BackdatedRates, lower_of
 
 ALWAYS_NS: Final = -1  # the `since_ns` of a first version, which applies to all earlier events too
 # The **source** of a usage row says where its events come from. This value stands for a metric's own events.
@@ -116,6 +120,7 @@ class Versions:
         log: each FEATURE record, with its offset.
         times: by offset, the append times of those records, from rules version 12 on.
         recount_starts: by the uid of each feature that is recounted.
+        backdated: the rates that were dated back, in the order of their records.
 
     Attributes:
         recount_starts: by the index of each feature that is recounted and not deleted.
@@ -130,6 +135,7 @@ class Versions:
         log: Sequence[tuple[int, FeatureRecord]] = (),
         times: Mapping[int, int] = {},
         recount_starts: Mapping[int, RecountStart] = {},
+        backdated: Iterable[BackdatedRates] = (),
     ) -> None:
         self._log = list(log)
         self.default_plans = _default_plans(log, times)
@@ -163,6 +169,9 @@ class Versions:
             if bool(record.feature.carry_debt) != len(self.debt_switches.get(feature_index, ())) % 2:
                 switched_ns = max(since_ns, self.recount_starts[feature_index].append_ns)
                 self.debt_switches.setdefault(feature_index, []).append(switched_ns)
+        self._backdated = list(backdated)
+        for one in self._backdated:
+            self._lower_rates(one)
 
     def _add_rates(self, feature_index: int, since_ns: int, record: FeatureRecord) -> None:
         draws = dict(zip(record.metrics, record.feature.draws, strict=True))
@@ -179,6 +188,32 @@ class Versions:
                     Rate(max(since_ns, self.recount_starts[feature_index].append_ns), feature_index, draw)
                 )
 
+    def _lower_rates(self, backdated: BackdatedRates) -> None:
+        feature_index = self._feature_indexes[backdated.feature]
+        for uid in backdated.draws.keys() & self.rates.keys():
+            rates = [rate for _, rate in self.rates_between(uid, ALWAYS_NS, backdated.since_ns)]
+            for _, rate in self.rates_between(uid, backdated.since_ns, backdated.until_ns):
+                if rate.feature_index == feature_index and rate.draw is not None:
+                    rates.append(rate._replace(draw=lower_of(rate.draw, backdated.draws[uid])))
+                else:
+                    rates.append(rate)
+            rates += [rate for _, rate in self.rates_between(uid, backdated.until_ns, TIME_END_NS)]
+            self.rates[uid] = [next(equal) for _, equal in groupby(rates, key=lambda rate: rate[1:])]
+
+    def with_backdated_rates(self, backdated: BackdatedRates) -> Versions:
+        """Return a copy in which some rates are dated back."""
+        found = copy.copy(self)
+        found.rates, found._backdated = dict(self.rates), [*self._backdated, backdated]
+        found._lower_rates(backdated)
+        return found
+
+    def rates_between(self, metric_uid: int, start_ns: int, end_ns: int) -> Iterator[tuple[Period, Rate]]:
+        """Yield a metric's rates with their event times, cut to a range."""
+        rates = self.rates.get(metric_uid) or [Rate(ALWAYS_NS, -1)]
+        for rate, until_ns in zip(rates, [*(one.since_ns for one in rates[1:]), end_ns], strict=True):
+            if (since_ns := max(rate.since_ns, start_ns)) < min(until_ns, end_ns):
+                yield Period(since_ns, min(until_ns, end_ns)), rate._replace(since_ns=since_ns)
+
     def rate_at(self, metric_uid: int, time_ns: int) -> Rate:
         """Return the rate that applies to a metric's events at an event time."""
         rates = self.rates.get(metric_uid, ())
@@ -187,8 +222,9 @@ class Versions:
     def values_with_own_rates(self, metric_uid: int) -> dict[str, list[str]]:
         """Return, by dimension, the values for which a metric has ever had a special rate."""
         found: dict[str, list[str]] = {}
-        for _, record in self._log:
-            for uid, draw in zip(record.metrics, record.feature.draws, strict=False):
+        logged = (zip(record.metrics, record.feature.draws, strict=False) for _, record in self._log)
+        for draws in (*logged, *(one.draws.items() for one in self._backdated)):
+            for uid, draw in draws:
                 for key in draw.dimensions if uid == metric_uid else ():
                     found[key] = sorted({*found.get(key, ()), *draw.rates})
         return found
