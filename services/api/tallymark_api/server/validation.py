@@ -24,7 +24,9 @@ class CheckedRoute:
         self.repeats = route.repeated
         self._parts = route.path.split("/")
         # Parameters that are numbers.
-        self._whole = {name for name, kind in get_type_hints(route.params).items() if kind is int}
+        self._whole = {
+            name for name, kind in get_type_hints(route.params).items() if kind in (int, int | None)
+        }
         self._repeatable = {name for name, kind in get_type_hints(route.params).items() if kind == list[str]}
         self._no_params = None if _has_required(route.params) else route.params()
         self._decoder = None if route.body is None or route.takes_bytes else decimal_decoder(route.body)
