@@ -15,7 +15,7 @@ from released_questions import ask
 from server import PARTITIONS, Server
 from write_released import FIRST
 
-from tallymark import AsyncClient, Event
+from tallymark import AsyncClient, Event, Period
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
@@ -57,6 +57,11 @@ async def check_answers(name: str, server: Server) -> None:
             if question[0] in BY_PARTITION:
                 found, expected = sorted(found), sorted(expected)
             assert found == expected, question
+            for account, start_ns, end_ns, included, over in expected if question[0] == "months" else ():
+                spend = await client.spend(account, question[2], Period(start_ns, end_ns), group_by="metric")
+                assert [(row.group, row.used) for row in spend.rows] == [
+                    ({"metric": "jobs"}, included + over)
+                ]
 
 
 @pytest.mark.parametrize("name", NAMES)

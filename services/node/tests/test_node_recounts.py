@@ -39,6 +39,8 @@ def code(client, request):
 def month(client, code, months, account="acme"):
     found = client.entitlement(account, code, period=f"{at(months):%Y-%m}")
     assert client.query(account, f"tallymark.overage.{code}", found.period).sum == found.over
+    spend = client.spend(account, code, found.period, group_by="metric")
+    assert sum(row.used for row in spend.rows if row.group == {"metric": code}) == found.used
     return found.included, found.over
 
 

@@ -20,6 +20,7 @@ from tallymark import (
     Allowance,
     DimensionFilter,
     Draw,
+    ErrorCode,
     Event,
     EventSource,
     Feature,
@@ -604,3 +605,23 @@ async def test_old_entries_of_the_audit_log_stay_when_they_leave_the_coordinator
         (rejected,) = (await client.ingest(Event("acme", "calls", 1, at(2027, 1, 2)))).rejected
         assert rejected.reason is Reason.PERIOD_SEALED
     await verified(site.data)
+
+
+async def test_spend_adds_up_to_the_bills_that_are_kept(site: Site):
+    async def regions(name: str, **options) -> dict:
+        found = await site.client.spend(None, "api", name, group_by="region", **options)
+        return {row.group["region"]: row.used for row in found.rows}
+
+    for name, values in (
+        ("2027-06", {"(all)"}),
+        ("2028-02", {"(all)", "eu", "us"}),
+        ("2028-04", {"eu", "us"}),
+    ):
+        found = await regions(name, billed=True)
+        billed = sum(one.used for one in await listed(site.client.list_feature_usage("api", name)))
+        assert (found.keys(), sum(found.values())) == (values, billed)
+    assert await regions("2028-02") == {"eu": 4 * 400, "us": 4 * 114}
+    for name, options in (("2027-06", {}), ("2027-02", {"billed": True})):
+        with pytest.raises(InvalidRequestError) as refused:
+            await regions(name, **options)
+        assert refused.value.code == ErrorCode.EVENTS_DROPPED

@@ -15,6 +15,7 @@ from tallymark import (
     Feature,
     InvalidRequestError,
     MetricSchema,
+    NotAllowedError,
     NotFoundError,
     PeriodType,
 )
@@ -241,3 +242,41 @@ async def test_a_day_with_too_many_combinations_and_a_result_with_too_many_rows(
     rows = [row async for part in spend_parts(site.client, asked, None) for row in part.rows]
     expected = dict.fromkeys(range(1, 40), await site.billed(account=1)) | {99: 50_250}
     assert sorted((int(row.group["account"]), row.used) for row in rows) == sorted(expected.items())
+
+
+@pytest.mark.long
+async def test_a_day_with_two_rates_is_split_from_the_archive_until_its_events_are_dropped(site):
+    await site.define(retain_raw_days=30)
+    accounts = range(1, 50)
+    await site.go_to(5, 9, 9)
+    for account in accounts:
+        await site.use("small", 3, at(5, 3), account, member="ann")
+        await site.use("large", 1, account=account, member="ann")
+    await site.client.features.update(feature(large=30))
+    for account in accounts:
+        await site.use("large", 1, account=account, member="bob")
+    await site.use("small", 9, account=1, event_id="wrong")
+    await site.client.void(1, "calls", id="wrong")
+    await site.node._store.archiver.archive_all()
+    expected = {"05-03 ann": 49 * 3, "05-09 ann": 49 * 10, "05-09 bob": 49 * 30}
+    assert await site.split("member", account=None, unit="day") == expected
+    await site.go_to(8, 1)
+    await site.client.ingest([Event(account, "calls", 1) for account in accounts])
+    await site.node._store.archiver.archive_all()
+    assert await site.split("member", account=None, unit="day") == {
+        "05-03 ann": 49 * 3,
+        "05-09 (all)": 49 * 40,
+    }
+
+
+async def test_a_key_for_the_feature_alone_learns_nothing_about_its_metrics(site):
+    await site.define()
+    await site.use("large", 1)
+    for metrics in ([], ["calls"], ["calls", "images"]):
+        key = await site.client.keys.create(
+            f"key{len(metrics)}", allow=["read"], metric_codes=["tallymark.grants.ai", *metrics]
+        )
+        async with AsyncClient(site.node.address, key=key.secret) as client:
+            assert (await client.spend(None, "ai", group_by="account")).used == 10
+            with contextlib.nullcontext() if "images" in metrics else pytest.raises(NotAllowedError):
+                assert (await client.spend("acme", "ai", filters={"model": "large"})).used == 10

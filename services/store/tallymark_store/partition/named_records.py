@@ -15,6 +15,8 @@ from tallymark_protocol.messages import (
     Message,
     MonthRow,
     Row,
+    SpendInfo,
+    SpendPayer,
     TotalChange,
     TotalsResult,
     UnpaidRow,
@@ -24,7 +26,9 @@ from tallymark_protocol.values.account_names import NAMED_MIN
 from tallymark_store.partition.account_names import AccountNames
 from tallymark_store.partition.judged_state import JudgedState
 
-R = TypeVar("R", Row, EventRecord, AlertRecord, MonthRow, TotalChange, UnpaidRow, WhatIfRow)
+R = TypeVar(
+    "R", Row, EventRecord, AlertRecord, MonthRow, SpendInfo, SpendPayer, TotalChange, UnpaidRow, WhatIfRow
+)
 
 
 def records_with_names(names: AccountNames, records: Sequence[R]) -> list[R]:

@@ -296,9 +296,9 @@ TM_LONG int64_t tm_scan_archived(
 /* Collect the matching rows with offsets below `last`, as (offset, row) pairs. Return how many there are. */
 TM_LONG int64_t tm_select_archived(
     const tm_archived_events *events, const tm_event_filter *choice, int64_t last, tm_hit *found);
-/* Number the distinct values of `key` in binary property sets, from 1; 0: the key is missing. Write each set's
- * number to `found`, and each value's range in `data` to `values`. Return the number of values. `index` has
- * `index_size` zeros, a power of two above `count`. */
+/* Number the distinct values of `key` in binary property sets, from 1; 0: the key is missing. Write each
+ * set's number to `found`, and each value's range in `data` to `values`. Return the number of values. `index`
+ * has `index_size` zeros, a power of two above `count`. */
 TM_LONG int64_t tm_number_property_values(const uint8_t *data, const tm_interval *sets, int64_t count,
     const uint8_t *key, int64_t key_length, int32_t *index, int64_t index_size, tm_interval *values,
     int64_t *found);

@@ -1,7 +1,7 @@
 /* Computes what a day's events drew on a feature, from their cells (ADR 69).
  *
- * An event costs its value times its rate, or nothing if its value is negative. It has the rate of the earlier
- * of its event time and its append time. Flags say where a day's cells can't prove their cost. */
+ * An event costs its value times its rate, or nothing if its value is negative. It has the rate of the
+ * earlier of its event time and its append time. Flags say where a day's cells can't prove their cost. */
 #include "queries/day_costs.h"
 
 #include "fold/cell_groups.h"
@@ -152,7 +152,8 @@ int64_t tm_account_day_costs(const tm_feature_rates *rates, const tm_fold *fold,
     cost_reader reader = {.ledger = &ledger, dimensions, rates->feature, found, capacity};
     while (first < end && 0 <= reader.cells && reader.cells <= capacity) {
         tm_interval day = find_interval(&schemas->metrics[slot].day, schemas->bounds, max_i64(first, 0));
-        if (day.start >= first) cost_of_day(&reader, fold, schemas, &rates->sources[slot], account, day.start);
+        if (day.start >= first)
+            cost_of_day(&reader, fold, schemas, &rates->sources[slot], account, day.start);
         first = day.end;
     }
     return reader.cells;
