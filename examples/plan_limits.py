@@ -17,7 +17,6 @@ import asyncio
 import os
 import secrets
 import sys
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, MutableMapping
 from contextlib import suppress
@@ -102,9 +101,8 @@ class PlanLimits:
             await send({"type": "http.response.start", "status": 503, "headers": [(b"retry-after", b"1")]})
             await send({"type": "http.response.body", "body": b"try again\n"})
             return
-        if answer.resets_at is not None:  # None: only a new grant helps
-            seconds = answer.resets_at.timestamp() - time.time_ns() / 10**9
-            headers.append((b"retry-after", b"%d" % (max(seconds, 0) + 1)))
+        if answer.retry_after is not None:  # None: only a new grant helps
+            headers.append((b"retry-after", b"%d" % answer.retry_after))
         await send({"type": "http.response.start", "status": 429, "headers": headers})
         await send({"type": "http.response.body", "body": b"your plan has no calls left\n"})
 

@@ -126,7 +126,7 @@ class AsyncClient(
         self._addresses = [addresses] if isinstance(addresses, str) else list(addresses)
         self._identity = identity_for(self._addresses, key, tls) if _identity is None else _identity
         self._is_node = _identity is not None
-        self._warns_of_amounts = not self._is_node
+        self._is_application = not self._is_node
         self._units = {}
         self._inside = _inside
         self._delegation = _delegation

@@ -75,7 +75,7 @@ def node_client(
 
 def without_amount_warnings(client: AsyncClient) -> AsyncClient:
     """Switch `AmountWarning` off for a client whose integers were scaled from units, and return it."""
-    client._warns_of_amounts = False
+    client._is_application = False
     return client
 
 

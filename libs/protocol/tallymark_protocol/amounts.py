@@ -17,6 +17,7 @@ import msgspec
 
 T = TypeVar("T")
 
+DECIMALS_KEY: Final = "_decimals"  # in `__dict__`. Takes set it themselves: `with_decimals` is too slow
 _SCALED: Final = "scaled"
 ScaledInt = Annotated[int, _SCALED]  # units times 10^decimals; JSON documents have the units
 ScaledFloat = Annotated[float, _SCALED]  # an average of scaled integers
@@ -64,7 +65,7 @@ def in_units(v: int, decimals: int) -> Decimal:
 def with_decimals(result: T, decimals: Decimals) -> T:
     """Note the decimals in a new result and in all its parts, and return the result."""
     if isinstance(result, HasAmounts):
-        result.__dict__["_decimals"] = decimals
+        result.__dict__[DECIMALS_KEY] = decimals
         for name in _parts(type(result)):
             if (part := getattr(result, name)) is not None:
                 with_decimals(part, decimals)
@@ -79,7 +80,7 @@ def with_decimals(result: T, decimals: Decimals) -> T:
 
 def known_decimals(result: HasAmounts) -> Decimals:
     """Return the decimals that `with_decimals` has noted, or else those in the field `decimals`."""
-    decimals: Decimals = result.__dict__.get("_decimals", getattr(result, "decimals", None))
+    decimals: Decimals = result.__dict__.get(DECIMALS_KEY, getattr(result, "decimals", None))
     return decimals
 
 
@@ -124,7 +125,7 @@ def _decimals_at(decimals: Decimals, key: str) -> Decimals:
 
 def _restored(kind: type[HasAmounts], fields: dict[str, Any], decimals: Decimals) -> HasAmounts:
     result = kind(**fields)
-    result.__dict__["_decimals"] = decimals
+    result.__dict__[DECIMALS_KEY] = decimals
     return result
 
 

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 import standardwebhooks
 from aiohttp import web
@@ -100,8 +101,7 @@ def test_the_page_says_what_the_code_does() -> None:
     (example,) = re.findall(r"```json\n(.*?)```", PAGE, re.DOTALL)
     message = json.loads(example)
     assert list(message["data"]) == list(AlertData.__struct_fields__)
-    kinds = {name: str if kind == "str" else int for name, kind in AlertData.__annotations__.items()}
-    assert {name: type(value) for name, value in message["data"].items()} == kinds
+    msgspec.convert(message["data"], AlertData)  # refuses a wrong type
     for said in (
         f"{limits.WEBHOOK_PENDING_MAX:,} messages",
         f"{limits.WEBHOOK_DEAD_LETTERS_MAX:,} dead letters",

@@ -54,5 +54,5 @@ def test_http_and_the_command_show_it_in_units(client, api, tally):
     listed = api("GET", "/v1/refusals?account=c&feature=phone")[1]["last"]
     assert [(one["cap_left"], one["left"]) for one in (taken, held, *listed)] == [("2.5", "992.5")] * 4
     send = ("send", "c", "minutes", 3, "--take", "--property", "member=ann")
-    assert "; 2.5 left of the cap;" in " ".join(tally(*send, status=1).stdout.split())
+    assert ": 2.5 left, and this request needs" in " ".join(tally(*send, status=1).stdout.split())
     assert json.loads(tally(*send, "--json", status=1).stdout)["cap_left"] == "2.5"

@@ -1,11 +1,14 @@
 """Ten means ten dollars: Decimals in calls and in results, the warning, and the words of refusals."""
 
+import asyncio
 import copy
 import inspect
 import pickle
 from decimal import Decimal, localcontext
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from msgspec.structs import asdict, replace
 
 from tallymark import (
@@ -160,7 +163,7 @@ def test_decimals_are_no_field_and_are_never_guessed(client):
         (D("Inf"), "finite"),
         (D(-1), "below 0"),
         (D("1e10"), "out of range"),
-        (10.0, r'write Decimal\("10.0"\)'),
+        (10.0, "float"),
     ],
 )
 def test_nothing_is_rounded(client, amount, reason):
@@ -291,3 +294,42 @@ async def test_a_refusal_names_a_time_only_if_waiting_helps(business):
             assert not taken
             assert taken.retry_at == (day and at(f"{day} 00:00")), (account, cost)
             assert (taken.retry_after is None) == (day is None)
+
+
+async def test_a_webhook_says_how_its_integers_are_scaled(tmp_path):
+    posted = asyncio.Queue()
+
+    async def receive(request):
+        posted.put_nowait((await request.json())["data"])
+        return web.Response(status=204)
+
+    async with (
+        RawTestServer(receive) as receiver,
+        dev.running(Settings(port=0, data_dir=str(tmp_path), webhook_allow_private=True)) as node,
+        AsyncClient(node.address) as client,
+    ):
+        many = AlertThreshold(code="many", value=10)
+        await client.metrics.create(
+            MetricSchema(code="tokens", agg_type=AggType.SUM, decimals=1, thresholds=[many])
+        )
+        await client.features.create(AI)
+        await client.webhooks.create(str(receiver.make_url("/")))
+        await client.take("acme", "tokens", 40_000)
+        alerts = [await asyncio.wait_for(posted.get(), 30) for _ in range(2)]
+    assert {(one["value_at_cross"], one["decimals"], one["unit"]) for one in alerts} == {
+        ("40000", 1, None),
+        ("40000000000", 10, "USD"),
+    }
+
+
+async def test_an_adjustment_is_in_dollars(business):
+    async with business("03-10 09:00") as shop:
+        await shop.metrics.create(MetricSchema(code="tokens", agg_type=AggType.SUM))
+        await shop.features.create(replace(AI, default=Allowance(D(5), limit="soft")))
+        await shop.take("acme", "tokens", 6_000)
+        await shop.move_to("04-05 09:00")
+        await shop.close_bills("last-month")
+        await shop.ingest(Event("acme", "tokens", 500, at("03-20 09:00")))
+        (line,) = (one for one in (await shop.bill("acme", "current")).in_units.adjustments if one.feature)
+        (listed,) = await shop.adjustments.list("tallymark.overage.ai")
+        assert (line.total, line.change.after, listed.in_units.change.after) == (D("0.5"), D("1.5"), D("1.5"))

@@ -394,7 +394,7 @@ def test_all_of_it_over_http(client, api):
     found = api("POST", "/v1/reservations", hold)[1]
     assert (found["allowed"], found["left"]) == (True, "2.75")
     found = api("POST", "/v1/reservations", hold | {"id": "job2"})[1]
-    assert "too little left" in found.pop("message")
+    assert found.pop("message") == "budget: 2.75 left, and this request needs up to 5"
     found.pop("retry_after")
     assert found == {"allowed": False, "left": "2.75", "expires_at": None, "cap": None, "cap_left": None}
     settled = {"account": "web", "feature": "budget", "id": "job", "used": {"eur": "0.75"}}

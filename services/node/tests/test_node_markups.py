@@ -1,5 +1,7 @@
 """Features with a markup, and rates that fall back from `priced_as` to `model`."""
 
+from decimal import Decimal
+
 import pytest
 from msgspec.structs import replace
 
@@ -38,7 +40,7 @@ def client(server):
 
 @pytest.fixture
 def account(client, request):
-    client.grant(request.node.name, "ai", 10_000)
+    client.grant(request.node.name, "ai", Decimal("0.00001"))
     return request.node.name
 
 

@@ -61,7 +61,8 @@ class AdjustmentLine(Adjustment, frozen=True, kw_only=True):
     @property
     def total(self) -> Decimal:
         """The difference in units. A negative difference is a credit."""
-        return in_units(self.change.difference, self.decimals)
+        difference: int | Decimal = self.change.difference  # a Decimal in the copy of `in_units`
+        return difference if isinstance(difference, Decimal) else in_units(difference, self.decimals)
 
 
 class Bill(HasAmounts, frozen=True, kw_only=True):
@@ -203,7 +204,7 @@ def _adjustment_line(line: messages.AdjustmentLine, sources: Mapping[int, LineSo
     details = line.details or messages.AdjustmentDetails(sources[line.uid])
     source = sources.get(line.uid, details.source)  # the metric may have been deleted
     decimals = total_decimals(source)
-    return AdjustmentLine(
+    result = AdjustmentLine(
         **msgspec.structs.asdict(adjustment_of(line)),
         feature=source.code if source.is_feature else "",
         decimals=decimals,
@@ -218,3 +219,4 @@ def _adjustment_line(line: messages.AdjustmentLine, sources: Mapping[int, LineSo
             for one in details.groups
         ],
     )
+    return with_decimals(result, decimals)

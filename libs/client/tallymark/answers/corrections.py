@@ -14,12 +14,12 @@ import msgspec
 from tallymark.answers.feature_lines import PlanLine, plan_line_of
 from tallymark.answers.results import StoredEvent, from_message, stored_event_of, wide
 from tallymark_protocol import messages
-from tallymark_protocol.amounts import HasAmounts
+from tallymark_protocol.amounts import HasAmounts, ScaledInt
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import from_ns
 
 
-class TotalChange(msgspec.Struct, frozen=True, kw_only=True):
+class TotalChange(HasAmounts, frozen=True, kw_only=True):
     """An account's total for one billing period, before and after a correction.
 
     `before` and `after` are integers: the total in units times 10^`total_decimals` of the metric.
@@ -29,8 +29,8 @@ class TotalChange(msgspec.Struct, frozen=True, kw_only=True):
     account: str  # the account's name, or its number as text
     metric_code: str
     period: Period
-    before: int | None  # None if the total is undefined, such as the maximum of no events
-    after: int | None  # None if the total is undefined
+    before: ScaledInt | None  # None if the total is undefined, such as the maximum of no events
+    after: ScaledInt | None  # None if the total is undefined
     events: int  # the change in the number of events; negative if events were removed
     is_sealed: bool  # True if the line is closed or sealed, so that the change becomes an adjustment
 
@@ -40,7 +40,7 @@ class TotalChange(msgspec.Struct, frozen=True, kw_only=True):
         return (self.after or 0) - (self.before or 0)
 
 
-class CorrectionEffect(msgspec.Struct, frozen=True, kw_only=True):
+class CorrectionEffect(HasAmounts, frozen=True, kw_only=True):
     """What a correction would change (from `preview`), or did change (from `apply` and `revert`)."""
 
     # The correction's definition, including the offsets up to which it covers events.

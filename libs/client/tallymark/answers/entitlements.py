@@ -11,7 +11,7 @@ from tallymark.answers.failures import unknown_feature, unknown_metric
 from tallymark.answers.receipt import Receipt
 from tallymark.answers.refusal_texts import refusal_text
 from tallymark.answers.results import StoredEvent
-from tallymark_protocol.amounts import HasAmounts, ScaledFloat, ScaledInt, with_decimals
+from tallymark_protocol.amounts import DECIMALS_KEY, HasAmounts, ScaledFloat, ScaledInt, with_decimals
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY, UNLIMITED
 from tallymark_protocol.errors import (
@@ -230,7 +230,7 @@ def taken_of(receipt: Receipt, now_ns: Callable[[], int]) -> list[Taken]:
     """Return the answer for each event of a taking call. `now_ns` returns the server's time."""
     if (only := receipt.room_of_single_event()) is not None:  # what nearly every `take` gets
         left = None if only.left == UNLIMITED else only.left
-        nearest = None if only.nearest_cap is None else _nearest_cap(only.nearest_cap)
+        nearest = None if only.nearest_cap is None else _nearest_cap(only.nearest_cap, only.decimals)
         taken = Taken(
             allowed=True,
             left=left,
@@ -239,7 +239,8 @@ def taken_of(receipt: Receipt, now_ns: Callable[[], int]) -> list[Taken]:
             over=only.over,
             nearest_cap=nearest,
         )
-        return [with_decimals(taken, only.decimals)]
+        taken.__dict__[DECIMALS_KEY] = only.decimals
+        return [taken]
     refused = {one.index: (one.reason, without_index(one.message)) for one in receipt.rejected}
     for conflict in receipt.conflicts:
         refused[conflict.index] = Reason.CONFLICT, "another event is stored under this id"
@@ -266,20 +267,24 @@ def taken_of(receipt: Receipt, now_ns: Callable[[], int]) -> list[Taken]:
                 over=0 if room is None else room.over,
                 cap=None if cap is None else cap.code,
                 cap_left=None if cap is None else cap.left,
-                nearest_cap=_nearest_cap(room.nearest_cap) if room and room.nearest_cap else None,
+                nearest_cap=_nearest_cap(room.nearest_cap, room.decimals)
+                if room and room.nearest_cap
+                else None,
                 retry_at=_instant(retry_ns),
                 retry_after=None
                 if retry_ns >= TIME_END_NS
                 else max((retry_ns - now_ns()) // SECOND_NS + 1, 1),
             )
         )
-        with_decimals(found[-1], None if room is None else room.decimals)
+        found[-1].__dict__[DECIMALS_KEY] = None if room is None else room.decimals
     return found
 
 
-def _nearest_cap(room: CapRoom) -> NearestCap:
+def _nearest_cap(room: CapRoom, decimals: int | None) -> NearestCap:
     amount = None if room.amount == UNLIMITED else room.amount
-    return NearestCap(room.code, amount, room.left, _instant(room.resets_ns))
+    cap = NearestCap(room.code, amount, room.left, _instant(room.resets_ns))
+    cap.__dict__[DECIMALS_KEY] = decimals
+    return cap
 
 
 def checked(answer: Taken, metric_code: str) -> Taken:

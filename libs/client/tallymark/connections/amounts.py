@@ -16,14 +16,16 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
+from tallymark.answers.corrections import TotalChange
 from tallymark.answers.failures import unknown_feature, unknown_metric
 from tallymark.connections.calls import AsyncCalls
 from tallymark_protocol import limits
-from tallymark_protocol.amounts import Decimals, map_amounts
+from tallymark_protocol.amounts import Decimals, map_amounts, with_decimals
 from tallymark_protocol.definitions.features import amount_decimals, check_feature
 from tallymark_protocol.errors import InvalidRequestError, TallymarkError
 from tallymark_protocol.messages import FeatureUnit, FeatureUnits, FeatureUnitsGet, MetricList, MetricsResult
-from tallymark_protocol.model import AggType, Feature, Plan
+from tallymark_protocol.metric_kinds import PLANS_CODE
+from tallymark_protocol.model import AggType, Feature, MetricSchema, Plan
 from tallymark_protocol.values.scale import scale
 from tallymark_protocol.values.units import exact_amount_in_words, is_below_a_cent, is_currency
 from tallymark_protocol.wire.codec import checked
@@ -104,7 +106,6 @@ async def scaled_feature(
         return feature, timeout
     others = replace(feature, draws=[])
     written = _written_amounts(others)
-    _written_amounts(feature.draws)  # refuses floats
     # Distinct integers stand in for the Decimals, so that all other fields can be checked first.
     stand_ins = iter(range(limits.FEATURE_RATE_MAX, 0, -1))
     check_feature(map_amounts(feature, lambda one, _: next(stand_ins) if isinstance(one, Decimal) else one))
@@ -125,10 +126,30 @@ async def units_if_quick(
     client: AsyncCalls, features: Collection[str], timeout: float | None
 ) -> dict[str, FeatureUnit]:
     """Return the units of features; none if the server refuses the call or is slow."""
-    seconds = min(_seconds_until(client, client._deadline(timeout)) * _CHECK_SHARE_MAX, _CHECK_S_MAX)
     with contextlib.suppress(TallymarkError):
-        return await _units(client, features, seconds, with_names=True)
+        return await _units(client, features, _quick_s(client, timeout), with_names=True)
     return {}
+
+
+async def note_decimals(client: AsyncCalls, changes: list[TotalChange], timeout: float | None) -> None:
+    """Give changes the decimals of their metrics. A failure leaves them unknown: the changes are made."""
+    if changes and client._is_application:
+        with contextlib.suppress(TallymarkError):
+            schemas = await _schemas(client, _quick_s(client, timeout))
+            for change in changes:
+                if change.metric_code in schemas:
+                    with_decimals(change, schemas[change.metric_code].total_decimals)
+                elif change.metric_code == PLANS_CODE:
+                    with_decimals(change, 0)
+
+
+def _quick_s(client: AsyncCalls, timeout: float | None) -> float:
+    return min(_seconds_until(client, client._deadline(timeout)) * _CHECK_SHARE_MAX, _CHECK_S_MAX)
+
+
+async def _schemas(client: AsyncCalls, timeout: float | None) -> dict[str, MetricSchema]:
+    listed = await client._call(MetricList(aggregations=len(AggType)), MetricsResult, timeout)
+    return {info.schema.code: info.schema for info in listed.metrics}
 
 
 async def _units(
@@ -148,8 +169,7 @@ async def _decimals_of(client: AsyncCalls, feature: Feature, timeout: float | No
     if not feature.draws:  # a feature that has lost its draws keeps its decimals
         units = await _units(client, [feature.code], timeout, with_names=False)
         return units.get(feature.code, FeatureUnit(0)).decimals
-    listed = await client._call(MetricList(aggregations=len(AggType)), MetricsResult, timeout)
-    schemas = {info.schema.code: info.schema for info in listed.metrics}
+    schemas = await _schemas(client, timeout)
     for draw in feature.draws:
         if draw.metric not in schemas:
             raise unknown_metric(draw.metric)
@@ -164,7 +184,7 @@ def _written_amounts(value: object) -> list[int | Decimal]:
         if isinstance(amount, float):
             raise InvalidRequestError(
                 f"an amount must be a Decimal in the feature's unit or a scaled whole number, not the float "
-                f'{amount}: write Decimal("{amount}")'
+                f"{amount}"
             )
         if isinstance(amount, Decimal) or (type(amount) is int and decimals is None):
             found.append(amount)
@@ -201,7 +221,7 @@ def _seconds_until(client: AsyncCalls, deadline: float) -> float:
 
 
 def _can_warn(client: AsyncCalls) -> bool:
-    return client._warns_of_amounts and (client._loop is not None or client._connects_itself)
+    return client._is_application and (client._loop is not None or client._connects_itself)
 
 
 def _needs_check(client: AsyncCalls, feature: str, amounts: list[int | Decimal]) -> bool:

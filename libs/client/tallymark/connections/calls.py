@@ -60,8 +60,8 @@ class AsyncCalls:
     _names: NameCache
     _deferred_names: DeferredNames
     _awaits_names = False  # as in `internal.node_client`
-    _warns_of_amounts: bool  # False for Tallymark's own programs, which have read their amounts in units
-    _units: dict[str, tuple[FeatureUnit, float]]  # for that warning, by feature; each with its expiry
+    _is_application: bool  # False for Tallymark's own programs, which convert amounts themselves
+    _units: dict[str, tuple[FeatureUnit, float]]  # for `AmountWarning`, by feature; each with its expiry
     _rng: random.Random
     _loop: asyncio.AbstractEventLoop | None  # None before connect, after a fork, and between two loops
     _timeout: float  # the default of all calls, in seconds

@@ -10,6 +10,7 @@ import msgspec
 from tallymark.answers.corrections import Adjustment, adjustment_of
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
+from tallymark.connections.amounts import note_decimals
 from tallymark.connections.calls import some_at_once
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
 from tallymark_protocol.messages import (
@@ -55,7 +56,9 @@ class AsyncAdjustments:
         `account` restricts the list to one account. `settled=True` also includes settled adjustments.
         """
         found = await self._lines(metric_code, account, timeout, only_open=not settled)
-        return [adjustment_of(one) for one in found if settled or one.settlement is None]
+        adjustments = [adjustment_of(one) for one in found if settled or one.settlement is None]
+        await note_decimals(self._client, [one.change for one in adjustments], timeout)
+        return adjustments
 
     async def _lines(
         self, metric_code: str, account: Account | None, timeout: float | None, *, only_open: bool = False

@@ -15,6 +15,7 @@ from tallymark.answers.corrections import Correction, CorrectionEffect, correcti
 from tallymark.answers.results import PeriodLike, StoredEvent
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
+from tallymark.connections.amounts import note_decimals
 from tallymark.connections.calls import some_at_once
 from tallymark.history.period_bounds import bounds_of
 from tallymark_protocol import limits, messages
@@ -104,7 +105,9 @@ class AsyncCorrections:
             for partition, answer in zip(partitions, answers, strict=True)
             if answer.events
         }
-        return effect_of(msgspec.structs.replace(terms, until=until), answers)
+        effect = effect_of(msgspec.structs.replace(terms, until=until), answers)
+        await note_decimals(self._client, effect.changes, timeout)
+        return effect
 
     async def apply(
         self,
@@ -174,7 +177,9 @@ class AsyncCorrections:
             messages.CorrectionResult, (await self._client.operations._run(request, timeout)).result
         )
         terms = found.terms or (await self.get(code, name, account=account, timeout=timeout)).terms
-        return effect_of(terms, found.effects)
+        effect = effect_of(terms, found.effects)
+        await note_decimals(self._client, effect.changes, timeout)
+        return effect
 
     async def get(
         self, metric_code: str, name: str, *, account: Account | None = None, timeout: float | None = None

@@ -19,6 +19,7 @@ import msgspec
 from tallymark.answers.entitlements import Taken
 from tallymark.connections.account_numbers import Account
 from tallymark_protocol import limits
+from tallymark_protocol.amounts import DECIMALS_KEY
 from tallymark_protocol.messages import Share
 from tallymark_protocol.periods.instants import SECOND_NS, from_ns
 
@@ -153,7 +154,7 @@ class Shares:
         if left is not None:
             left += answer.rate * (share.remaining if share is last else share.remaining + last.remaining)
         taken = Taken(allowed=True, left=left, resets_at=last.resets_at, reason=None, over=answer.over)
-        taken.__dict__["_decimals"] = answer.decimals  # `with_decimals` is too slow for a local take
+        taken.__dict__[DECIMALS_KEY] = answer.decimals
         return taken
 
     # ------------------------------------------------------------ requests
