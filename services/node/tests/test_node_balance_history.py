@@ -9,7 +9,9 @@ from msgspec.structs import replace
 
 from tallymark import Allowance, Draw, Feature, InvalidRequestError, Plan, Rollover
 from tallymark_documents.exports import BALANCE_COLUMNS, balance_lines, csv_rows
-from tallymark_store.calls.bills import balance_pages, pages
+from tallymark_query.bills import balances
+from tallymark_store.calls.bills import balance_pages, histories, pages
+from tallymark_store.ledger.history import replay
 
 from .test_node_draws import at, site  # noqa: F401 - a fixture
 
@@ -258,6 +260,7 @@ async def test_months_continue_across_changes_of_the_billing_day(shop):
 @pytest.mark.parametrize(("limit", "value"), [("_PAGE_ACCOUNTS", 2), ("_PAGE_S", -1)])
 async def test_pages_have_each_account_once_and_sums_exceed_64_bits(shop, monkeypatch, limit, value):
     monkeypatch.setattr(balance_pages, limit, value)
+    monkeypatch.setattr(balances, "_PAGE_S", value)
     for account in [*range(5)] * 3:
         await shop.client.grant(account, "api", 2**63 - 1, paid=True, every="year" if account % 2 else None)
     await shop.go_to(6, 2)
@@ -265,3 +268,26 @@ async def test_pages_have_each_account_once_and_sums_exceed_64_bits(shop, monkey
     total = 15 * (2**63 - 1) + 50
     assert [await outstanding(shop, 5), await outstanding(shop)] == [(total, 6, True), (total, 6, False)]
     assert sum([one.closing async for one in shop.client.balance_histories("api", "2041-05")]) == total
+
+
+@pytest.mark.long
+async def test_a_single_allowance_has_the_history_of_a_replay_without_one(shop, monkeypatch):
+    await with_feature(shop, default=Allowance(10, every="day"))
+    await shop.client.subscribe("globex", "plain", when=at(5, 1))
+    await shop.go_to(7, 2)
+    for account in "globex", "initech":
+        await shop.use(30, at(6, 9), account)
+    for skipped in "single_allowance_history", "replayed_history":
+        with monkeypatch.context() as patch:
+            patch.setattr(histories, skipped, lambda *_: None)
+            assert await told(shop, 6, "globex") == "0, allowance 100, used -30, expired -70, 0"
+            assert await told(shop, 6, "initech") == "0, allowance 300, used -10, expired -290, 0"
+
+
+@pytest.mark.long
+async def test_the_entries_of_many_top_ups_are_bounded(shop, monkeypatch):
+    monkeypatch.setattr(replay, "_ENTRIES_MAX", 1)
+    for _ in range(20):
+        await shop.client.grant("acme", "api", 10, paid=True)
+        await shop.use(12)
+    assert await told(shop, 5) == "0, grant 50*, grant 200*, used -240*, 10"

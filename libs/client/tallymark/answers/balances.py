@@ -24,7 +24,7 @@ class BalanceEntry(HasAmounts, frozen=True):
     """A change of a balance."""
 
     kind: EntryKind
-    time: dt.datetime  # Of an entry that adds up several changes: the first addition, or the last deduction.
+    time: dt.datetime  # Of several additions, the first. Of several deductions, an instant after them all.
     amount: ScaledInt  # Negative if the balance falls.
     paid: bool  # Whether it concerns a paid grant.
     label: str | None  # The grant's label, or the plan's display name.

@@ -13,6 +13,7 @@ from tallymark.connections.account_numbers import Account
 from tallymark.connections.calls import AsyncCalls
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages import BalancesPage, PaidCreditsResult, QueryBalances, QueryPaidCredits
+from tallymark_protocol.totals.bill_lines import sum_of_paid_credits
 
 
 class AsyncBalanceCalls(AsyncClusterCalls):
@@ -66,8 +67,12 @@ class AsyncBalanceCalls(AsyncClusterCalls):
         `balance_histories`.
         """
         asked = QueryPaidCredits(feature, None if month is None else months_of_argument(month))
+        parts: list[PaidCreditsResult] = []
         async with self.operations._reading([grants_metric(feature)], timeout):
-            return paid_credits_of(await self._call_new(asked, PaidCreditsResult, timeout, "query"), feature)
+            while not parts or asked.cursor:
+                parts.append(await self._call_new(asked, PaidCreditsResult, timeout, "query"))
+                asked = replace(asked, cursor=parts[-1].cursor)
+        return paid_credits_of(sum_of_paid_credits(parts), feature)
 
 
 async def balance_pages(

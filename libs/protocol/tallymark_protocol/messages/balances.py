@@ -104,18 +104,20 @@ class QueryPaidCredits(Call, QueryCall, frozen=True, tag="query_paid_credits"):
 
     feature: str
     month: PeriodSpec | None = None  # at the end of this calendar month; None: now
+    cursor: str = ""
 
     rule = Rule(Right.READ, metrics=Metrics.FEATURE)
 
 
 class PaidCreditsResult(Message, frozen=True):
-    """The answer to QueryPaidCredits, or a store's part of it."""
+    """The answer to QueryPaidCredits, or the part of some accounts."""
 
     time_ns: int
     outstanding: bytes
     accounts: int
     is_final: bool
-    after: int | None = None  # as in BalancesPage
+    after: int | None = None  # as in BalancesPage, as is `cursor`
+    cursor: str = ""
     decimals: int | None = None
 
 

@@ -7,11 +7,13 @@ from collections.abc import Container, Sequence
 import msgspec
 
 from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.messages import (
     BillInfo,
     FeatureLine,
     LineSource,
+    PaidCreditsResult,
     PlanLine,
     QueryBills,
     ReviewFlag,
@@ -104,6 +106,17 @@ def joint_flag(one: ReviewFlag, other: ReviewFlag) -> ReviewFlag:
         one.is_sealed or other.is_sealed,
         one.correction if is_same else "",
         one.is_revert and is_same,
+    )
+
+
+def sum_of_paid_credits(parts: Sequence[PaidCreditsResult]) -> PaidCreditsResult:
+    """Return the paid credits of the accounts of several pages."""
+    return PaidCreditsResult(
+        max(one.time_ns for one in parts),
+        int128.to_bytes(sum(int128.from_bytes(one.outstanding) for one in parts)),
+        sum(one.accounts for one in parts),
+        all(one.is_final for one in parts),
+        decimals=parts[0].decimals,
     )
 
 

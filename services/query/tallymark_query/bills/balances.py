@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import overage_metric
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.messages import (
@@ -20,10 +20,13 @@ from tallymark_protocol.messages import (
     QueryPaidCredits,
     StoreBills,
 )
+from tallymark_protocol.totals.bill_lines import sum_of_paid_credits
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_query.bills.cursors import next_cursor, position_of
 from tallymark_query.bills.dependencies import Surroundings
 from tallymark_runtime.server.handlers import handles
+
+_PAGE_S: Final = 1.0  # a soft limit; the caller asks again for the remaining accounts
 
 Labelled = TypeVar("Labelled", BalanceEntryRow, BalanceSourceRow)
 
@@ -60,20 +63,14 @@ class BalanceCalls:
 
     @handles
     async def _answer_paid_credits(self, call: QueryPaidCredits) -> PaidCreditsResult:
-        parts: list[PaidCreditsResult] = []
-        for partition in range(self._count):
-            after: int | None = -1
-            while after is not None:
-                read = StoreBills(partition, BalancesRead(call, after))
-                parts.append(await self._around.asking.ask(partition, read, PaidCreditsResult))
-                after = parts[-1].after
-        return PaidCreditsResult(
-            max(one.time_ns for one in parts),
-            int128.to_bytes(sum(int128.from_bytes(one.outstanding) for one in parts)),
-            sum(one.accounts for one in parts),
-            all(one.is_final for one in parts),
-            decimals=await self._decimals(call.feature),
-        )
+        joins, loop, cursor = self._around.joins.joins, asyncio.get_running_loop(), call.cursor
+        until_s, parts = loop.time() + _PAGE_S, list[PaidCreditsResult]()
+        while not parts or (cursor and loop.time() < until_s):
+            partition, after = position_of(cursor, self._count, joins)
+            read = StoreBills(partition, BalancesRead(call, after))
+            parts.append(await self._around.asking.ask(partition, read, PaidCreditsResult))
+            cursor = next_cursor(partition, parts[-1].after, self._count, joins)
+        return replace(sum_of_paid_credits(parts), cursor=cursor, decimals=await self._decimals(call.feature))
 
     async def _decimals(self, feature: str) -> int | None:
         return (await self._metric(overage_metric(feature))).schema.decimals

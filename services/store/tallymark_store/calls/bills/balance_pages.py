@@ -188,9 +188,9 @@ class BalancePages:
                 self._after = account
                 return
 
-    def _paid_grants(self, accounts: Sequence[int], until_ns: int, *, ever: bool) -> Rows:
+    def _paid_grants(self, accounts: Sequence[int], time_ns: int, *, ever: bool) -> Rows:
         offsets = [one for account in accounts for one in self._ledger.marks.paid(account, ever=ever)]
-        return grant_rows(self._ledger, self._feature_index, offsets, until_ns)
+        return grant_rows(self._ledger, self._feature_index, offsets, time_ns)
 
     async def _page(self, spec: PeriodSpec, after: int) -> BalancesPage:
         calendar, grants, rows = self._calendar_month(spec), self._ledger.tables.grants, []
@@ -225,7 +225,7 @@ class BalancePages:
         now_ns, lefts = self._now_ns(), dict[int, int]()
         time_ns, is_final = min(end_ns, now_ns), end_ns <= now_ns
         if end_ns > now_ns:
-            lefts, replayed = left_now(self._paid_grants(accounts, now_ns, ever=False), now_ns)
+            lefts, replayed = left_now(self._paid_grants(accounts, now_ns, ever=False))
         else:
             replayed = set(self._paid_grants(accounts, end_ns - 1, ever=True)["account"].tolist())
         async for account in self._visit(sorted(replayed), Period(time_ns, time_ns)):

@@ -18,6 +18,7 @@ from tallymark_protocol.periods.boundaries import Period, month_of
 from tallymark_store.calls.bills.stored_bills import StoredBillReader
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold.month_records import RecordKind
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.ledger.history.months import (
     History,
     as_billed,
@@ -26,6 +27,7 @@ from tallymark_store.ledger.history.months import (
     encode_histories,
 )
 from tallymark_store.ledger.history.replay import blank_history, replayed_history
+from tallymark_store.ledger.history.single_allowance import single_allowance_history
 from tallymark_store.ledger.reads.debts import paid_so_far
 from tallymark_store.ledger.recount.ended_months import MONTH_NS_MAX, EndedMonths, Month
 from tallymark_store.partition.partition import Partition
@@ -35,6 +37,7 @@ _log = logging.getLogger(__name__)
 _CLOSED_WITHOUT: Final = "the month was closed by a release that kept no history of balances"
 _COUNTED_WITHOUT: Final = "the month's usage was counted by a release that kept no history of balances"
 _INCONSISTENT: Final = "the month's history doesn't agree with its bill: please report this defect"
+_DAMAGED: Final = "a file that the history needed was damaged when the month was closed"
 _UNUSED: Final = Month(0, 0, 0, 0, 0)
 
 
@@ -79,7 +82,10 @@ class Histories:
         found = []
         for feature_index, month in months:
             if self._ledger.is_recounted(feature_index) and self._has_chain(account, feature_index):
-                history = self._open(account, feature_index, month, now_ns)
+                try:
+                    history = self._open(account, feature_index, month, now_ns)
+                except FileDamagedError:  # the file is of another month, and must not hold back the bill
+                    history = History(month.start_ns, month.end_ns, _DAMAGED)
                 if not self.is_blank(account, feature_index, history):
                     found.append((self._ledger.features[feature_index].uid, history))
         return encode_histories(found) if found else b""
@@ -98,12 +104,23 @@ class Histories:
     def _open(self, account: int, feature_index: int, month: Period, now_ns: int) -> History:
         if not self._has_usage_rows(feature_index, month):
             return History(month.start_ns, month.end_ns, _COUNTED_WITHOUT)
-        replayed = replayed_history(self._ended, account, feature_index, month, now_ns)
-        if not replayed.unknown:
-            replayed = self._checked(account, feature_index, replayed, now_ns)
-        before = self._closed(account, feature_index, month.start_ns - 1) if month.start_ns > 0 else None
-        after = self._closed(account, feature_index, month.end_ns)
-        return between(replayed, before.history if before else None, after.history if after else None)
+        found = None
+        if month.end_ns <= now_ns:
+            blank = partial(self._blank, account, feature_index, month)
+            found = single_allowance_history(self._ended, account, feature_index, month, blank)
+        if found is None:
+            found = replayed_history(self._ended, account, feature_index, month, now_ns)
+            found = found if found.unknown else self._checked(account, feature_index, found, now_ns)
+        before = self._neighbour(account, feature_index, month.start_ns - 1)
+        return between(found, before, self._neighbour(account, feature_index, month.end_ns))
+
+    def _neighbour(self, account: int, feature_index: int, time_ns: int) -> History | None:
+        """Return the history of a closed month. A damaged file costs only its own month (ADR 49)."""
+        try:
+            closed = self._closed(account, feature_index, time_ns) if time_ns >= 0 else None
+        except FileDamagedError:
+            return None
+        return None if closed is None else closed.history
 
     def _has_usage_rows(self, feature_index: int, month: Period) -> bool:
         start = self._ledger.versions.recount_starts.get(feature_index)
@@ -164,6 +181,6 @@ class Histories:
 
     def _calendar_key(self, account: int, feature_index: int, time_ns: int) -> object:
         floor_ns = time_ns - 3 * MONTH_NS_MAX  # how much earlier a billing day was set makes no difference
-        billings = self._ledger.billings.months_of(account).billings
+        billings = self._ledger.billings.months_of(account).billings if self._ledger.billings.count else ()
         days = [(max(one.from_ns, floor_ns), one.day, one.clock_ns, id(one.zone)) for one in billings]
         return feature_index, time_ns, *days

@@ -27,18 +27,19 @@ def accounts_with_grants(ledger: LedgerState, feature_index: int, times: Period)
     return found
 
 
-def grant_rows(ledger: LedgerState, feature_index: int, offsets: Sequence[int], until_ns: int) -> Rows:
-    """Return the rows of those grants with some offsets that are of a feature, and start by `until_ns`."""
+def grant_rows(ledger: LedgerState, feature_index: int, offsets: Sequence[int], time_ns: int) -> Rows:
+    """Return the rows of a feature's grants with some offsets, if they may be in force at `time_ns`."""
     grants = ledger.tables.grants
-    is_wanted = (grants["feature"] == feature_index) & (grants["starts_ns"] <= until_ns)
+    is_wanted = (grants["feature"] == feature_index) & (grants["starts_ns"] <= time_ns)
+    is_wanted &= grants["expires_ns"] > time_ns
     found: Rows = grants[is_wanted & np.isin(grants["offset"], offsets) & (grants["every"] != EVERY_DEFAULT)]
     return found
 
 
-def left_now(grants: Rows, now_ns: int) -> tuple[dict[int, int], set[int]]:
-    """Return by account what started one-time grants have left, and the accounts with recurring grants."""
+def left_now(grants: Rows) -> tuple[dict[int, int], set[int]]:
+    """Return by account what active one-time grants have left, and the accounts with recurring grants."""
     lefts, recurring = Sums[int](), set()
-    in_force = grants[(grants["expires_ns"] > now_ns) & (grants["amount"] != UNLIMITED)]
+    in_force = grants[grants["amount"] != UNLIMITED]
     for account, every, amount, used in in_force[["account", "every", "amount", "used"]].tolist():
         if every in ONE_TIME:
             lefts[account] += max(amount - read_int128(used), 0)

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from tallymark_protocol.definitions.features import UNLIMITED
+from tallymark_protocol.definitions.features import EVERY_ADDED, UNLIMITED
 from tallymark_protocol.messages import EntryKind, SourceKind
 from tallymark_protocol.periods.boundaries import Period, month_of
 from tallymark_store.ledger.history.months import NO_GRANT, Entry, History, Left, Source
@@ -30,6 +30,9 @@ from tallymark_store.ledger.storage.marks import UNMARKED
 from tallymark_store.ledger.storage.starting_points import ORIGIN
 from tallymark_store.ledger.storage.tables import DEFAULT_OFFSET, Rows
 from tallymark_store.ledger.storage.usage_rows import UsageRow
+
+_FEW_GRANTS: Final = 8
+_ENTRIES_MAX: Final = 1_000  # of a month; further entries are added up by kind
 
 
 def replayed_history(
@@ -134,7 +137,8 @@ class _HistoryReplayer(Replayer):
         self._uses.clear()
         super()._replay_interval(rows, interval, period, reserved)
         for use in self._uses if period == self._month else ():
-            time_ns = min(max(row.last_ns for row in rows), interval.end_ns - 1)
+            time_ns = max(row.last_ns for row in rows) if self._last_ns < period.end_ns else period.end_ns
+            time_ns = min(time_ns, interval.end_ns - 1)
             self._over += use.over
             for position, (grant, amount) in enumerate(use.covered):
                 if position < len(reserved):
@@ -153,6 +157,20 @@ class _HistoryReplayer(Replayer):
             super()._advance_to(boundary_ns - 1, settled)
             self._pass_boundary(boundary_ns, settled)
         super()._advance_to(time_ns, settled)
+        if len(self.grants.all) > _FEW_GRANTS:
+            self._forget_spent_grants(time_ns)
+
+    def _forget_spent_grants(self, time_ns: int) -> None:
+        """Drop the credits that are used up for good, so that hundreds of top-ups don't slow the replay."""
+        if time_ns < self._ledger.versions.recount_starts[self._feature_index].append_ns:
+            return  # a void within an opening balance refills grants
+
+        def is_spent(grant: ReplayGrant) -> bool:
+            terms = grant.terms[0][1]
+            is_plain = grant.every == EVERY_ADDED and len(grant.terms) == 1 and not terms.overage_max
+            return is_plain and 0 < terms.amount <= grant.counters[0].used
+
+        self.grants.all = [one for one in self.grants.all if not (one.counters and is_spent(one))]
 
     def _pass_boundary(self, time_ns: int, settled: ReservedUsage) -> None:
         month = self._month
@@ -254,12 +272,13 @@ class _HistoryReplayer(Replayer):
         """Add an entry. What repeats is added up for each source, so a daily allowance has three entries."""
         if not amount or time_ns < self._month.start_ns:
             return
-        plan = self._plan_of(grant, time_ns)
+        plan, offset, is_paid = self._plan_of(grant, time_ns), grant.offset, grant.offset in self._paid
         repeats = kind in {"allowance", "used", "expired", "unlimited", "reserved"}
-        key = kind, grant.offset, plan, (amount > 0) if repeats else time_ns
+        key: object = kind, offset, plan, (amount > 0) if repeats else time_ns
+        if len(self._entries) >= _ENTRIES_MAX and key not in self._entries:
+            key, offset, plan = (kind, is_paid, amount > 0), NO_GRANT, ""
         if (entry := self._entries.get(key)) is None:
-            is_paid = grant.offset in self._paid
-            self._entries[key] = Entry(kind, time_ns, amount, is_paid, max(grant.offset, NO_GRANT), plan)
+            self._entries[key] = Entry(kind, time_ns, amount, is_paid, max(offset, NO_GRANT), plan)
             return
         entry.amount += amount
         if (
