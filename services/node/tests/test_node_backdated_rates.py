@@ -164,8 +164,8 @@ async def test_what_arrives_while_the_events_are_priced_is_repriced_once(shop, m
                 await client.grant("acme", "api", 1_000, starts_at=at(5, 10, 10), expires_at=at(5, 20))
 
     monkeypatch.setattr(run._Repricing, "_read", read_and_change)
-    await client.features.update(priced(small=1), since=at(5, 1))
-    assert (len(rounds), await used(shop)) == (5, 153)
+    await client.features.update(replace(priced(small=1), caps=[Cap("new", 900, "month")]), since=at(5, 1))
+    assert (len(rounds), await used(shop), (await client.caps.list("acme"))[0].used) == (5, 153, 153)
     await shop.go_to(5, 21)
     assert await shop.left() == 1_900
 

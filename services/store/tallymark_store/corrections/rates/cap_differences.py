@@ -13,6 +13,7 @@ from tallymark_protocol.chunks.sections import property_set
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.caps.counter import LOAD_OFFSET, CostChange
 from tallymark_store.ledger.caps.counts import TENTATIVE, TEXT_SHARED
+from tallymark_store.ledger.caps.sources import WINDOW_NS_MAX
 from tallymark_store.ledger.features.versions import OWN_EVENTS, Usage
 from tallymark_store.ledger.records import CappedDifference
 from tallymark_store.ledger.state import LedgerState
@@ -29,11 +30,14 @@ class CapDifferences:
     def __init__(self, ledger: LedgerState, feature_index: int, now_ns: int) -> None:
         self._ledger, self._feature_index = ledger, feature_index
         self._sums: dict[Hashable, CappedDifference] = {}
+        self._month_starts: dict[int, int] = {}  # of each account's running billing month
         self.since_ns = TIME_END_NS
         if ledger.caps is not None and feature_index in ledger.caps.feature_indexes:
             counts = ledger.caps.counts.rows
             is_running = (counts["end_ns"] > now_ns) & (counts["text"] <= TEXT_SHARED)
             self.since_ns = int(counts["since_ns"][is_running].min(initial=now_ns))
+            if any(cap.every == "month" for cap in ledger.features[feature_index].feature.caps):
+                self.since_ns = min(self.since_ns, now_ns - WINDOW_NS_MAX)
 
     def __len__(self) -> int:
         """Return the number of sums."""
@@ -55,8 +59,11 @@ class CapDifferences:
         )
         counts = ledger.caps.counts.tentative_counts()
         ledger.caps.undo_tentative_counts()
-        if counts:
-            key = account, encoded, counts
+        # A monthly count that begins before the record is written starts from the month's usage.
+        if account not in self._month_starts:
+            self._month_starts[account] = ledger.month_of(account, self._feature_index, now_ns).start_ns
+        if (is_of_month := place[0] >= self._month_starts[account]) or counts:
+            key = account, encoded, counts, is_of_month
             known = self._sums.get(key) or CappedDifference(account, 0, *place, dict(properties))
             self._sums[key] = known._replace(cost=known.cost + cost)
 
