@@ -626,7 +626,9 @@ async def test_no_optional_field_changes_what_a_key_does_not_cover(node, name):
                     assert status < 500, (route, field, text)
                     assert await of_others(client, key.scope) == before, (route, field)
                     refused |= {field} if status == 403 else set()
-    assert refused == ({"account", "load", "with_load"} if key.scope == "a" else {"source", "draws", "used"})
+    assert refused == (
+        {"account", "load", "with_load"} if key.scope == "a" else {"source", "draws", "feature", "used"}
+    )
 
 
 @pytest.mark.ci

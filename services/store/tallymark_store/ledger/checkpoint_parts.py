@@ -16,10 +16,10 @@ from tallymark_core.library import core
 from tallymark_protocol.definitions.features import decode_feature, encode_feature
 from tallymark_store.ledger.caps.counts import from_checkpoint, to_checkpoint
 from tallymark_store.ledger.caps.sources import AccountCaps
-from tallymark_store.ledger.features.lowered_rates import BackdatedRates
 from tallymark_store.ledger.features.versions import RecountStart
 from tallymark_store.ledger.ledger import Ledger
 from tallymark_store.ledger.notes import Notes
+from tallymark_store.ledger.records import BackdatedRates
 from tallymark_store.ledger.storage.legacy_opening_balances import OpeningBalances
 from tallymark_store.ledger.storage.marks import GrantMarks
 from tallymark_store.ledger.storage.pending_events import PendingEvents

@@ -9,10 +9,9 @@ import msgspec
 from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.messages import PlanLine
-from tallymark_protocol.model import Cap
+from tallymark_protocol.model import Cap, Draw
 from tallymark_protocol.periods.names import CYCLE_DAY_MAX
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
-from tallymark_store.ledger.features.lowered_rates import BackdatedRates
 from tallymark_store.ledger.notes import MonthNote
 from tallymark_store.ledger.rules.facts import Fact
 from tallymark_store.ledger.rules.phases import Int64, Phase, Timeline, phases_before
@@ -46,6 +45,7 @@ class DropPendingEvents(msgspec.Struct, frozen=True, tag="drop", forbid_unknown_
     end: int
 
 
+_TimeNs = Annotated[int, msgspec.Meta(ge=0, lt=TIME_END_NS)]
 _Int128Bytes = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]  # a number of 128 bits
 
 
@@ -232,12 +232,21 @@ class RefusalAlerts(msgspec.Struct, frozen=True, tag="refused", forbid_unknown_f
     shortages: list[Shortage]
 
 
+class BackdatedRates(msgspec.Struct, frozen=True, array_like=True):
+    """In the event times `[since_ns, until_ns)`, no event of a feature costs more than by `draws`."""
+
+    feature: int  # the feature's uid
+    since_ns: _TimeNs
+    until_ns: _TimeNs
+    draws: dict[int, Draw]  # by the metric's uid
+
+
 class CostDifference(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The difference in the cost of an account's events from `first_ns` to `last_ns`, inclusive."""
 
     account: Annotated[int, msgspec.Meta(ge=0)]
-    first_ns: Annotated[int, msgspec.Meta(ge=0, lt=TIME_END_NS)]
-    last_ns: Annotated[int, msgspec.Meta(ge=0, lt=TIME_END_NS)]
+    first_ns: _TimeNs
+    last_ns: _TimeNs
     source: Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
     cost: _Int128Bytes
 

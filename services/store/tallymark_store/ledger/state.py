@@ -22,7 +22,6 @@ from tallymark_store.ledger.caps.legacy_budgets import BudgetUpgrade
 from tallymark_store.ledger.caps.sources import AccountCaps
 from tallymark_store.ledger.features.draw_tables import MetricDraw
 from tallymark_store.ledger.features.feature_rows import FeatureRows
-from tallymark_store.ledger.features.lowered_rates import BackdatedRates
 from tallymark_store.ledger.features.metric_uses import (
     FeatureMetrics,
     Loads,
@@ -33,6 +32,7 @@ from tallymark_store.ledger.features.versions import OWN_EVENTS, RecountStart, U
 from tallymark_store.ledger.grants.grant_events import GrantEvents, read_grants
 from tallymark_store.ledger.grants.windows import AccountPlans, DefaultAllowance, GrantWindows, InheritedUsage
 from tallymark_store.ledger.notes import LateSettlement, Notes
+from tallymark_store.ledger.records import BackdatedRates
 from tallymark_store.ledger.rules.phases import has_proration
 from tallymark_store.ledger.rules.plan_grants import Included, PlanGrant, grants_of
 from tallymark_store.ledger.rules.prorated_grants import ProrationContext, prorated_grants

@@ -37,9 +37,9 @@ from tallymark_store.corrections.rates.usage_differences import UsageDifferences
 from tallymark_store.corrections.settled_events import settled_usage_among
 from tallymark_store.corrections.work import Tools
 from tallymark_store.fold.rules import V14_BACKDATED_RATES
-from tallymark_store.ledger.features.lowered_rates import BackdatedRates, has_higher_rate, lower_of
+from tallymark_store.ledger.features.lowered_rates import has_higher_rate, lower_of
 from tallymark_store.ledger.features.versions import OWN_EVENTS, Usage, UsageSlot, Versions
-from tallymark_store.ledger.records import LowerRates, encode_ledger_change
+from tallymark_store.ledger.records import BackdatedRates, LowerRates, encode_ledger_change
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.raw_reads import Window
 from tallymark_store.queries.scan.erased_events import without_erased

@@ -9,21 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from itertools import product
-from typing import Annotated
 
 import msgspec
 
 from tallymark_protocol.model import Draw
-from tallymark_protocol.periods.zones import TIME_END_NS
-
-
-class BackdatedRates(msgspec.Struct, frozen=True, array_like=True):
-    """In the event times `[since_ns, until_ns)`, no event of a feature costs more than by `draws`."""
-
-    feature: int  # the feature's uid
-    since_ns: Annotated[int, msgspec.Meta(ge=0, lt=TIME_END_NS)]
-    until_ns: Annotated[int, msgspec.Meta(ge=0, lt=TIME_END_NS)]
-    draws: dict[int, Draw]  # by the metric's uid
 
 
 class LoweredDraw(Draw, frozen=True):

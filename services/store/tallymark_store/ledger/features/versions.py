@@ -21,7 +21,8 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.features.draw_tables import event_cost
 from tallymark_store.ledger.features.legacy_costs import cost_when_stored
-from tallymark_store.ledger.features.lowered_rates import BackdatedRates, lower_of
+from tallymark_store.ledger.features.lowered_rates import lower_of
+from tallymark_store.ledger.records import BackdatedRates
 
 ALWAYS_NS: Final = -1  # the `since_ns` of a first version, which applies to all earlier events too
 # The **source** of a usage row says where its events come from. This value stands for a metric's own events.
