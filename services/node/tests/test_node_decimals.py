@@ -212,7 +212,8 @@ def test_an_integer_below_a_cent_keeps_its_meaning_and_warns(client):
     for amount in (0, DOLLAR // 100, None):
         client.grant("quiet", "ai", amount)
     client.plans.update(replace(client.plans.get("tiny"), name="Read from the server"))
-    client.features.update(client.features.get("art"))
+    art = client.features.update(client.features.get("art"))
+    client.features.update(art.in_units, since=client.entitlement("tiny", "art").as_of)
 
 
 async def test_narrow_keys_and_an_outage(tmp_path):
@@ -274,6 +275,7 @@ async def test_a_refusal_names_a_time_only_if_waiting_helps(business):
             await shop.subscribe(code, code)
             await shop.use(code, 100)
         await shop.grant("prepaid", "api", 100)
+        await shop.grant("far", "api", 100, every="month", starts_at="2261-06-01T00:00:00Z")
         await shop.grant("mixed", "api", 10, every="day")
         await shop.grant("later", "api", 500, starts_at=at("08-01 00:00"))
         for account, cost, day in [
@@ -285,6 +287,7 @@ async def test_a_refusal_names_a_time_only_if_waiting_helps(business):
             ("rolls", 250, "06-10"),
             ("rolls", 251, None),
             ("prepaid", 101, None),
+            ("far", 101, None),
             ("mixed", 110, "04-10"),
             ("mixed", 111, None),
             ("later", 600, "08-01"),

@@ -116,7 +116,8 @@ async def scaled_feature(
     if warns or _has_decimal(written):
         deadline = client._deadline(timeout)
         decimals = await _decimals_of(client, feature, timeout)
-        others, timeout = _scaled(others, code, decimals), _seconds_until(client, deadline)
+        others = with_decimals(_scaled(others, code, decimals), decimals)  # so it isn't checked again
+        timeout = _seconds_until(client, deadline)
         if warns and unit is not None:
             _warn(code, given, FeatureUnit(decimals, unit.name))
     return replace(others, draws=_scaled(feature.draws, code, unit.decimals if unit else 0)), timeout
