@@ -80,9 +80,12 @@ class Split:
             for rate, following in pairwise(ledger.versions.rates[uid])
             if rate.feature_index == feature_index
         ]
+        self._erased = partition.judged.erased
+        self._backdated = ledger.versions.backdated_times(feature_index) if self._erased.end else []
         self._sums: Sums
         self._times = Period(0, 0)
-        self._void_cells: defaultdict[int, list[Ints]] = defaultdict(list)  # these three are by slot
+        self._void_cells: defaultdict[int, list[Ints]] = defaultdict(list)  # these four are by slot
+        self._dearer: defaultdict[int, list[Ints]] = defaultdict(list)
         self._doubtful: defaultdict[int, list[Ints]] = defaultdict(lambda: [_NO_DAYS])
         self._lost: defaultdict[int, list[Ints]] = defaultdict(lambda: [_NO_DAYS])
 
@@ -104,9 +107,7 @@ class Split:
         apart = [slot for slot, one in costs.slots.items() if one.voids >= 0 or slot not in self._slots]
         for batch in filter(len, batches):
             for accounts, (start_ns, end_ns) in outdated:
-                chosen = (batch[:, Cost.FIRST_NS] < end_ns) & (
-                    batch[:, Cost.FIRST_NS] > start_ns - DAY_NS_MAX
-                )
+                chosen = _overlap(batch, start_ns, end_ns)
                 if accounts is not None:
                     chosen &= np.isin(batch[:, Cost.ACCOUNT], accounts)
                 batch[chosen, Cost.FLAGS], batch[chosen, Cost.LAST_NS] = (
@@ -115,6 +116,7 @@ class Split:
                 )
             rows = costs.without_unapplied_loads(batch, self._fold.billings.months_of)
             rows[:, Cost.GROUP] = self.groups.of_cells(self._fold, rows[:, Cost.GROUP].copy())
+            self._note_former_rates(rows)
             for slot in apart:
                 if (chosen := rows[:, Cost.SLOT] == slot).any():
                     if slot in self._slots:
@@ -140,10 +142,15 @@ class Split:
             elif len(one.values) or are_among(one.covered, differing).any():
                 yield np.fromiter(one.accounts, np.uint64).view(np.int64), one.times
 
+    def _note_former_rates(self, rows: Ints) -> None:
+        """Note the days that may have cost more than their cells say: a backdating skips erased accounts."""
+        for times in self._backdated:
+            some = rows[_overlap(rows, times.start_ns, times.end_ns)]
+            some = some[self._erased.offsets_of(some[:, Cost.ACCOUNT].astype(np.uint64)) >= 0]
+            _append_days(self._dearer, some)
+
     def _add_days(self, rows: Ints) -> None:
-        doubtful = self._sums.add(rows)
-        for slot in sorted_distinct(doubtful[:, Cost.SLOT]).tolist():
-            self._doubtful[slot].append(doubtful[doubtful[:, Cost.SLOT] == slot][:, _DAY])
+        _append_days(self._doubtful, self._sums.add(rows))
 
     # ------------------------------------------------------------ raw events
 
@@ -183,9 +190,9 @@ class Split:
                 self._sums.add(np.concatenate([counted[has_moved], rows[has_moved]]))
 
     def lost_days(self) -> dict[int, list[Period]]:
-        """Return the lost days by account."""
+        """Return by account the days whose cost only the ledger knows."""
         found: dict[int, list[Period]] = {}
-        for slot, lost in self._lost.items():
+        for slot, lost in (*self._lost.items(), *self._dearer.items()):
             days = np.concatenate(lost)
             periods = {one: Period(*self._schemas.day_of(slot, one)) for one in set(days[:, 1].tolist())}
             for account, start_ns in days.tolist():
@@ -199,7 +206,7 @@ class Split:
         if not len(days):
             return
         if self._events.needs_free_values(slot):
-            is_erased = self._partition.judged.erased.offsets_of(days[:, 0].astype(np.uint64)) >= 0
+            is_erased = self._erased.offsets_of(days[:, 0].astype(np.uint64)) >= 0
             lost.append(days[is_erased])
             days = days[~is_erased]
         accounts, wanted = sorted_distinct(days[:, 0]).tolist(), _DaySet(days)
@@ -246,6 +253,16 @@ class Split:
             at = int(ascending.searchsorted(end_ns))
         found = np.array(starts, np.int64)
         return found[found.searchsorted(times_ns, "right") - 1]
+
+
+def _overlap(rows: Ints, start_ns: int, end_ns: int) -> Rows:
+    """Return which costs are of days that may overlap a range."""
+    return (rows[:, Cost.FIRST_NS] < end_ns) & (rows[:, Cost.FIRST_NS] > start_ns - DAY_NS_MAX)
+
+
+def _append_days(by_slot: defaultdict[int, list[Ints]], rows: Ints) -> None:
+    for slot in sorted_distinct(rows[:, Cost.SLOT]).tolist():
+        by_slot[slot].append(rows[rows[:, Cost.SLOT] == slot][:, _DAY])
 
 
 def _at_times(rows: Ints, times_ns: Ints) -> Ints:

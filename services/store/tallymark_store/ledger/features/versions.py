@@ -208,6 +208,11 @@ class Versions:
         found._lower_rates(backdated)
         return found
 
+    def backdated_times(self, feature_index: int) -> list[Period]:
+        """Return the event times to which rates of a feature were dated back."""
+        own = (one for one in self._backdated if self._feature_indexes[one.feature] == feature_index)
+        return [Period(one.since_ns, one.until_ns) for one in own]
+
     def rates_between(self, metric_uid: int, start_ns: int, end_ns: int) -> Iterator[tuple[Period, Rate]]:
         """Yield a metric's rates with their event times, cut to a range."""
         rates = self.rates.get(metric_uid) or [Rate(ALWAYS_NS, -1)]
