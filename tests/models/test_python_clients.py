@@ -201,7 +201,7 @@ async def test_a_refusal_is_raised_at_once_and_before_the_model_is_called(world,
             with pytest.raises(LimitReachedError):
                 await asyncio.to_thread(others.create, api, most=10_000)
     copy = pickle.loads(pickle.dumps(raised.value))  # as Celery does
-    assert (type(copy), copy.left, copy.retry_after > 86_400) == (LimitReachedError, DOLLAR // 100, True)
+    assert (type(copy), copy.left, copy.retry_after) == (LimitReachedError, DOLLAR // 100, None)  # too large
     assert (await world.client.refusals("acme", "ai")).count == 2
     assert not world.providers.requests
 

@@ -18,6 +18,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
+
 from tallymark.reading.feed import Feed
 from tallymark_alerts.alert_source import AlertSource
 from tallymark_alerts.counters import AlertsCounters
@@ -477,7 +479,12 @@ class Subscribers:
             if fetch.since is None:
                 continue
             start = fetch.since.get(number, 0)
-            found = [alert for alert in batch.alerts if alert.partition == number]
+            # These metrics have 0 decimals, which are unknown in the log and after a deletion.
+            found = [
+                msgspec.structs.replace(alert, decimals=alert.decimals or None)
+                for alert in batch.alerts
+                if alert.partition == number
+            ]
             expected = [
                 record
                 for record in crossings.between(start, end)
