@@ -24,7 +24,7 @@ from tallymark_node.config import Settings
 
 pytestmark = pytest.mark.long
 
-QUICKSTART, PLANS, MODEL_CALLS = "start/quickstart.md", "guides/plans.md", "guides/model-calls.md"
+QUICKSTART, PLANS, AI_PRODUCT = "start/quickstart.md", "guides/plans.md", "guides/ai-product.md"
 GUIDES_IMAGE = f"{IMAGE}-guide"
 
 
@@ -169,7 +169,7 @@ async def test_the_proxy_cuts_an_idle_websocket_that_the_server_keeps(url, host,
 
 
 @pytest.mark.parametrize("language", ["python", "js"])
-@pytest.mark.parametrize("name", [QUICKSTART, PLANS, MODEL_CALLS])
+@pytest.mark.parametrize("name", [QUICKSTART, PLANS, AI_PRODUCT])
 async def test_the_page_runs_from_outside(name, language, url, providers, tmp_path, monkeypatch):  # noqa: F811
     """Only the address and the key differ from the page. Its commands run as processes."""
     monkeypatch.chdir(tmp_path)

@@ -190,7 +190,8 @@ async def run_page(
                     if line != "$ tallymark dev" and " run --role " not in line:  # those start servers
                         await command(line.removeprefix("$ "), node.address, folder)
     finally:
-        if type(client := names.get("client")).__name__ == "Client":
-            await asyncio.to_thread(client.close)
+        for client in map(names.get, ("client", "meter")):
+            if type(client).__name__ == "Client":
+                await asyncio.to_thread(client.close)
         if type(provider := names.get("openai")).__name__ == "OpenAI":
             provider.close()

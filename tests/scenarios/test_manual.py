@@ -31,7 +31,7 @@ TESTED_ELSEWHERE = {
     "guides/deploy.md": "tests/containers/test_containers_deploy.py",
     "guides/grow.md": "tests/scenarios/test_move_page.py",
     "guides/kubernetes.md": "tests/containers/manifests.py",
-    "guides/model-calls.md": "tests/models/test_guide.py",
+    "guides/ai-product.md": "tests/models/test_guide.py",
     "guides/opentelemetry.md": "tests/clients/test_opentelemetry.py",
     "guides/proxy.md": "tests/scenarios/test_proxy_page.py",
     "guides/test-your-billing.md": "tests/scenarios/test_testing_page.py",

@@ -491,6 +491,8 @@ def fits(library, value, kind):
         return fits(library, about, class_of(library, about["object"])) and set(
             value.get("previous_attributes", ())
         ) <= set(about)
+    if getattr(kind, "__name__", "") == "UntypedStripeObject":  # metadata
+        return isinstance(value, dict) and all(fits(library, one, arguments[0]) for one in value.values())
     if issubclass(kind, library.StripeObject):
         fields = kind.__annotations__
         return isinstance(value, dict) and all(
@@ -510,6 +512,8 @@ def test_the_stand_in_has_the_types_of_stripes_library(scene):
     stripe.transfer_lookup_key("team")
     stripe.schedule(made, METERED)
     stripe.decline(scene.customer)
+    form = "amount=50&currency=usd&payment_method=pm_1&confirm=true&off_session=true&metadata[a]=b&customer="
+    assert scene.api.respond("POST", "/v1/payment_intents", f"Bearer {KEY}", form + scene.customer)[0] == 402
     scene.move("03-01")
     stripe.update(
         made,

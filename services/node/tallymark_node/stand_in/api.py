@@ -1,4 +1,4 @@
-"""The part of Stripe's API that Tallymark calls, without I/O.
+"""The part of Stripe's API that Tallymark and the manual's recharge call, without I/O.
 
 See https://docs.stripe.com/api/pagination, https://docs.stripe.com/api/events/list and
 https://docs.stripe.com/keys/restricted-api-keys. An unknown parameter is refused, as at Stripe.
@@ -17,6 +17,7 @@ from urllib.parse import parse_qsl
 from tallymark_node.stand_in.account import StripeAccount
 from tallymark_node.stand_in.errors import RefusalError
 from tallymark_node.stand_in.objects import EVENTS_KEPT_S, Object, listed
+from tallymark_node.stand_in.payments import Payments
 
 KEY: Final = "sk_test_stand_in"
 
@@ -69,13 +70,18 @@ class Api:
         self.forbidden: tuple[str, ...] = ()
         self.read_counts: Counter[str] = Counter()
         self._account = account
+        self._payments = Payments(account)
 
-    def respond(self, method: str, target: str, authorization: str, body: str = "") -> tuple[int, Object]:
+    def respond(
+        self, method: str, target: str, authorization: str, body: str = "", idempotency_key: str = ""
+    ) -> tuple[int, Object]:
         """Return the status and the document for a request. `target` is the path with its query."""
         path, _, query = target.partition("?")
         try:
             if authorization != f"Bearer {KEY}":
                 raise RefusalError(401, "Invalid API Key provided")
+            if (method, path) == ("POST", "/v1/payment_intents"):
+                return self._payments.create(dict(parse_qsl(body)), idempotency_key)
             return 200, self._route(method, path, parse_qsl(query if method == "GET" else body))
         except RefusalError as refusal:
             return refusal.status, refusal.body

@@ -231,5 +231,6 @@ def charge(stored: Objects, customer: str | None, amount: int) -> Object:
     """Create a charge, and return its payment intent."""
     made = stored.new("charge", "ch", amount=amount, amount_refunded=0, customer=customer, disputed=False)
     payment = stored.new("payment_intent", "pi", latest_charge=made["id"], customer=customer)
+    payment |= {"amount": amount, "status": "succeeded", "last_payment_error": None, "metadata": {}}
     made["payment_intent"] = payment["id"]
     return payment

@@ -140,7 +140,11 @@ class StandIn:
                 text += f"\nsent {kind}: {status or f'no response from {self.webhook_url}'}"
             return 200, PLAIN_TEXT, f"{text}\n".encode()
         status, document = self.api.respond(
-            request.method, request.target, request.headers.get("Authorization", ""), body
+            request.method,
+            request.target,
+            request.headers.get("Authorization", ""),
+            body,
+            request.headers.get("Idempotency-Key", ""),
         )
         encoded = json.dumps(document)  # now: the objects may change while `on_response` waits
         if self.on_response is not None and status == 200 and (other := await self.on_response(request)):
