@@ -158,7 +158,15 @@ async def fill(client: AsyncClient, now_ns: int) -> None:
     ]
     for month in months[-2:]:
         for account, at, amount in assistant.top_ups(month, now_ns):
-            await client.grant(account, assistant.CODE, amount, id=f"payment-{at // DAY_NS}", starts_at=at)
+            await client.grant(
+                account,
+                assistant.CODE,
+                amount,
+                id=f"payment-{at // DAY_NS}",
+                starts_at=at,
+                paid=True,
+                label="Top-up",
+            )
     refused = await _take(client, takes + in_dollars, months[-1].start_ns)
     await _ingest(client, [event for _, event in events if event.metric_code != TOKENS])
     output.line(
