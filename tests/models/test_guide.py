@@ -61,5 +61,7 @@ async def test_the_page_bills_a_call(language, providers, tmp_path, monkeypatch)
                 reference = with_key("reference/model-calls.md")
                 await run_page(reference, language, node, tmp_path, PACKAGE)
                 assert (await client.entitlement("acme", "ai")).used == 2 * (8 * 900 + 5 * 5_400)
-    assert "$4.9999658" in outputs[-2]
-    assert "$0.0000342" in outputs[-1]
+    entitlement, spend, bill = (" ".join(one.split()) for one in outputs[-3:])
+    assert "<$0.01" in entitlement
+    assert "ann <$0.01" in spend
+    assert "model=gpt-5.4-mini <$0.01" in bill

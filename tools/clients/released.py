@@ -119,6 +119,8 @@ GO: Final = {
     "SetCapRequest": GoType(
         "NewCap", types={"expires_at": "time.Time"}, tags={"expires_at": "-", "by_customer": "by_customer"}
     ),
+    "Spend": GoType("SpendDocument"),
+    "SpendRow": GoType("SpendRowDocument"),
     "StoredEvent": GoType(
         "EventOut",
         without="voided correction copy_of",
@@ -195,6 +197,8 @@ TYPESCRIPT: Final = {
     "Period": TsType("Interval"),
     "Plan": TsType("PlanDocument"),
     "PlanLine": TsType("PlanLine"),
+    "Spend": TsType("SpendDocument"),
+    "SpendRow": TsType("SpendRowDocument"),
     "StoredEvent": TsType("EventOut"),
     "SubscribeOptions": TsType("SubscribeRequest", "account plan", "WriteOptions", types={"when": "When"}),
     "Subscription": TsType("SubscriptionDocument"),

@@ -41,3 +41,36 @@ func TestALateEventIsAnAdjustmentOnTheNextBill(t *testing.T) {
 		t.Fatalf("an empty scope must not close all bills: %v", err)
 	}
 }
+
+func TestSpendIsSplitFilteredAndRanked(t *testing.T) {
+	client, ctx := connect(t)
+	const code, feature = "go_images", "go_dollars"
+	must(t, client.Metrics.Create(ctx, billing.MetricSchema{Code: code, AggType: billing.AggSum, Filters: []billing.DimensionFilter{{Key: "model"}}}))
+	createFeature(t, ctx, `{"code": "go_dollars", "unit": {"name": "USD", "decimals": 2},
+		"draws": [{"metric": "go_images", "by": "model", "rates": {"large": 25}, "otherwise": 1}]}`)
+	large, small := map[string]string{"model": "large"}, map[string]string{"model": "small"}
+	_, err := client.Ingest(ctx, []billing.Event{
+		{Account: "go painter", MetricCode: code, Value: 5, Properties: large},
+		{Account: "go painter", MetricCode: code, Value: 3, Properties: small},
+		{Account: "go sketcher", MetricCode: code, Value: 9, Properties: small},
+	})
+	must(t, err)
+	painter, all := billing.Scope{Account: "go painter"}, billing.Scope{AllAccounts: true}
+
+	spend, err := client.Spend(ctx, billing.SpendRequest{Scope: painter, Feature: feature, BillMonth: "current", GroupBy: []string{"model"}})
+	must(t, err)
+	equal(t, spend, billing.Spend{Feature: feature, Used: "1.28", Rows: []billing.SpendRow{{Group: large, Used: "1.25"}, {Group: small, Used: "0.03"}}})
+
+	spend, err = client.Spend(ctx, billing.SpendRequest{
+		Scope: all, Feature: feature, Period: billing.CurrentBillingPeriod(15), GroupBy: []string{"account"},
+		Unit: "day", TimeZone: "Asia/Tokyo", Filters: small, Limit: 1,
+	})
+	must(t, err)
+	equal(t, []any{spend.Used, len(spend.Rows), spend.Rows[0].Group["account"], spend.Rows[0].Period.End.IsZero()}, []any{"0.12", 1, "go sketcher", false})
+
+	for _, wrong := range []billing.SpendRequest{{Feature: feature}, {Scope: all, Feature: feature, Period: billing.LastMonth(), BillMonth: "last"}} {
+		if _, err := client.Spend(ctx, wrong); !errors.Is(err, billing.ErrInvalid) {
+			t.Fatalf("%+v: %v", wrong, err)
+		}
+	}
+}

@@ -184,7 +184,7 @@ type BalanceEntry struct {
 	// One of "allowance", "correction", "debt_paid", "expired", "grant", "moved", "paused", "refunded",
 	// "reserved", "unlimited", "used".
 	Kind string
-	// Of an entry that adds up several changes: the first addition, or the last deduction.
+	// Of several additions, the first. Of several deductions, an instant after them all.
 	Time time.Time
 	// Negative if the balance falls.
 	Amount string
@@ -674,6 +674,25 @@ type SetCapRequest struct {
 	ExpiresAt time.Time `json:"-"`
 	// The customer's own cap, which holds besides all others. With a customer token: always.
 	ByCustomer bool `json:"by_customer"`
+}
+
+// Spend: A feature's usage in its unit, included usage and overage together. Amounts are text in units.
+type Spend struct {
+	Feature string
+	// The sum of all rows, also of those beyond the limit.
+	Used string
+	// By period, then the largest first. There are no rows of 0.
+	Rows []SpendRow
+}
+
+// SpendRow: The spend of one group in one period. Amounts are text in units.
+type SpendRow struct {
+	// By the keys of "group_by". "" is a missing property, "(other)" an undeclared value, and "(all)" usage
+	// that can't be split.
+	Group map[string]string
+	// Nil unless rows are by day or month, and where the time isn't known.
+	Period *Period
+	Used   string
 }
 
 // StoredEvent: An event as it was stored. Amounts are text in units.

@@ -2,9 +2,11 @@ package billing
 
 import (
 	"context"
+	"fmt"
 	"net/http"
 	"net/url"
 	"strconv"
+	"strings"
 	"time"
 )
 
@@ -166,4 +168,74 @@ func numberOf(account string) uint64 {
 		return 0
 	}
 	return number
+}
+
+// SpendRequest asks for a feature's usage in its unit.
+type SpendRequest struct {
+	Scope     Scope
+	Feature   string
+	Period    Period            // empty: an account's running bill, or this month for all accounts
+	BillMonth string            // in place of Period: the bills of a month, as in BillsRequest
+	GroupBy   []string          // dimensions, "metric" and "account"
+	Unit      string            // "day" or "month", for a row for each
+	TimeZone  string            // of these days or months; empty: the feature's
+	Filters   map[string]string // count only events with these values
+	Limit     int               // the most rows; 0: all
+}
+
+// Spend returns a feature's usage in its unit, such as dollars, with each event at the rate of its time.
+func (c *Client) Spend(ctx context.Context, request SpendRequest) (Spend, error) {
+	account, err := request.Scope.account()
+	if err != nil {
+		return Spend{}, err
+	}
+	query := url.Values{"feature": {request.Feature}}
+	if account != nil {
+		query.Set("account", *account)
+	}
+	if err := c.setSpendPeriod(ctx, query, request); err != nil {
+		return Spend{}, err
+	}
+	for name, value := range map[string]string{"group_by": strings.Join(request.GroupBy, ","), "by": request.Unit, "time_zone": request.TimeZone} {
+		if value != "" {
+			query.Set(name, value)
+		}
+	}
+	for key, value := range request.Filters {
+		query.Set("filter."+key, value)
+	}
+	if request.Limit != 0 {
+		query.Set("limit", strconv.Itoa(request.Limit))
+	}
+	var spend Spend
+	_, err = c.call(ctx, http.MethodGet, "/v1/spend", query, nil, &spend)
+	return spend, err
+}
+
+func (c *Client) setSpendPeriod(ctx context.Context, query url.Values, request SpendRequest) error {
+	if request.BillMonth != "" {
+		if request.Period != (Period{}) {
+			return fmt.Errorf("%w: set either Period or BillMonth", ErrInvalid)
+		}
+		query.Set("period", request.BillMonth)
+		query.Set("billed", "true")
+		return nil
+	}
+	now, err := c.now(ctx)
+	if err != nil {
+		return err
+	}
+	if request.Period.cycle > 0 { // today's date in the feature's zone decides which month is running
+		var feature struct {
+			TimeZone string `json:"time_zone"`
+		}
+		if _, err := c.call(ctx, http.MethodGet, "/v1/features/"+url.PathEscape(request.Feature), nil, nil, &feature); err != nil {
+			return err
+		}
+		if zone, err := time.LoadLocation(feature.TimeZone); err == nil {
+			now = now.In(zone)
+		}
+	}
+	request.Period.set(query, now)
+	return nil
 }

@@ -40,7 +40,7 @@ const refusalError = (refusal) => new IngestError(`a tracked event is refused: $
 /** Returns the properties of a take, a reservation, a settlement or an amendment, which are texts. */
 const textsOf = (properties) => properties && Object.fromEntries(entriesOf(properties).filter(([, value]) => value !== undefined).map(([name, value]) => [name, ["number", "boolean"].includes(typeof value) ? String(value) : value]));
 
-/** Returns the parameters of /v1/usage. */
+/** Returns the range and the filters of /v1/usage and /v1/spend. */
 function usageQuery({ period, from, to, filters = {}, ...others }) {
   checkNone(others);
   for (const [key, values] of Object.entries(filters)) {
@@ -221,6 +221,10 @@ export class Client {
 
   async topAccounts(metric, { limit = 10, ...options } = {}) {
     return (await this.#get("/v1/usage", { metric, limit, ...usageQuery(options) })).rows;
+  }
+
+  async spend(account, feature, { groupBy = [], unit, timeZone, limit, billed, ...options } = {}) {
+    return this.#get("/v1/spend", { account: named(account), feature, group_by: [groupBy].flat().join(",") || undefined, by: unit, time_zone: timeZone, limit, billed, ...usageQuery(options) });
   }
 
   // Limits

@@ -2,7 +2,7 @@
 
 import type {
   Alert, Allowance, Backdating, BalanceHistory, Bill, Cap, CapState, ChangeKind, ChangeSubscriptionOptions, Closed, Correction, CorrectionEffect, Entitlement,
-  Every, Feature, Limit, Metric, MigrateOptions, Migration, PaidCredits, Period, Plan, SubscribeOptions, Subscription, Taken, Totals, Usage,
+  Every, Feature, Limit, Metric, MigrateOptions, Migration, PaidCredits, Period, Plan, Spend, SubscribeOptions, Subscription, Taken, Totals, Usage,
   Voided, WhatIf, WhatIfOptions,
 } from "./types.js";
 
@@ -111,6 +111,19 @@ export interface BreakdownRow extends Totals {
   /** The value of each dimension. Null means that the property is missing, and `{other: true}` stands for undeclared values. */
   group: Record<string, string | null | { other: true }>;
   period?: Period;
+}
+
+export interface SpendOptions extends Range {
+  /** Dimensions, "metric" and "account". */
+  groupBy?: string | string[] | undefined;
+  /** A row for each day or month. */
+  unit?: "day" | "month" | undefined;
+  /** Of these days or months. Default: the feature's. */
+  timeZone?: string | undefined;
+  /** The most rows. With `groupBy: "account"`, the result is a ranking. */
+  limit?: number | undefined;
+  /** Whether the period names bills, as in `bills`. */
+  billed?: boolean | undefined;
 }
 
 export interface TakeOptions {
@@ -360,6 +373,8 @@ export class Client {
   breakdown(account: Account | null, metric: string, options: Range & { groupBy: string | string[]; unit?: Unit | undefined; timeZone?: string | undefined }): Promise<BreakdownRow[]>;
   /** Returns the accounts with the largest totals, the largest first. */
   topAccounts(metric: string, options?: Range & { limit?: number | undefined }): Promise<(Totals & { account: string })[]>;
+  /** Returns a feature's usage in its unit, such as dollars, with each event at the rate of its time. */
+  spend(account: Account | null, feature: string, options?: SpendOptions): Promise<Spend>;
 
   /** Stores an event only if the account has enough left. A refusal doesn't throw: check `allowed`. */
   take(account: Account, metric: string, value?: Amount, options?: TakeOptions): Promise<Taken>;

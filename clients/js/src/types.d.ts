@@ -67,7 +67,7 @@ export interface Allowance<A = Amount> {
 /** A change of a balance. */
 export interface BalanceEntry {
   kind: "allowance" | "correction" | "debt_paid" | "expired" | "grant" | "moved" | "paused" | "refunded" | "reserved" | "unlimited" | "used";
-  /** Of an entry that adds up several changes: the first addition, or the last deduction. */
+  /** Of several additions, the first. Of several deductions, an instant after them all. */
   time: string;
   /** Negative if the balance falls. */
   amount: Exact;
@@ -622,6 +622,24 @@ export interface PlanLine {
     /** The part of `over` that arose under a hard limit or in a trial. The customer did not agree to pay for it. */
     overHardLimit: Exact;
   }[];
+}
+
+/** A feature's usage in its unit, included usage and overage together. */
+export interface Spend {
+  feature: string;
+  /** The sum of all rows, also of those beyond the limit. */
+  used: Exact;
+  /** By period, then the largest first. There are no rows of 0. */
+  rows: SpendRow[];
+}
+
+/** The spend of one group in one period. */
+export interface SpendRow {
+  /** By the keys of `group_by`. "" is a missing property, "(other)" an undeclared value, and "(all)" usage that can't be split. */
+  group: Record<string, string>;
+  /** Null unless rows are by day or month, and where the time isn't known. */
+  period: Period | null;
+  used: Exact;
 }
 
 /** An event as it was stored. */

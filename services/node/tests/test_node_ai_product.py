@@ -35,7 +35,7 @@ class Product(Site):
         super().__init__(folder, monkeypatch)
         self.stand_in = StandIn(self.stripe)
         self.acme = "cus_123"
-        self.recipe = {"__name__": __name__}
+        self.recipe = {}
         self._alerts = {code: asyncio.Queue() for code in ("below", "80%", "100%")}
 
     async def command(self, line):

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from tallymark import Allowance, Draw, Feature, InvalidRequestError, Plan, Rollover
-from tallymark_documents.exports import BALANCE_COLUMNS, balance_lines, csv_rows
+from tallymark_documents.exports.rows import BALANCE_COLUMNS, balance_lines, csv_rows
 from tallymark_query.bills import balances
 from tallymark_store.calls.bills import balance_pages, histories, pages
 from tallymark_store.ledger.history import replay

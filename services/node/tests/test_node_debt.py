@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from tallymark import Draw, Event, Feature
-from tallymark_documents.exports import Rows
+from tallymark_documents.exports.rows import Rows
 from tallymark_documents.periods import RangeParams, period_of
 from tallymark_protocol.definitions.debt_moves import DebtStep, debt_event, debt_step_of
 from tallymark_protocol.definitions.features import moves_credits

@@ -18,7 +18,7 @@ from tallymark import AsyncClient, Bill
 from tallymark_alerts.senders.ports import Answer, Report, Verdict
 from tallymark_api.requests.route import ApiContext, Call
 from tallymark_api.routes.billing import bills as bill_routes
-from tallymark_documents import exports
+from tallymark_documents.exports import rows as exports
 from tallymark_documents.periods import RangeParams, period_of
 from tallymark_protocol.messages import EntitlementList, EntitlementsResult
 from tallymark_protocol.periods.instants import from_ns

@@ -17,7 +17,7 @@ from tallymark_alerts.senders.records import Sender
 from tallymark_alerts.senders.report_log import report_log_schema
 from tallymark_alerts.senders.runs.reporter import Reporter
 from tallymark_alerts.senders.usage import ClusterUsage
-from tallymark_documents import exports
+from tallymark_documents.exports import rows as exports
 from tallymark_protocol.periods.boundaries import ALL_TIME, HOUR_NS
 from tallymark_protocol.periods.zones import UTC
 

@@ -143,3 +143,11 @@ def _local_period(start_ns: int, end_ns: int) -> PeriodSpec:
         start_clock_ns=int(start_ns) if starts_by_clock else None,
         end_clock_ns=int(end_ns) if ends_by_clock else None,
     )
+
+
+def bucket_text(text: str, unit: str) -> str:
+    """Shorten the start of an hour, a day or a month, as `output.moment` shows it."""
+    if unit == "hour" or not text.endswith(" 00:00"):
+        return text  # a cut bucket, or a day that doesn't start at midnight
+    date = text.removesuffix(" 00:00")
+    return date[:7] if unit == "month" and date.endswith("-01") else date

@@ -10,7 +10,7 @@ from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
 from tallymark_api.routes.allowances.entitlements import CUSTOMERS_READING
 from tallymark_api.routes.billing.exports import csv_answer
 from tallymark_documents import values
-from tallymark_documents.exports import BALANCE_COLUMNS, balance_lines
+from tallymark_documents.exports.rows import BALANCE_COLUMNS, balance_lines
 from tallymark_documents.fields.conversion import convert
 from tallymark_documents.grants import (
     BalanceHistoryDocument,

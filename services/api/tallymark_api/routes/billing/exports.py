@@ -13,9 +13,10 @@ import msgspec
 from tallymark import InvalidRequestError
 from tallymark_api.requests.large_responses import check_size
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
-from tallymark_documents import exports
+from tallymark_documents.exports import rows as exports
+from tallymark_documents.exports.plans import PlanRows
+from tallymark_documents.exports.splits import SplitRows
 from tallymark_documents.periods import RangeParams, period_of
-from tallymark_documents.plan_exports import PlanRows
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.permissions import Right
 
@@ -37,6 +38,9 @@ class ExportParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     hard_limit: Literal["true", "false"] = "false"
     # With `feature`, without `plans`: add columns for the debt that was incurred and paid.
     debt: Literal["true", "false"] = "false"
+    # Comma-separated dimensions, each of which gets a column. With `feature`, also `metric` and `day`:
+    # the rows then have only the amount used.
+    group_by: str | None = None
 
 
 def _metrics(call: Call) -> list[str] | None:
@@ -68,8 +72,9 @@ async def export(context: ApiContext, call: Call) -> Answer:
     params: ExportParams = call.params
     client, period = context.client, period_of(RangeParams(period=params.period))
     has_plans, has_hard = params.plans == "true", params.hard_limit == "true"
-    rows = exports.Rows(client, period, has_hard=has_hard, has_debt=params.debt == "true")
-    columns: Sequence[str] = exports.METRIC_COLUMNS
+    by = params.group_by.split(",") if params.group_by else []
+    rows = exports.Rows(client, period, by, has_hard=has_hard, has_debt=params.debt == "true")
+    columns: Sequence[str] = [*exports.METRIC_COLUMNS, *by]
     sources: list[Callable[[], exports.Lines]]
     if has_plans and params.metric is not None:
         raise InvalidRequestError("plans and metrics have different columns: ask for two files")
@@ -77,6 +82,8 @@ async def export(context: ApiContext, call: Call) -> Answer:
         raise InvalidRequestError("hard_limit needs a feature")
     if params.debt == "true" and (has_plans or params.feature is None):
         raise InvalidRequestError("debt needs a feature, without plans: debt belongs to no plan")
+    if by and (has_plans or has_hard or params.debt == "true"):
+        raise InvalidRequestError("group_by splits neither plans, nor overage, nor debt: ask for two files")
     if has_plans:
         features = [] if params.feature is None else [params.feature]
         plans = PlanRows(client, period, features)
@@ -87,12 +94,17 @@ async def export(context: ApiContext, call: Call) -> Answer:
         columns = rows.feature_columns
         codes = [grants_metric(params.feature)]
         sources = [partial(rows.of_features, [params.feature])]
+        if by:
+            covered = None if call.permissions.metrics is None else sorted(call.permissions.metrics)
+            split = SplitRows(client, period, [params.feature], by, covered=covered)
+            columns, sources = split.columns, [split.of_bills]
     else:
         schemas = (
             await exports.countable(client)
             if params.metric is None
             else [await client.metrics.get(params.metric)]
         )
+        exports.check_dimensions(schemas, by)
         codes = [schema.code for schema in schemas]
         sources = [partial(rows.of_metrics, schemas, are_all=params.metric is None)]
     return await csv_answer(context, columns, codes, sources)

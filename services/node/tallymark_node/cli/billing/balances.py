@@ -67,7 +67,7 @@ async def export(options: Options, feature: str, month: str, output: Path | None
     `paid` has the part of paid grants. The rows of the kind `outstanding` have the paid credits at the end of
     the calendar month.
     """
-    from tallymark_documents.exports import BALANCE_COLUMNS, balance_lines, write_lines
+    from tallymark_documents.exports.rows import BALANCE_COLUMNS, balance_lines, write_lines
 
     async with connected(options) as client:
         lines, writer = (

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from tallymark import AdjustmentLine, Bill, FeatureLine, Period, UsageLine
+    from tallymark_node.cli.billing.split_lines import SplitLines
     from tallymark_protocol.periods.zones import ZoneTable
 
 
@@ -41,22 +42,28 @@ async def bill(options: Options, account: int | str, period: str, by: tuple[str,
 
     A month selects the account's billing periods that end in that month. That is usually one period, but can
     be none or two after a change of the billing day.
+
+    --by splits the lines of metrics, and what is used of features. Features are also split by `metric` and by
+    `day`.
     """
     from tallymark_documents.bills import bill_document
+    from tallymark_node.cli.billing.split_lines import keys_of_metrics, split_lines, with_splits
 
     async with connected(options) as client:
-        found = [one async for one in client.bills(period, account=account, group_by=by)]
+        keys = await keys_of_metrics(client, by)
+        found = [one async for one in client.bills(period, account=account, group_by=keys)]
+        splits = await split_lines(client, period, found, by)
         billing = None if options.as_json else await client.accounts.billing(account)
         units = await unit_names(client)
     if not found:
         raise InvalidRequestError("no billing month of the account ends in this period")
     for number, one in enumerate(found):
         if options.as_json:
-            output.document(bill_document(one, units.get))
+            output.document(with_splits(bill_document(one, units.get), one, splits))
             continue
         if number:
             output.line()
-        _show(one, units, None if billing is None else transitions(billing.time_zone))
+        _show(one, splits, units, None if billing is None else transitions(billing.time_zone))
 
 
 @click.group(short_help="Show, close and export bills; settle adjustments.")
@@ -134,7 +141,7 @@ def _state(found: Bill) -> str:
     return found.state + ", being changed" * found.is_changing
 
 
-def _show(found: Bill, units: Mapping[str, str], zone: ZoneTable | None) -> None:
+def _show(found: Bill, splits: SplitLines, units: Mapping[str, str], zone: ZoneTable | None) -> None:
 
     output.safe_line(f"{found.account}, {found.month}: {_span(found.period, zone)}, {_state(found)}")
     for plan in found.plans:
@@ -151,7 +158,7 @@ def _show(found: Bill, units: Mapping[str, str], zone: ZoneTable | None) -> None
         rows = [
             row
             for line in found.features
-            for row in _feature_rows(found, line, units.get(line.feature), zone)
+            for row in _feature_rows(found, line, splits, units.get(line.feature), zone)
         ]
         output.table(("feature", "period", "used", "included", "overage"), rows, numbers={2, 3, 4})
     for line in found.features:
@@ -191,7 +198,7 @@ def _usage_rows(line: UsageLine, zone: ZoneTable | None) -> list[tuple[str, ...]
 
 
 def _feature_rows(
-    found: Bill, line: FeatureLine, unit: str | None, zone: ZoneTable | None
+    found: Bill, line: FeatureLine, splits: SplitLines, unit: str | None, zone: ZoneTable | None
 ) -> list[tuple[str, ...]]:
     measure = measure_of(line.decimals, unit)
     months = [(line.feature, line), *((f"  from {one.account}", one) for one in line.accounts)]
@@ -210,6 +217,9 @@ def _feature_rows(
             *(amount_text(amount, measure) for amount in (one.used, one.included, one.over)),
         )
         for name, one in months
+    ] + [
+        (_label({**group}), "", amount_text(used, measure), "", "")
+        for group, used in splits.get((line.feature, line.period.end_ns), ())
     ]
 
 

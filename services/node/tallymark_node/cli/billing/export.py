@@ -94,7 +94,8 @@ async def export(
 
     The columns are account, account_id, metric, from, to, total, events, and one column per --by KEY. Totals
     are in the metric's units. With --feature, the columns are account, account_id, feature, from, to, used,
-    included and over.
+    included and over. With --feature and --by, a column for each KEY replaces included and over, and KEY may
+    also be `metric` or `day`.
 
     With --plans, the columns are account, account_id, plan, from, to, quantity, version, term, is_trial,
     is_default, subscriber (the account that had the plan), and bill_from and bill_to (the period of which the
@@ -105,19 +106,23 @@ async def export(
     the column `adjustment` holds its id. Exporting again with the same RUN repeats the adjustments that the
     run settled, and they appear on no bill.
     """
-    from tallymark_documents.exports import (
+    from tallymark_documents.exports.plans import PlanRows
+    from tallymark_documents.exports.rows import (
         METRIC_COLUMNS,
         Lines,
         Rows,
+        check_dimensions,
         countable,
         write_lines,
     )
+    from tallymark_documents.exports.splits import SplitRows
     from tallymark_documents.periods import RangeParams, period_of
-    from tallymark_documents.plan_exports import PlanRows
 
     wanted = period_of(RangeParams(period=period))
-    if features and (codes or by):
-        raise click.UsageError("--feature exports different columns from --metric and --by: write two files")
+    if features and codes:
+        raise click.UsageError("--feature exports different columns from --metric: write two files")
+    if by and (has_hard or has_debt):
+        raise click.UsageError("--by splits what is used, and not overage or debt: write two files")
     if has_plans and (codes or by):
         raise click.UsageError("--plans exports different columns from --metric and --by: write two files")
     if has_hard and not features:
@@ -132,10 +137,7 @@ async def export(
             if codes or features or has_plans
             else await countable(client)
         )
-        known = {item.key for schema in schemas for item in schema.filters}
-        for key in by:
-            if key not in known:
-                raise click.BadParameter(f"no metric has the dimension {key!r:.80}", param_hint="--by")
+        check_dimensions(schemas, () if features else by)
         rows = Rows(client, wanted, by, has_ids=invoice is not None, has_hard=has_hard, has_debt=has_debt)
         lines: list[Callable[[], Lines]] = [
             partial(rows.of_metrics, schemas, are_all=not (codes or features)),
@@ -144,11 +146,15 @@ async def export(
         columns = [*(rows.feature_columns if features else METRIC_COLUMNS), *by]
         if invoice is not None:
             lines.append(partial(rows.of_run, schemas, features, invoice))
-        if has_plans:
-            plans = PlanRows(client, wanted, features, has_ids=invoice is not None)
-            lines, columns, rows.states = [plans.of_bills], [*plans.columns], plans.states
+        if has_plans or (features and by):
+            parts = (
+                PlanRows(client, wanted, features, has_ids=invoice is not None)
+                if has_plans
+                else SplitRows(client, wanted, features, by, has_ids=invoice is not None)
+            )
+            lines, columns, rows.states = [parts.of_bills], [*parts.columns], parts.states
             if invoice is not None:
-                lines.append(partial(plans.of_run, invoice))
+                lines.append(partial(parts.of_run, invoice))
         if invoice is not None:
             columns.append(_ADJUSTMENT)
         decimals = max([DECIMALS_MAX, *(schema.total_decimals for schema in schemas)])
@@ -179,7 +185,7 @@ def row_writer(path: Path | None, columns: list[str], decimals: int = DECIMALS_M
 
     They appear, in a file or on standard output, once they are whole. Parquet has `decimals`.
     """
-    from tallymark_documents.exports import csv_rows
+    from tallymark_documents.exports.rows import csv_rows
 
     if path is None:
         with tempfile.TemporaryFile("w+", newline="", encoding="utf-8") as kept:
@@ -205,7 +211,13 @@ def _parquet(path: Path, columns: list[str], decimals: int) -> Iterator[Any]:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    from tallymark_documents.exports import BALANCE_COLUMNS, DEBT_COLUMNS, FEATURE_COLUMNS, HARD_COLUMN, TOTAL
+    from tallymark_documents.exports.rows import (
+        BALANCE_COLUMNS,
+        DEBT_COLUMNS,
+        FEATURE_COLUMNS,
+        HARD_COLUMN,
+        TOTAL,
+    )
 
     amounts = [*FEATURE_COLUMNS[TOTAL:], HARD_COLUMN, *DEBT_COLUMNS] if columns[2] == "feature" else ["total"]
     if tuple(columns) == BALANCE_COLUMNS:
@@ -220,6 +232,8 @@ def _parquet(path: Path, columns: list[str], decimals: int) -> Iterator[Any]:
             "is_trial": pa.bool_(),
             "is_default": pa.bool_(),
         }
+    if columns[TOTAL] == "used" and tuple(columns[: len(FEATURE_COLUMNS)]) != FEATURE_COLUMNS:
+        kinds = {name: kinds[name] for name in ("account_id", "used")}  # the keys of a split are text
     schema = pa.schema([(name, kinds.get(name, pa.string())) for name in columns])
 
     def write(rows: list[list[str]]) -> None:

@@ -62,7 +62,7 @@ async def difference(options: Options, account: int | str | None, code: str | No
 
     An adjustment appears on the next open bill, unless a credit note or an invoice settles it.
     """
-    from tallymark_documents.exports import countable
+    from tallymark_documents.exports.rows import countable
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:

@@ -56,7 +56,7 @@ def events_of_day(calls: Event, at_ns: int) -> Iterator[Event]:
     rng = random.Random(f"{account}/{day}")  # noqa: S311 - no secret
     for model, (_, _, tokens_per_call) in _MODELS.items():
         properties = {"model": model, "member": rng.choice(MEMBERS)}
-        tokens = int(calls.value * tokens_per_call * rng.uniform(0.5, 1.5))
+        tokens = int(int(calls.value) * tokens_per_call * rng.uniform(0.5, 1.5))
         for code, value in ((_INPUT, tokens), (_OUTPUT, tokens // 6)):
             yield Event(account, code, value, at_ns, properties, id=f"day-{day}/{model}")
 

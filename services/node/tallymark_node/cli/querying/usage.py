@@ -24,7 +24,8 @@ from tallymark_node.cli.common import (
     stacked,
     tell,
 )
-from tallymark_node.cli.period import choose_period, period_options
+from tallymark_node.cli.period import bucket_text, choose_period, period_options
+from tallymark_node.cli.querying.spend import show_spend
 from tallymark_protocol.errors import InvalidRequestError
 
 if TYPE_CHECKING:
@@ -58,9 +59,10 @@ _SELECTION = stacked(
 )
 
 
-@click.command(short_help="Show an account's usage of a metric.")
-@click.argument("account", type=ACCOUNT)
-@click.argument("code", metavar="METRIC")
+@click.command(short_help="Show an account's usage of a metric, or spend.")
+@click.argument("account", type=ACCOUNT, required=False)
+@click.argument("code", metavar="[METRIC]", required=False)
+@click.option("--feature", metavar="FEATURE", help="Show this feature's spend instead of a metric.")
 @_SELECTION
 @BY
 @click.option(
@@ -77,11 +79,14 @@ _SELECTION = stacked(
     "--alone", is_flag=True, help="Count only the events that were sent for ACCOUNT, ignoring joins."
 )
 @SCALED
+@click.option("--limit", type=click.IntRange(1, TOP_LIMIT_MAX), help="With --feature: the most rows to show.")
+@click.option("--billed", is_flag=True, help="With --feature: the period names bills, as in `bills show`.")
 @client_command
 async def usage(
     options: Options,
-    account: int | str,
-    code: str,
+    account: int | str | None,
+    code: str | None,
+    feature: str | None,
     period: str | None,
     start_ns: int | None,
     end_ns: int | None,
@@ -92,13 +97,31 @@ async def usage(
     realtime: bool,
     alone: bool,
     scaled: bool,
+    limit: int | None,
+    billed: bool,
 ) -> None:
-    """Show ACCOUNT's usage of METRIC.
+    """Show ACCOUNT's usage of METRIC, or the spend of a feature.
 
     The total covers exactly the events whose event time is in the period. For a time_sum or time_average
     metric, it covers the level during the period.
+
+    Spend is a feature's usage in its unit, such as dollars. Without ACCOUNT, it is that of all accounts. --by
+    also takes `metric` and `account`, and goes together with --unit.
     """
     wanted = parse.filters(where)
+    if feature is not None:
+        unfit = {"METRIC": code is not None, "--now": realtime, "--alone": alone, "--scaled": scaled}
+        unfit |= {"--consistency": consistency != "leader", "--unit hour": unit == "hour"}
+        if given := [name for name, is_given in unfit.items() if is_given]:
+            raise click.UsageError(f"--feature doesn't go together with {given[0]}")
+        when = (period, start_ns, end_ns)
+        await _spend(options, account, feature, when, by, unit, filters=wanted, limit=limit, billed=billed)
+        return
+    if account is None or code is None:
+        missing = "ACCOUNT" if account is None else "METRIC"
+        raise click.UsageError(f"Missing argument '{missing}'. For spend, give --feature.")
+    if limit is not None or billed:
+        raise click.UsageError("--limit and --billed require --feature")
     if by and unit:
         raise InvalidRequestError("--by and --unit don't go together: give one or the other")
     if realtime and (alone or period or wanted or by or unit or start_ns is not None or end_ns is not None):
@@ -128,6 +151,31 @@ async def usage(
         else:
             show.total(await client.query(account, code, bounds, **scope))
         if period not in {None, "current", "last", "all"} and not options.as_json:
+            await _name_bill(client, account)
+
+
+async def _spend(
+    options: Options,
+    account: int | str | None,
+    code: str,
+    when: tuple[str | None, int | None, int | None],
+    by: Sequence[str],
+    unit: str | None,
+    **scope: Any,
+) -> None:
+    from tallymark_documents.spend import spend_document, spend_rows
+
+    choose_period(*when)  # as for a metric
+    async with connected(options) as client:
+        feature = await client.features.get(code)
+        bounds = choose_period(*when, zone=feature.time_zone)
+        found = await client.spend(account, code, bounds, group_by=by, unit=unit, **scope)
+        if options.as_json:
+            output.document(spend_document(found, [*spend_rows(found)]))
+            return
+        who = "all accounts" if account is None else f"account {account}"
+        show_spend(found, feature, by, unit, f"{who}, {code}")
+        if account is not None and when[0] not in {None, "current", "last", "all"} and not scope["billed"]:
             await _name_bill(client, account)
 
 
@@ -342,7 +390,7 @@ class _Shown:
             output.document(json_output.usage_rows(self._account, self._schema, buckets, unit=unit, **origin))
             return
         title = f"account {self._account}, {self._schema.code} by {unit} ({output.zone_name(self._zone)})"
-        labels = [_bucket(output.moment(bounds.start_ns, self._zone), unit) for bounds, _ in series]
+        labels = [bucket_text(output.moment(bounds.start_ns, self._zone), unit) for bounds, _ in series]
         # When clocks are set back, an hour comes twice.
         twice = {label for label, count in Counter(labels).items() if count > 1}
         labels = [
@@ -400,10 +448,3 @@ def group_text(value: Any) -> str:
     if value is OTHER:
         return "(other)"
     return '""' if value == "" else str(value)
-
-
-def _bucket(text: str, unit: str) -> str:
-    if unit == "hour" or not text.endswith(" 00:00"):
-        return text  # a cut bucket, or a day that doesn't start at midnight
-    date = text.removesuffix(" 00:00")
-    return date[:7] if unit == "month" and date.endswith("-01") else date

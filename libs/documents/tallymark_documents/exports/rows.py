@@ -19,7 +19,7 @@ from tallymark_documents import values
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.definitions.features import grants_metric, overage_metric
-from tallymark_protocol.errors import ErrorCode, UnavailableError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import (
     AdjustmentDetails,
     AdjustmentLine,
@@ -38,6 +38,7 @@ from tallymark_protocol.periods.bill_periods import named_month
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.names import PeriodKind
 from tallymark_protocol.rules.corrections import check_settlement
+from tallymark_protocol.totals.spend_rows import UNDECLARED, UNSPLIT
 from tallymark_protocol.values.csv_lines import csv_line
 from tallymark_protocol.values.scale import in_units
 
@@ -117,6 +118,14 @@ async def countable(client: AsyncClient) -> list[MetricSchema]:
     return [
         one for one in await client.metrics.list() if kind_of(one.code) in usage and one.code != UNRATED_CODE
     ]
+
+
+def check_dimensions(schemas: Sequence[MetricSchema], by: Sequence[str]) -> None:
+    """Refuse a key that none of the exported metrics has. Raises InvalidRequestError."""
+    known = {item.key for schema in schemas for item in schema.filters}
+    for key in by:
+        if key not in known:
+            raise InvalidRequestError(f"no metric has the dimension {key!r:.80}")
 
 
 async def settle_run(client: AsyncClient, codes: Sequence[str], invoice: str) -> Settlement:
@@ -289,8 +298,8 @@ class Rows:
 
     def _values(self, group: Mapping[str, str | Other | None], keys: Sequence[str]) -> list[str]:
         """Return the dimensions' cells: empty for a missing property, and `(all)` for unknown groups."""
-        values = (group.get(key, "(all)") if key in keys else None for key in self._by)
-        return ["(other)" if value is OTHER else str(value or "") for value in values]
+        values = (group.get(key, UNSPLIT) if key in keys else None for key in self._by)
+        return [UNDECLARED if value is OTHER else str(value or "") for value in values]
 
     def _adjustment_rows(
         self, source: LineSource, one: AdjustmentLine, payer: tuple[str, int]

@@ -10,7 +10,14 @@ from tallymark.answers.bills import bills_of
 from tallymark.answers.corrections import adjustment_of
 from tallymark.answers.results import period_of_argument, wide
 from tallymark.reading.bill_pages import bill_pages
-from tallymark_documents.exports import FEATURE_COLUMNS, HARD_COLUMN, Line, Lines, amount_text, settle_run
+from tallymark_documents.exports.rows import (
+    FEATURE_COLUMNS,
+    HARD_COLUMN,
+    Line,
+    Lines,
+    amount_text,
+    settle_run,
+)
 from tallymark_protocol.definitions.features import grants_metric, overage_metric
 from tallymark_protocol.messages import AdjustmentLine, QueryBills
 from tallymark_protocol.metric_kinds import PLANS_CODE
