@@ -50,7 +50,7 @@ async def take(folder):
             await fill(client)
             await page.resize(1360, 900)
             base = f"http://{node.api_address}/#"
-            await page.go(f"{base}/overview?metric=tokens")
+            await page.go(f"{base}/overview")
             await picture("overview", "light")
             await page.go(f"{base}/accounts/{service.CAPPED}")
             await picture("customer", "dark")

@@ -90,19 +90,19 @@ async def test_an_account_shows_switches_seats_overage_and_estimates(world):
     text = flat(await page.go(f"{base}#/accounts/acme"))
     for words in (
         "Requests 400 left 600 of 1,000 used",
-        "estimate Runs out around 17 January.",
+        "estimate Runs out around 2040-01-17.",
         "Audit log off",
         "Seats 5 ",
         "Single sign-on on",
-        "This month ends on 31 January.",
+        "This month ends on 2040-01-31.",
     ):
         assert words in text
     assert "no limit" not in text
     text = flat(await page.go(f"{base}#/accounts/globex"))
     for words in (
         "2,500 of 2,000 used 2,000 included + 500 overage",
-        "estimate About 7,750 used by the month's end, on 31 January.",
-        "Ends on 31 January.",
+        "estimate About 7,750 used by the month's end, on 2040-01-31.",
+        "Ends on 2040-01-31.",
     ):
         assert words in text
     assert "2040-01-01 to 2040-01-31 2,500 2,000 500" in flat(await page.go(f"{base}#/bills/globex"))
@@ -241,7 +241,9 @@ async def test_names_stay_text_on_every_screen_and_in_every_dialog(world):
     assert not await client.take("acme", "jobs", 1)
     markup = "document.querySelector('main :is(img, u)')?.outerHTML"
     for screen, kinds in {
-        "overview": ["metric"],
+        "overview": ["metric", "feature"],
+        "spend?feature=batch": ["metric", "feature"],
+        "balances?feature=batch&account=acme": ["feature", "plan"],
         "plans": name,
         "plans/odd": ["feature", "cap", "plan"],
         "accounts/acme": name,

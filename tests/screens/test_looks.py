@@ -28,6 +28,8 @@ LOOKS = list(itertools.product((360, 768, 1_280, 2_560), ("light", "dark")))
 ACCOUNT = sample.ACCOUNTS[0]
 SCREENS = [
     "overview",
+    "spend",
+    "balances",
     "customers",
     "log",
     "alerts",

@@ -37,18 +37,18 @@ async def test_amounts_read_as_dollars_and_the_form_keeps_the_unit(world):
 
     text = await page.go(f"{base}#/accounts/acme")
     for words in (
-        "$7.4974975 left",
-        "$0.0025025 of $7.50 used",
+        "$7.50 left",
+        "<$0.01 of $7.50 used",
         "ai: $6.00 every",
         "$2.50 once",
         "the call needed $10.00",
     ):
         assert words in text
-    assert "\t$0.0025025\t$0.0025025\t$0.00" in await page.go(f"{base}#/bills/acme")
+    assert "\t<$0.01\t<$0.01\t$0.00" in await page.go(f"{base}#/bills/acme")
     (bill,) = [one async for one in client.bills("current", account="acme")]
     text = await page.go(f"{base}#/bills?period={bill.month}")
-    assert "\t$0.0025025\t$0.00\t" in text
-    assert "$0.0025025\t$7.50" in await page.go(f"{base}#/customers?feature=ai")
+    assert "\t<$0.01\t$0.00\t" in text
+    assert "<$0.01\t$7.50" in await page.go(f"{base}#/customers?feature=ai")
     await page.run(SAVED)
     await page.click("Save as CSV")
     await page.text_with("Save as CSV: done")
@@ -69,9 +69,9 @@ async def test_amounts_read_as_dollars_and_the_form_keeps_the_unit(world):
 
     link = f"{base}customer#features=ai&token={await client.keys.token('acme')}"
     await page.load(link)
-    assert "$0.0025025 of $6.00" in await shown(page, "$8.4974975 left")
+    assert "<$0.01 of $6.00" in await shown(page, "$8.50 left")
     await page.load(f"{link}&lang=de")
-    await shown(page, "8,4974975 $ left")
+    await shown(page, "8,50 $ left")
 
     await client.metrics.create(MetricSchema(code="images", agg_type=AggType.SUM))
     await page.go(f"{base}#/plans")

@@ -28,7 +28,7 @@ async def test_halving_a_plan_shows_who_would_be_hurt(world):  # noqa: F811
     await page.fill("api amount", "5000", OPEN)
     await page.click("Replay")
     text = await page.text_with(verdict)
-    assert f"{first_day:%b} {first_day.day}, {first_day.year}" in text
+    assert f"{first_day:%Y-%m-%d}" in text
     assert SCRIPT in text
     assert "Usage that was refused isn't stored" in text
     assert "initech" not in await page.run("document.querySelector('.what-if').innerText")

@@ -1,12 +1,17 @@
 """Measure the screens over much usage: `python -m tests.screens.timings [EVENTS]`.
 
+With `--spend`, the accounts call models, and draw on the feature that `tallymark rates` writes.
 Each screen is opened with an empty cache.
 """
 
+import argparse
 import asyncio
 import statistics
+import subprocess
 import sys
+import tempfile
 import time
+from pathlib import Path
 
 import numpy as np
 
@@ -18,6 +23,7 @@ from .sample import DAY
 
 ACCOUNTS, DAYS, CALL, ROUNDS = 10_000, 60, 100_000, 3
 SCREENS = ["overview", "customers", "log", "accounts/7", "metrics/tokens"]
+MODELS = ["gpt-5.4-mini", "gpt-5.4", "claude-sonnet-4-5", "claude-haiku-4-5"]
 # Notes when the heading is there, when the first figures are, and when all are.
 WATCH = """window.marks = {}; new MutationObserver(() => {
     if (document.querySelector("h1")) marks.first ??= performance.now();
@@ -43,14 +49,66 @@ async def fill(client, events):
     await client.query(None, "tokens", (first_ns, time.time_ns()))  # everything is folded
 
 
-async def main(events):
+def define_rates(address):
+    """Apply the file that `tallymark rates` writes."""
+    program = Path(sys.executable).with_name("tallymark")
+    with tempfile.TemporaryDirectory() as folder:
+        for words in ["rates", *MODELS, "--budget", "5", "--dimension", "member"], ["apply", "--yes"]:
+            subprocess.run(
+                [program, "--server", address, *words], cwd=folder, check=True, stdout=subprocess.DEVNULL
+            )
+
+
+async def fill_spend(client, events):
+    """Send model calls of all accounts on each day of the last two months. Return the last month's name."""
+    month = np.datetime64("today", "M")
+    first_ns, end_ns = (int(one.astype("datetime64[ns]").astype(np.int64)) for one in (month - 2, month))
+    names = np.array([f"customer-{number}" for number in range(ACCOUNTS)])
+    for some in np.array_split(names, ACCOUNTS // 100):  # a feature applies from an account's first grant
+        await asyncio.gather(
+            *(
+                client.grant(name, "ai", 20 * 10**9, every="month", starts_at=first_ns)
+                for name in some.tolist()
+            )
+        )
+    rng, size = np.random.default_rng(0), events * DAY // (end_ns - first_ns) // 2
+    for day_ns in range(first_ns, end_ns, DAY):
+        accounts, models, members = (
+            rng.choice(one, size).tolist() for one in (names, MODELS, ["ann", "bob", "cho"])
+        )
+        for half, metric in enumerate(("ai_input_tokens", "ai_output_tokens")):
+            await client.ingest_columns(
+                metric,
+                account_ids=accounts,
+                values=rng.integers(10_000, size=size),
+                timestamps_ns=day_ns + (half * size + np.arange(size)) * (DAY // 2 // size),
+                properties={"model": models, "priced_as": models, "member": members},
+            )
+    return str(month - 1)
+
+
+async def spend_screens(client, month):
+    """Print how long a month's spend by model takes, and return the screens with that month's spend."""
+    for _ in range(ROUNDS):
+        began = time.perf_counter()
+        found = await client.spend(None, "ai", month, group_by=["model"])
+        print(f"spend by model: {1_000 * (time.perf_counter() - began):5.0f} ms, ${found.used / 10**9:,.2f}")
+    return [f"{screen}?period={month}" for screen in ("overview", "spend", "bills")]
+
+
+async def main(events, *, is_spend):
     """Print the medians of each screen."""
     with measured_server.fresh() as server:
         async with AsyncClient([server.address], timeout=120) as client, browser() as page:
-            await fill(client, events)
+            screens = SCREENS
+            if is_spend:
+                await asyncio.to_thread(define_rates, server.address)
+                screens = await spend_screens(client, await fill_spend(client, events or 1_000_000))
+            else:
+                await fill(client, events or 100_000_000)
             await page.call("Network.setCacheDisabled", cacheDisabled=True)
             await page.call("Page.addScriptToEvaluateOnNewDocument", source=WATCH)
-            for screen in SCREENS:
+            for screen in screens:
                 found = []
                 for _ in range(ROUNDS):
                     await page.load("about:blank")
@@ -62,11 +120,15 @@ async def main(events):
                     )
                 heading, first, whole, size = map(statistics.median, zip(*found, strict=True))
                 print(
-                    f"{screen:16} heading {heading:5.0f} ms, first figures {first:5.0f} ms, all figures "
+                    f"{screen:24} heading {heading:5.0f} ms, first figures {first:5.0f} ms, all figures "
                     f"{whole:5.0f} ms, {size:4.0f} KB"
                 )
             assert page.errors == []
 
 
 if __name__ == "__main__":
-    asyncio.run(main(int(sys.argv[1]) if sys.argv[1:] else 100_000_000))
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("events", type=int, nargs="?")
+    parser.add_argument("--spend", action="store_true")
+    arguments = parser.parse_args()
+    asyncio.run(main(arguments.events, is_spend=arguments.spend))

@@ -29,6 +29,7 @@ from tallymark_api.routes.allowances import (
 )
 from tallymark_api.routes.billing import (
     balances,
+    bill_totals,
     bills,
     corrections,
     exports,
@@ -59,6 +60,7 @@ ROUTES: Final[list[Route]] = [
     *usage.ROUTES,
     *changes.ROUTES,
     *bills.ROUTES,
+    *bill_totals.ROUTES,
     *balances.ROUTES,
     *exports.ROUTES,
     *customers.ROUTES,

@@ -119,6 +119,7 @@ RULES = {
         "r", "m", "?metric=gb&from=2026-11-01&to=2026-12-01&before_from=2026-10-01&before_to=2026-11-01"
     ),
     "GET /v1/bills": Rule("r", "amMc", "?account=acme", None, lambda c: c.bill("acme")),
+    "GET /v1/bills/total": Rule("r", "mM", "?period=2026-11"),
     "POST /v1/bills/close": Rule(
         "m",
         "a",

@@ -1,5 +1,6 @@
 // The upper part of the usage component: the account's plans, what it has used of each feature, and its caps.
 
+import { sourcesOf } from "./balances.js";
 import { badge, facts, h, percent } from "./nodes.js";
 
 const NEARLY = 0.8; // the used fraction from which a bar warns
@@ -93,7 +94,7 @@ function estimateOf(words, entitlement, zone) {
 }
 
 /** Returns the row of a feature that usage draws on. */
-function allowanceOf(words, { entitlement, caps, time_zone: zone }) {
+function allowanceOf(words, { entitlement, caps, sources, time_zone: zone }) {
   const { feature, unit, allowed, amount, total_used: total, used, left, held, overage, limit, max_overage: most, rolled_over: rolled, resets_at: reset } = entitlement;
   const some = (key, value) => Number(value) > 0 && words.say(key, { amount: words.amount(value, unit) });
   const isLimited = Number(amount) > 0;
@@ -108,12 +109,13 @@ function allowanceOf(words, { entitlement, caps, time_zone: zone }) {
       h("h2", { class: "title" }, words.name("feature", feature), isStopped(entitlement) && !isMissing && badge(words.say("limitReached"), "bad")),
       facts(reset && words.say("resets", { date: words.moment(reset, words.date(reset, zone)) }))),
     h("div", {},
-      h("p", { class: "split" }, h("strong", {}, figure),
-        isOver ? badge(some("over", overage), "warn") : h("span", { class: "soft" }, rest)),
+      h("p", { class: "split" }, h("strong", { title: words.tooltip(total, unit) }, figure),
+        isOver ? badge(some("over", overage), "warn") : h("span", { class: "soft", title: words.tooltip(left, unit) }, rest)),
       isLimited && meter({ used, over: overage, held, left, isOpen: allowed }),
       facts(!isOver && some("overEarlier", overage), some("rolledOver", rolled), some("reserved", held), amount !== null && limit === "soft" && (most === null ? words.say("overageAllowed") : some("overageUpTo", most))),
       facts(some("debt", entitlement.debt)),
       estimateOf(words, entitlement, zone),
+      sourcesOf(words, sources, unit, zone),
       caps.length > 0 && h("div", { class: "caps" }, caps.map((state) => capOf(words, unit, state)))));
 }
 

@@ -1,5 +1,6 @@
-// The lower part of the usage component: a month's usage by day, and its bill once that is closed or has adjustments.
+// The lower part of the usage component: a month's balances, its usage by day, and its bill once that is closed or has adjustments.
 
+import { historyOf } from "./balances.js";
 import { badge, facts, h, percent } from "./nodes.js";
 
 const PLANS_METRIC = "tallymark.plans"; // of the adjustments of plans and seats
@@ -96,16 +97,17 @@ function billOf(words, { state, period, plans, usage, features, adjustments }) {
     adjustments.length > 0 && [h("h3", {}, words.say("adjustments")), tableOf(headings, adjustments.flatMap((one) => adjustmentLines(words, one)))]);
 }
 
-/** Returns the month's heading with its two buttons, a card for each metric, and the bill. */
-export function monthOf(words, { month, as_of: now, unanswered }) {
-  const { period, time_zone: zone, is_calendar: isCalendar, metrics, bill, later } = month;
-  if (!metrics.length && !bill && !later) return null;
+/** Returns the month's heading with its two buttons, a card for each balance and each metric, and the bill. */
+export function monthOf(words, { month, features, as_of: now, unanswered }) {
+  const { period, time_zone: zone, is_calendar: isCalendar, metrics, balances, bill, later } = month;
+  if (!metrics.length && !balances.length && !bill && !later) return null;
   const arrow = (key) => h("button", { type: "button", "data-month": month[key], "aria-label": words.say(key), "aria-disabled": !month[key] && "true" },
     h("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d: ARROWS[key] })));
   return [
     h("div", { class: "month" }, h("h2", { "aria-live": "polite" }, isCalendar ? words.month(period, zone) : words.days(period)), arrow("earlier"), arrow("later")),
+    balances.map((one) => historyOf(words, one, features.find(({ entitlement }) => entitlement.feature === one.feature))),
     metrics.length > 0 && h("div", { class: "metrics" }, metrics.map((one) => metricOf(words, one, Date.parse(now)))),
     bill && billOf(words, bill),
-    !metrics.length && !bill && h("p", { class: "card message" }, words.say(Object.keys(unanswered).length ? "incomplete" : "noUsage")),
+    !metrics.length && !bill && !balances.some(({ entries }) => entries.some(({ kind }) => kind === "used")) && h("p", { class: "card message" }, words.say(Object.keys(unanswered).length ? "incomplete" : "noUsage")),
   ];
 }

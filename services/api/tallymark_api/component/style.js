@@ -57,7 +57,9 @@ h2, h3, strong { font-weight: 600; }
 .meter .held { opacity: .4; }
 .estimate { margin-top: .6em; font-size: .93em; }
 .estimate .badge { margin-inline-end: .25em; }
-.caps { display: grid; gap: 1em; margin-top: 1.1em; padding-top: 1.1em; border-top: 1px dashed var(--line); }
+.caps, .sources { display: grid; gap: 1em; margin-top: 1.1em; padding-top: 1.1em; border-top: 1px dashed var(--line); }
+.sources { gap: .35em; list-style: none; }
+.sources .soft { display: inline-block; margin-inline-start: .5em; font-size: .93em; }
 .count > .split { flex-wrap: nowrap; }
 .count > .split > .soft { flex: none; max-width: 60%; text-align: end; }
 .count .meter { height: .3em; margin: .35em 0; }
@@ -93,12 +95,19 @@ td { white-space: nowrap; }
 tbody tr { border-top: 1px solid var(--line); }
 thead { font-size: .93em; }
 
+.history { padding: .75em 1.5em; }
+.history summary { display: flex; justify-content: space-between; align-items: center; gap: 1em; width: auto; margin: 0; color: inherit; font-size: inherit; font-weight: 600; text-decoration: none; }
+.history summary::after { content: ""; flex: none; width: .5em; height: .5em; border: solid var(--soft); border-width: 0 1.5px 1.5px 0; rotate: 45deg; }
+.history[open] summary::after { rotate: 225deg; }
+.history th { display: flex; flex-wrap: wrap; align-items: baseline; gap: 0 1.25em; }
+.history tr:last-child > * { font-weight: 600; }
+
 .skeleton { height: 7em; border-color: transparent; background: var(--tint); }
 .skeleton.tall { height: 14em; }
 .unseen { position: absolute; width: 1px; height: 1px; overflow: hidden; clip-path: inset(50%); }
 
 @container (max-width: 34em) {
-  .row, .metric, .bill, .notice { padding-inline: 1.1em; }
+  .row, .metric, .bill, .history, .notice { padding-inline: 1.1em; }
   .allowance { grid-template-columns: minmax(0, 1fr); }
   .allowance.short { grid-template-columns: minmax(0, 1fr) auto; }
   .allowance > div:first-child { display: flex; flex-wrap: wrap; justify-content: space-between; align-items: baseline; gap: 0 1em; }

@@ -5,6 +5,7 @@ import { LABELS } from "./labels.js";
 const CURRENCIES = new Set(["USD", "EUR", "GBP", "JPY"]); // `values/units.py` has the same list
 const DAY_MS = 86_400_000;
 const EXACT_DECIMALS_MAX = 6; // averages and amounts over time have more, and are rounded
+const EXACT = { maximumFractionDigits: 20 };
 const ENGLISH = new Intl.PluralRules("en");
 
 const fractionOf = (amount) => /\.(\d*?)0*$/.exec(amount)?.[1] ?? "";
@@ -64,7 +65,7 @@ export class Wording {
 
   /** Returns a number with all its digits. */
   number(amount, options) {
-    return this.#format("NumberFormat", { maximumFractionDigits: 20, ...options }).format(String(amount));
+    return this.#format("NumberFormat", { ...EXACT, ...options }).format(String(amount));
   }
 
   /** Returns a metric's total. */
@@ -75,15 +76,25 @@ export class Wording {
   }
 
   /** Returns an amount of a feature, such as "$5.00" or "1,200 credits". */
-  amount(amount, unit) {
+  amount(amount, unit, options) {
     return unit && !CURRENCIES.has(unit)
       ? this.replacement("unit", unit, { count: amount }) ?? this.say("amount", { count: amount, unit })
-      : this.bare(amount, unit);
+      : this.bare(amount, unit, options);
   }
 
-  /** Returns an amount without a word for its unit. A currency keeps its symbol. */
+  /** Returns an amount without a word for its unit. A currency keeps its symbol, and is rounded to cents unless the options are `EXACT`. */
   bare(amount, unit, options) {
-    return this.number(amount, { ...(CURRENCIES.has(unit) && { style: "currency", currency: unit, currencyDisplay: "narrowSymbol" }), ...options });
+    if (!CURRENCIES.has(unit)) return this.number(amount, options);
+    const style = { style: "currency", currency: unit, currencyDisplay: "narrowSymbol" };
+    const format = this.#format("NumberFormat", { ...style, ...options });
+    const [cent, value] = [Number(`1e-${format.resolvedOptions().maximumFractionDigits}`), Number(amount)];
+    if (!value || Math.abs(value) >= cent) return format.format(String(amount));
+    return (value < 0 ? "-" : options?.signDisplay ? "+" : "") + this.say("lessThan", { amount: this.number(cent, style) });
+  }
+
+  /** Returns the tooltip with all digits of an amount; false if the amount isn't rounded. */
+  tooltip(amount, unit) {
+    return amount !== null && this.bare(amount, unit) !== this.bare(amount, unit, EXACT) && this.bare(amount, unit, EXACT);
   }
 
   /** Returns an estimated amount, with three significant digits. */
@@ -130,7 +141,7 @@ export class Wording {
   cap({ amount, every, counts, per, where = {} }, unit) {
     const [, count, length] = /^(\d*) ?([a-z]+?)s?$/.exec(every);
     const window = this.say(`${length}s`, { count: count || 1 });
-    let cap = amount === null ? this.say("capUnlimited") : this.say(counts === "overage" ? "capOverage" : "cap", { amount: this.amount(amount, unit), window });
+    let cap = amount === null ? this.say("capUnlimited") : this.say(counts === "overage" ? "capOverage" : "cap", { amount: this.amount(amount, unit, EXACT), window });
     if (per) cap = this.say("capPer", { cap, property: this.property(per) });
     for (const [key, value] of Object.entries(where)) cap = this.say("capWhere", { cap, property: this.property(key), value });
     return cap;

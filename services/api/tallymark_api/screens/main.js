@@ -7,7 +7,7 @@ import { forgetNames } from "./common/names.js";
 import { allLoaded, leave, renewAll } from "./common/parts.js";
 
 const NAMES = [
-  [["overview", "Overview"], ["customers", "Customers"], ["bills", "Bills"], ["log", "Events"], ["alerts", "Alerts"]],
+  [["overview", "Overview"], ["spend", "Spend"], ["customers", "Customers"], ["bills", "Bills"], ["balances", "Balances"], ["log", "Events"], ["alerts", "Alerts"]],
   [["plans", "Plans"], ["files", "Files"], ["senders", "Senders"], ["webhooks", "Webhooks"]],
   [["operations", "Operations"], ["keys", "Keys"], ["cluster", "Cluster"]],
 ];
@@ -17,11 +17,13 @@ const LIVE_MS = 1_000;
 /** The screens: the parts of the address, where null stands for any text; the module; its function. The frame needs none of the modules. */
 const SCREENS = [
   [["overview"], "metering/overview", "overview"],
+  [["spend"], "spend/spend", "spend"],
   [["metrics", null], "metering/metrics", "metric"],
   [["accounts", null], "metering/accounts", "account"],
   [["accounts", null, null], "metering/accounts", "accountMetric"],
   [["bills"], "billing/bills", "bills"],
   [["bills", null], "billing/bills", "bill"],
+  [["balances"], "billing/balances", "balances"],
   [["alerts"], "alerting/alerts", "alerts"],
   [["webhooks"], "alerting/webhooks", "webhooks"],
   [["webhooks", null], "alerting/webhooks", "webhook"],

@@ -27,6 +27,7 @@ from tallymark_documents.caps import CapStateDocument
 from tallymark_documents.entitlements import EntitlementDocument, entitlement_document
 from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import Interval, interval
+from tallymark_documents.grants import BalanceHistoryDocument, BalanceSource
 from tallymark_documents.plans import SubscriptionDocument, subscription_document
 from tallymark_documents.usage import UsageRow
 from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, NotFoundError
@@ -64,6 +65,7 @@ class FeatureView(msgspec.Struct, frozen=True, kw_only=True):
     entitlement: EntitlementDocument
     count: str | None  # Without draws: the present level of the metric with the same code.
     caps: list[CapStateDocument]
+    sources: list[BalanceSource]  # What the balance consists of.
     time_zone: str
 
 
@@ -86,6 +88,7 @@ class MonthView(msgspec.Struct, frozen=True, kw_only=True):
     earlier: str  # The value of `at` for the month before.
     later: str | None  # The same for the next month; null: it hasn't begun.
     metrics: list[MetricView]
+    balances: list[BalanceHistoryDocument]  # For each shown feature that had a balance in the month.
     bill: BillDocument | None  # Null unless it is closed or has adjustments.
 
 
@@ -127,6 +130,11 @@ def _is_shown(state: CapState) -> bool:
     return state.cap.amount is not None or bool(state.cap.amounts) or state.source == "customer"
 
 
+def _has_balance(history: BalanceHistoryDocument) -> bool:
+    """Return whether a month had a limited amount, or may have had one."""
+    return history.opening != "0" or any(one.kind not in {"used", "unlimited"} for one in history.entries)
+
+
 def _middle_ns(period: Period) -> int:
     return (period.start_ns + period.end_ns) // 2
 
@@ -144,6 +152,7 @@ class _ViewReader:
         self._now_ns = context.now_ns()
         self._at_ns = self._now_ns if params.at is None else instant_of_argument(params.at)
         self._unanswered: dict[str, str] = {}
+        self._running: dict[str, BalanceHistoryDocument] = {}  # the running month of each shown balance
 
     async def view(self) -> CustomerView:
         subscriptions, features, month = await self._subscriptions(), await self._held(), await self._month()
@@ -199,6 +208,9 @@ class _ViewReader:
         for code, places in decimals.items():
             one, feature = found[code], self._context.metrics.known_feature(code)
             own_caps = [state for state in caps if state.feature == code and _is_shown(state)]
+            running = None if one.is_switch else await self._history(code, "current")
+            if running is not None:
+                self._running[code] = running
             views.append(
                 FeatureView(
                     kind=self._kind_of(code, one),
@@ -207,10 +219,15 @@ class _ViewReader:
                     ),
                     count=await self._level(code) if one.is_switch else None,
                     caps=[convert(CapStateDocument, state, places) for state in own_caps if _is_held(one)],
+                    sources=[] if running is None else running.sources,
                     time_zone=billing.time_zone if billing else feature.time_zone if feature else "UTC",
                 )
             )
         return views
+
+    async def _history(self, code: str, month: str) -> BalanceHistoryDocument | None:
+        found = await self._unless_refused(self._client.balance_history(self._account, code, month), code)
+        return None if found is None else convert(BalanceHistoryDocument, found)
 
     def _kind_of(self, code: str, found: Entitlement) -> Literal["usage", "seats", "number", "switch"]:
         if not found.is_switch:
@@ -294,8 +311,18 @@ class _ViewReader:
             earlier=rfc3339(earlier_ns),
             later=rfc3339(later_ns) if period.end_ns <= self._now_ns else None,
             metrics=[one for one in metrics if one is not None],
+            balances=await self._balances(period, bill),
             bill=None if bill is None else self._bill_document(bill),
         )
+
+    async def _balances(self, period: Period, bill: Bill | None) -> list[BalanceHistoryDocument]:
+        """Return the histories of a month, without those in which there was no balance."""
+        found: list[BalanceHistoryDocument | None] = []
+        if period.start_ns <= self._now_ns < period.end_ns:
+            found += self._running.values()
+        elif period.end_ns <= self._now_ns and bill is not None:
+            found += [await self._history(code, bill.month) for code in self._running]
+        return [one for one in found if one is not None and _has_balance(one)]
 
     async def _metric(
         self, schema: MetricSchema, zone: str, period: Period, before: Period

@@ -3,7 +3,7 @@
 import { allFeatures, ask, ifForbidden, metricOf, unitsOf } from "../common/api.js";
 import { nowMs } from "../common/clock.js";
 import { amountCell, badge, h, link, moment, table } from "../common/elements.js";
-import { day, inUnit, number, time } from "../common/format.js";
+import { day, inCents, inUnit, number, time } from "../common/format.js";
 import { capWith, capsOf } from "../allowances/holdings.js";
 import { metricLink, named } from "../common/names.js";
 import { live } from "../common/parts.js";
@@ -14,7 +14,7 @@ const [DAYS, READ_MAX] = [30, 10_000];
 /** Returns in words what has happened. `cap` names the cap of the alert, if it has one. */
 function eventOf(alert, { zone, unit, cap }) {
   if (!alert.feature) return `Reached the threshold ${alert.threshold}, at ${number(alert.threshold_value)}`;
-  const left = alert.left === null ? "" : `, ${inUnit(alert.left, unit)} left`;
+  const left = alert.left === null ? "" : `, ${inCents(alert.left, unit)} left`;
   if (alert.runs_out_at) return h("span", {}, `On course to run out around ${day(alert.runs_out_at, zone)}${left} `, badge("estimate", "plain"));
   if (alert.threshold === "below") return `Fell below ${inUnit(alert.threshold_value, unit)}${left}`;
   return `Reached ${alert.threshold} of the ${cap ? `cap ${cap}${alert.cap_value ? ` for ${alert.cap_value}` : ""}` : "allowance"}${left}`;

@@ -1,8 +1,8 @@
 // The tiles that show what an account has of each feature: what is used and left, and where its recent pace leads.
 
 import { ask } from "../common/api.js";
-import { badge, figure, h, meter } from "../common/elements.js";
-import { day, dayInWords, endInWords, inUnit, many, midnight } from "../common/format.js";
+import { amountText, badge, figure, h, meter } from "../common/elements.js";
+import { day, dayInWords, endInWords, inCents, inUnit, many, midnight } from "../common/format.js";
 import { named } from "../common/names.js";
 import { live } from "../common/parts.js";
 
@@ -12,7 +12,7 @@ const NEARLY = 0.8; // of what is included
 export const limitOf = ({ limit, max_overage: most, unit }) => (limit === "hard" ? "Hard limit." : `Soft limit${most === null ? "" : `, up to ${inUnit(most, unit)} of overage`}.`);
 
 /** Returns an estimated amount, without the digits that nobody can know. */
-const about = (amount, unit) => inUnit(Number(amount).toLocaleString("en", { maximumSignificantDigits: 3, useGrouping: false }), unit);
+const about = (amount, unit) => inCents(Number(amount).toLocaleString("en", { maximumSignificantDigits: 3, useGrouping: false }), unit);
 
 /** Returns when an allowance runs out, and where the month ends; nothing while there is too little usage to go by. */
 function estimateOf({ estimate, unit }, zone) {
@@ -25,22 +25,22 @@ function estimateOf({ estimate, unit }, zone) {
 }
 
 function balance(found, zone) {
-  const shown = (amount) => inUnit(amount, found.unit);
-  const parts = Number(found.overage) > 0 && h("p", {}, `${shown(found.used)} included + `, badge(`${shown(found.overage)} overage`, "warn"));
-  const debt = Number(found.debt) > 0 && h("p", {}, badge(`${shown(found.debt)} debt`, "bad"), " The next credits pay it first.");
-  if (found.left === null) return [h("p", { class: "figure" }, "no limit"), h("p", {}, `${shown(found.total_used)} used`), parts, debt];
+  const shown = (amount) => amountText(amount, found.unit);
+  const parts = Number(found.overage) > 0 && h("p", {}, shown(found.used), " included + ", badge([shown(found.overage), " overage"], "warn"));
+  const debt = Number(found.debt) > 0 && h("p", {}, badge([shown(found.debt), " debt"], "bad"), " The next credits pay it first.");
+  if (found.left === null) return [h("p", { class: "figure" }, "no limit"), h("p", {}, shown(found.total_used), " used"), parts, debt];
   if (!Number(found.amount)) {
-    return [h("p", { class: "figure" }, "none"), h("p", { class: "soft" }, "No plan or credits include it now."), parts && h("p", {}, `${shown(found.total_used)} used`), parts, debt];
+    return [h("p", { class: "figure" }, "none"), h("p", { class: "soft" }, "No plan or credits include it now."), parts && h("p", {}, shown(found.total_used), " used"), parts, debt];
   }
   const part = 1 - Number(found.left) / Number(found.amount);
   return [
     figure(found.left, " left", found.unit),
     meter(part, !found.allowed ? "bad" : part >= NEARLY ? "warn" : ""),
-    h("p", {}, `${shown(found.total_used)} of ${shown(found.amount)} used `, !found.allowed && badge("refused now", "bad")),
+    h("p", {}, shown(found.total_used), " of ", shown(found.amount), " used ", !found.allowed && badge("refused now", "bad")),
     parts,
     debt,
-    h("p", { class: "soft" }, [Number(found.rolled_over) > 0 && `Includes ${shown(found.rolled_over)} rolled over.`, Number(found.held) > 0 && `${shown(found.held)} reserved.`,
-      limitOf(found), found.resets_at && `Resets on ${dayInWords(found.resets_at, zone)}.`].filter(Boolean).join(" ")),
+    h("p", { class: "soft" }, Number(found.rolled_over) > 0 && ["Includes ", shown(found.rolled_over), " rolled over. "], Number(found.held) > 0 && [shown(found.held), " reserved. "],
+      limitOf(found), found.resets_at && ` Resets on ${dayInWords(found.resets_at, zone)}.`),
   ];
 }
 

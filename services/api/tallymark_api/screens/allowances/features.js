@@ -1,11 +1,11 @@
 // The section that lists, creates and changes features: their units, rates, alert thresholds, caps and default allowances.
 
-import { GRANTS, allFeatures, allMetrics, allPlans, ifForbidden, may, pathOf } from "../common/api.js";
+import { GRANTS, allFeatures, allMetrics, allPlans, ask, ifForbidden, may, pathOf } from "../common/api.js";
 import { deleteUnused, reaching } from "./definitions.js";
 import { offer, opening } from "../common/dialogs.js";
 import { PERCENTS, allowanceEditor, capsEditor, nameField, pairsEditor } from "./editors.js";
 import { h, link, table } from "../common/elements.js";
-import { inUnit, isCurrency, listOf, many, number, scaled } from "../common/format.js";
+import { inCents, inUnit, isCurrency, listOf, many, midnight, number, scaled } from "../common/format.js";
 import { codeOf, fullTitleOf, named, titleOf } from "../common/names.js";
 import { asking, changing, group, input, live, shownIf } from "../common/parts.js";
 import { capChanges, capLines, differences, termsOf } from "./terms.js";
@@ -92,6 +92,21 @@ async function reached({ draws: [draw, ...others], default: allowance, unit }) {
   return `Already reached this month by ${await reaching(draw.metric, "month", Number(`${allowance.amount}e${unit?.decimals ?? 0}`) / draw.rate)}.`;
 }
 
+/** Returns the question about a change whose lower rates hold from a past day on, with the server's preview. */
+async function backdating(feature, date, changes) {
+  const [path, document] = [`${pathOf("features", feature.code)}/backdate`, { feature, since: midnight(date, feature.time_zone) }];
+  const found = await ask(path, {}, { method: "POST", document: { ...document, preview: true } });
+  const effect = ({ accounts, amount }) => `${many(accounts, "account")} by ${inCents(amount, feature.unit?.name)}`;
+  return {
+    says: `Lower rates of ${titleOf("feature", feature.code)} hold from ${date} on. That lowers the past spend of ${effect(found)}. All other changes apply to later events.`,
+    notes: [...changes, found.closed_bills > 0 && `${many(found.closed_bills, "closed bill")} will get an adjustment.`,
+      found.erased_accounts > 0 && `The usage of ${many(found.erased_accounts, "erased account")} keeps its cost.`,
+      found.raised.length > 0 && `Higher rates of ${found.raised.map((code) => titleOf("metric", code)).join(", ")} aren't dated back.`],
+    work: () => changing("POST", path, document),
+    done: (result) => `It is done, and has lowered the spend of ${effect(result)}.`,
+  };
+}
+
 /** Returns the form that creates a feature, or changes the feature `known`. */
 function featureForm(metrics, known) {
   const codes = new Set([...known?.draws.map(({ metric }) => metric) ?? [], ...metrics.filter((one) => DRAWING.includes(one.aggregation)).map(({ code }) => code)]);
@@ -116,6 +131,7 @@ function featureForm(metrics, known) {
     const isUnstated = !carriesDebt && (known ? known.carry_debt === undefined : !feature.draws.length);
     if (!isUnstated) Object.assign(feature, { carry_debt: carriesDebt });
     const changes = [...differences(before && settingsOf(before), settingsOf(feature)), ...capChanges(before && (before.caps ?? []), feature.caps, unitName)];
+    if (values.since) return backdating(feature, values.since, changes);
     if (before && !changes.length) throw new Error("the form has no changes");
     const [path, plan] = [pathOf("features", code), defaultPlanWith(plans, code)];
     const users = plans.filter((one) => Object.hasOwn(one.features, code)).map((one) => one.name || one.code);
@@ -137,6 +153,7 @@ function featureForm(metrics, known) {
     input("decimals", "Decimals of rates; they can't change", { type: "number", min: 0, max: DECIMALS_MAX, value: known?.unit?.decimals, placeholder: "none", disabled: Boolean(known) })),
   h("p", { class: "soft" }, "A rate is how much of the feature one event of a count uses, or one unit of a sum. With 9 decimals, a rate of 2500 is 0.0000025."),
   draws.map(({ fields }) => fields),
+  known?.draws.length > 0 && group("If a rate was too high", input("since", "Lower rates hold from this past day on", { type: "date" })),
   group("Alert thresholds, comma-separated",
     input("percents", "Percent used", { value: known?.alert_at_percent?.join(", "), ...PERCENTS }),
     input("below", "Amount left", { value: known?.alert_below?.join(", "), placeholder: "1000", pattern: "[\\d., ]*", title: "Numbers such as 1000, 2.5" }),

@@ -4,13 +4,16 @@ import { ask, ifForbidden, may, unitsOf } from "../common/api.js";
 import { offer, opening } from "../common/dialogs.js";
 import { limitFields } from "./editors.js";
 import { amountCell, badge, h, table } from "../common/elements.js";
-import { day, endOfDay, inUnit, lastDay, sum } from "../common/format.js";
+import { day, endOfDay, inCents, lastDay, sum } from "../common/format.js";
 import { grantsOf, subscriptionsOf } from "./holdings.js";
 import { choicesOf, named, titleOf } from "../common/names.js";
-import { AMOUNT, asking, changing, live, sure } from "../common/parts.js";
+import { AMOUNT, asking, changing, input, live, sure } from "../common/parts.js";
 import { EVERY, amountOf, conditionsOf, differences, termsOf } from "./terms.js";
 
 const BADGES = { scheduled: "plain", ended: "plain" };
+
+/** Returns the fields for a grant's label, and for whether it is paid. */
+const markFields = ({ label, paid } = {}) => [input("label", "Label, which the customer sees", { value: label, placeholder: "Top-up" }), input("paid", "The customer has paid for it", { type: "checkbox", checked: paid })];
 
 /** Ends a grant now, by the server's clock. */
 async function end({ account, feature, id }) {
@@ -33,7 +36,7 @@ async function effectOf(account, feature, terms) {
   const then = !kept.includes(null) && sum([...kept, terms.amount]);
   const instead = isReplacing ? `, instead of ${defaultPlan ? `the allowance of the default plan ${titleOf("plan", defaultPlan.plan)}` : "the feature's default"}` : "";
   return {
-    says: `${account} gets ${termsOf(terms, unit)}, of ${titleOf("feature", feature.code)}${instead}. It has ${left === null ? "no limit" : `${inUnit(left, unit)} left`} now${then ? `, and up to ${inUnit(then, unit)} afterwards` : ""}.`,
+    says: `${account} gets ${termsOf(terms, unit)}, of ${titleOf("feature", feature.code)}${instead}. It has ${left === null ? "no limit" : `${inCents(left, unit)} left`} now${then ? `, and up to ${inCents(then, unit)} afterwards` : ""}.`,
     notes: !terms.every ? [] : [
       ...plans.map((one) => `This is not an upgrade: it adds to the ${amountOf(one.allowances[feature.code], unit)} of the plan ${titleOf("plan", one.plan)}. To replace that amount, change the subscription.`),
       ...recurring.map((one) => `This is not an upgrade: it adds to the grant of ${amountOf(one, unit)}. To replace that amount, change that grant.`),
@@ -43,28 +46,29 @@ async function effectOf(account, feature, terms) {
 
 const grantForm = (account, features, zoneOf) => asking([
   ["feature", "Feature", { options: choicesOf("feature", features.map(({ code }) => code)) }], ["amount", "Amount", AMOUNT], ["every", "Given", { options: EVERY, value: "" }], ["expires", "Last day, if any", { type: "date" }],
-], "Grant the amount", async ({ feature, amount, every, limit, max_overage: most, expires }) => {
+], "Grant the amount", async ({ feature, amount, every, limit, max_overage: most, expires, label, paid }) => {
   const grant = { account, feature, id: `screens ${new Date().toISOString()}` };
-  const terms = { amount, every: every || null, limit, max_overage: most || null, expires_at: expires ? endOfDay(expires, zoneOf(feature)) : null };
+  const terms = { amount, every: every || null, limit, max_overage: most || null, expires_at: expires ? endOfDay(expires, zoneOf(feature)) : null, label, paid: Boolean(paid) };
   const { says, notes } = await effectOf(account, features.find(({ code }) => code === feature), terms);
-  return { says, notes: [...notes, expires && `The last day of the grant is ${expires}.`], work: () => changing("POST", "/v1/grants", { ...grant, ...terms }), undo: () => end(grant) };
-}, limitFields(""));
+  const marks = [paid && "It counts as paid credits.", label && `The customer sees it as “${label}”.`];
+  return { says, notes: [...notes, ...marks, expires && `The last day of the grant is ${expires}.`], work: () => changing("POST", "/v1/grants", { ...grant, ...terms }), undo: () => end(grant) };
+}, ...markFields(), limitFields(""));
 
 function changeForm(account, { feature, id, ...opened }, zone, unit) {
   const dayOf = ({ expires_at: instant }) => (instant ? lastDay(instant, zone) : "");
-  const inWords = (grant) => new Map([["Terms", termsOf(grant, unit)], ["Last day", dayOf(grant) || "none"]]);
-  const put = ({ amount, limit, max_overage, expires_at }) => changing("PUT", "/v1/grants", { account, feature, id, amount, limit, max_overage, expires_at });
+  const inWords = (grant) => new Map([["Terms", termsOf(grant, unit)], ["Last day", dayOf(grant) || "none"], ["Label", grant.label || "none"], ["Paid", grant.paid ? "yes" : "no"]]);
+  const put = ({ amount, limit, max_overage, expires_at, label, paid }) => changing("PUT", "/v1/grants", { account, feature, id, amount, limit, max_overage, expires_at, label, paid });
   return asking([
     ["amount", "Amount", { ...AMOUNT, value: opened.amount, ...(opened.amount === null && { required: false, placeholder: "no limit" }) }],
     ["expires", "Last day, if any", { type: "date", value: dayOf(opened) }],
-  ], "Change the grant", async ({ amount, limit, max_overage: most, expires }) => {
+  ], "Change the grant", async ({ amount, limit, max_overage: most, expires, label, paid }) => {
     const known = (await ask("/v1/grants", { account, feature })).grants.find((one) => one.id === id);
     const expiry = expires === dayOf(known) ? known.expires_at : expires ? endOfDay(expires, zone) : null;
-    const wanted = { ...known, amount: amount || null, limit, max_overage: most || null, expires_at: expiry };
+    const wanted = { ...known, amount: amount || null, limit, max_overage: most || null, expires_at: expiry, label, paid: Boolean(paid) };
     const notes = differences(inWords(known), inWords(wanted));
     if (!notes.length) throw new Error("the form has no changes");
-    return { says: `The grant of ${titleOf("feature", feature)} changes now. The ${inUnit(known.used, unit)} that it has covered stay covered.`, notes, work: () => put(wanted), undo: () => put(known) };
-  }, limitFields("", opened));
+    return { says: `The grant of ${titleOf("feature", feature)} changes now. The ${inCents(known.used, unit)} that it has covered stay covered.`, notes, work: () => put(wanted), undo: () => put(known) };
+  }, ...markFields(opened), limitFields("", opened));
 }
 
 /** Returns the section with an account's grants, and the forms that the key may use. */
@@ -76,7 +80,7 @@ export async function grantSection(account, features, billing) {
     opening("Change", () => changeForm(account, one, zoneOf(one.feature), unitOf(one.feature)), `Change the grant ${one.id}`), sure("End", () => end({ account, ...one })));
   const section = live("Grants", async () => {
     const grants = (await grantsOf(account, features)).reverse().sort((one, other) => (one.state === "ended") - (other.state === "ended"));
-    const rows = grants.map((one) => [h("span", {}, named("feature", one.feature), h("small", { class: "id" }, one.id)), h("span", {}, amountOf(one, unitOf(one.feature)), h("small", {}, conditionsOf(one, unitOf(one.feature)))),
+    const rows = grants.map((one) => [h("span", {}, named("feature", one.feature), one.label && `: ${one.label}`, one.paid && [" ", badge("paid")], h("small", { class: "id" }, one.id)), h("span", {}, amountOf(one, unitOf(one.feature)), h("small", {}, conditionsOf(one, unitOf(one.feature)))),
       h("span", {}, badge(one.state, BADGES[one.state]), h("small", {}, `from ${day(one.starts_at, zoneOf(one.feature))}`, one.expires_at && ` to ${lastDay(one.expires_at, zoneOf(one.feature))}`)),
       ...[one.used, one.left].map((amount) => amountCell(amount, unitOf(one.feature)) ?? "no limit"), actions(one)]);
     return table([["grant", false], ["amount", false], ["state", false], ["used", "mixed"], ["left", "mixed"], ["", false]], rows, "No grants. A grant gives credits or an allowance apart from a plan.");

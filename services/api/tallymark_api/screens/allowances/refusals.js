@@ -4,7 +4,7 @@ import { limitOf } from "./allowances.js";
 import { ask } from "../common/api.js";
 import { nowMs } from "../common/clock.js";
 import { amountCell, h, moment, table } from "../common/elements.js";
-import { day, inUnit, many, time } from "../common/format.js";
+import { day, inCents, inUnit, many, time } from "../common/format.js";
 import { capsOf, capWith } from "./holdings.js";
 import { named } from "../common/names.js";
 import { each, live } from "../common/parts.js";
@@ -15,8 +15,11 @@ const FIRST_DAYS = 4; // rows that are shown before a click
 
 /** Returns why one call was refused. `cap` names the cap that refused it, and then what was left is that of the cap. */
 function reasonOf({ amount, left, over, cap_left: capLeft, cap_value: value }, cap, unit) {
-  const lack = (rest) => `${Number(rest) > 0 ? `had only ${inUnit(rest, unit)} left` : "was used up"}, and the call needed ${inUnit(amount, unit)}.`;
-  if (!cap) return `The allowance ${lack(left)}${Number(over) > 0 ? ` The overage was ${inUnit(over, unit)} already.` : ""}`;
+  const lack = (rest) => {
+    const show = inCents(rest, unit) === inCents(amount, unit) ? inUnit : inCents; // rounding must not hide the reason
+    return `${Number(rest) > 0 ? `had only ${show(rest, unit)} left` : "was used up"}, and the call needed ${show(amount, unit)}.`;
+  };
+  if (!cap) return `The allowance ${lack(left)}${Number(over) > 0 ? ` The overage was ${inCents(over, unit)} already.` : ""}`;
   return capLeft === null ? `The cap ${cap} couldn't count the call, for example because it lacked the cap's dimension.` : `The cap ${cap}${value ? `, for ${value},` : ""} ${lack(capLeft)}`;
 }
 

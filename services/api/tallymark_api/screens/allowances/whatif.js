@@ -2,7 +2,7 @@
 
 import { allUnits, ask } from "../common/api.js";
 import { amountCell, badge, empty, h, link, table } from "../common/elements.js";
-import { dateIn, inUnit, many, number } from "../common/format.js";
+import { inCents, many, number } from "../common/format.js";
 import { titleOf } from "../common/names.js";
 
 const LISTED = 200; // accounts of each feature
@@ -10,7 +10,7 @@ const EFFECTS = { worse: ["worse off", "bad"], better: ["better off", ""], same:
 
 export const MONTHS = [["1", "this month and the last"], ["3", "this month and the last 3"], ["6", "this month and the last 6"], ["12", "this month and the last 12"]];
 
-const dayOf = (date, isExact = true) => (date ? h("data", { value: date }, `${isExact ? "" : "about "}${dateIn(date, { dateStyle: "medium" })}`) : "–");
+const dayOf = (date, isExact = true) => (date ? h("data", { value: date }, `${isExact ? "" : "about "}${date}`) : "–");
 const monthName = (ago) => (ago === 0 ? "this month" : ago === 1 ? "last month" : `${ago} months ago`);
 
 function bar(kind, count, accounts) {
@@ -35,7 +35,7 @@ function picture({ actual, what_if: whatIf }) {
 const kindsOf = (...totals) => ({ hasRefused: totals.some((one) => Number(one.beyond_limit) > 0), hasAllowed: totals.some((one) => one.over !== one.beyond_limit) });
 
 function comparison({ actual, what_if: whatIf }, unit) {
-  const [{ hasRefused, hasAllowed }, amount] = [kindsOf(actual, whatIf), (text) => inUnit(text, unit)];
+  const [{ hasRefused, hasAllowed }, amount] = [kindsOf(actual, whatIf), (text) => inCents(text, unit)];
   const figures = [["Accounts over an allowance or a cap", "accounts_over", number], hasAllowed && ["Overage", "over", amount],
     hasRefused && [hasAllowed ? "Of it beyond the limit" : "Usage beyond the limit", "beyond_limit", amount]].filter(Boolean);
   return h("div", { class: "pairs" }, figures.map(([name, field, textOf]) => h("dl", {}, h("dt", {}, name),
@@ -51,8 +51,8 @@ function monthsOver({ months }) {
 /** Returns why an account is worse off, where the columns don't say it. */
 function remarks({ actual, what_if: whatIf, caps }, feature, unit) {
   return [
-    ...caps.map((one) => `${titleOf("cap", one.cap, feature)} would have refused ${inUnit(one.amount, unit)}, first on ${dateIn(one.refused_from, { dateStyle: "medium" })}.`),
-    Number(whatIf.from_grants) > Number(actual.from_grants) && `It would have used ${inUnit(whatIf.from_grants, unit)} of its credits, not ${inUnit(actual.from_grants, unit)}.`,
+    ...caps.map((one) => `${titleOf("cap", one.cap, feature)} would have refused ${inCents(one.amount, unit)}, first on ${one.refused_from}.`),
+    Number(whatIf.from_grants) > Number(actual.from_grants) && `It would have used ${inCents(whatIf.from_grants, unit)} of its credits, not ${inCents(actual.from_grants, unit)}.`,
     whatIf.over === actual.over && Number(whatIf.left ?? 1) === 0 && Number(actual.left ?? 1) > 0 && "Nothing would be left now.",
   ].filter(Boolean).map((text) => h("small", {}, text));
 }

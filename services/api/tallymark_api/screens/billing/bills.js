@@ -1,24 +1,19 @@
 // The bill screens: reviewing and closing a month's bills, and one account's bill.
 
-import { allFeatures, allMetrics, ask, textOf } from "../common/api.js";
+import { allFeatures, allMetrics, ask, rights, textOf } from "../common/api.js";
 import { amountCell, empty, h, link, saveText, table } from "../common/elements.js";
 import { day, lastDay, many, number, sum } from "../common/format.js";
 import { invoices } from "./invoices.js";
 import { linesOf, stateOf } from "./lines.js";
-import { metricLink, titleOf } from "../common/names.js";
+import { metricLink, named, titleOf } from "../common/names.js";
 import { act, changing, live, sure, NOT_BACKED_UP } from "../common/parts.js";
-import { days, daysLater, later, nameOf, spanOf, thisMonth } from "../common/spans.js";
+import { chosenMonth, days, daysLater, later, monthLinks, nameOf, spanOf, thisMonth } from "../common/spans.js";
+import { billSplit } from "../spend/spend.js";
 import { planInWords } from "../allowances/terms.js";
 
 const LISTED = 200; // bills, at least
+const LATER_ROWS = 5; // before a click
 const ADDING = ["count", "sum", "time_sum"]; // aggregations
-
-const monthOf = (settings, otherwise) => (/^\d{4}-(0[1-9]|1[0-2])$/.test(settings.get("period") ?? "") ? settings.get("period") : otherwise);
-
-const monthLinks = (parts, period) => h("nav", { class: "row wide", "aria-label": "Month" },
-  link(parts, "←", { period: later(period, -1) }, { class: "step", "aria-label": `Before ${nameOf(period)}` }),
-  h("strong", {}, nameOf(period)),
-  period <= thisMonth("UTC") && link(parts, "→", { period: later(period, 1) }, { class: "step", "aria-label": `After ${nameOf(period)}` }));
 
 /** Returns the head of a column about a metric or a feature. A saved file has the code. */
 const headOf = (kind, code, part) => h("span", { "data-code": `${code} ${part}`, title: code }, h("span", { class: "above" }, titleOf(kind, code)), ` ${part}`);
@@ -68,9 +63,29 @@ async function listed(period) {
   const rows = found.sort((one, other) => one.account.localeCompare(other.account)).map((bill) => columns.map(([, , cellOf]) => cellOf(bill)));
   return [
     table(columns.map(([name, isNumber]) => [name, isNumber]), rows, "No bills with usage in this month.", `bills ${period}`, { isWide: true }),
-    cursor && h("p", { class: "row tools soft" }, `The table, its order and its file cover the first ${many(found.length, "bill")}. The exports below contain all bills.`),
+    cursor && h("p", { class: "row tools soft" }, `The table, its order and its file cover the first ${many(found.length, "bill")}. The total and the exports cover all bills.`),
     unanswered.map(([account, reason]) => h("p", { class: "bad" }, `The bill of ${account} can't be computed: ${reason}`)),
   ];
+}
+
+/** Returns the accounts that have some days of a month on a bill of the next month. */
+function laterBills({ later: listed, later_count: count }, period) {
+  const next = later(period, 1);
+  return count > 0 && [h("h3", {}, `Not in this total: ${many(count, "bill")} ending in ${nameOf(next)}`),
+    h("p", { class: "soft" }, `These accounts have their own billing day, so some days of ${nameOf(period)} are on a later bill. `, count > listed.length && `${number(listed.length)} of them are listed.`),
+    table([["account", false], ["billing period (UTC)", false]], listed.map((one) => [link(["bills", one.account], one.account, { period: next }), days(one.period, "UTC")]), "", "", { first: LATER_ROWS })];
+}
+
+/** Returns the sums of all bills of a month. */
+async function total(period) {
+  const found = await ask("/v1/bills/total", { period });
+  const isAdjusted = found.features.some((one) => Number(one.adjusted_used) || Number(one.adjusted_over));
+  const parts = Object.entries({ used: "used", included: "of it included", over: "of it overage", ...(isAdjusted && { adjusted_used: "adjustments of used", adjusted_over: "adjustments of overage" }) });
+  const features = found.features.map((one) => [named("feature", one.feature), ...parts.map(([field]) => amountCell(one[field], one.unit))]);
+  const metrics = found.metrics.length > 0 && table([["metric", false], ["total", "mixed"]], found.metrics.map((one) => [named("metric", one.metric), one.total]));
+  return [h("p", { class: "soft" }, `${many(found.bills, "bill")}, ${number(found.closed)} closed.`),
+    features.length ? [table([["feature", false], ...parts.map(([, name]) => [name, "mixed"])], features), metrics && h("details", {}, h("summary", {}, "Totals of the metrics"), metrics)] : metrics,
+    laterBills(found, period)];
 }
 
 /** Returns the button that closes a month, for one account or for all, and says what it has done. */
@@ -88,10 +103,13 @@ function closing(period, account) {
 
 /** All bills of a month; without a choice, of the last one. */
 export async function bills(_, settings) {
-  const period = monthOf(settings, later(thisMonth("UTC"), -1));
+  const period = chosenMonth(settings, later(thisMonth("UTC"), -1));
+  const { accounts } = await rights();
+  if (accounts) return ["Bills", h("h1", {}, "Bills", h("small", {}, "The key is bound to these accounts.")), h("p", { class: "row" }, accounts.map((one) => link(["bills", one], one, { period })))];
   return ["Bills",
     h("h1", {}, "Bills", h("small", {}, `Billing periods that end in ${nameOf(period)}.`)),
     monthLinks(["bills"], period),
+    live("Total", () => total(period), { class: "wide" }),
     live("Accounts", () => listed(period), { class: "wide" }, 5_000),
     invoices(await allMetrics(), spanOf(period)),
     closing(period)];
@@ -101,7 +119,7 @@ export async function bills(_, settings) {
 export async function bill([account], settings) {
   const nothing = (otherwise) => (error) => (error.status === 401 ? Promise.reject(error) : otherwise);
   const [metrics, features, billing] = await Promise.all([allMetrics(), allFeatures().catch(nothing([])), ask("/v1/billing", { account }).catch(nothing({}))]);
-  const period = monthOf(settings) ?? (await ask("/v1/bills", { account })).bills[0].month;
+  const period = chosenMonth(settings) ?? (await ask("/v1/bills", { account })).bills[0].month;
   const zoneOf = (code, among) => among.find((one) => one.code === code)?.time_zone ?? "UTC";
   const zone = (line) => billing.time_zone ?? (line.feature ? zoneOf(line.feature, features) : zoneOf(line.metric, metrics));
   const linkOf = ({ metric, period: { start, end } }) => {
@@ -122,5 +140,6 @@ export async function bill([account], settings) {
     h("h1", {}, link(["accounts", account], account), h("small", {}, `Bill for the period that ends in ${nameOf(period)}. `, link(["bills"], "All bills", { period }))),
     monthLinks(["bills", account], period),
     live("Bill", shown, { class: "wide" }),
+    await Promise.all(features.filter(({ draws }) => draws.length).map((one) => billSplit(one, { account, period, by: settings.get("by") }))),
     closes];
 }

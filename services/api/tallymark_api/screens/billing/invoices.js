@@ -13,7 +13,7 @@ const MONTH_MS = 32 * 86_400_000;
 /** Asks as `ask` does. A key that may not know the answer gets an empty document. */
 const known = (route) => ask(route).catch((error) => (error.status === 403 ? {} : Promise.reject(error)));
 
-/** Returns a metric's row: the corrections of a range, and the loads and adjustments that are still open. */
+/** Returns a metric's row: the corrections of a range, and the loads and adjustments that are still open. Null if there are none. */
 async function rowOf(metric, span) {
   const [{ loads = [] }, { corrections = [] }, { adjustments = [] }] = await Promise.all([
     known(metricPath(metric.code, "loads")), known(metricPath(metric.code, "corrections")), known(metricPath(metric.code, "adjustments")),
@@ -26,6 +26,7 @@ async function rowOf(metric, span) {
   const named = (some) => some.map((one) => `${one.name} (${many(one.events, "event")})`).join(", ");
   const staged = loads.filter((load) => load.versions.length);
   const waiting = [staged.length && `${many(staged.length, "load")} not applied yet`, adjustments.length && `${many(adjustments.length, "adjustment")} not invoiced yet`].filter(Boolean);
+  if (!within.length && !earlier.length && !waiting.length) return null;
   return [metricLink(metric.code, span.settings),
     (named(within) || "none") + (earlier.length ? `; in the month before: ${named(earlier)}` : ""),
     waiting.length ? h("span", { class: "warn" }, waiting.join(", ")) : "none"];
@@ -50,6 +51,6 @@ async function exportButtons({ period, name }) {
 export function invoices(metrics, span) {
   return live("Invoice checklist", async () => {
     const [rows, senders, exports] = await Promise.all([each(metrics, (metric) => rowOf(metric, span)), senderLines(), span.period?.length === 7 && exportButtons(span)]);
-    return [table([["metric", false], ["corrections", false], ["still open", false]], rows, "No metrics."), senders, exports];
+    return [table([["metric", false], ["corrections", false], ["still open", false]], rows.filter(Boolean), "No metric has corrections, staged loads or open adjustments."), senders, exports];
   }, { class: "wide" });
 }

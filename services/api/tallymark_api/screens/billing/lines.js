@@ -1,7 +1,7 @@
 // The tables with a bill's lines.
 
-import { amountCell, badge, empty, h, table } from "../common/elements.js";
-import { day, inUnit, lastDay, number } from "../common/format.js";
+import { amountCell, amountText, badge, empty, h, table } from "../common/elements.js";
+import { day, lastDay, number } from "../common/format.js";
 import { named, titleOf } from "../common/names.js";
 
 const STATES = { running: ["running", "plain"], ended: ["not closed", "warn"], closed: ["closed"] };
@@ -53,10 +53,10 @@ export function linesOf(bill, zone, linkOf) {
   const hard = bill.features.filter((line) => Number(line.over_hard_limit));
   return [
     plans.length > 0 && table([["plan", false], ["period", false], ["version", true], ["quantity", true]], plans),
-    usage.length > 0 && table([["metric", false], ["billing period", false], ["total", "mixed"], ["events", true]], usage),
     features.length > 0 && table([["feature", false], ["billing period", false], ["used", "mixed"], ["of it included", "mixed"], ["of it overage", "mixed"]], features),
-    ...hard.map((line) => h("p", { class: "soft warn" }, `${inUnit(line.over_hard_limit, line.unit)} of the overage of ${titleOf("feature", line.feature)} was incurred under a hard limit or in a trial.`)),
-    ...bill.features.flatMap((line) => debtOf(line).map(([name, amount]) => h("p", { class: "soft" }, `${titleOf("feature", line.feature)}, ${name}: ${inUnit(amount, line.unit)}`))),
+    ...hard.map((line) => h("p", { class: "soft warn" }, amountText(line.over_hard_limit, line.unit), ` of the overage of ${titleOf("feature", line.feature)} was incurred under a hard limit or in a trial.`)),
+    ...bill.features.flatMap((line) => debtOf(line).map(([name, amount]) => h("p", { class: "soft" }, `${titleOf("feature", line.feature)}, ${name}: `, amountText(amount, line.unit)))),
+    usage.length > 0 && table([["metric", false], ["billing period", false], ["total", "mixed"], ["events", true]], usage),
     adjustments.length > 0 && table([["adjustment of", false], ["period", false], ["difference", "mixed"], ["cause", false]], adjustments),
     plans.length + usage.length + features.length + adjustments.length === 0 && empty("The bill has no lines."),
   ];

@@ -1,8 +1,8 @@
 // The overview's card of the usage that nobody pays for, and of the definitions that allow it.
 
 import { ask, may } from "../common/api.js";
-import { amountCell, h, link, table } from "../common/elements.js";
-import { dayInWords, inUnit, many } from "../common/format.js";
+import { amountCell, amountText, h, link, table } from "../common/elements.js";
+import { dayInWords, many } from "../common/format.js";
 import { named } from "../common/names.js";
 import { live } from "../common/parts.js";
 
@@ -19,7 +19,7 @@ const RENEWED_MS = 60_000; // the check reads every account with unpaid usage
  * @param {Part[]} parts
  * @param {?string} unit
  */
-const largest = (parts, unit) => h("span", {}, parts.map((one, index) => [index > 0 && ", ", link(["accounts", one.account], one.account), ` (${inUnit(one.amount, unit)})`]));
+const largest = (parts, unit) => h("span", {}, parts.map((one, index) => [index > 0 && ", ", link(["accounts", one.account], one.account), " (", amountText(one.amount, unit), ")"]));
 
 /** @param {string} text has its commands in backticks */
 const withCommands = (text) => h("span", {}, text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part)));

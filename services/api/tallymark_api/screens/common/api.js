@@ -113,8 +113,11 @@ export const versionsOf = async (code) => (await ask(`${pathOf("plans", code)}/v
 /** Returns a handler that answers with `otherwise` if the key doesn't cover a request. */
 export const ifForbidden = (otherwise) => (error) => (error.status === 403 ? otherwise : Promise.reject(error));
 
+/** Returns null for the error of a request that needs dropped events, and raises any other error. */
+export const nullIfDropped = (error) => (error.document?.code === "events_dropped" ? null : Promise.reject(error));
+
 /** Returns a metric's usage of all time; null where retention has deleted some of it. */
-export const allUsage = (metric) => ask("/v1/usage", { metric, period: "all", limit: "0" }).catch((error) => (error.document?.code === "events_dropped" ? null : Promise.reject(error)));
+export const allUsage = (metric) => ask("/v1/usage", { metric, period: "all", limit: "0" }).catch(nullIfDropped);
 
 const rightsByKey = new Map(); // a key's rights never change
 

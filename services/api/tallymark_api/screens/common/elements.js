@@ -1,18 +1,24 @@
 // Builders for page elements. Text always becomes text nodes, so a customer's name is never parsed as markup.
 
-import { decimals, inUnit, isCut, number } from "./format.js";
+import { decimals, inCents, inUnit, isCut, number } from "./format.js";
 
 const ROWS = 50; // of a table at first
 const [NARROW_COLUMNS, NARROW_TEXTS] = [4, 2]; // that a telephone has space for, and how many of them have text; a row with more becomes a block
 const LONG_WORD = /\S{16}/; // such as an address, which may be broken anywhere
 const SVG = "http://www.w3.org/2000/svg";
+const DATE = /(?<=^|[ (])(\d{4}-\d\d-\d\d)\b/;
+const PROSE = "p:not(.row), small, strong, td";
+
+/** Returns a text with its dates as elements, so that no line breaks at their hyphens. */
+const withWholeDates = (text) => text.split(DATE).map((part, index) => (index % 2 ? h("time", {}, part) : part));
 
 function made(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (typeof value === "function") element.addEventListener(name, value);
     else if (value !== undefined && value !== null && value !== false) element.setAttribute(name, value === true ? "" : value);
   }
-  element.append(...children.flat(3).filter((child) => child !== null && child !== undefined && child !== false && child !== ""));
+  const parts = children.flat(3).flatMap((child) => (typeof child === "string" && DATE.test(child) && element.matches(PROSE) ? withWholeDates(child) : [child]));
+  element.append(...parts.filter((child) => child !== null && child !== undefined && child !== false && child !== ""));
   return element;
 }
 
@@ -22,8 +28,14 @@ export const h = (tag, attributes = {}, ...children) => made(document.createElem
 /** Returns an element of a drawing. */
 export const svg = (tag, attributes = {}, ...children) => made(document.createElementNS(SVG, tag), attributes, children);
 
+/** Returns a feature's amount in its unit. If that is rounded, the tooltip has all digits. */
+export function amountText(amount, unit) {
+  const [text, exact] = [inCents(amount, unit), unit || !isCut(amount) ? inUnit(amount, unit) : amount];
+  return h("data", { value: amount, title: text !== exact && exact }, text);
+}
+
 /** Returns a feature's amount for a table, which shows it in its unit, and sorts and saves the plain number. */
-export const amountCell = (amount, unit) => (unit && amount !== null ? h("data", { value: amount }, inUnit(amount, unit)) : amount);
+export const amountCell = (amount, unit) => (unit && amount !== null ? amountText(amount, unit) : amount);
 
 const textOf = (value) => (value instanceof HTMLDataElement ? value.value : value instanceof Element ? value.textContent : String(value ?? ""));
 
@@ -127,8 +139,9 @@ export const badge = (text, kind = "") => h("span", { class: `badge ${kind}` }, 
 
 /** Returns the number that a section is about, in smaller type where it lacks space. */
 export function figure(total, words = "", unit = null) {
-  const text = inUnit(total, unit) + words;
-  const shown = h("p", { class: "figure", title: isCut(total) && total }, text);
+  const amount = amountText(total, unit);
+  const text = amount.textContent + words;
+  const shown = h("p", { class: "figure", title: amount.title || undefined }, text);
   shown.style.setProperty("--length", text.length);
   return shown;
 }

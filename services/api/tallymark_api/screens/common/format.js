@@ -1,12 +1,11 @@
 // Formats numbers and times for display. Totals are decimal strings of any length, and are never converted to floats for display.
 
-import { nowMs } from "./clock.js";
-
 /** Returns how many decimals a number has that is given as text. */
 export const decimals = (text) => (/^-?\d+\.(\d+)$/.exec(text ?? "")?.[1] ?? "").length;
 
 /** Returns a number for the scale of a chart that ends at `top`. */
-export const rounded = (value, top) => value.toLocaleString("en", { notation: top >= 1e6 ? "compact" : "standard", maximumSignificantDigits: 3 });
+export const rounded = (value, top, unit) => (isCurrency(unit) && top < 10 ? inUnit(value.toFixed(12), unit)
+  : (CURRENCIES.get(unit)?.[0] ?? "") + value.toLocaleString("en", { notation: top >= 1e6 ? "compact" : "standard", maximumSignificantDigits: 3 }));
 
 /** Returns a date such as 2026-11-30 with the parts that `Intl.DateTimeFormat` is asked for. */
 export const dateIn = (date, parts) => new Intl.DateTimeFormat("en", { timeZone: "UTC", ...parts }).format(new Date(`${date}T00:00Z`));
@@ -44,6 +43,16 @@ export function inUnit(text, unit) {
   const [symbol, shown] = CURRENCIES.get(unit);
   const digits = (fraction ?? "").padEnd(shown, "0");
   return sign + symbol + exactly(whole, digits);
+}
+
+/** Returns a measured amount as `inUnit` does, but a currency in whole cents: "$0.41", or "<$0.01". Rates and agreed amounts are never rounded. */
+export function inCents(text, unit) {
+  const [, sign, whole, fraction = ""] = /^(-?)(\d+)(?:\.(\d+))?$/.exec(text ?? "") ?? [];
+  if (!isCurrency(unit) || !whole) return inUnit(text, unit);
+  const [, shown] = CURRENCIES.get(unit);
+  const cents = BigInt(whole + fraction.padEnd(shown, "0").slice(0, shown));
+  if (!cents && Number(text)) return `${sign}<${inUnit(scaled(1, shown), unit)}`;
+  return inUnit(sign + scaled(cents + BigInt(fraction[shown] >= "5"), shown), unit);
 }
 
 /** Returns a whole number divided by 10 to a power, as a decimal number. */
@@ -105,11 +114,9 @@ export const day = (instant, zone) => format(zone, DAY).format(new Date(instant)
 export const time = (instant, zone) =>
   format(zone, { ...DAY, hour: "2-digit", minute: "2-digit", second: "2-digit" }).format(new Date(instant)).replace(", ", " ");
 
-/** Returns an instant in a zone as in "1 January", with the time unless it is midnight, and with the year if it is a year or more away. */
+/** Returns an instant in a zone for a sentence: "2026-11-30 at 14:00", or only the day if it is midnight. */
 export function dayInWords(instant, zone) {
-  const year = Math.abs(Date.parse(instant) - nowMs()) >= 365 * 86_400_000 ? "numeric" : undefined;
-  const date = new Intl.DateTimeFormat("en-GB", { timeZone: zone, day: "numeric", month: "long", year }).format(new Date(instant));
-  const clock = time(instant, zone).slice(11, 16);
+  const [date, clock] = time(instant, zone).slice(0, 16).split(" ");
   return clock === "00:00" ? date : `${date} at ${clock}`;
 }
 

@@ -98,6 +98,12 @@ export function spanLinks(span, zone, parts, more = {}, fields = []) {
   const around = (period ? [period.slice(0, 4), period.slice(0, 7)] : [span.from.slice(0, 4)]).filter((one) => one.length < (period?.length ?? 10));
   const date = (name, text, value) => h("label", {}, text, h("input", { type: "date", name, value, required: true }));
   const isPast = period && first(later(period, 1)) <= day(nowMs(), zone);
+  const isFolded = !fields.length; // a browser shows date fields in its own format
+  const unfold = ({ target }) => {
+    target.nextSibling.hidden = false;
+    target.nextSibling.elements.from.focus();
+    target.remove();
+  };
   return h("div", { class: "row wide spans" },
     h("nav", { class: "row", "aria-label": "Period" },
       period && link(parts, "←", to({ period: later(period, -1) }), { class: "step", "aria-label": `Before ${span.name}` }),
@@ -105,7 +111,8 @@ export function spanLinks(span, zone, parts, more = {}, fields = []) {
       h("strong", {}, span.name),
       isPast && link(parts, "→", to({ period: later(period, 1) }), { class: "step", "aria-label": `After ${span.name}` }),
       Object.entries(span.filters).map(([name, value]) => link(parts, `${name.slice(7)}: ${value} ×`, { ...more, ...span.settings, [name]: "" }, { class: "chip", title: "Remove this filter" }))),
-    h("form", { class: "row", submit: (event) => {
+    isFolded && h("button", { type: "button", click: unfold }, "Other dates"),
+    h("form", { class: "row", hidden: isFolded, submit: (event) => {
       event.preventDefault();
       const { from, last, ...others } = Object.fromEntries(new FormData(event.target));
       const [start, end] = [from, last].sort();
@@ -113,3 +120,12 @@ export function spanLinks(span, zone, parts, more = {}, fields = []) {
       location.hash = address(parts, { ...to(isSame ? span.settings : { from: start, to: daysLater(end, 1) }), ...others });
     } }, fields, date("from", "From", span.from), date("last", "to", daysLater(span.to, -1)), h("button", {}, "Show")));
 }
+
+/** Returns the month of an address. */
+export const chosenMonth = (settings, otherwise) => (/^\d{4}-(0[1-9]|1[0-2])$/.test(settings.get("period") ?? "") ? settings.get("period") : otherwise);
+
+/** Returns links to the billing months around one, up to the `last`. `more` are settings that stay. */
+export const monthLinks = (parts, period, more = {}, last = later(thisMonth("UTC"), 1)) => h("nav", { class: "row wide", "aria-label": "Month" },
+  link(parts, "←", { ...more, period: later(period, -1) }, { class: "step", "aria-label": `Before ${nameOf(period)}` }),
+  h("strong", {}, nameOf(period)),
+  period < last && link(parts, "→", { ...more, period: later(period, 1) }, { class: "step", "aria-label": `After ${nameOf(period)}` }));

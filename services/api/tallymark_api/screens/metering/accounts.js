@@ -3,7 +3,7 @@
 import { adjustments, correctionForm, corrections } from "../billing/adjustments.js";
 import { latestAlerts } from "../alerting/alerts.js";
 import { allowance, switches } from "../allowances/allowances.js";
-import { allFeatures, allMetrics, ask, isSealing, isUnknown, key, may, metricOf, namesLike, unitsOf } from "../common/api.js";
+import { allFeatures, allMetrics, ask, isSealing, isUnknown, key, may, metricOf, namesLike, nullIfDropped, unitsOf } from "../common/api.js";
 import { capSection } from "../allowances/caps.js";
 import { sparkline } from "../common/chart.js";
 import { nowMs } from "../common/clock.js";
@@ -19,6 +19,7 @@ import { metricLink, named, titleOf } from "../common/names.js";
 import { act, each, input, live } from "../common/parts.js";
 import { refusalSection } from "../allowances/refusals.js";
 import { asked, before, chosen, days, daysLater, later, spanLinks, spanOf, thisMonth } from "../common/spans.js";
+import { barsOf, spendOf } from "../spend/figures.js";
 import { subscriptionSection } from "../allowances/subscriptions.js";
 import { breakdowns, course, hasUsage, shownSpan, totals } from "./usage.js";
 
@@ -43,13 +44,13 @@ async function usage(account, settings) {
     !found.length && accountLinks("Similar names: ", (await namesLike(account.slice(0, 3))).filter((one) => one !== account))];
 }
 
-/** Returns a drawing of what an account has drawn from a feature on the last days; nothing where rates depend on dimensions. */
-async function curve(account, { draws, time_zone: zone }, metrics) {
-  if (!draws.length || draws.some((draw) => draw.by || !metrics.some(({ code }) => code === draw.metric))) return null;
-  const to = daysLater(day(nowMs(), zone), 1);
-  const courses = await each(draws, ({ metric }) => ask("/v1/usage", { account, metric, from: daysLater(to, -CURVE_DAYS), to, by: "day" }));
-  const bars = courses[0].rows.map((_, index) => ({ total: draws.reduce((all, { rate = 1 }, number) => all + rate * Number(courses[number].rows[index]?.total ?? 0), 0) }));
-  return [sparkline(bars), h("p", { class: "soft" }, `Usage on the last ${CURVE_DAYS} days`)];
+/** Returns a drawing of what an account has used of a feature on the last days, and links to the details. */
+async function curve(account, feature) {
+  const to = daysLater(day(nowMs(), feature.time_zone), 1);
+  const scope = { feature, account, span: { from: daysLater(to, -CURVE_DAYS), to } };
+  const found = await spendOf(scope, { by: "day" }).catch(nullIfDropped);
+  return [found && [sparkline(barsOf(scope, found)), h("p", { class: "soft" }, `Usage on the last ${CURVE_DAYS} days`)],
+    h("p", { class: "row" }, link(["balances"], "Balance and history", { feature: feature.code, account }), link(["spend"], "Its spend", { feature: feature.code, account }))];
 }
 
 /** Returns what an account has used of some features in its last months, the newest first. */
@@ -98,7 +99,7 @@ const withoutUsage = (name, tiles) => live("", async () => {
 /** An account: what it has left, what it has used, why it was refused, and what it has sent. */
 export async function account([name], settings) {
   const unless = (nothing) => (error) => (error.status === 401 ? Promise.reject(error) : nothing);
-  const metrics = await allMetrics();
+  const [metrics, hasAllMetrics] = await Promise.all([allMetrics(), may("read", { account: name, isOfPlans: true })]);
   const [mayCredit, features, billing, joined, { span, note, isEmpty }] = await Promise.all([
     may("credit", { account: name }), allFeatures().catch(unless([])), ask("/v1/billing", { account: name }).catch(unless({})), joins(name), shownSpan(settings, metrics, name),
   ]);
@@ -108,7 +109,7 @@ export async function account([name], settings) {
   const hasOwnMonths = billing.day && billingStart(billing.day, billing.time_of_day, billing.time_zone) !== "day 1, UTC";
   const hasNone = isEmpty && !joined.some(Boolean);
   const tiles = features.length > 0 && h("div", { class: "tiles large wide", hidden: hasNone },
-    drawn.map((one) => allowance(name, one.code, zoneOf(one.code), () => curve(name, one, metrics))), others.length > 0 && switches(name, others));
+    drawn.map((one) => allowance(name, one.code, zoneOf(one.code), () => curve(name, one))), others.length > 0 && switches(name, others));
   const refused = drawn.length > 0 && refusalSection(name, drawn, billing.time_zone ?? "UTC");
   const capped = drawn.length > 0 && capSection({ account: name, maySet: mayCredit, unitOf: unitsOf(features), zoneOf }, drawn.map(({ code }) => code));
   const [subscribed, granted] = await Promise.all([subscriptionSection(name, features), features.length > 0 && grantSection(name, features, billing)]);
@@ -123,8 +124,8 @@ export async function account([name], settings) {
     spanLinks(span, "UTC", ["accounts", name]),
     live("Usage by the calendar", async () => [await usage(name, new URLSearchParams(span.settings)), hasOwnMonths && h("p", { class: "soft" },
       `The account's billing month is ${days(billing.period, billing.time_zone)}, so the tiles above and `, link(["bills", name], "its bill"), " have other totals.")], { class: "wide" }),
-    live("Alerts", () => latestAlerts({ account: name, limit: LINES }), { class: "wide" }),
-    latestEvents("Latest events", { account: name, limit: LINES }),
+    hasAllMetrics && live("Alerts", () => latestAlerts({ account: name, limit: LINES }), { class: "wide" }),
+    hasAllMetrics && latestEvents("Latest events", { account: name, limit: LINES }),
     drawn.length > 0 && live("Billing months", () => months(name, drawn, billing), { class: "wide" }),
     granted,
     key.get() && ownPage(name, features, mayCredit)];

@@ -1,10 +1,10 @@
-// The overview screen: a month's totals, anomalies and largest changes.
+// The overview screen: a month's spend on features, then the metrics' totals, anomalies and largest changes.
 
 import { latestAlerts } from "../alerting/alerts.js";
-import { allMetrics, ask } from "../common/api.js";
+import { allMetrics, ask, rights } from "../common/api.js";
 import { sparkline } from "../common/chart.js";
 import { clusterLine } from "../admin/cluster.js";
-import { compared } from "./customers.js";
+import { accountLinks, compared } from "./customers.js";
 import { badge, figure, h, link } from "../common/elements.js";
 import { change, many, number } from "../common/format.js";
 import { invoices } from "../billing/invoices.js";
@@ -14,6 +14,9 @@ import { live } from "../common/parts.js";
 import { revenueCard } from "../billing/revenue.js";
 import { testEvent } from "./sending.js";
 import { asked, before, spanLinks } from "../common/spans.js";
+import { chips, drawnFeatures } from "../spend/choices.js";
+import { keysOf } from "../spend/figures.js";
+import { featureTile, spendLink, summary } from "../spend/summary.js";
 import { course, hasUsage, ranking, shownSpan, unitOf } from "./usage.js";
 
 const [ROWS, TILES] = [8, 12];
@@ -32,21 +35,50 @@ function unusual(bars) {
   return gaps.length > 0 && gaps.length <= (1 - STEADY) * begun.length && line(gaps[0], `no usage${gaps.length > 1 ? ` on this day and ${many(gaps.length - 1, "other day")}` : ""}`);
 }
 
-/** Returns the tile of a metric: its total beside the time before, and its course. */
-function tile(metric, span) {
-  return live(metricLink(metric.code, span.settings), async () => {
-    const earlier = before(span, metric.time_zone);
-    const total = (one) => ask("/v1/usage", { metric: metric.code, ...asked(one), limit: "0" });
-    const [now, then, bars] = await Promise.all([total(span), total(earlier), course(metric, undefined, span, ["metrics", metric.code])]);
-    return [
-      figure(now.total),
-      h("p", { class: "soft", title: earlier.name }, hasUsage(then) ? [badge(change(now.total, then.total), "plain"), ` from ${number(then.total)}`] : "no usage before"),
-      h("p", { class: "soft" }, `${unitOf(metric, true)} of ${many(now.accounts, "account")}`),
-      span.by === "day" && unusual(bars),
-      sparkline(bars),
-    ];
-  });
+/** Returns the content of a metric's tile: its total beside the time before, and its course. Null if the metric is unused in both ranges. */
+async function metricTile(metric, span) {
+  const earlier = before(span, metric.time_zone);
+  const [now, then] = await Promise.all([span, earlier].map((one) => ask("/v1/usage", { metric: metric.code, ...asked(one), limit: "0" })));
+  if (!hasUsage(now) && !hasUsage(then)) return null;
+  const bars = await course(metric, undefined, span, ["metrics", metric.code]);
+  return [
+    figure(now.total),
+    h("p", { class: "soft", title: earlier.name }, hasUsage(then) ? [badge(change(now.total, then.total), "plain"), ` from ${number(then.total)}`] : "no usage before"),
+    h("p", { class: "soft" }, `${unitOf(metric, true)} of ${many(now.accounts, "account")}`),
+    span.by === "day" && unusual(bars),
+    sparkline(bars),
+  ];
 }
+
+/** Returns the tiles of features or of metrics. Where `contentOf` returns null, the tile folds away into a list of links. */
+function tiles(kind, definitions, linkOf, contentOf) {
+  const [first, others] = [definitions.slice(0, TILES), definitions.slice(TILES)];
+  const links = first.map((one) => Object.assign(linkOf(one), { hidden: true }));
+  const [grid, title] = [h("div", { class: "tiles wide", hidden: true }), h("summary")];
+  const fold = h("details", { class: "wide", hidden: true }, title, h("p", { class: "row" }, links));
+  grid.append(...first.map((one, index) => live(linkOf(one), async () => {
+    let content;
+    try {
+      content = await contentOf(one);
+      return content;
+    } finally { // a tile that has failed shows its error
+      grid.children[index].hidden = content === null;
+      links[index].hidden = content !== null;
+      const unused = links.filter(({ hidden }) => !hidden).length;
+      title.textContent = `${many(unused, kind)} without usage`;
+      fold.hidden = !unused;
+      grid.hidden = [...grid.children].every(({ hidden }) => hidden);
+    }
+  }, { hidden: true })));
+  return [grid, fold, others.length > 0 && h("p", { class: "row" }, `More ${kind}s:`, others.map(linkOf))];
+}
+
+/** Returns the sections with a metric's accounts, and the links to those of other metrics. */
+const accountsOf = (metric, choices, span) => [
+  chips("The metric of the accounts below", choices.slice(0, TILES).map(({ code }) => code), metric.code, (code) => [["overview"], named("metric", code), { ...span.settings, metric: code }]),
+  live(`Largest changes of ${titleOf("metric", metric.code)}`, () => compared(metric, span, { order: "change", limit: ROWS })),
+  live(`Largest accounts of ${titleOf("metric", metric.code)}`, async () => [await ranking(metric, span, ROWS), h("p", { class: "row tools soft" }, link(["customers"], "All customers", { ...span.settings, metric: metric.code }))]),
+];
 
 /** Returns the screen of a server without usage. */
 const firstSteps = (metrics) => ["Overview",
@@ -55,25 +87,27 @@ const firstSteps = (metrics) => ["Overview",
   latestEvents("Latest events", {}),
   clusterLine()];
 
-/** Every metric in a month, the accounts behind its change, and what is still open. */
+/** Every feature and metric in a month, the accounts behind the changes, and what is still open. */
 export async function overview(_, settings) {
-  const metrics = await allMetrics();
-  const [first, others] = [metrics.slice(0, TILES), metrics.slice(TILES)];
-  const { span, note, isEmpty, used } = await shownSpan(settings, metrics);
-  if (isEmpty) return firstSteps(metrics);
-  const metric = metrics.find(({ code }) => code === settings.get("metric")) ?? used;
-  const earlier = before(span, metric.time_zone);
-  const choices = first.map(({ code }) => link(["overview"], named("metric", code), { ...span.settings, metric: code }, { class: "chip", "aria-current": code === metric.code && "true" }));
+  const [metrics, features, { accounts, metrics: covered }] = await Promise.all([allMetrics(), drawnFeatures(), rights()]);
+  if (accounts) return ["Overview", h("h1", {}, "Overview", h("small", {}, "The key is bound to some accounts, so there are no totals of all accounts.")), accountLinks("Its accounts:", accounts)];
+  const drawing = features.flatMap(({ draws }) => draws.flatMap((draw) => metrics.filter(({ code }) => code === draw.metric)));
+  const { span, note, isEmpty, used } = await shownSpan(settings, [...new Set([...drawing, ...metrics])]);
+  if (isEmpty && !covered) return firstSteps(metrics);
+  const leading = features.find(({ draws }) => draws.some((draw) => draw.metric === used?.code));
+  const choices = metrics.filter(({ code }) => !leading?.draws.some((draw) => draw.metric === code)); // the feature has its own rankings
+  const metric = metrics.find(({ code }) => code === settings.get("metric")) ?? (leading ? choices[0] : used);
+  const zone = (leading ?? metric)?.time_zone ?? "UTC";
   return ["Overview",
-    h("h1", {}, "Overview", h("small", {}, `Usage in ${note} Compared with ${earlier.name}. These are calendar dates: bills follow each account's billing month.`)),
-    spanLinks(span, metric.time_zone, ["overview"], { metric: settings.get("metric") }),
-    h("div", { class: "tiles wide" }, first.map((one) => tile(one, span))),
-    others.length > 0 && h("p", { class: "row" }, "More metrics:", others.map(({ code }) => metricLink(code, span.settings))),
-    metrics.length > 1 && h("nav", { class: "row chips wide", "aria-label": "The metric of the accounts below" }, choices),
-    live(`Largest changes of ${titleOf("metric", metric.code)}`, () => compared(metric, span, { order: "change", limit: ROWS })),
-    live(`Largest accounts of ${titleOf("metric", metric.code)}`, async () => [await ranking(metric, span, ROWS), h("p", { class: "row tools soft" }, link(["customers"], "All customers", { ...span.settings, metric: metric.code }))]),
+    h("h1", {}, "Overview", h("small", {}, `Usage in ${note} Compared with ${before(span, zone).name}. These are calendar dates: bills follow each account's billing month.`)),
+    spanLinks(span, zone, ["overview"], { metric: settings.get("metric") }),
+    leading && summary({ feature: leading, span }, keysOf(leading, metrics)[0]),
+    tiles("feature", features.filter((one) => one !== leading).map((feature) => ({ feature, span })), spendLink, featureTile),
+    features.length > 0 && metrics.length > 0 && h("h2", { class: "wide" }, "Metrics"),
+    tiles("metric", metrics, ({ code }) => metricLink(code, span.settings), (one) => metricTile(one, span)),
+    metric && accountsOf(metric, choices, span),
     await revenueCard(),
     invoices(metrics, span),
-    live("Latest alerts", () => latestAlerts({ limit: ROWS }), { class: "wide" }),
+    !covered && live("Latest alerts", () => latestAlerts({ limit: ROWS }), { class: "wide" }),
     clusterLine()];
 }
