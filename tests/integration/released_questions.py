@@ -61,6 +61,9 @@ def questions(first: dt.datetime, hours: int) -> Iterator[tuple[Any, ...]]:
     if hasattr(tallymark, "Plan"):
         yield "terms", 12, "ai", 0, 0
         yield "bills", 12, "", whole[0], months[1]
+    if hasattr(AsyncClient, "balance_history"):
+        for account in (14, 15):
+            yield "balance", account, f"scans{account}", whole[0], months[1]
     yield "metrics", 0, "", 0, 0
 
 
@@ -90,6 +93,11 @@ async def ask(client: AsyncClient, kind: str, account: int, code: str, start: in
         left = await client.entitlement(account, code)
         grants = await client.grants(account, code)
         return [left.left, left.used, left.overage, [[str(g.id), g.amount, g.left, g.used] for g in grants]]
+    if kind == "balance":
+        history = await client.balance_history(account, code, Period(start, end))
+        spend = await client.spend(account, code, Period(start, end), unit="day")
+        entries = [[one.kind, one.amount, one.paid, one.label] for one in history.entries]
+        return [history.state, history.opening, history.closing, entries, [row.used for row in spend.rows]]
     if kind == "refusals":
         refusals, feature = await client.refusals(account, code), await client.features.get(code)
         last = [[one.amount, one.cap, one.cap_left] for one in refusals.last]

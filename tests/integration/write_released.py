@@ -122,6 +122,23 @@ async def resell(client: AsyncClient) -> None:
         assert await client.take(13, "llm_input_tokens", 10, properties=properties)
 
 
+async def commit(client: AsyncClient, account: int) -> None:
+    """Sell a yearly allowance with rollover and paid credits, relabel the credits, and lower a past rate."""
+    from tallymark import Allowance, Draw, Feature, Plan, Rollover
+
+    code = f"scans{account}"
+    await client.metrics.create(MetricSchema(code=code, agg_type=AggType.SUM))
+    await client.features.create(Feature(code, [Draw(code, 10)]))
+    await client.plans.create(Plan(code, {code: Allowance(100, "year", rollover=Rollover())}, term="year"))
+    await client.subscribe(account, code, when=FIRST.replace(year=2025))
+    await client.grant(account, code, 500, id="payment", starts_at=FIRST, paid=True, label="Top-up")
+    await client.change_grant(account, code, "payment", label="Order 7")
+    assert (
+        await client.ingest([Event(account, code, 20, FIRST + dt.timedelta(days=day)) for day in (1, 5)])
+    ).ok
+    await client.features.update(Feature(code, [Draw(code, 3)]), since=FIRST + dt.timedelta(days=3))
+
+
 async def correct(client: AsyncClient) -> None:
     """Void and amend some events, and load others, of which one load counts and one waits."""
     known = client.list_events(2, 0, 2**63 - 1, metric_code="seconds")
@@ -311,6 +328,8 @@ async def main(name: str) -> None:
                     await client.take(9, "jobs", 7)
                 if hasattr(client, "customers"):
                     await refuse(client)
+                if hasattr(client, "balance_history"):
+                    await commit(client, 14 if how is signal.SIGTERM else 15)
                 if hasattr(client, "close_bills"):
                     await client.close_bills("2026-10" if how is signal.SIGTERM else "2026-11")
                 if how is signal.SIGKILL:
