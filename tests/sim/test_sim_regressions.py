@@ -56,7 +56,7 @@ def test_sim_a_statement_right_after_the_grace_time_is_set() -> None:
 @pytest.mark.long
 def test_sim_moved_credits_after_all_gateways_restart() -> None:
     """A restarted gateway waited a minute before it first compared moved credits with their source."""
-    bills.PROFILE.check([1_118], bills.Options(plans=False, debt=False))
+    bills.PROFILE.check([1_118], bills.Options(**bills.ONLY_BILLS, plans=False, debt=False))
 
 
 @pytest.mark.long
@@ -64,7 +64,7 @@ def test_sim_a_sender_with_usage_of_an_erased_account() -> None:
     """The report log refused the entries of an erased account because they named the payer, so the sender
     failed for ever.
     """
-    bills.PROFILE.check([1_344], bills.Options(plans=False, debt=False))
+    bills.PROFILE.check([1_344], bills.Options(**bills.ONLY_BILLS, plans=False, debt=False))
 
 
 @pytest.mark.long
@@ -72,7 +72,7 @@ def test_sim_usage_that_moves_into_the_hours_that_a_sender_reports() -> None:
     """A void of an old event and a late event cancelled out in a closed line, so the sender's report had no
     counterpart.
     """
-    bills.PROFILE.check([5_066], bills.Options(debt=False))
+    bills.PROFILE.check([5_066], bills.Options(**bills.ONLY_BILLS, debt=False))
 
 
 def test_sim_a_correction_of_a_sealed_day_of_joined_accounts() -> None:
@@ -85,7 +85,7 @@ def test_sim_an_old_void_during_a_review() -> None:
     """A review had read the marks before the void, and left it to a sender, which reports nothing older than
     34 days.
     """
-    bills.PROFILE.check([6_186], bills.Options(debt=False))
+    bills.PROFILE.check([6_186], bills.Options(**bills.ONLY_BILLS, debt=False))
 
 
 def test_sim_a_late_event_right_after_a_void() -> None:
@@ -200,6 +200,13 @@ def test_sim_a_void_that_waits_while_a_derived_metric_is_created() -> None:
 def test_sim_moved_credits_pay_the_payers_debt() -> None:
     """The model missed a refill before a separation. A join paid from the newest grant first."""
     options = bills.Options(
-        stores=1, partitions=2, faults=False, plans=False, steps=8, sender=False, metrics=("sum",)
+        **bills.ONLY_BILLS,
+        stores=1,
+        partitions=2,
+        faults=False,
+        plans=False,
+        steps=8,
+        sender=False,
+        metrics=("sum",),
     )
     bills.PROFILE.check([872_004, 872_406], options)

@@ -15,12 +15,12 @@ from tallymark import AsyncClient, Event, OutcomeUnknownError, TallymarkError
 
 from ..world.loop import SimulationError
 from .calendars import DAY, FIRST, HOUR, MINUTE, NEVER, SECOND, Anchor, Months, Span
-from .model import Facts, Grant, Move, NewAmount, Usage
-from .plan_steps import Subscriber, in_round
+from .commitments import Committer
+from .model import MEMBERS, MODELS, Facts, Grant, Move, NewAmount, Usage
+from .plan_steps import COMMITMENTS, Subscriber, in_round
 from .timelines import Version
 
 ZONES = ("UTC", "Asia/Kolkata", "Pacific/Auckland", "America/Los_Angeles")
-MODELS = ("small", "large")
 _REPORTABLE = 32 * DAY  # a sender reports no older usage
 
 
@@ -44,11 +44,13 @@ class History:
         is_erased: whether one account is erased, so that nothing more happens.
         counts: of the steps.
         has_debt: whether most grants are small and hard, and some start in the future or are refunded.
+        has_spend: whether events have members, and some lie beside a change of rates.
+        has_marks: whether grants have labels, and some are paid.
     """
 
     client: AsyncClient
     now: dt.datetime
-    has_debt = False
+    has_debt = has_spend = has_marks = False
 
     def __init__(
         self,
@@ -101,7 +103,10 @@ class History:
 
     async def _add_subscriber(self, account: str, plans: dict[str, Version]) -> None:
         facts = self.facts
-        subscriber = Subscriber(account, facts, self._rng, plans, done, self.counts, self._trace)
+        # An erasure would reorder the draws of a commitment's year, for which no closed bill is reviewed.
+        may_commit = COMMITMENTS[0] in plans and account not in facts.billing and not self.will_be_erased
+        kind = Committer if may_commit and self._rng.random() < 0.4 else Subscriber
+        subscriber = kind(account, facts, self._rng, plans, done, self.counts, self._trace)
         self.subscribers[account] = subscriber
         self.set_round(self.client, self.now)
         if account not in facts.billing or self._rng.random() < 0.7:
@@ -122,7 +127,7 @@ class History:
             self._undo,
             self._undo,
         ]
-        steps += [self._grant, self._grant, self._refund] * self.has_debt
+        steps += [self._grant, self._grant, self._refund] * self.has_debt + [self._mark] * self.has_marks
         step = self._rng.choice(
             steps + [self._move] * may_join + [self._subscribe] * 8 * bool(self.subscribers)
         )
@@ -171,6 +176,15 @@ class History:
             edges = [one.starts for phases in self.facts.timelines(account).values() for one in phases]
             if rng.random() < 0.2 and (edges := [one for one in edges if one < self.now][-6:]):
                 time = rng.choice(edges).replace(microsecond=0) + rng.choice((-3_600, -1, 0, 3_600)) * SECOND
+            if self.has_spend and rng.random() < 0.25:
+                edges = [
+                    *(one for one, _ in self.facts.rates),
+                    *(one.span[0] for one in self.facts.lowerings),
+                ]
+                time = (
+                    rng.choice(edges).replace(microsecond=0)
+                    + rng.choice((-1, 0, rng.randint(-9_000, 9_000))) * SECOND
+                )
             is_free = not in_round(time) and all(one.time != time for one in self.facts.events)
             if self._start <= time < self.now - HOUR and is_free:
                 return time
@@ -197,6 +211,7 @@ class History:
                 rng.choice(MODELS),
                 load,
                 False,
+                rng.choice((*MEMBERS, "")) if self.has_spend else "",
             )
             if self._may_change(event):
                 self.facts.events.append(event)
@@ -204,9 +219,7 @@ class History:
         return found
 
     async def _store(self, events: list[Usage], code: str) -> None:
-        sent = [
-            Event(one.account, code, one.value, one.time, {"model": one.model}, id=one.id) for one in events
-        ]
+        sent = [Event(one.account, code, one.value, one.time, one.properties, id=one.id) for one in events]
         receipt = await done(self.client.ingest, sent)
         if receipt.n_rejected:
             raise SimulationError(f"BILL-0: events are refused: {receipt.rejected}")
@@ -305,6 +318,9 @@ class History:
         grant.id, expires = next(self._names), None if grant.expires == NEVER else grant.expires
         terms = {"every": grant.every, "starts_at": grant.starts, "expires_at": expires}
         terms["limit"] = "soft" if grant.is_soft else "hard"
+        if self.has_marks:
+            grant.is_paid = self._rng.random() < 0.5
+            terms |= {"paid": grant.is_paid, "label": f"grant {grant.id}"}
         await done(self.client.grant, grant.account, "credits", grant.amount, id=grant.id, **terms)
         self._trace(grant.account, "gets %s", grant)
         self.facts.grants.append(grant)
@@ -321,6 +337,17 @@ class History:
         await done(self.client.change_grant, grant.account, "credits", grant.id, amount=change.amount)
         self._trace(grant.account, "changes %s to %s", grant, change.amount)
         facts.new_amounts.append(change)
+        return True
+
+    async def _mark(self) -> bool:
+        """Mark a grant as paid, or as not paid, and give it another label."""
+        if not self.facts.grants:
+            return False
+        grant = self._rng.choice(self.facts.grants)
+        grant.is_paid = not grant.is_paid
+        marks = {"paid": grant.is_paid, "label": f"grant {grant.id} of {self.now:%m-%d}"}
+        await done(self.client.change_grant, grant.account, "credits", grant.id, **marks)
+        self._trace(grant.account, "marks %s", grant)
         return True
 
     def _has_month_begun(self) -> bool:

@@ -19,11 +19,14 @@ from .debt_model import Debt
 from .plan_model import Piece, Pool
 from .timelines import ADD_ON, Fact, Phase, Window, phase_at, timeline_of
 
-FEATURE = "credits"  # draws on the metric `sum`, at a rate for each model
+FEATURE = "credits"  # the metric `sum` draws on it, and at times COUNT
 COPY = "copy"  # counts the events of `sum` that are in no load
 METRICS = ("count", "sum", "max", "min", "latest", "average", "count_unique", "time_sum", "time_average")
 DEFAULT_PLAN = "free"
 BASE, SECOND_PRODUCT = "", "voice"  # groups of base plans
+MODELS, MEMBERS = ("small", "large"), ("ann", "bob")
+COUNT, OTHERWISE = "count", ""
+Rates = dict[str, int]  # of `sum` by model, or else by member, or else OTHERWISE; and of COUNT
 
 
 @dataclass
@@ -38,6 +41,28 @@ class Usage:
     model: str
     load: str = ""
     counts: bool = True
+    member: str = ""  # empty: the event lacks the property
+
+    @property
+    def properties(self) -> dict[str, str]:
+        """The properties as they are sent."""
+        return {"model": self.model} | ({"member": self.member} if self.member else {})
+
+    def cost(self, rates: Rates) -> int:
+        """Return what the event costs at some rates."""
+        if self.metric == COUNT:
+            return rates.get(COUNT, 0)
+        return max(self.value, 0) * next(
+            rates[one] for one in (self.model, self.member, OTHERWISE) if one in rates
+        )
+
+
+class Lowering(NamedTuple):
+    """New rates that also hold for an earlier time, where they are lower."""
+
+    span: Span
+    rates: Rates
+    accounts: tuple[str, ...]  # those that weren't erased by then
 
 
 @dataclass
@@ -51,6 +76,7 @@ class Grant:
     every: str | None = None
     is_soft: bool = True
     id: str = ""
+    is_paid: bool = False
 
 
 @dataclass
@@ -77,9 +103,7 @@ class Facts:
     """What is known of one account, or of two, of which the second may be joined into the first."""
 
     accounts: tuple[str, ...]
-    rates: list[
-        tuple[dt.datetime, dict[str, int]]
-    ]  # from an instant on; the first entry is the feature's creation
+    rates: list[tuple[dt.datetime, Rates]]  # from an instant on; the first entry is the feature's creation
     billing: dict[str, Months] = field(default_factory=dict)  # of the accounts that have a billing day
     events: list[Usage] = field(default_factory=list)
     grants: list[Grant] = field(default_factory=list)
@@ -88,6 +112,7 @@ class Facts:
     final_amounts: list[int] = field(default_factory=list)  # of moved grants: none follows an erased account
     final_debts: list[int] = field(default_factory=list)  # likewise, of moved debt
     new_amounts: list[NewAmount] = field(default_factory=list)
+    lowerings: list[Lowering] = field(default_factory=list)
     debt_switches: list[dt.datetime] = field(default_factory=list)  # `carry_debt` goes on and off, in turn
     subscriptions: dict[tuple[str, str], list[Fact]] = field(default_factory=dict)  # by account and group
     default: int = 0  # the monthly amount of the default plan, from the feature's creation on; 0: none
@@ -200,9 +225,20 @@ class Facts:
         """Return what an account has left."""
         return sum(self.replay(now).left(account, now).values())
 
-    def replay(self, now: dt.datetime = NEVER) -> Replay:
-        """Return the grants and the allowances after all events up to an instant."""
-        replay = Replay(self)
+    def cost(self, event: Usage) -> int:
+        """Return an event's cost: at the rates of its time, or at lower rates that were dated back."""
+        own = next((rates for since, rates in reversed(self.rates) if since <= event.time), self.rates[0][1])
+        later = [
+            one.rates
+            for one in self.lowerings
+            if one.span[0] <= event.time < one.span[1]
+            and event.account in one.accounts
+            and (event.metric != COUNT or COUNT in one.rates)
+        ]
+        return min(map(event.cost, (own, *later)))
+
+    def drawing(self) -> list[Usage]:
+        """Return the events that may cost something: those from when the feature applies to their account."""
         applies = {
             account: min(
                 [
@@ -218,22 +254,24 @@ class Facts:
             )
             for account in self.accounts
         }
+        return [
+            one for one in (*self.counting("sum"), *self.counting(COUNT)) if one.time >= applies[one.account]
+        ]
+
+    def replay(self, now: dt.datetime = NEVER) -> Replay:
+        """Return the grants and the allowances after all events up to an instant."""
+        replay = Replay(self)
         starts = [NewAmount(one.starts, at) for at, one in enumerate(self.grants) if not one.every]
         moves = [*self.moves[:1], *self.refills, *self.moves[1:]]
-        for step in sorted(
-            [*starts, *self.counting("sum"), *self.new_amounts, *moves], key=lambda one: one.time
-        ):
+        for step in sorted([*starts, *self.drawing(), *self.new_amounts, *moves], key=lambda one: one.time):
             if step.time > now:
                 break
             if isinstance(step, Move):
                 replay.move(step)
             elif isinstance(step, NewAmount):
                 replay.set_amount(step)
-            elif step.time >= applies[step.account]:
-                rates = next(
-                    (rates for since, rates in reversed(self.rates) if since <= step.time), self.rates[0][1]
-                )
-                replay.draw(step.account, step.time, max(step.value, 0) * rates[step.model])
+            else:
+                replay.draw(step.account, step.time, self.cost(step))
         return replay
 
 
@@ -360,6 +398,19 @@ class Replay:
             source: sum(one.amount for one in pieces) for source, pieces in self.usable(account, time).items()
         }
 
+    def outlasting(self, account: str, end: dt.datetime) -> dict[Source, int]:
+        """Return what each source keeps at a month's end: after what expires, and before new allowances."""
+        return {
+            source: self._pools[account][source].outlasting(end)
+            if isinstance(source, str)
+            else sum(one.amount for one in pieces if one.expires > end)
+            for source, pieces in self.usable(account, end - TICK).items()
+        }
+
+    def is_paid(self, source: Source) -> bool:
+        """Return whether a source is a paid grant."""
+        return isinstance(source, int) and self._grants[source].is_paid
+
     def trial_overage_left(self, account: str, time: dt.datetime) -> int | None:
         """Return how far the trial of an account's base plan may still go over; None without such a limit.
 
@@ -449,7 +500,12 @@ class Replay:
             if len(self.moved_amounts) == len(self._moved):
                 self.moved_amounts.append(left.get(position, 0))
             self._grants[new] = Grant(
-                account, self.moved_amounts[-1 - new], move.time, grant.expires, is_soft=False
+                account,
+                self.moved_amounts[-1 - new],
+                move.time,
+                grant.expires,
+                is_soft=False,
+                is_paid=grant.is_paid,
             )
             self._moved.append(new)
             grant.amount = 0

@@ -9,7 +9,9 @@ from msgspec.structs import replace
 from tallymark_ingest.operations import join_credits, join_debts
 from tallymark_protocol.messages import ChangeKind, ReviewFlag
 from tallymark_query.bills import differences, joined_lines, reviews, senders
+from tallymark_store.calls.bills import histories
 from tallymark_store.calls.bills.pages import BillsPage
+from tallymark_store.calls.spend.ranges import Scope
 from tallymark_store.corrections.metrics import AffectedMetrics
 from tallymark_store.fold import fold
 from tallymark_store.fold.billing.bills import Bills
@@ -26,7 +28,7 @@ from tallymark_store.ledger.rules.terms import Periods
 from tallymark_store.ledger.rules.timelines import Derivation
 
 from ..mutation import Mutation, Patch
-from .simulation import Options
+from .simulation import ONLY_BILLS, Options
 
 
 def _forget_earlier_adjustments() -> list[Patch]:
@@ -140,11 +142,16 @@ def _draw_without_counting_rollover() -> list[Patch]:
     return [(offers, "tranches_of", tranches_of)]
 
 
-_SMALL = Options(count=3, faults=False, debt=False)
-_PLANS = Options(count=4, faults=False, debt=False, metrics=("sum",))
-_TRIALS = Options(count=5, faults=False, sender=False, trials=True, metrics=("sum",))
-_GRANTS = Options(count=4, faults=False, debt=False, sender=False, plans=False, metrics=("sum",))
-_DEBT = Options(count=3, rounds=5, steps=12, faults=False, sender=False, plans=False, metrics=("sum",))
+_SMALL = Options(count=3, faults=False, debt=False, **ONLY_BILLS)
+_PLANS = Options(count=4, faults=False, debt=False, metrics=("sum",), **ONLY_BILLS)
+_TRIALS = Options(count=5, faults=False, sender=False, trials=True, metrics=("sum",), **ONLY_BILLS)
+_GRANTS = Options(
+    count=4, faults=False, debt=False, sender=False, plans=False, metrics=("sum",), **ONLY_BILLS
+)
+_DEBT = Options(
+    count=3, rounds=5, steps=12, faults=False, sender=False, plans=False, metrics=("sum",), **ONLY_BILLS
+)
+_BALANCES = Options(count=4, rounds=4, faults=False, sender=False, metrics=("sum",))
 
 ALL = [
     Mutation(
@@ -199,6 +206,19 @@ ALL = [
     ),
     Mutation(
         "renew_a_trials_overage", "BILL-6", _TRIALS, lambda: [(AccountGrants, "trial_overage", lambda *_: 0)]
+    ),
+    Mutation("age_a_year_by_a_month", "BILL-", _BALANCES, lambda: [(PlanGrant, "window_months", 1)]),
+    Mutation(
+        "leave_spend_unjoined",
+        "BILL-8",
+        _BALANCES,
+        lambda: [(Scope, "_payer", lambda _, _found, account, _ns: account)],
+    ),
+    Mutation(
+        "open_without_the_last_closing",
+        "BILL-9",
+        _BALANCES,
+        lambda: [(histories, "between", lambda replayed, *_: replayed)],
     ),
     Mutation("pay_for_a_trial", "BILL-", _PLANS, _pay_for_a_trial),
     Mutation(

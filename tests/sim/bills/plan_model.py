@@ -58,7 +58,7 @@ class Pool:
         self.phase = Phase(FIRST)
         self._paid: Phase | None = None  # the last phase that neither a trial nor a pause has suspended
         self._own = self._used = self._trial_used = 0  # in the running window
-        self._carried: list[int] = []  # for each unit, in how many windows it can be used, this one included
+        self._carried: list[int] = []  # for each unit, in how many months it can be used, from this window on
         self._bought: _Bought | None = None  # including the changes during a trial or a pause
         self._trial_given: int | None = None  # the most that the trial includes in a window
         self._since = FIRST  # from when the window has been in force
@@ -150,12 +150,13 @@ class Pool:
         return used if anchor else used + self._default_use(window, phase.starts)
 
     def _unused(self, phase: Phase, *, is_whole: bool = True) -> list[int]:
-        """Return for each unit that is left how many more windows it lasts.
+        """Return for each unit that is left how many more months it lasts.
 
         What is gone first is used first.
         """
         months, most = phase.paid.rollover
-        units = sorted([*(left - is_whole for left in self._carried), *[months] * self._own])
+        aged = is_whole * phase.paid.version.length
+        units = sorted([*(left - aged for left in self._carried), *[months] * self._own])
         excess = max(len(units) - most, 0) if months else 0
         return [*[0] * excess, *units[excess:]][self._used :]
 
@@ -179,6 +180,17 @@ class Pool:
             Piece(self._later(end, months), min(end, stop.starts), units.count(months))
             for months in sorted(set(units))
         ]
+
+    def outlasting(self, end: dt.datetime) -> int:
+        """Advance from just before an instant to that instant. Return how much of the balance stays."""
+        before, left = self.phase, sum(one.amount for one in self.pieces())
+        self.advance(end)
+        phase = self.phase
+        if not self.is_in_force or bool(phase.trial) != bool(before.trial):
+            return 0
+        if phase.trial:
+            return left if phase.trial_window is before.trial_window else 0
+        return left if phase.window is before.window else len(self._carried)
 
     def _loss(self) -> Phase:
         """Return the phase that ends the paid allowance. A trial or a pause takes no amount away."""

@@ -31,6 +31,8 @@ from .timelines import (
 
 PLANS = {BASE: ("basic", "rolling", "large", "bare"), SECOND_PRODUCT: ("voice", "studio"), ADD_ON: (ADD_ON,)}
 GROUPS = {plan: group for group, plans in PLANS.items() for plan in plans}
+COMMITMENTS = ("commit", "pledge")  # base plans with yearly allowances
+GROUPS |= dict.fromkeys(COMMITMENTS, BASE)
 
 
 def in_round(time: dt.datetime) -> bool:
@@ -45,6 +47,9 @@ def draw_version(rng: random.Random, plan: str, number: int) -> Version:
     """Return a random version of a plan."""
     if plan == "bare":
         return Version(plan, number, None)
+    if plan in COMMITMENTS:
+        rollover = rng.choice((0, 12, 12, 24)), rng.choice((90, 300, 10**9))
+        return Version(plan, number, rng.randint(60, 400), *rollover, rng.random() < 0.7, "year", length=12)
     months = rng.choice((1, 2, 3)) if plan == "rolling" or rng.random() < 0.4 else 0
     amount, most = rng.randint(20, 150), rng.choice((40, 130, 10**9))
     term = "year" if plan in {"large", "studio"} else "month"
@@ -61,6 +66,7 @@ def plan_of(version: Version) -> Plan:
     limit, group = "soft" if version.is_soft else "hard", GROUPS[version.plan]
     allowance = Allowance(
         version.amount,
+        "year" if version.length > 1 else "month",
         limit=limit,
         per_seat=True,
         rollover=rollover,

@@ -10,6 +10,10 @@ BILL-5  a sender's reports and the adjustments that it hasn't settled add up to 
 BILL-6  what is left of the grants and of a trial's overage, and the open debt, are the model's
 BILL-7  a bill's plan lines and their adjustments add up to the model's, with their seats, dates and features,
         and so do the debt that the bill has incurred and paid
+BILL-8  each row of a split of spend is the cost of the model's events, and a bill's rows add up to its line
+        with its adjustments
+BILL-9  each month of a balance's history adds up, continues the month before, has the model's usage and
+        balance, and never changes once it is closed
 """
 
 from __future__ import annotations
@@ -28,7 +32,6 @@ from tallymark import (
     Bill,
     Cap,
     DimensionFilter,
-    Draw,
     EventSource,
     Feature,
     MetricSchema,
@@ -49,11 +52,13 @@ from ..profile import Profile
 from ..world.clock import EPOCH_NS
 from ..world.coordination import SimCoordinator
 from ..world.loop import MILLISECOND, SECOND, SimulationError
-from .calendars import DAY, HOUR, MINUTE, Span
-from .histories import MODELS, History, done
-from .model import COPY, DEFAULT_PLAN, FEATURE, METRICS, Drawn
+from .balances import BalanceCheck
+from .calendars import DAY, HOUR, MINUTE, TICK, Span
+from .histories import History, done
+from .model import COPY, COUNT, DEFAULT_PLAN, FEATURE, METRICS, MODELS, Drawn, Lowering, Rates
 from .plan_lines import expected_plan_lines, found_plan_lines
-from .plan_steps import GROUPS, draw_version, plan_of
+from .plan_steps import COMMITMENTS, GROUPS, draw_version, plan_of
+from .rates import draw_rates, draws_of
 from .readers import (
     Figures,
     Receiver,
@@ -66,6 +71,7 @@ from .readers import (
     plan_overage_left,
 )
 from .rounds import RoundSimulation
+from .spend import SpendCheck
 from .timelines import Version
 
 _SENDER_ID = "snd_0123456789abcdef"
@@ -84,8 +90,14 @@ class Options(calls.Options, kw_only=True):
     plans: bool = True  # whether accounts subscribe
     trials: bool = False  # whether all subscribers stay in trials, and not only a few
     debt: bool = True  # whether the feature carries debt, most of the time
+    commitments: bool = True  # whether some plans have yearly allowances
+    spend: bool = True  # whether rates of all kinds change and are dated back, and spend is checked
+    balances: bool = True  # whether grants have marks, and the histories of balances are checked
     sender: bool = True  # whether a sender reports the metric "sum", which takes a quarter of the time
     metrics: tuple[str, ...] = METRICS  # the feature needs only "sum", which makes a run much quicker
+
+
+ONLY_BILLS = {"commitments": False, "spend": False, "balances": False}  # options that make a run quicker
 
 
 class BillSimulation(RoundSimulation):
@@ -109,9 +121,11 @@ class BillSimulation(RoundSimulation):
         self._plans: dict[str, Version] = {}  # the current versions
         self._default = self.rng.choice((0, 30, 80)) if options.plans else 0
         self._counts = Counter[str]()
+        self._balances = BalanceCheck(self._numbers, self._counts)
         self._debt_switches: list[dt.datetime] = []
         for history in self._histories:
             history.has_debt, history.facts.debt_switches = options.debt, self._debt_switches
+            history.has_spend, history.has_marks = options.spend, options.balances
 
     def figures(self) -> Counter[str]:
         """Return how much has happened."""
@@ -145,20 +159,25 @@ class BillSimulation(RoundSimulation):
 
     # ------------------------------------------------------------ steps for all accounts
 
-    def _draw_rates(self) -> dict[str, int]:
+    def _draw_rates(self) -> Rates:
+        if self.options.spend:
+            return draw_rates(self.rng, has_count=COUNT in self.options.metrics and self.rng.random() < 0.7)
         return {model: self.rng.randint(1, 4) for model in MODELS}
 
     def _feature(self) -> Feature:
         caps = [Cap("weekly", 30, "week", where={"model": "large"})] * self.options.plans
-        draw = Draw("sum", by="model", rates=self._rates[-1][1], otherwise=1)
-        return Feature(FEATURE, [draw], caps=caps, carry_debt=bool(len(self._debt_switches) % 2) or None)
+        draws = draws_of(self._rates[-1][1])
+        return Feature(FEATURE, draws, caps=caps, carry_debt=bool(len(self._debt_switches) % 2) or None)
 
     async def _create(self, code: str, aggregation: str, **more: Any) -> None:
+        keys = ["model"] * (code in {"sum", "max", "time_sum"})
+        if self.options.spend and code in {"sum", COUNT}:
+            keys = ["model", "member"]
         schema = MetricSchema(
             code=code,
             agg_type=AggType[aggregation.upper()],
             period_type=PeriodType.CALENDAR,
-            filters=[DimensionFilter(key="model")] if code in {"sum", "max", "time_sum"} else [],
+            filters=[DimensionFilter(key=key) for key in keys],
             **more,
         )
         await done(self._client.metrics.create, schema)
@@ -176,8 +195,9 @@ class BillSimulation(RoundSimulation):
                 await client.entitlement(account, FEATURE)
             await client.plans.create(Plan(DEFAULT_PLAN, {FEATURE: Allowance(self._default)}, default=True))
         for code in GROUPS if self.options.plans else ():
-            self._plans[code] = draw_version(self.rng, code, 1)
-            await client.plans.create(plan_of(self._plans[code]))
+            if self.options.commitments or code not in COMMITMENTS:
+                self._plans[code] = draw_version(self.rng, code, 1)
+                await client.plans.create(plan_of(self._plans[code]))
         await client.metrics.create(report_log_schema(_SENDER_ID, await client.metrics.get("sum")))
         coordinator = SimCoordinator(self.etcd, "auditor", self.cluster.auditor.loop)
         self._sender = Sender(
@@ -210,6 +230,25 @@ class BillSimulation(RoundSimulation):
                 for subscriber in history.subscribers.values():
                     subscriber.migrate(version, when)
 
+    async def _change_rates(self) -> None:
+        """Change the rates from now on, and perhaps lower them from an earlier instant on."""
+        rng, rates, options = self.rng, self._draw_rates(), {}
+        keeps_draws = COUNT in rates or COUNT not in self._rates[-1][1]
+        self._rates.append((self._now, rates))
+        self._counts["new_rates"] += 1
+        if self.options.spend and keeps_draws and rng.random() < 0.5:
+            events = [one.time for history in self._histories for one in history.facts.drawing()]
+            time = rng.choice([_START, *events])
+            since = options["since"] = rng.choice(
+                (time, time + TICK, time.replace(hour=0, minute=0, second=0))
+            )
+            self._counts["lowered_rates"] += 1
+            for history in self._histories:
+                accounts = history.facts.accounts[: 2 - history.is_erased]
+                history.facts.lowerings.append(Lowering((since, self._now), rates, accounts))
+        self.trace("finance", "changes the rates to %s at %s, %s", rates, self._now, options)
+        await done(self._client.features.update, self._feature(), **options)
+
     async def _round(self, number: int) -> None:
         client, rng = self._client, self.rng
         if number == _BACKFILL_ROUND:
@@ -223,9 +262,8 @@ class BillSimulation(RoundSimulation):
                 history.undoable[:] = [one for one in history.undoable if one[0] != "sum" or not one[2]]
                 if history.will_be_erased:
                     await history.erase()
-        if number and rng.random() < 0.3:
-            self._rates.append((self._now, self._draw_rates()))
-            await done(client.features.update, self._feature())
+        if number and rng.random() < (0.7 if self.options.spend else 0.3):
+            await self._change_rates()
         if number and self.options.debt and rng.random() < (0.1 if len(self._debt_switches) % 2 else 0.7):
             self._debt_switches.append(self._now)
             await done(client.features.update, self._feature())
@@ -346,7 +384,7 @@ class BillSimulation(RoundSimulation):
         return await done(read)
 
     async def _check_bills(self) -> None:
-        """Compare all bills that have ended with the model."""
+        """Compare all bills that have ended with the model, and so spend and the histories of balances."""
         adjusted: dict[tuple[str, dt.datetime], Figures] = {}
         for subject, one in await all_adjustments(self._client, self._metrics):
             add_adjustment(
@@ -357,6 +395,7 @@ class BillSimulation(RoundSimulation):
         found = await self._bills((_START, self._now + 35 * DAY))  # open adjustments are on running bills too
         bills = {(str(one.account_id), one.period.end): one for one in found}
         plan_lines = found_plan_lines(found)
+        used: dict[tuple[str, Span], int] = {}
         for history in self._histories:
             drawn = history.facts.replay().drawn
             for account in history.facts.accounts:
@@ -387,6 +426,16 @@ class BillSimulation(RoundSimulation):
                         compare("BILL-2", account, plans[key], self._closed_plans.setdefault(key, plans[key]))
                     expected = expected_plan_lines(history.facts, drawn, self._numbers, account, month)
                     compare("BILL-7", account, plan_lines[key], expected)
+                    used[key[0], month] = sum(
+                        lines.get((key[0], one, key[1]), 0) for one in ("included", "over")
+                    )
+        if self.options.spend:
+            spend = SpendCheck(self._client, self._histories, self._numbers, self.rng, self._counts)
+            for (number, month), amount in used.items():
+                await spend.check_bill(number, month, amount)
+            await spend.check_others(3 * len(self._histories))
+        if self.options.balances:
+            await self._balances.check(self._client, self._histories)
 
     async def _check_ways(self) -> None:
         """Compare the sums of all closed bills with the model, by each way out."""

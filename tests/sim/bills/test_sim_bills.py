@@ -5,21 +5,36 @@ from __future__ import annotations
 import pytest
 
 from ..mutation import Mutation, check_caught
-from ..seeds import batches, further_batches
+from ..seeds import further_batches
 from .mutations import ALL
-from .simulation import PROFILE, Options
+from .simulation import ONLY_BILLS, PROFILE, Options
+
+_STEPS = {"move", "undo", "load", "correct", "settled_by_bill"}
 
 
 def test_sim_a_short_history_of_bills() -> None:
-    assert PROFILE.check([0], Options(count=2, rounds=3)).keys() >= {"send", "closings", "reports"}
+    assert PROFILE.check([0], Options(count=2, rounds=3, **ONLY_BILLS)).keys() >= {
+        "send",
+        "closings",
+        "reports",
+    }
 
 
-@pytest.mark.parametrize(
-    "seeds", [*batches(range(1, 2), pytest.mark.ci), *further_batches(range(100, 140), size=4, long=2)]
-)
+@pytest.mark.ci
+def test_sim_bills_while_stores_fail() -> None:
+    assert PROFILE.check([1], Options(**ONLY_BILLS)).keys() >= _STEPS
+
+
+@pytest.mark.ci
+def test_sim_a_short_history_of_spend_and_balances() -> None:
+    options = Options(count=2, rounds=3, stores=1, faults=False, sender=False, metrics=("sum", "count"))
+    assert PROFILE.check([3], options).keys() >= {"lowered_rates", "spend_rows", "entry_used"}
+
+
+@pytest.mark.parametrize("seeds", further_batches(range(100, 140), size=4, long=2))
 def test_sim_bills(seeds: range) -> None:
     """No seed breaks a rule."""
-    assert PROFILE.check(seeds).keys() >= {"move", "undo", "load", "correct", "settled_by_bill"}
+    assert PROFILE.check(seeds).keys() >= _STEPS | {"spend_rows", "entry_correction"}
 
 
 @pytest.mark.ci

@@ -22,7 +22,7 @@ _REMAINDER = 3 * DAY  # a shorter part of a month brings no allowance
 
 @dataclass(frozen=True)
 class Version:
-    """A version of a plan. Its allowance is monthly, and per seat."""
+    """A version of a plan. Its allowance is per seat."""
 
     plan: str
     number: int
@@ -33,6 +33,7 @@ class Version:
     term: str = "month"
     prorates: bool = False  # whether the allowance follows the payment, unless a call says otherwise
     trial_overage: int | None = None  # None: unlimited
+    length: int = 1  # of the allowance's windows, in months; 12 needs a yearly term
 
 
 @dataclass(frozen=True)
@@ -256,7 +257,8 @@ class _Group:
             self._trial_window = Window(self._now, self._trial_month_end())
         if not (self._paid or self._trial):
             self._pause = None
-        paid, trial = (self._paid, self._window), (self._trial, self._trial_window)
+        window = self._year if self._paid and self._paid.version.length > 1 else self._window
+        paid, trial = (self._paid, window), (self._trial, self._trial_window)
         prorated = self._paid and self._payment(), self._first_months <= {"whole"}
         times = self._trial_starts, self._contract_ends == self._now
         self.phases.append(Phase(self._now, *paid, *trial, self._pause is not None, *prorated, *times))

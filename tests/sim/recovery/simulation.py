@@ -39,6 +39,9 @@ class Options(bills.Options, kw_only=True):
 
     count: int = 3
     rounds: int = 5
+    commitments: bool = False
+    spend: bool = False
+    balances: bool = False
 
 
 class RecoverySimulation(BillSimulation):
