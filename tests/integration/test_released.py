@@ -163,6 +163,31 @@ async def test_released_data_sheds_the_ledgers_months_and_a_move_keeps_them(
     assert "nothing is wrong" in CliRunner().invoke(cli, ["verify", "--data-dir", str(server.data)]).output
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["d7f39b5", "format-12", "format-13"])
+async def test_a_released_month_has_a_history_of_its_balances_or_says_why_not(
+    name: str, tmp_path: Path
+) -> None:
+    server = await started(name, tmp_path)
+    try:
+        async with AsyncClient([server.address]) as client:
+            codes = [one.code for one in await client.features.list() if one.draws]
+            found = [
+                one
+                for code in codes
+                for month in MONTHS
+                async for one in client.balance_histories(code, month)
+            ]
+    finally:
+        await server.stop()
+    assert any(one.unknown for one in found)
+    for one in found:
+        if one.unknown or one.state == "closed":
+            assert (one.closing, "by a release" in one.unknown) == (None, True)
+        else:
+            assert one.opening + sum(entry.amount for entry in one.entries) == one.closing
+
+
 async def net_adjustments(client: AsyncClient) -> dict[tuple, int]:
     """Return the sums of all adjustments that aren't 0, by line and by plan line."""
     sums: Counter[tuple] = Counter()

@@ -20,7 +20,6 @@ from tallymark import (
     Allowance,
     DimensionFilter,
     Draw,
-    ErrorCode,
     Event,
     EventSource,
     Feature,
@@ -37,6 +36,7 @@ from tallymark import (
 from tallymark_core.layouts import Cell
 from tallymark_ingest.audit import log as audit_log
 from tallymark_ingest.history.retention import RetentionKeeper
+from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.messages import HorizonsSet, PartitionRetention, StoreRetention
 from tallymark_protocol.periods.horizons import Horizons
 from tallymark_protocol.periods.instants import to_ns
@@ -625,3 +625,12 @@ async def test_spend_adds_up_to_the_bills_that_are_kept(site: Site):
         with pytest.raises(InvalidRequestError) as refused:
             await regions(name, **options)
         assert refused.value.code == ErrorCode.EVENTS_DROPPED
+
+
+async def test_the_kept_months_of_a_balance_continue_each_other(site):
+    with pytest.raises(InvalidRequestError, match=r"retention|deleted"):
+        await site.client.balance_history("acme", "credits", "2027-03")
+    for account, feature in ("acme", "credits"), ("acme", "api"), ("globex", "api"), ("initech", "api"):
+        found = await site.client.balance_history(account, feature, span(at(2027, 4), at(2028, 6)))
+        left = (await site.client.entitlement(account, feature)).left
+        assert found.opening + sum(one.amount for one in found.entries) == found.closing == left
