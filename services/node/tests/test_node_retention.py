@@ -620,8 +620,9 @@ async def test_spend_adds_up_to_the_bills_that_are_kept(site: Site):
         found = await regions(name, billed=True)
         billed = sum(one.used for one in await listed(site.client.list_feature_usage("api", name)))
         assert (found.keys(), sum(found.values())) == (values, billed)
+    assert await regions("2027-06") == {"(all)": 4 * 506}
     assert await regions("2028-02") == {"eu": 4 * 400, "us": 4 * 114}
-    for name, options in (("2027-06", {}), ("2027-02", {"billed": True})):
+    for name, options in (((at(2027, 6), at(2027, 6, 9)), {}), ("2027-02", {"billed": True})):
         with pytest.raises(InvalidRequestError) as refused:
             await regions(name, **options)
         assert refused.value.code == ErrorCode.EVENTS_DROPPED

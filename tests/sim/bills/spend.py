@@ -105,13 +105,12 @@ class SpendCheck:
             try:
                 found = await self._check(query := self._with_split(query))
             except InvalidRequestError as error:
-                may_divide_days = query.filters or not query.billed
+                may_divide_days = query.filters or not (query.billed or period == Anchor().span(day))
                 if error.code != ErrorCode.EVENTS_DROPPED or not (
                     self._has_erased(query) and may_divide_days
                 ):
                     raise SimulationError(f"BILL-8: {query} is refused: {error}") from error
                 self._counts["refused_splits"] += 1
-                self._counts["refused_months"] += period == Anchor().span(day) and not query.filters
                 continue
             if len(found.rows) > 2 and rng.random() < 0.3:
                 cut = await self._ask(query, limit=2)

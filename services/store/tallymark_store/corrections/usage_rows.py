@@ -76,7 +76,7 @@ class Measurement:
         self._tracking_slots = [
             schemas.slot_of_uid(uid) for uid in ledger.features[feature_index].tracking_uids or ()
         ]
-        self._stored = _copy_usage_rows(ledger.tables, list(times), feature_index)
+        self._stored = copy_usage_rows(ledger.tables, list(times), feature_index)
         self._measured_ns = {account: ledger.measured_ns(account, feature_index) for account in times}
         self._rows: defaultdict[int, list[UsageRow]] = defaultdict(list)
         self._heads: dict[int, dict[int, int]] = {}  # the start of each head, by account and source
@@ -295,7 +295,7 @@ def _interval_end(terms: AccountGrants, time_ns: int) -> int:
     return terms.interval_at(time_ns, terms.month_at(time_ns)).end_ns
 
 
-def _copy_usage_rows(tables: Tables, accounts: Sequence[int], feature_index: int) -> Rows:
+def copy_usage_rows(tables: Tables, accounts: Sequence[int], feature_index: int) -> Rows:
     """Return a copy of the accounts' usage rows for one feature."""
     usages = tables.usages
     if len(accounts) > SEPARATE_SCANS_MAX:

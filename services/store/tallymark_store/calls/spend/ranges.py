@@ -6,6 +6,7 @@ A range that is a whole billing month has the ledger's total, against which its 
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from itertools import pairwise
@@ -22,11 +23,14 @@ from tallymark_protocol.periods.bill_periods import bill_periods, line_ranges
 from tallymark_protocol.periods.boundaries import Period, month_of, resolve
 from tallymark_protocol.periods.names import PeriodKind, PeriodSpec
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
+from tallymark_store.corrections.usage_rows import copy_usage_rows
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
 from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.recount.ended_months import EndedMonths, Month
-from tallymark_store.ledger.storage.tables import Rows
+from tallymark_store.ledger.features.versions import OWN_EVENTS
+from tallymark_store.ledger.recount.ended_months import EndedMonth, EndedMonths
+from tallymark_store.ledger.storage.tables import Rows, read_int128
+from tallymark_store.ledger.storage.usage_rows import UsageRow, read_usage_row
 
 RANGE: Final = np.dtype(
     [
@@ -57,7 +61,7 @@ def line_bounds(months: AccountMonths, spec: PeriodSpec, now_ns: int, zone: Zone
 class _ShedMonths(NamedTuple):
     summary: bytes  # of the chain, when the months were read
     until_ns: int  # months that end by then are shed
-    months: list[Month]
+    records: list[EndedMonth]
 
 
 class _Snapshot(NamedTuple):
@@ -68,6 +72,8 @@ class _Snapshot(NamedTuple):
     with_billings: Rows
     payers_change: dict[int, list[int]]  # by joined account, the starts of the months with another payer
     begun_ns: int  # from then on the feature applies to all accounts
+    usages: Rows | None = None  # the usage rows of the accounts whose months are divided by the calendar
+    sources: Collection[int] = ()  # of the usage rows that count
 
 
 class Scope:
@@ -117,7 +123,7 @@ class Scope:
         self._shed[account] = _ShedMonths(
             shed.summaries(feature_index).get(account, b""),
             shed.of(account, feature_index).point.time_ns,
-            [month for record in records if record is not None for month in record.months],
+            [record for record in records if record is not None],
         )
 
     async def load_shed_months(self, ended: EndedMonths, offload: Offload) -> None:
@@ -171,12 +177,15 @@ class Scope:
         }
         begun_ns = 0 if start.has_opening_balance else start.append_ns
         found = _Snapshot(grants, months, self._shed, self.stale_accounts(), billed, changes, begun_ns)
+        if not call.asked.is_billed and (by_month is None or by_month):
+            divided = billed if by_month is None else billed[_are_in(billed, by_month)]
+            usages = copy_usage_rows(tables, sorted_distinct(divided).tolist(), feature_index)
+            found = found._replace(usages=usages, sources={OWN_EVENTS, *ledger.loads.applied})
         return partial(self._ranges, found, by_month)
 
     def _ranges(self, found: _Snapshot, by_month: Collection[int] | None) -> Rows:
         asked, period = self._call.asked, self.period
-        ranges = _month_ranges(found)
-        ranges = ranges[(ranges["start_ns"] < period.end_ns) & (period.start_ns < ranges["end_ns"])]
+        ranges = _overlapping(_month_ranges(found), period)
         if not asked.is_billed and by_month is not None:
             # The other accounts get the period as it is: the ends of their months may need raw events.
             others = sorted_distinct(found.grants["account"])
@@ -197,6 +206,8 @@ class Scope:
         if asked.account_id is not None:
             counts &= ranges["payer"] == np.uint64(asked.account_id)
         ranges = self._on_lines(ranges[counts]) if asked.is_billed else ranges[counts]
+        if found.usages is not None:
+            ranges = _overlapping(_divided_by_calendar(ranges, found, found.usages, self._zone), period)
         return ranges.take(np.lexsort((ranges["start_ns"], ranges["account"])))
 
     def _payer(self, found: _Snapshot, account: int, time_ns: int) -> int:
@@ -244,12 +255,17 @@ def _are_in(accounts: Rows, some: Iterable[int]) -> Rows:
     return np.isin(accounts, np.fromiter(some, np.uint64))
 
 
+def _overlapping(ranges: Rows, period: Period) -> Rows:
+    return ranges.compress((ranges["start_ns"] < period.end_ns) & (period.start_ns < ranges["end_ns"]))
+
+
+def _words_of(total: int) -> tuple[int, int]:
+    return total & _WORD, total >> 64 & _WORD
+
+
 def _as_ranges(rows: Iterable[tuple[int, int, int, int | None]]) -> Rows:
     """Return `RANGE` rows, given their accounts, starts, ends and totals."""
-    found = [
-        (*fields, ((total or 0) & _WORD, (total or 0) >> 64 & _WORD), total is not None, 0, 0, (0, 0))
-        for *fields, total in rows
-    ]
+    found = [(*fields, _words_of(total or 0), total is not None, 0, 0, (0, 0)) for *fields, total in rows]
     return np.array(found, RANGE)
 
 
@@ -267,9 +283,39 @@ def _month_ranges(found: _Snapshot) -> Rows:
     earlier = (
         (account, one.start_ns, one.end_ns, one.included + one.over)
         for account, own in shed.items()
-        for one in own.months
+        for record in own.records
+        for one in record.months
     )
     return np.concatenate([ranges, _as_ranges(earlier)])
+
+
+def _divided_by_calendar(ranges: Rows, found: _Snapshot, usages: Rows, zone: ZoneTable) -> Rows:
+    """Divide billing months at the start of a calendar month, where their usage rows give both totals."""
+    by_account: defaultdict[int, list[UsageRow]] = defaultdict(list)
+    for number, account in enumerate(usages["account"].tolist()):
+        by_account[account].append(read_usage_row(usages, number))
+    later = ranges.copy()
+    is_divided = np.zeros(len(ranges), np.bool_)
+    for number in np.flatnonzero(
+        ranges["has_total"] & np.isin(ranges["account"], found.with_billings)
+    ).tolist():
+        account, start_ns, end_ns, total, *_ = ranges[number].item()
+        rows, shed = by_account[account], found.shed.get(account)
+        if shed is not None and end_ns <= shed.until_ns:
+            rows = [row for record in shed.records for row in record.rows]
+        rows = [
+            one
+            for one in rows
+            if one.cost and one.source in found.sources and start_ns <= one.last_ns < end_ns
+        ]
+        cut_ns = month_of(end_ns - 1, zone).start_ns
+        before = sum(one.cost for one in rows if one.last_ns < cut_ns)
+        after = sum(one.cost for one in rows if one.start_ns >= cut_ns)
+        if start_ns < cut_ns and before + after == read_int128(total):
+            ranges["end_ns"][number], ranges["total"][number] = cut_ns, _words_of(before)
+            later["start_ns"][number], later["total"][number] = cut_ns, _words_of(after)
+            is_divided[number] = True
+    return np.concatenate([ranges, later[is_divided]])
 
 
 def _applies_ns(found: _Snapshot, accounts: Rows) -> Rows:

@@ -83,8 +83,8 @@ class ResultRows:
         if asked.filters or times.start_ns < bounds[0] or bounds[-1] < times.end_ns:
             raise InvalidRequestError(
                 f"the spend from {rfc3339(times.start_ns)} to {rfc3339(times.end_ns)} can't be divided, "
-                "because raw events or daily totals were dropped or erased: ask for whole bills (`billed`), "
-                "without filters",
+                "because raw events or daily totals were dropped or erased: ask for whole months or bills "
+                "(`billed`), without filters",
                 code=ErrorCode.EVENTS_DROPPED,
                 details={"start_ns": times.start_ns, "end_ns": times.end_ns},
             )
