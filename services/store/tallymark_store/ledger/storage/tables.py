@@ -406,6 +406,15 @@ class Tables:
         found: Rows = self.grants[sorted_distinct(rows[self.side_rows_of(rows)["is_stale"] != 0])]
         return found
 
+    def add_usage_rows(self, offset: int, firsts: list[int]) -> Ints:
+        """Add a free usage row to the chain of each first grant, and return the rows' numbers."""
+        self._usages.ensure(len(self.usages) + len(firsts))  # only the undo logs have `_SPARE_ROWS`
+        self._native, added = None, list[int]()
+        for done in range(0, len(firsts), _SPARE_ROWS // 2):
+            native, batch = self.with_capacity(), firsts[done : done + _SPARE_ROWS // 2]
+            added += (core.add_usage_row(native, offset, first) for first in batch)
+        return np.array(added, np.int64)
+
     def make_stale(self, offset: int, firsts: Ints) -> None:
         """Flag some chains as needing a recount. `firsts` has the row of each chain's first grant."""
         done = 0

@@ -34,9 +34,7 @@ def apply_lowered_costs(
     if not rows:
         return
     draws.check_alerts(ledger, list(firsts), feature_index, offset, append_ns)
-    added = np.array(
-        [core.add_usage_row(tables.with_capacity(), offset, firsts[one.account]) for one in rows]
-    )
+    added = tables.add_usage_rows(offset, [firsts[one.account] for one in rows])
     usages = tables.usages
     # The rows' ranges are empty, so that no event goes to them before the recount has merged them.
     usages["start_ns"][added] = usages["end_ns"][added] = [one.first_ns for one in rows]
