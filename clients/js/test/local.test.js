@@ -153,7 +153,7 @@ test("a refusal holds if the server is silent once the shares are back", async (
   } });
   const count = await warm({ client: refusing, asked: one.asked }, metric);
   const taken = await refusing.take("a", metric, 2_000, { ...LOCAL, otherwise: true, timeoutMs: 1_000 });
-  assert.deepEqual([taken.allowed, taken.retryAfter > 0, await refusing.close(), await totalOf("a", metric)], [false, true, true, String(count)]);
+  assert.deepEqual([taken.allowed, taken.reason, await refusing.close(), await totalOf("a", metric)], [false, "limit_reached", true, String(count)]);
 });
 
 /** Serves an application that answers with the status in its path. Returns its server, and a function that asks it. */

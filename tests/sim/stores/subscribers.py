@@ -364,7 +364,7 @@ class Subscriber:
     def _check_order(self, alert: AlertRecord) -> None:
         """Check that no matching alert lies between this one and the one before."""
         start = self._next.get(alert.partition, self._since.get(alert.partition, 0))
-        if self._matching(alert.partition, start, alert.position + 1) != [alert]:
+        if self._matching(alert.partition, start, alert.position + 1) != [_as_logged(alert)]:
             raise SimulationError(f"ALERT-1: {self.name} was handed {alert} after position {start}")
         self._next[alert.partition] = alert.position + 1
 
@@ -479,12 +479,7 @@ class Subscribers:
             if fetch.since is None:
                 continue
             start = fetch.since.get(number, 0)
-            # These metrics have 0 decimals, which are unknown in the log and after a deletion.
-            found = [
-                msgspec.structs.replace(alert, decimals=alert.decimals or None)
-                for alert in batch.alerts
-                if alert.partition == number
-            ]
+            found = [_as_logged(alert) for alert in batch.alerts if alert.partition == number]
             expected = [
                 record
                 for record in crossings.between(start, end)
@@ -520,3 +515,8 @@ def _resolve(future: asyncio.Future[Any], body: bytes, error: BaseException | No
 
 def _lost(what: str, code: ErrorCode = ErrorCode.CLOSED) -> UnavailableError:
     return UnavailableError(f"the other end {what}", code=code)
+
+
+def _as_logged(alert: AlertRecord) -> AlertRecord:
+    """Return an alert without the 0 decimals that a store has added. Other decimals would be wrong."""
+    return msgspec.structs.replace(alert, decimals=alert.decimals or None)
