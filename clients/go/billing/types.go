@@ -554,7 +554,7 @@ type PaidCredits struct {
 	Outstanding string
 	// How many accounts have paid credits left.
 	Accounts int
-	// Whether each account with a paid grant has a closed bill for that instant.
+	// Whether the month is closed, and so is each paying account's bill with that instant.
 	IsFinal bool `json:"is_final"`
 }
 

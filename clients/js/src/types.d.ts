@@ -559,7 +559,7 @@ export interface PaidCredits {
   outstanding: Exact;
   /** How many accounts have paid credits left. */
   accounts: number;
-  /** Whether each account with a paid grant has a closed bill for that instant. */
+  /** Whether the month is closed, and so is each paying account's bill with that instant. */
   isFinal: boolean;
 }
 

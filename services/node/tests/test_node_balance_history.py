@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
-from tallymark import Allowance, Draw, Feature, InvalidRequestError, Plan, Rollover
+from tallymark import Allowance, AsyncClient, Draw, Feature, InvalidRequestError, Plan, Rollover
 from tallymark_documents.exports.rows import BALANCE_COLUMNS, balance_lines, csv_rows
 from tallymark_query.bills import balances
 from tallymark_store.calls.bills import balance_pages, histories, pages
@@ -111,6 +111,8 @@ async def test_paid_credits_are_read_at_the_end_of_the_calendar_month_whatever_t
         ("acme", "outstanding", "", "39", ""),
     ]
     await shop.go_to(6, 20)
+    await shop.client.close_bills("2041-05")
+    assert [await outstanding(shop, 4), await outstanding(shop, 5)] == [(0, 0, False), (39, 1, False)]
     await shop.client.close_bills("2041-06")
     await shop.use(3, at(5, 30))
     assert [await outstanding(shop, 5), await outstanding(shop)] == [(39, 1, True), (16, 1, False)]
@@ -291,3 +293,12 @@ async def test_the_entries_of_many_top_ups_are_bounded(shop, monkeypatch):
         await shop.client.grant("acme", "api", 10, paid=True)
         await shop.use(12)
     assert await told(shop, 5) == "0, grant 50*, grant 200*, used -240*, 10"
+
+
+@pytest.mark.long
+async def test_a_key_for_one_feature_sees_no_plan(shop):
+    await shop.client.subscribe("globex", "plain")
+    key = await shop.client.keys.create("partner", allow=["read"], metric_codes=["tallymark.grants.api"])
+    async with AsyncClient(shop.node.address, key=key.secret) as partner:
+        found = await partner.balance_history("globex", "api")
+    assert [(one.amount, one.plan) for one in (*found.entries, *found.sources)] == [(100, None)] * 2

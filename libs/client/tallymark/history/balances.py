@@ -25,6 +25,7 @@ class AsyncBalanceCalls(AsyncClusterCalls):
         feature: str,
         period: PeriodLike | str = "current",
         *,
+        with_plans: bool = True,
         timeout: float | None = None,
     ) -> BalanceHistory:
         """Return how an account's balance of a feature has changed in a billing month.
@@ -33,6 +34,7 @@ class AsyncBalanceCalls(AsyncClusterCalls):
             account: the account's name or number.
             feature: the feature's code.
             period: as for `bill`. If it selects several billing months, one history covers them all.
+            with_plans: whether entries name their plans. They never do for a key that is bound to metrics.
             timeout: in seconds, including retries.
 
         Raises:
@@ -40,7 +42,10 @@ class AsyncBalanceCalls(AsyncClusterCalls):
             InvalidRequestError: the month hasn't begun, or retention has deleted it.
         """
         asked = QueryBalances(
-            feature, months_of_argument(period), await self._number_to_read(account, timeout)
+            feature,
+            months_of_argument(period),
+            await self._number_to_read(account, timeout),
+            has_plans=with_plans,
         )
         page = await self._call_new(asked, BalancesPage, timeout, "query")
         (row,) = page.rows
@@ -76,12 +81,12 @@ class AsyncBalanceCalls(AsyncClusterCalls):
 
 
 async def balance_pages(
-    client: AsyncCalls, feature: str, month: str, timeout: float | None
+    client: AsyncCalls, feature: str, month: str, timeout: float | None, *, has_plans: bool = True
 ) -> AsyncIterator[BalancesPage]:
     """Iterate over the pages with all accounts' histories."""
     cursor = ""
     while True:
-        asked = QueryBalances(feature, months_of_argument(month), cursor=cursor)
+        asked = QueryBalances(feature, months_of_argument(month), cursor=cursor, has_plans=has_plans)
         yield (page := await client._call_new(asked, BalancesPage, timeout, "query"))
         if not (cursor := page.cursor):
             return

@@ -368,9 +368,9 @@ def _differences(
     return found
 
 
-async def balance_lines(client: AsyncClient, feature: str, month: str) -> Lines:
+async def balance_lines(client: AsyncClient, feature: str, month: str, *, has_plans: bool = True) -> Lines:
     """Yield the lines of all accounts' balances, with the `BALANCE_COLUMNS`."""
-    async for page in balance_pages(client, feature, month, None):
+    async for page in balance_pages(client, feature, month, None, has_plans=has_plans):
         yield [line for row in page.rows for line in _history_lines(row, feature, page)]
 
 

@@ -85,6 +85,7 @@ class QueryBalances(Call, QueryCall, frozen=True, tag="query_balances"):
     period: PeriodSpec
     account_id: int | None = None  # None: a page of all accounts; the period must name a month
     cursor: str = ""
+    has_plans: bool = True  # whether entries name their plans; never for a key that is bound to metrics
 
     rule = Rule(Right.READ, accounts=Accounts.ONE, metrics=Metrics.FEATURE, for_customers=True)
 

@@ -14,7 +14,15 @@ from typing import Final
 
 from tallymark_protocol.chunks.events import Body, seal
 from tallymark_protocol.errors import NotAllowedError
-from tallymark_protocol.messages import Call, FrameType, Message, MetricList, QueryBills, QuerySpend
+from tallymark_protocol.messages import (
+    Call,
+    FrameType,
+    Message,
+    MetricList,
+    QueryBalances,
+    QueryBills,
+    QuerySpend,
+)
 from tallymark_protocol.permissions import EVERYTHING, Permissions, Right
 from tallymark_protocol.totals.spend_rows import needs_metrics
 from tallymark_runtime.auth.access import allows_without_parsing, check_call, check_events
@@ -89,6 +97,8 @@ class CallersRights:
             )
             if not named and (message.covered is None or not covered.issuperset(message.covered)):
                 raise NotAllowedError("the key is bound to metrics: name them")
+        if isinstance(message, QueryBalances) and covered is not None and message.has_plans:
+            raise NotAllowedError("the key is bound to metrics, so it reads no plans")
         # Nearly all work needs the metrics' definitions. The routes that list them leave out those that a key
         # doesn't cover.
         if not isinstance(message, MetricList):

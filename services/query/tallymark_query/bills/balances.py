@@ -24,7 +24,7 @@ from tallymark_protocol.totals.bill_lines import sum_of_paid_credits
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_query.bills.cursors import next_cursor, position_of
 from tallymark_query.bills.dependencies import Surroundings
-from tallymark_runtime.server.handlers import handles
+from tallymark_runtime.server.handlers import Origin, handles
 
 _PAGE_S: Final = 1.0  # a soft limit; the caller asks again for the remaining accounts
 
@@ -40,7 +40,7 @@ class BalanceCalls:
         self._around, self._count, self._metric = around, partition_count, metric
 
     @handles
-    async def _answer_histories(self, call: QueryBalances) -> BalancesPage:
+    async def _answer_histories(self, call: QueryBalances, origin: Origin) -> BalancesPage:
         joins, account = self._around.joins.joins, call.account_id
         if account is None:
             partition, after = position_of(call.cursor, self._count, joins)
@@ -52,6 +52,8 @@ class BalanceCalls:
         name_of = await self._around.plan_names()
 
         def named(lines: list[Labelled]) -> list[Labelled]:
+            if not call.has_plans or origin.permissions.metrics is not None:
+                return [replace(one, plan="") for one in lines]
             return [replace(one, label=name_of(one.plan)) if one.plan else one for one in lines]
 
         return BalancesPage(

@@ -226,7 +226,10 @@ class _ViewReader:
         return views
 
     async def _history(self, code: str, month: str) -> BalanceHistoryDocument | None:
-        found = await self._unless_refused(self._client.balance_history(self._account, code, month), code)
+        read = self._client.balance_history(
+            self._account, code, month, with_plans=self._permissions.metrics is None
+        )
+        found = await self._unless_refused(read, code)
         return None if found is None else convert(BalanceHistoryDocument, found)
 
     def _kind_of(self, code: str, found: Entitlement) -> Literal["usage", "seats", "number", "switch"]:

@@ -58,7 +58,9 @@ async def read_balance_history(context: ApiContext, call: Call) -> Answer:
     """Read the history of an account's balance."""
     params: BalanceHistoryParams = call.params
     account = values.account(params.account)
-    found = await context.client.balance_history(account, params.feature, period_of(params))
+    found = await context.client.balance_history(
+        account, params.feature, period_of(params), with_plans=call.permissions.metrics is None
+    )
     return Answer(200, convert(BalanceHistoryDocument, found))
 
 
@@ -76,7 +78,13 @@ async def export_balance_histories(context: ApiContext, call: Call) -> Answer:
     Returns the same CSV file as `tallymark grants export`.
     """
     params: BalanceExportParams = call.params
-    lines = partial(balance_lines, context.client, params.feature, params.month)
+    lines = partial(
+        balance_lines,
+        context.client,
+        params.feature,
+        params.month,
+        has_plans=call.permissions.metrics is None,
+    )
     return await csv_answer(context, BALANCE_COLUMNS, [grants_metric(params.feature)], [lines])
 
 

@@ -26,7 +26,13 @@ from tallymark_protocol.messages import (
     QueryPaidCredits,
 )
 from tallymark_protocol.model import PeriodType
-from tallymark_protocol.periods.bill_periods import bill_periods, line_ranges, month_spec, named_month
+from tallymark_protocol.periods.bill_periods import (
+    bill_periods,
+    line_ranges,
+    month_number,
+    month_spec,
+    named_month,
+)
 from tallymark_protocol.periods.boundaries import Period, PeriodSpec, month_of, resolve
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.calls.bills.histories import Histories, MonthHistory
@@ -223,7 +229,8 @@ class BalancePages:
             [chain for chain in self._ledger.stale_chains() if chain[1] == self._feature_index]
         )
         now_ns, lefts = self._now_ns(), dict[int, int]()
-        time_ns, is_final = min(end_ns, now_ns), end_ns <= now_ns
+        closings = self._partition.fold.bills.closed.closings.get(month_number(end_ns - 1, self._zone), ())
+        time_ns, is_final = min(end_ns, now_ns), any(one.end.has_calendar for one in closings)
         if end_ns > now_ns:
             lefts, replayed = left_now(self._paid_grants(accounts, now_ns, ever=False))
         else:
