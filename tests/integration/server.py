@@ -14,6 +14,7 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from ready_made import ReadyMade
@@ -70,9 +71,12 @@ class Server:
         starts: the seconds of each start up to its `ready` line.
     """
 
-    def __init__(self, data: Path, *, log: Path, environment: dict[str, str] | None = None) -> None:
+    def __init__(
+        self, data: Path, *, log: Path, environment: dict[str, str] | None = None, options: Sequence[str] = ()
+    ) -> None:
         self.data = data
         self.log = log
+        self.options = options
         self.environment = ENVIRONMENT | {"TALLYMARK_API_PORT": str(own_port(7080))} | (environment or {})
         self.address = ""
         self.store = ""
@@ -105,7 +109,7 @@ class Server:
         inherited = {name: text for name, text in os.environ.items() if not name.startswith("TALLYMARK_")}
         command = [sys.executable, str(Path(__file__).parent / "dying_server.py"), str(self._death)]
         command += ["dev", "--host", self._host, "--port", str(self._port)]
-        command += ["--data-dir", str(self.data), "--partitions", str(PARTITIONS)]
+        command += ["--data-dir", str(self.data), "--partitions", str(PARTITIONS), *self.options]
         with self.log.open("a") as log:
             log.write(f"--- start {len(self.starts)}\n")
             log.flush()
