@@ -37,7 +37,9 @@ from tallymark_store.fold import rules
 from tallymark_store.replication import fitness
 
 from . import test_node_move as moves
-from .test_node_draws import Site, at
+from .test_node_draws import Site, at, no_background
+
+__all__ = ["no_background"]
 
 pytestmark = pytest.mark.ci
 
@@ -148,6 +150,24 @@ async def test_caps_count_the_lower_costs(shop):
     counts = {one.cap.code: one for one in await client.caps.list("acme")}
     assert counts["month"].used == await used(shop) == 178
     assert {one.value: one.used for one in counts["member"].values} == {"ann": 12, "bob": 10}
+
+
+@pytest.mark.usefixtures("no_background")
+@pytest.mark.parametrize("step", ["_read", "run"])
+async def test_a_monthly_cap_that_begins_during_a_backdating_counts_the_lower_costs(shop, monkeypatch, step):
+    client, original, runs = shop.client, getattr(run._Repricing, step), []
+    await client.caps.set("acme", "api", Cap("own", 5_000, "month"))
+
+    async def and_use(self, *arguments, **options):
+        found = await original(self, *arguments, **options)
+        runs.append(self)
+        if len(runs) == 2:  # the first is the preview
+            await client.ingest(call(1))
+        return found
+
+    monkeypatch.setattr(run._Repricing, step, and_use)
+    await client.features.update(priced(small=1), since=at(5, 1))
+    assert (await client.caps.list("acme"))[0].used == await used(shop) == 151
 
 
 async def test_what_arrives_while_the_events_are_priced_is_repriced_once(shop, monkeypatch):

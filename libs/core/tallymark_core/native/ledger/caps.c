@@ -238,7 +238,9 @@ static tm_tally current_tally(const tm_caps *caps, const tm_ledger *ledger, cons
     }
     tm_interval window = cap_window(caps, ledger, rule, event);
     if (!is_of_month) return (tm_tally){event->append_ns, window.end, 0};
-    return (tm_tally){window.start, window.end, month_usage(ledger, rule, event)};
+    /* A recount may lower the month's usage, and a count only rises to that usage. */
+    bool is_outdated = ledger->has_v14_alerts && awaits_recount(ledger, event);
+    return (tm_tally){window.start, window.end, is_outdated ? 0 : month_usage(ledger, rule, event)};
 }
 
 /* Whether an event, stored at `stored_ns`, happened too long before a count's window to be counted in it. */

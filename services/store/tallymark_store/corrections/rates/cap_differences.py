@@ -31,13 +31,22 @@ class CapDifferences:
         self._ledger, self._feature_index = ledger, feature_index
         self._sums: dict[Hashable, CappedDifference] = {}
         self._month_starts: dict[int, int] = {}  # of each account's running billing month
-        self.since_ns = TIME_END_NS
-        if ledger.caps is not None and feature_index in ledger.caps.feature_indexes:
-            counts = ledger.caps.counts.rows
-            is_running = (counts["end_ns"] > now_ns) & (counts["text"] <= TEXT_SHARED)
-            self.since_ns = int(counts["since_ns"][is_running].min(initial=now_ns))
-            if any(cap.every == "month" for cap in ledger.features[feature_index].feature.caps):
-                self.since_ns = min(self.since_ns, now_ns - WINDOW_NS_MAX)
+        self._now_ns = now_ns
+        self.since_ns = self._earliest_count_ns()
+        if any(cap.every == "month" for cap in ledger.features[feature_index].feature.caps):
+            self.since_ns = min(self.since_ns, now_ns - WINDOW_NS_MAX)
+
+    def _earliest_count_ns(self) -> int:
+        caps = self._ledger.caps
+        if caps is None or self._feature_index not in caps.feature_indexes:
+            return TIME_END_NS
+        counts = caps.counts.rows
+        is_running = (counts["end_ns"] > self._now_ns) & (counts["text"] <= TEXT_SHARED)
+        return int(counts["since_ns"][is_running].min(initial=self._now_ns))
+
+    def is_current(self) -> bool:
+        """Return whether `since_ns` still holds: a new monthly count has the earlier events of its month."""
+        return self.since_ns <= self._earliest_count_ns()
 
     def __len__(self) -> int:
         """Return the number of sums."""

@@ -216,6 +216,7 @@ class _Repricing:
             or self._ledger.loads.applied != self._applied_loads
             or partition.judged.erased.end != self._erased_end
             or not self._usage.is_current()
+            or not self._caps.is_current()
         ):
             raise _outdated()
 
@@ -329,7 +330,7 @@ def _with_future(end_ns: int) -> int:
 
 
 def _outdated() -> UnavailableError:
-    return UnavailableError("rates, loads or accounts have changed while the events were priced: try again")
+    return UnavailableError("rates, loads, caps or accounts changed while the events were priced: try again")
 
 
 def _too_large() -> InvalidRequestError:
