@@ -203,12 +203,15 @@ async def test_usage_that_needs_erased_events_is_one_row(site):
 async def test_an_erased_account_keeps_its_cost_when_a_rate_is_dated_back(site):
     await site.define(models=["small", "large"])
     await site.go_to(5, 9)
-    for account in (1, 2):
+    for account in (1, 2, 3):
         await site.use("large", 1, at(5, 5, 9), account)
     await site.client.accounts.erase(2)
     await site.client.features.update(feature(large=4), since=at(5, 3))
-    for period in (MAY, (at(5, 2), at(5, 8))):
-        assert await site.split("account", account=None, period=period) == {"1": 4, "2": 10}
+    await site.client.accounts.erase(3)
+    await site.client.features.update(feature(large=3), since=at(5, 3))
+    for period in (MAY, (at(5, 5, 6), at(5, 8))):  # from cells, and from raw events
+        found = await site.split("account", account=None, period=period, filters={"model": "large"})
+        assert found == {"1": 3, "2": 10, "3": 4}
 
 
 async def test_a_deleted_metric_keeps_its_part_of_the_total(site):

@@ -6,8 +6,10 @@ don't determine the exact cost. Spend, what-if and the ledger's measurements all
 
 from __future__ import annotations
 
+import copy
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -25,7 +27,8 @@ from tallymark_store.fold.reads.account_totals import Ints
 from tallymark_store.fold.spilled_copies import spilled_copies
 from tallymark_store.fold.tables.state_arrays import StateArrays
 from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.features.versions import OWN_EVENTS, UsageSlot
+from tallymark_store.ledger.features.draw_tables import SlotDraws, draw_tables
+from tallymark_store.ledger.features.versions import OWN_EVENTS, UsageSlot, Versions
 
 INEXACT: Final = 1  # the core's COST_INEXACT
 DAY_NS_MAX: Final = DAY_NS + DAY_NS // 12  # a day is longer when daylight saving time ends
@@ -84,15 +87,26 @@ class DailyCosts:
                         CostSlot(usage, slot),
                         (one.slot, slot, -1, hidden),
                     )
-        self._rates = core.structures["feature_rates"](
-            **ledger.metrics.draw_tables._asdict(),
+        self._rates_of = partial(
+            core.structures["feature_rates"],
             sources=sources,
             source_count=len(sources),
             feature=feature_index,
         )
+        self._rates = self._rates_of(**ledger.metrics.draw_tables._asdict())
         self.zones: list[ZoneTable] = [schemas.record(slot).zone for slot in self._folded_slots()]
         starts = ledger.versions.recount_starts.values()
         self.legacy_ns = max((one.append_ns for one in starts if one.has_opening_balance), default=0)
+
+    def at_rates(self, versions: Versions) -> DailyCosts:
+        """Return a copy with other rates of the same metrics."""
+        draws = {
+            slot: SlotDraws(versions.rates[one.usage.metric_uid], not one.usage.has_values)
+            for slot, one in self.slots.items()
+        }
+        found, tables = copy.copy(self), draw_tables(draws, max(draws, default=0) + 1)
+        found._rates = self._rates_of(**tables._asdict())  # noqa: SLF001 - a copy of this object
+        return found
 
     def _folded_slots(self) -> list[int]:
         return [slot for slot in self.slots if slot < self._fold.schemas.count]
@@ -137,8 +151,8 @@ class DailyCosts:
 
         yield from batches(fold.state.arrays)
         for slot in self._folded_slots():
-            for copy in spilled_copies(fold, day_kind(slot), first_ns, end_ns):
-                yield from batches(copy)
+            for spilled in spilled_copies(fold, day_kind(slot), first_ns, end_ns):
+                yield from batches(spilled)
 
     def without_unapplied_loads(self, rows: Ints, months_of: Callable[[int], AccountMonths]) -> Ints:
         """Return the costs without those of loads that don't count, and flag days that count in part."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
+from copy import copy as shallow_copy
 from functools import cached_property
 
 import numpy as np
@@ -21,7 +22,7 @@ from tallymark_store.corrections.event_reader import event_pages, value_pages
 from tallymark_store.corrections.plans import Overlay, overlay_of
 from tallymark_store.corrections.work import Tools
 from tallymark_store.fold.reads.account_totals import Ints
-from tallymark_store.ledger.features.versions import BEFORE_TRACKING
+from tallymark_store.ledger.features.versions import BEFORE_TRACKING, Versions
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.daily_costs import CostSlot
 from tallymark_store.queries.raw_reads import Window
@@ -49,6 +50,12 @@ class EventCosts:
         self._tools, self._partition, self._feature_index = tools, partition, feature_index
         self._slots, self._groups = slots, groups
         self._versions, self._schemas = partition.judged.ledger.versions, partition.judged.schemas
+
+    def at_rates(self, versions: Versions) -> EventCosts:
+        """Return a copy with other rates of the same metrics."""
+        found = shallow_copy(self)
+        found._versions = versions  # noqa: SLF001 - a copy of this object
+        return found
 
     @cached_property
     def overlay(self) -> Overlay:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
-from itertools import pairwise
+from itertools import pairwise, product
 from typing import Final
 
 import numpy as np
@@ -27,6 +27,7 @@ from tallymark_store.corrections.work import Tools
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.billing.corrections import are_among
 from tallymark_store.fold.reads.account_totals import Ints
+from tallymark_store.ledger.features.versions import Versions
 from tallymark_store.ledger.storage.tables import Rows
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.daily_costs import DAY_NS_MAX, INEXACT, DailyCosts, days_kept_ns
@@ -81,11 +82,10 @@ class Split:
             if rate.feature_index == feature_index
         ]
         self._erased = partition.judged.erased
-        self._backdated = ledger.versions.backdated_times(feature_index) if self._erased.end else []
+        self._versions, self._backdatings = ledger.versions, np.array([*ledger.backdated_rates], np.int64)
         self._sums: Sums
         self._times = Period(0, 0)
-        self._void_cells: defaultdict[int, list[Ints]] = defaultdict(list)  # these four are by slot
-        self._dearer: defaultdict[int, list[Ints]] = defaultdict(list)
+        self._void_cells: defaultdict[int, list[Ints]] = defaultdict(list)  # these three are by slot
         self._doubtful: defaultdict[int, list[Ints]] = defaultdict(lambda: [_NO_DAYS])
         self._lost: defaultdict[int, list[Ints]] = defaultdict(lambda: [_NO_DAYS])
 
@@ -94,18 +94,10 @@ class Split:
     def add_cells(self, sums: Sums, times: Period) -> None:
         """Add the day cells of some times to sums, which the later steps complete. Call it in a thread."""
         self._sums, self._times = sums, times
-        starts, costs = (times.start_ns - DAY_NS_MAX, times.end_ns), self._costs
-        batches = costs.of_all(*starts)
-        if self._accounts:
-            batches = (
-                rows
-                for one in self._accounts
-                for slot in self._slots
-                for rows in costs.of_account(one, slot, *starts)
-            )
+        costs = self._costs
         outdated = list(self._outdated_cells())
         apart = [slot for slot, one in costs.slots.items() if one.voids >= 0 or slot not in self._slots]
-        for batch in filter(len, batches):
+        for batch in filter(len, self._day_costs(times.start_ns - DAY_NS_MAX, times.end_ns)):
             for accounts, (start_ns, end_ns) in outdated:
                 chosen = _overlap(batch, start_ns, end_ns)
                 if accounts is not None:
@@ -116,13 +108,41 @@ class Split:
                 )
             rows = costs.without_unapplied_loads(batch, self._fold.billings.months_of)
             rows[:, Cost.GROUP] = self.groups.of_cells(self._fold, rows[:, Cost.GROUP].copy())
-            self._note_former_rates(rows)
             for slot in apart:
                 if (chosen := rows[:, Cost.SLOT] == slot).any():
                     if slot in self._slots:
                         self._void_cells[slot].append(rows[chosen])
                     rows = rows[~chosen]
             self._add_days(rows)
+
+    def _missed_backdatings(self, accounts: Ints) -> Ints:
+        """Return for each account how many backdatings of rates have skipped it, because it was erased."""
+        offsets = self._erased.offsets_of(accounts.astype(np.uint64))
+        return np.where(offsets < 0, 0, len(self._backdatings) - self._backdatings.searchsorted(offsets))
+
+    def _rates_without(self, missed: int) -> Versions:
+        return self._versions.with_first_backdatings(len(self._backdatings) - missed)
+
+    def _day_costs(self, first_ns: int, end_ns: int) -> Iterator[Ints]:
+        """Yield the costs of the days that start in a range, each at the rates of its account."""
+
+        def of_accounts(costs: DailyCosts, accounts: list[int]) -> Iterator[Ints]:
+            for account, slot in product(accounts, self._slots):
+                yield from costs.of_account(account & limits.ACCOUNT_ID_MAX, slot, first_ns, end_ns)
+
+        costs, skipped = self._costs, np.zeros(0, np.int64)
+        for rows in of_accounts(costs, self._accounts) if self._accounts else costs.of_all(first_ns, end_ns):
+            if self._erased.end and len(self._backdatings):
+                has_missed = self._missed_backdatings(rows[:, Cost.ACCOUNT]) > 0
+                skipped = sorted_distinct(skipped, rows[has_missed, Cost.ACCOUNT])
+                yield rows[~has_missed]
+            else:
+                yield rows
+        missed = self._missed_backdatings(skipped)
+        for count in sorted_distinct(missed).tolist():
+            yield from of_accounts(
+                costs.at_rates(self._rates_without(count)), skipped[missed == count].tolist()
+            )
 
     def _outdated_cells(self) -> Iterator[tuple[Ints | None, tuple[int, int]]]:
         """Yield the accounts and times whose cells differ from the ledger; None is all accounts."""
@@ -142,15 +162,10 @@ class Split:
             elif len(one.values) or are_among(one.covered, differing).any():
                 yield np.fromiter(one.accounts, np.uint64).view(np.int64), one.times
 
-    def _note_former_rates(self, rows: Ints) -> None:
-        """Note the days that may have cost more than their cells say: a backdating skips erased accounts."""
-        for times in self._backdated:
-            some = rows[_overlap(rows, times.start_ns, times.end_ns)]
-            some = some[self._erased.offsets_of(some[:, Cost.ACCOUNT].astype(np.uint64)) >= 0]
-            _append_days(self._dearer, some)
-
     def _add_days(self, rows: Ints) -> None:
-        _append_days(self._doubtful, self._sums.add(rows))
+        doubtful = self._sums.add(rows)
+        for slot in sorted_distinct(doubtful[:, Cost.SLOT]).tolist():
+            self._doubtful[slot].append(doubtful[doubtful[:, Cost.SLOT] == slot][:, _DAY])
 
     # ------------------------------------------------------------ raw events
 
@@ -167,7 +182,9 @@ class Split:
             if self._folded < self._end:
                 account = self._accounts[0] if len(self._accounts) == 1 else None
                 times = self._times.start_ns, min(self._times.end_ns + _AHEAD_NS, TIME_END_NS)
-                async for rows, starts in self._read(slot, Window(account, times, (self._folded, self._end))):
+                async for rows, starts in self._read(
+                    self._events, slot, Window(account, times, (self._folded, self._end))
+                ):
                     self._sums.add(_at_times(rows, np.maximum(rows[:, Cost.FIRST_NS], starts)))
 
     async def move_early_events(self, ranges: Rows) -> None:
@@ -190,9 +207,9 @@ class Split:
                 self._sums.add(np.concatenate([counted[has_moved], rows[has_moved]]))
 
     def lost_days(self) -> dict[int, list[Period]]:
-        """Return by account the days whose cost only the ledger knows."""
+        """Return the lost days by account."""
         found: dict[int, list[Period]] = {}
-        for slot, lost in (*self._lost.items(), *self._dearer.items()):
+        for slot, lost in self._lost.items():
             days = np.concatenate(lost)
             periods = {one: Period(*self._schemas.day_of(slot, one)) for one in set(days[:, 1].tolist())}
             for account, start_ns in days.tolist():
@@ -209,7 +226,18 @@ class Split:
             is_erased = self._erased.offsets_of(days[:, 0].astype(np.uint64)) >= 0
             lost.append(days[is_erased])
             days = days[~is_erased]
-        accounts, wanted = sorted_distinct(days[:, 0]).tolist(), _DaySet(days)
+        missed = self._missed_backdatings(days[:, 0])
+        for count in sorted_distinct(missed).tolist():
+            events = self._events.at_rates(self._rates_without(count)) if count else self._events
+            wanted = _DaySet(days[missed == count])
+            for window in self._windows(slot, days[missed == count], length_ns, end, lost):
+                async for rows, starts in self._read(events, slot, window):
+                    chosen = await self._tools.offload(wanted.has, rows[:, Cost.ACCOUNT], starts)
+                    yield rows[chosen], starts[chosen]
+
+    def _windows(self, slot: int, days: Ints, length_ns: int, end: int, lost: list[Ints]) -> Iterator[Window]:
+        """Yield the windows for `_read_days`, which may have other accounts' events too."""
+        accounts = sorted_distinct(days[:, 0]).tolist()
         for account in accounts if len(accounts) <= SEPARATE_SCANS_MAX else [None]:
             own = days if account is None else days[days[:, 0] == account]
             windows: list[Window] = []
@@ -222,10 +250,7 @@ class Split:
                     windows[-1] = window._replace(times=(windows[-1].times[0], times[1]))
                 else:
                     windows.append(window)
-            for window in windows:
-                async for rows, starts in self._read(slot, window):
-                    chosen = await self._tools.offload(wanted.has, rows[:, Cost.ACCOUNT], starts)
-                    yield rows[chosen], starts[chosen]
+            yield from windows
 
     def _is_kept(self, slot: int, window: Window) -> bool:
         try:
@@ -236,9 +261,9 @@ class Split:
             return False
         return True
 
-    async def _read(self, slot: int, window: Window) -> AsyncIterator[tuple[Ints, Ints]]:
+    async def _read(self, events: EventCosts, slot: int, window: Window) -> AsyncIterator[tuple[Ints, Ints]]:
         """Yield the costs of the events that count, at the times when they drew, and their days' starts."""
-        async for page in self._events.read(slot, window):
+        async for page in events.read(slot, window):
             page[:, Cost.FLAGS] = self._day_starts(slot, page[:, Cost.LAST_NS])  # kept through the selection
             drawn = _at_times(page, page[:, Cost.FIRST_NS])
             rows = self._costs.without_unapplied_loads(drawn, self._fold.billings.months_of)
@@ -258,11 +283,6 @@ class Split:
 def _overlap(rows: Ints, start_ns: int, end_ns: int) -> Rows:
     """Return which costs are of days that may overlap a range."""
     return (rows[:, Cost.FIRST_NS] < end_ns) & (rows[:, Cost.FIRST_NS] > start_ns - DAY_NS_MAX)
-
-
-def _append_days(by_slot: defaultdict[int, list[Ints]], rows: Ints) -> None:
-    for slot in sorted_distinct(rows[:, Cost.SLOT]).tolist():
-        by_slot[slot].append(rows[rows[:, Cost.SLOT] == slot][:, _DAY])
 
 
 def _at_times(rows: Ints, times_ns: Ints) -> Ints:

@@ -171,6 +171,7 @@ class Versions:
                 switched_ns = max(since_ns, self.recount_starts[feature_index].append_ns)
                 self.debt_switches.setdefault(feature_index, []).append(switched_ns)
         self._backdated = list(backdated)
+        self._logged_rates = dict(self.rates)
         for one in self._backdated:
             self._lower_rates(one)
 
@@ -208,10 +209,13 @@ class Versions:
         found._lower_rates(backdated)
         return found
 
-    def backdated_times(self, feature_index: int) -> list[Period]:
-        """Return the event times to which rates of a feature were dated back."""
-        own = (one for one in self._backdated if self._feature_indexes[one.feature] == feature_index)
-        return [Period(one.since_ns, one.until_ns) for one in own]
+    def with_first_backdatings(self, count: int) -> Versions:
+        """Return a copy that lacks all backdated rates but the first `count`."""
+        found = copy.copy(self)
+        found.rates = dict(self._logged_rates)
+        for one in self._backdated[:count]:
+            found._lower_rates(one)
+        return found
 
     def rates_between(self, metric_uid: int, start_ns: int, end_ns: int) -> Iterator[tuple[Period, Rate]]:
         """Yield a metric's rates with their event times, cut to a range."""
