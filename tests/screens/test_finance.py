@@ -143,7 +143,11 @@ async def test_the_total_has_all_bills_and_a_lowered_rate_adjusts_them(world, mo
     has(await page.click("acme"), "AI usage by model $11.50", "large $10.00", "small $1.50")
 
     await page.go(f"{base}#/plans")
-    await submit(page, "Change", "Change the feature", {"tokens otherwise": "5000", "since": "2040-01-02"})
+    values = {"tokens otherwise": "5000", "since": "2040-01-02", "only": "other"}
+    await submit(page, "Change", "Change the feature", values)
+    await page.text_with("has no such rate")
+    await submit(page, "Change", "Change the feature", values | {"only": "otherwise"})
+    await page.text_with("otherwise, from $10.00 per million to $5.00 per million")
     has(await page.text_with("can't be undone"), "12 accounts by $8.34", "11 closed bills")
     assert (await client.spend("acme", "ai", "2040-01")).used == 11_500_001_500
     await confirm(page, "Change the feature")

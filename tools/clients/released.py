@@ -175,6 +175,7 @@ TYPESCRIPT: Final = {
     "BalanceHistory": TsType("BalanceHistoryDocument"),
     "BalanceSource": TsType("BalanceSource"),
     "Backdating": TsType("BackdatingDocument"),
+    "LoweredRate": TsType("LoweredRateDocument"),
     "Bill": TsType("BillDocument"),
     "Cap": TsType("CapDocument", is_generic=True),
     "CapState": TsType("CapStateDocument", extends="CapUsage"),

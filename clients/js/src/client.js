@@ -530,14 +530,15 @@ export class Client {
   features = {
     ...this.#definitions("features"),
     update: async (feature, options) => {
-      const { since, ...others } = typeof options === "object" ? options ?? {} : {}; // `map` passes an index
+      const { since, only, ...others } = typeof options === "object" ? options ?? {} : {}; // `map` passes an index
       checkNone(others);
+      if (since === undefined && only !== undefined) throw invalid("`only` chooses the rates to date back, so it requires `since`");
       if (since === undefined) return this.#definitions("features").update(feature);
-      await this.features.backdate(feature, since);
+      await this.features.backdate(feature, since, { only });
       return this.features.get(feature.code);
     },
-    backdate: async (feature, since, { preview, ...options } = {}) =>
-      this.#write(`/v1/features/${segment(feature.code, "code")}/backdate`, { document: { feature, since, preview } }, options),
+    backdate: async (feature, since, { only, preview, ...options } = {}) =>
+      this.#write(`/v1/features/${segment(feature.code, "code")}/backdate`, { document: { feature, since, only, preview } }, options),
   };
   keys = { token: async (account, options = {}) => (await this.#post("/v1/tokens", { ...options, account: named(account) === null ? null : String(account) })).token };
 

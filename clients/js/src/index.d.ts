@@ -309,9 +309,9 @@ export interface Definitions<T, Stored = T> {
 
 export interface Features extends Definitions<Feature> {
   /** Replaces the definition. With `since`, lower rates apply from that time on, as in `backdate`. */
-  update(feature: Feature, options?: { since?: Date | string }): Promise<Feature>;
-  /** Replaces the definition, and dates its lower rates back. Closed bills get adjustments. This can't be undone, and a retry is safe. */
-  backdate(feature: Feature, since: Date | string, options?: WriteOptions & { preview?: boolean }): Promise<Backdating>;
+  update(feature: Feature, options?: { since?: Date | string; only?: string[] }): Promise<Feature>;
+  /** Replaces the definition, and dates its lower rates back, or `only` those of some values. Closed bills get adjustments. This can't be undone, and a retry is safe. */
+  backdate(feature: Feature, since: Date | string, options?: WriteOptions & { only?: string[]; preview?: boolean }): Promise<Backdating>;
 }
 
 /** An `update` stores a new version, and subscribers keep their version until you `migrate` them. A plan with subscribers can't be deleted. */

@@ -132,10 +132,24 @@ export interface Backdating {
   closedBills: number;
   /** The number of erased accounts with usage in that time, which keeps its cost. */
   erasedAccounts: number;
+  /** The first 100 rates that get lower, by metric and value. */
+  lowered: LoweredRate[];
+  /** The number of all rates that get lower. */
+  loweredCount: number;
   /** The metrics that also have a higher rate than before, which isn't dated back. */
   raised: string[];
   /** Whether nothing was changed. */
   isPreview: boolean;
+}
+
+/** A rate that is dated back. Rates are whole numbers, as in a draw. */
+export interface LoweredRate {
+  metric: string;
+  /** The dimension's value, or "otherwise", or "all" for a flat rate. */
+  value: string;
+  /** The highest rate that such events had in that time. */
+  former: number;
+  rate: number;
 }
 
 /** An account's quantities for one of its billing periods, without prices. */

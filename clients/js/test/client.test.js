@@ -391,6 +391,10 @@ test("a lower rate is dated back", async () => {
   const { accounts, amount, closedBills } = await admin.features.backdate(at(2), since, { preview: true });
   assert.deepEqual([accounts, amount, closedBills], [1, "24", 0]);
   await assert.rejects(admin.features.update(at(2), { since, preview: true }), /preview/);
+  await assert.rejects(admin.features.update(at(2), { since, only: ["small"] }), /no such rate/);
+  await assert.rejects(admin.features.update(at(2), { only: ["all"] }), /requires `since`/);
+  const { lowered } = await admin.features.backdate(at(2), since, { only: ["repriced:all"], preview: true });
+  assert.deepEqual(lowered, [{ metric: "repriced", value: "all", former: 10, rate: 2 }]);
   assert.equal((await admin.features.update(at(2), { since })).draws[0].rate, 2);
   assert.equal((await admin.entitlement("early", "repriced")).left, "94");
 });

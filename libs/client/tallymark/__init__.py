@@ -26,7 +26,7 @@ Use `AsyncClient` in asyncio code, and `Client`, which has the same methods, in 
 #     hosts.py       how the programs that host a client fork, exit and run threads
 
 from tallymark import _former_paths
-from tallymark.answers.backdating import Backdating
+from tallymark.answers.backdating import Backdating, LoweredRate
 from tallymark.answers.balances import BalanceEntry, BalanceHistory, BalanceSource, PaidCredits
 from tallymark.answers.bills import AdjustmentLine, Bill, Closed, UsageLine
 from tallymark.answers.caps import CapState, CapUsage
@@ -232,6 +232,7 @@ __all__ = [
     "LoadRepeats",
     "LoadState",
     "LoadVersion",
+    "LoweredRate",
     "MetricSchema",
     "Metrics",
     "Migration",

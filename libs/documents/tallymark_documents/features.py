@@ -7,7 +7,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from tallymark import Backdating, Draw, Feature, Unit
+from tallymark import Backdating, Draw, Feature, LoweredRate, Unit
 from tallymark_documents.amounts import AMOUNT, amount_of
 from tallymark_documents.caps import CapDocument, caps_of
 from tallymark_documents.fields.conversion import convert
@@ -66,9 +66,19 @@ class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
     markup_in_rates: float | UnsetType | None = UNSET
 
 
+@mirrors(LoweredRate)
+class LoweredRateDocument(msgspec.Struct):
+    """A rate that is dated back. Rates are whole numbers, as in a draw."""
+
+    former: int  # The highest rate that such events had in that time.
+    rate: int
+
+
 @mirrors(Backdating, without=["decimals"])
 class BackdatingDocument(msgspec.Struct):
     """What backdated rates have changed, or would change."""
+
+    lowered: list[LoweredRateDocument]
 
 
 def backdating_document(found: Backdating) -> BackdatingDocument:

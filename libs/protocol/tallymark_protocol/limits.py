@@ -154,6 +154,7 @@ LOAD_NAME_BYTES_MAX = 128
 LOAD_VERSIONS_MAX = 8  # staged versions of a load; the oldest one goes first
 CORRECTIONS_MAX = 100_000  # of a partition
 CORRECTION_EVENTS_MAX = 1_000_000  # that one correction covers in a partition
+BACKDATED_RATES_LISTED_MAX = 100  # in the result of a backdating
 BACKDATED_SUMS_MAX = 100_000  # usage rows and counts of caps that backdated rates change in a partition
 CORRECTED_EVENTS_MAX = 20_000_000  # that the corrections in force cover in a partition
 CORRECTION_NAME_BYTES_MAX = 128  # also of its author, and of the reference that settles an adjustment

@@ -56,6 +56,7 @@ VALUES = {
     "markup_in_rates": 20,
     "metrics": ["secrets"],
     "on_upgrade": "prorated",
+    "only": ["all"],
     "period": "all",
     "place": "0:0",
     "previewed": {"start": PAST, "end": None},

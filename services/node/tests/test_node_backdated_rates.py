@@ -19,6 +19,7 @@ from tallymark import (
     Event,
     Feature,
     InvalidRequestError,
+    LoweredRate,
     MetricSchema,
     NotFoundError,
     PeriodType,
@@ -95,6 +96,36 @@ async def test_a_model_that_was_shipped_before_its_rate_gets_that_rate(shop):
     await shop.client.ingest([call(7, at(5, 10)), call(1, at(5, 9, 23))])
     await shop.client.void("acme", "calls", id="first")
     assert await used(shop) == 57 + 40
+
+
+async def test_an_earlier_cut_of_another_rate_is_dated_back_only_on_purpose(shop, monkeypatch):
+    features, since, both = shop.client.features, at(5, 10), priced(large=8, small=1)
+    await shop.client.ingest(call(10, at(5, 11), "large"))
+    await features.update(priced(large=8))
+    await shop.go_to(5, 14)
+    for options, text in (
+        ({"since": since}, r'calls:large from 10 to 8\. .* only=\["small"\]'),
+        ({"since": since, "only": ["small", "smal"]}, "'smal', but"),
+        ({"since": since, "only": []}, "is empty"),
+        ({"since": since, "only": [1]}, "list of strings"),
+        ({"only": ["small"]}, "requires `since`"),
+    ):
+        with pytest.raises(InvalidRequestError, match=text):
+            await features.update(both, **options)
+    assert (await features.get("api"), await used(shop)) == (priced(large=8), 1_600)
+    for lowered in ([LoweredRate("calls", "small", 10, 1)], []):
+        assert (await features.backdate(both, since, only=["small"])).in_units.lowered == lowered
+        assert (await features.get("api"), await used(shop)) == (both, 250)
+    await shop.client.ingest([call(1, at(5, 11), model) for model in ("small", "large", "other")])
+    assert await used(shop) == 250 + 21
+
+    found = await features.backdate(both, since)
+    assert (found.lowered, found.amount) == ([LoweredRate("calls", "large", 10, 8)], 22)
+    monkeypatch.setattr(limits, "BACKDATED_RATES_LISTED_MAX", 1)
+    found = await features.backdate(priced(0), since, preview=True)
+    assert found.lowered == [LoweredRate("calls", "otherwise", 10, 0)]
+    found = await features.backdate(priced(0, small=0), since, preview=True)
+    assert (len(found.lowered), found.lowered_count) == (1, 2)
 
 
 async def test_no_event_gets_dearer(shop, caplog):
@@ -414,5 +445,10 @@ def test_the_command_previews_and_asks(server, tally):
     assert "requires --since" in tally(*update, "calls=5", "--dry-run", status=2).stderr
     assert "higher rates of calls aren't dated back" in tally(*update, "calls=20", *since, "--yes").stdout
     tally(*update, "calls=1")
+    small = (*update, "calls=1", "--rate", "calls/model/small=0")
+    assert "pass --only small" in tally(*small, *since, "--yes", status=2).stderr
+    assert "--only requires --since" in tally(*small, "--only", "small", status=2).stderr
+    shown = tally(*small, *since, "--only", "small", "--dry-run").stdout
+    assert shown.startswith("calls:small from $0.20 to $0.00 each\nthe usage")
     found = json.loads(tally("features", "backdate", "api", *since, "--yes", "--json").stdout)
     assert (found["amount"], found["is_preview"]) == ("13.5", False)

@@ -48,13 +48,17 @@ class Usage:
         """The properties as they are sent."""
         return {"model": self.model} | ({"member": self.member} if self.member else {})
 
+    def rate_key(self, rates: Rates) -> str:
+        """Return which of some rates applies to the event."""
+        if self.metric == COUNT:
+            return COUNT
+        return next(one for one in (self.model, self.member, OTHERWISE) if one in rates)
+
     def cost(self, rates: Rates) -> int:
         """Return what the event costs at some rates."""
         if self.metric == COUNT:
             return rates.get(COUNT, 0)
-        return max(self.value, 0) * next(
-            rates[one] for one in (self.model, self.member, OTHERWISE) if one in rates
-        )
+        return max(self.value, 0) * rates[self.rate_key(rates)]
 
 
 class Lowering(NamedTuple):
@@ -63,6 +67,7 @@ class Lowering(NamedTuple):
     span: Span
     rates: Rates
     accounts: tuple[str, ...]  # those that weren't erased by then
+    chosen: list[str]  # the keys of the rates that are dated back
 
 
 @dataclass
@@ -233,7 +238,7 @@ class Facts:
             for one in self.lowerings
             if one.span[0] <= event.time < one.span[1]
             and event.account in one.accounts
-            and (event.metric != COUNT or COUNT in one.rates)
+            and event.rate_key(one.rates) in one.chosen
         ]
         return min(map(event.cost, (own, *later)))
 

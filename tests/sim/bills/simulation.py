@@ -55,7 +55,7 @@ from ..world.loop import MILLISECOND, SECOND, SimulationError
 from .balances import BalanceCheck
 from .calendars import DAY, HOUR, MINUTE, TICK, Span
 from .histories import History, done
-from .model import COPY, COUNT, DEFAULT_PLAN, FEATURE, METRICS, MODELS, Drawn, Lowering, Rates
+from .model import COPY, COUNT, DEFAULT_PLAN, FEATURE, METRICS, MODELS, OTHERWISE, Drawn, Lowering, Rates
 from .plan_lines import expected_plan_lines, found_plan_lines
 from .plan_steps import COMMITMENTS, GROUPS, draw_version, plan_of
 from .rates import draw_rates, draws_of
@@ -232,7 +232,7 @@ class BillSimulation(RoundSimulation):
 
     async def _change_rates(self) -> None:
         """Change the rates from now on, and perhaps lower them from an earlier instant on."""
-        rng, rates, options = self.rng, self._draw_rates(), {}
+        rng, rates, options = self.rng, self._draw_rates(), dict[str, Any]()
         keeps_draws = COUNT in rates or COUNT not in self._rates[-1][1]
         self._rates.append((self._now, rates))
         self._counts["new_rates"] += 1
@@ -243,9 +243,16 @@ class BillSimulation(RoundSimulation):
                 (time, time + TICK, time.replace(hour=0, minute=0, second=0))
             )
             self._counts["lowered_rates"] += 1
+            chosen = list(rates)
+            # Without `only`, an update that keeps some of the rates may be refused.
+            if rates.items() & self._rates[-2][1].items() or rng.random() < 0.5:
+                chosen = rng.sample(chosen, rng.randint(1, len(chosen)))
+                names = {COUNT: "count:all", OTHERWISE: "otherwise" if draws_of(rates)[0].by else "sum:all"}
+                options["only"] = [names.get(key, key) for key in chosen]
+                self._counts["chosen_rates"] += 1
             for history in self._histories:
                 accounts = history.facts.accounts[: 2 - history.is_erased]
-                history.facts.lowerings.append(Lowering((since, self._now), rates, accounts))
+                history.facts.lowerings.append(Lowering((since, self._now), rates, accounts, chosen))
         self.trace("finance", "changes the rates to %s at %s, %s", rates, self._now, options)
         await done(self._client.features.update, self._feature(), **options)
 

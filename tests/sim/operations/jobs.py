@@ -161,22 +161,23 @@ class Joining(Job):
 
 
 class Backdating(Job):
-    """A rate is lowered for earlier usage of all partitions."""
+    """One of two lowered rates is dated back for the usage of all partitions."""
 
     async def prepare(self, client: AsyncClient) -> None:
         await _create(client, "images")
-        await client.features.create(Feature("studio", [Draw("images", 10)]))
+        await _create(client, "clips")
+        await client.features.create(Feature("studio", [Draw("images", 10), Draw("clips", 10)]))
         for account in ACCOUNTS:
             await client.grant(account, "studio", 100, starts_at=self.used_ns, id="pack")
         await self._use(client, "images", 1, 2)
+        await self._use(client, "clips", 1)
+        cheaper = Feature("studio", [Draw("images", 4), Draw("clips", 8)])
         found = (await client._call(messages.FeatureList(), messages.FeaturesResult, None)).found["studio"]
-        self.requests = [
-            messages.BackdateRequest(Feature("studio", [Draw("images", 4)]), found, self.used_ns)
-        ]
+        self.requests = [messages.BackdateRequest(cheaper, found, self.used_ns, only=["images:all"])]
 
     async def problem(self, client: AsyncClient, ended: int) -> str:
         left = {(await client.entitlement(account, "studio")).left for account in ACCOUNTS}
-        return "" if left == {88 if ended else 70} else f"the accounts have {left} credits left"
+        return "" if left == {78 if ended else 60} else f"the accounts have {left} credits left"
 
 
 class Settling(Job):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from typing import Any, Final
 
 from tallymark.answers.backdating import Backdating, backdating_of
@@ -16,7 +17,7 @@ from tallymark.connections.calls import AsyncCalls
 from tallymark.connections.gateways import details_repeated
 from tallymark_protocol.amounts import with_decimals
 from tallymark_protocol.definitions.features import check_feature
-from tallymark_protocol.errors import AlreadyExistsError
+from tallymark_protocol.errors import AlreadyExistsError, InvalidRequestError
 from tallymark_protocol.messages import (
     BackdateRequest,
     BackdatingResult,
@@ -70,7 +71,12 @@ class AsyncFeatures:
             raise
 
     async def update(
-        self, feature: Feature, *, since: Instant | None = None, timeout: float | None = None
+        self,
+        feature: Feature,
+        *,
+        since: Instant | None = None,
+        only: Iterable[str] | None = None,
+        timeout: float | None = None,
     ) -> Feature:
         """Replace a feature's definition, and return the stored feature.
 
@@ -78,7 +84,8 @@ class AsyncFeatures:
         An update that arrives after its caller timed out never overwrites a newer update.
 
         New rates apply to later events. With `since`, lower rates apply from that time on: see `backdate`,
-        which also has a preview. A higher rate is never dated back, and the client logs a warning about it.
+        which explains `only` and has a preview. A higher rate is never dated back, and the client logs a
+        warning about it.
 
         Raises:
             NotFoundError: no feature has this code, or one of the metrics doesn't exist.
@@ -86,8 +93,10 @@ class AsyncFeatures:
         """
         feature, timeout = await scaled_feature(self._client, feature, timeout)
         check_feature(feature)
+        if since is None and only is not None:
+            raise InvalidRequestError("`only` chooses the rates to date back, so it requires `since`")
         if since is not None:
-            if raised := (await self.backdate(feature, since, timeout=timeout)).raised:
+            if raised := (await self.backdate(feature, since, only=only, timeout=timeout)).raised:
                 _log.warning("higher rates of %s aren't dated back", ", ".join(raised))
             return await self.get(feature.code, timeout=timeout)
 
@@ -98,7 +107,13 @@ class AsyncFeatures:
         return await change(self._client, attempt, timeout)
 
     async def backdate(
-        self, feature: Feature, since: Instant, *, preview: bool = False, timeout: float | None = None
+        self,
+        feature: Feature,
+        since: Instant,
+        *,
+        only: Iterable[str] | None = None,
+        preview: bool = False,
+        timeout: float | None = None,
     ) -> Backdating:
         """Replace a feature's definition, date its lower rates back, and return what that changes.
 
@@ -108,19 +123,22 @@ class AsyncFeatures:
         Args:
             feature: the new definition, or the stored one if its rates are right already.
             since: the event time from which the lower rates apply.
+            only: the rates to date back: values of a dimension, `"otherwise"`, or one metric's rate, such as
+                `"tokens:small"` or the flat `"clips:all"`. A model's name includes its variants.
             preview: only return what would change.
             timeout: in seconds without progress. The server then finishes the operation by itself.
 
         Raises:
             NotFoundError: no feature has this code, or one of the metrics doesn't exist.
             InvalidRequestError: the definition is invalid, or `since` is in the future or too early. If it is
-                too early, `details["earliest_ns"]` has the earliest possible time.
+                too early, `details["earliest_ns"]` has the earliest possible time. Also if a name in `only`
+                matches no rate, or if a call without `only` changes rates and would date back others too.
         """
         feature, timeout = await scaled_feature(self._client, feature, timeout)
         check_feature(feature)
         since_ns = instant_of_argument(since)
         found = await _found(lambda call, kind: self._call(call, kind, timeout), feature.code)
-        request = BackdateRequest(feature, found or Found(), since_ns, bool(preview))
+        request = BackdateRequest(feature, found or Found(), since_ns, bool(preview), _rate_names(only))
         status = await self._operations._run(request, timeout)
         return backdating_of(request, decode(BackdatingResult, status.result))
 
@@ -159,6 +177,15 @@ async def _found(ask: Ask, code: str) -> Found | None:
     if result.features and not result.found:
         return None
     return result.found.get(code, Found())
+
+
+def _rate_names(only: Iterable[str] | None) -> list[str] | None:
+    if only is None:
+        return None
+    names = list(only) if isinstance(only, Iterable) and not isinstance(only, str) else [only]
+    if not all(isinstance(name, str) for name in names):
+        raise InvalidRequestError(f"`only` must be a list of strings, not {only!r:.80}")
+    return names
 
 
 def _single(result: FeaturesResult) -> Feature:

@@ -17,6 +17,7 @@ class BackdateRequest(Message, frozen=True, tag="backdate_rates"):
     found: Found  # the version that the update replaces
     since_ns: int
     is_preview: bool = False
+    only: list[str] | None = None  # the names of the rates to date back; None: all
 
 
 class BackdatingStep(Call, frozen=True, tag="backdating_step"):
@@ -31,6 +32,7 @@ class BackdatingStep(Call, frozen=True, tag="backdating_step"):
     found: Found  # the version that has these rates; a preview reads only its uid
     since_ns: int
     is_preview: bool = False
+    only: list[str] | None = None  # the names of the rates to date back; None: all
 
     rule = Rule(Right.MANAGE, metrics=Metrics.UNCHECKED)
 
@@ -44,6 +46,15 @@ class StoreBackdating(NodeCall, frozen=True, tag="store_backdating"):
     step: BackdatingStep
 
 
+class RateCut(Message, frozen=True):
+    """A rate that a backdating lowers."""
+
+    metric: str
+    value: str  # or `otherwise`, or `all`
+    former: int  # the highest one
+    rate: int
+
+
 class BackdatingResult(Message, frozen=True):
     """What a backdating, or one of its steps, changes."""
 
@@ -54,4 +65,6 @@ class BackdatingResult(Message, frozen=True):
     raised: list[str] = []  # the metrics with a higher rate, which isn't dated back
     decimals: int | None = None  # of the amount
     is_new: bool = False  # whether a rate changes, be it only for events that arrive later
+    lowered: list[RateCut] = []  # the first ones; of the steps, only a preview has them
+    lowered_count: int = 0
     is_done: bool = True

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from tallymark import internal
 from tallymark_ingest.definitions.features import WHOLE_FEATURES
 from tallymark_ingest.operations.run import STEP_S, Outcome, Run
+from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError
 from tallymark_protocol.messages import (
@@ -52,6 +53,7 @@ async def backdate(run: Run, request: BackdateRequest) -> Outcome:
             review = BillsReview(None, operation=run.record.entry.name)
             await internal.query(run.client, review, BillsPage, STEP_S)
     result = replace(result, raised=state.due.raised, decimals=state.due.decimals)
+    result = replace(result, lowered=state.due.lowered, lowered_count=state.due.lowered_count)
     return Outcome(state.due.is_new or updated != request.found, result)
 
 
@@ -81,7 +83,9 @@ async def _in_partitions(
     name = f"{run.record.entry.name}/{is_preview}".encode()
     token = int.from_bytes(hashlib.blake2b(name, digest_size=7).digest())
     for partition in range(count):
-        step = BackdatingStep(partition, token, request.feature, found, request.since_ns, is_preview)
+        step = BackdatingStep(
+            partition, token, request.feature, found, request.since_ns, is_preview, request.only
+        )
         try:
             while not (result := await internal.call(run.client, step, BackdatingResult, STEP_S)).is_done:
                 run.heartbeat()
@@ -99,7 +103,11 @@ async def _in_partitions(
             code=refusal.code,
             details=refusal.details,
         )
+    cuts = sorted((cut for one in results for cut in one.lowered), key=msgspec.structs.astuple)
+    highest = list({(cut.metric, cut.value): cut for cut in cuts}.values())
     return BackdatingResult(
+        lowered=highest[: limits.BACKDATED_RATES_LISTED_MAX],
+        lowered_count=max(len(highest), *(one.lowered_count for one in results)),
         accounts=sum(one.accounts for one in results),
         amount=int128.to_bytes(sum(int128.from_bytes(one.amount) for one in results)),
         closed_bills=sum(one.closed_bills for one in results),

@@ -41,6 +41,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.periods.bill_periods import month_name, month_spec
 from tallymark_protocol.periods.instants import rfc3339, to_ns
 from tallymark_protocol.rules.corrections import check_name, check_reason, check_settlement, check_terms
+from tallymark_protocol.rules.rate_names import RateNames
 from tallymark_protocol.values.identifiers import check_account_id
 from tallymark_runtime.catalogs.operations import ALL_FEATURES
 
@@ -106,10 +107,12 @@ def concerned_by(request: OperationRequest) -> Concerned:
             found = Concerned(kind, [ALL_FEATURES], subject=f"{request.plan} to version {request.version}")
         case BackdateRequest(feature=feature):
             check_feature(feature)
+            RateNames(feature).ceilings(request.only)
+            only = f", only {', '.join(request.only):.100}" if request.only else ""
             found = Concerned(
                 "preview_rates" if request.is_preview else kind,
                 [grants_metric(feature.code), *(draw.metric for draw in feature.draws)],
-                subject=f"{feature.code} since {rfc3339(to_ns(request.since_ns))}",
+                subject=f"{feature.code} since {rfc3339(to_ns(request.since_ns))}{only}",
             )
         case EraseRequest():
             found = Concerned(kind, accounts=[request.account_id])

@@ -26,7 +26,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     ],
     "features list": [""],
     "features update": ["api --draw api_calls --default 2000/month"],
-    "features backdate": ["ai --since 2026-03-10 --dry-run", "ai --since 2026-03-10 --yes"],
+    "features backdate": ["ai --since 2026-03-10 --dry-run", "ai --since 2026-03-10 --only small --yes"],
     "features delete": ["api --yes"],
     "features caps list": ["acme", "acme ai --value ann"],
     "features caps set": [

@@ -36,6 +36,9 @@ class BackdatingRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True,
 
     since: str  # RFC 3339: the event time from which the lower rates apply.
     feature: FeatureDocument | None = None  # A new definition. Default: the stored one.
+    # The rates to date back, such as `small`, `otherwise` or `clips:all`. Required if `feature` changes
+    # rates, and others would get lower too.
+    only: list[str] | None = None
     preview: bool = False  # Only return what would change.
 
 
@@ -108,7 +111,9 @@ async def backdate_rates(context: ApiContext, call: Call) -> Answer:
         feature = await context.client.features.get(call.path["code"])
     else:
         feature = await _replacement(context, call, wanted.feature)
-    found = await context.client.features.backdate(feature, wanted.since, preview=wanted.preview)
+    found = await context.client.features.backdate(
+        feature, wanted.since, only=wanted.only, preview=wanted.preview
+    )
     return Answer(200, backdating_document(found))
 
 

@@ -93,13 +93,16 @@ async function reached({ draws: [draw, ...others], default: allowance, unit }) {
 }
 
 /** Returns the question about a change whose lower rates hold from a past day on, with the server's preview. */
-async function backdating(feature, date, changes) {
-  const [path, document] = [`${pathOf("features", feature.code)}/backdate`, { feature, since: midnight(date, feature.time_zone) }];
+async function backdating(feature, date, only, changes) {
+  const [path, document] = [`${pathOf("features", feature.code)}/backdate`, { feature, since: midnight(date, feature.time_zone), only: only.length ? only : undefined }];
   const found = await ask(path, {}, { method: "POST", document: { ...document, preview: true } });
   const effect = ({ accounts, amount }) => `${many(accounts, "account")} by ${inCents(amount, feature.unit?.name)}`;
   return {
     says: `Lower rates of ${titleOf("feature", feature.code)} hold from ${date} on. That lowers the past spend of ${effect(found)}. All other changes apply to later events.`,
-    notes: [...changes, found.closed_bills > 0 && `${many(found.closed_bills, "closed bill")} will get an adjustment.`,
+    notes: [...changes,
+      ...found.lowered.map(({ metric, value, former, rate }) => `Dated back: ${titleOf("metric", metric)}, ${value}, from ${rateInWords(former, feature.unit)} to ${rateInWords(rate, feature.unit)}.`),
+      found.lowered_count > found.lowered.length && `Dated back: ${many(found.lowered_count - found.lowered.length, "more rate")}.`,
+      found.closed_bills > 0 && `${many(found.closed_bills, "closed bill")} will get an adjustment.`,
       found.erased_accounts > 0 && `The usage of ${many(found.erased_accounts, "erased account")} keeps its cost.`,
       found.raised.length > 0 && `Higher rates of ${found.raised.map((code) => titleOf("metric", code)).join(", ")} aren't dated back.`],
     work: () => changing("POST", path, document),
@@ -131,7 +134,8 @@ function featureForm(metrics, known) {
     const isUnstated = !carriesDebt && (known ? known.carry_debt === undefined : !feature.draws.length);
     if (!isUnstated) Object.assign(feature, { carry_debt: carriesDebt });
     const changes = [...differences(before && settingsOf(before), settingsOf(feature)), ...capChanges(before && (before.caps ?? []), feature.caps, unitName)];
-    if (values.since) return backdating(feature, values.since, changes);
+    if (values.since) return backdating(feature, values.since, listOf(values.only), changes);
+    if (values.only) throw new Error("rates to date back need a day: fill it in");
     if (before && !changes.length) throw new Error("the form has no changes");
     const [path, plan] = [pathOf("features", code), defaultPlanWith(plans, code)];
     const users = plans.filter((one) => Object.hasOwn(one.features, code)).map((one) => one.name || one.code);
@@ -153,7 +157,8 @@ function featureForm(metrics, known) {
     input("decimals", "Decimals of rates; they can't change", { type: "number", min: 0, max: DECIMALS_MAX, value: known?.unit?.decimals, placeholder: "none", disabled: Boolean(known) })),
   h("p", { class: "soft" }, "A rate is how much of the feature one event of a count uses, or one unit of a sum. With 9 decimals, a rate of 2500 is 0.0000025."),
   draws.map(({ fields }) => fields),
-  known?.draws.length > 0 && group("If a rate was too high", input("since", "Lower rates hold from this past day on", { type: "date" })),
+  known?.draws.length > 0 && group("If a rate was too high", input("since", "Lower rates hold from this past day on", { type: "date" }),
+    input("only", "Only these rates, comma-separated", { placeholder: "small, otherwise" })),
   group("Alert thresholds, comma-separated",
     input("percents", "Percent used", { value: known?.alert_at_percent?.join(", "), ...PERCENTS }),
     input("below", "Amount left", { value: known?.alert_below?.join(", "), placeholder: "1000", pattern: "[\\d., ]*", title: "Numbers such as 1000, 2.5" }),

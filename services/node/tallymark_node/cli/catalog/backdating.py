@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -10,32 +11,59 @@ from tallymark_node import output
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import YES, Options, confirm, stacked
 from tallymark_node.cli.text.amounts import amount_text, measure_of
+from tallymark_node.cli.text.rate_text import cut_text
 from tallymark_node.output import many
+from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.periods.instants import rfc3339
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, Backdating, Feature
 
 SINCE_HELP: Final = "Date lower rates back to this time, such as 2027-03-10. Without an offset, it is UTC."
-CONFIRMATION: Final = stacked(
-    click.option("--dry-run", is_flag=True, help="Only show what --since would change."), YES
+SINCE_OPTIONS: Final = stacked(
+    click.option(
+        "--only",
+        multiple=True,
+        metavar="VALUE",
+        help="Date back only this value's rates; repeatable. Also: otherwise, METRIC:VALUE, METRIC:all.",
+    ),
+    click.option("--dry-run", is_flag=True, help="Only show what --since would change."),
+    YES,
 )
 
 
 async def date_back(
-    options: Options, client: AsyncClient, feature: Feature, since: str, *, dry_run: bool, yes: bool
+    options: Options,
+    client: AsyncClient,
+    feature: Feature,
+    since: str,
+    only: tuple[str, ...],
+    *,
+    dry_run: bool,
+    yes: bool,
 ) -> None:
     """Store a feature with its lower rates dated back, and report the result."""
     from tallymark_documents.features import backdating_document
 
     since_ns = parse.instant_ns(since)
     subject = f"the lower rates of {feature.code} back to {rfc3339(since_ns)}"
+
+    async def backdate(*, preview: bool) -> Backdating:
+        try:
+            return await client.features.backdate(feature, since_ns, only=only or None, preview=preview)
+        except InvalidRequestError as error:
+            if not (names := error.details.get("only")):
+                raise
+            flags = " ".join(f"--only {shlex.quote(name)}" for name in names)
+            message = error.message.rpartition("only=[")[0] + flags
+            raise InvalidRequestError(message, details=error.details) from None
+
     if not dry_run and not yes:
-        preview = await client.features.backdate(feature, since_ns, preview=True)
+        preview = await backdate(preview=True)
         if not options.as_json:
             _show(preview, feature)
         confirm(f"Date {subject}? This can't be undone.")
-    found = await client.features.backdate(feature, since_ns, preview=dry_run)
+    found = await backdate(preview=dry_run)
     if options.as_json:
         output.document(backdating_document(found))
         return
@@ -49,6 +77,10 @@ def _show(found: Backdating, feature: Feature) -> None:
         found.amount, measure_of(found.decimals, feature.unit.name if feature.unit else None)
     )
     costs = "would cost" if found.is_preview else "costs"
+    for one in found.lowered:
+        output.safe_line(cut_text(one, feature.unit))
+    if more := found.lowered_count - len(found.lowered):
+        output.line(f"and {many(more, 'more rate')}")
     if found.accounts:
         output.safe_line(f"the usage of {many(found.accounts, 'account')} {costs} {amount} less")
     else:

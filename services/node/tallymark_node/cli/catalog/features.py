@@ -8,7 +8,7 @@ import click
 
 from tallymark_node import output
 from tallymark_node.cli import parse
-from tallymark_node.cli.catalog.backdating import CONFIRMATION, SINCE_HELP, date_back
+from tallymark_node.cli.catalog.backdating import SINCE_HELP, SINCE_OPTIONS, date_back
 from tallymark_node.cli.common import (
     YES,
     Options,
@@ -206,9 +206,11 @@ async def create(options: Options, **definition: Any) -> None:
     "--remove-cap", "removed_caps", multiple=True, metavar="CODE", help="Remove this cap; repeatable."
 )
 @click.option("--since", metavar="TIME", help=SINCE_HELP)
-@CONFIRMATION
+@SINCE_OPTIONS
 @client_command
-async def update(options: Options, since: str | None, dry_run: bool, yes: bool, **definition: Any) -> None:
+async def update(
+    options: Options, since: str | None, only: tuple[str, ...], dry_run: bool, yes: bool, **definition: Any
+) -> None:
     """Replace the whole definition of the feature CODE.
 
     The change applies to new events, and existing grants stay. The feature keeps its caps, unless --cap
@@ -219,30 +221,34 @@ async def update(options: Options, since: str | None, dry_run: bool, yes: bool, 
 
     With --since, lower rates also apply to earlier events, as in `features backdate`.
     """
-    if dry_run and since is None:
-        raise click.UsageError("--dry-run requires --since")
+    if (dry_run or only) and since is None:
+        raise click.UsageError(f"{'--only' if only else '--dry-run'} requires --since")
     async with connected(options) as client:
         before = await client.features.get(definition["code"])
         feature = await _defined(client, **definition, before=before)
         if since is None:
             report(options, await client.features.update(feature), f"updated feature {feature.code}")
         else:
-            await date_back(options, client, feature, since, dry_run=dry_run, yes=yes)
+            await date_back(options, client, feature, since, only, dry_run=dry_run, yes=yes)
 
 
 @features.command(short_help="Date a feature's lower rates back.")
 @click.argument("code")
 @click.option("--since", metavar="TIME", required=True, help=SINCE_HELP)
-@CONFIRMATION
+@SINCE_OPTIONS
 @client_command
-async def backdate(options: Options, code: str, since: str, dry_run: bool, yes: bool) -> None:
+async def backdate(
+    options: Options, code: str, since: str, only: tuple[str, ...], dry_run: bool, yes: bool
+) -> None:
     """Apply the present rates of the feature CODE to earlier events where they are lower, after a preview.
 
     Run it after `tallymark apply` has stored a rate that came too late. Balances are recounted, and closed
     bills get adjustments. No event gets more expensive, so this can't be undone.
     """
     async with connected(options) as client:
-        await date_back(options, client, await client.features.get(code), since, dry_run=dry_run, yes=yes)
+        await date_back(
+            options, client, await client.features.get(code), since, only, dry_run=dry_run, yes=yes
+        )
 
 
 @features.command("list")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from tallymark_node.cli.text.amounts import InUnit, amount_text
 
 if TYPE_CHECKING:
-    from tallymark import Draw, Feature, Unit
+    from tallymark import Draw, Feature, LoweredRate, Unit
 
 _LISTED_MAX: Final = 3  # values with a rate; of more, only the lowest and the highest price are shown
 
@@ -30,7 +30,7 @@ def _factors_text(draw: Draw) -> str:
 def prices_text(draw: Draw, unit: Unit) -> str:
     """Return a draw's rates in one line, such as `tokens by model: small $0.15, others $3.00 per million`."""
     rates = _rates(draw)
-    count, per = _quantity(draw, unit)
+    count, per = _quantity(max(_extremes(draw)), unit)
     lowest, highest = (_price(rate * count, unit) for rate in _extremes(draw))
     if draw.by is None:
         return f"{draw.metric}: {highest} {per}"
@@ -43,7 +43,7 @@ def prices_text(draw: Draw, unit: Unit) -> str:
 
 def rate_rows(draw: Draw, unit: Unit | None) -> list[tuple[str, str, str]]:
     """Return for each of a draw's rates the events to which it applies, the rate, and its price."""
-    count, per = _quantity(draw, unit) if unit else (1, "")
+    count, per = _quantity(max(_extremes(draw)), unit) if unit else (1, "")
     return [
         (
             f"{_by(draw)}: {value}" if draw.by else value,
@@ -52,6 +52,15 @@ def rate_rows(draw: Draw, unit: Unit | None) -> list[tuple[str, str, str]]:
         )
         for value, rate in _rates(draw)
     ]
+
+
+def cut_text(cut: LoweredRate, unit: Unit | None) -> str:
+    """Return a lowered rate, such as `tokens:small from $3.00 to $0.15 per million`."""
+    name = f"{cut.metric}:{cut.value}"
+    if unit is None:
+        return f"{name} from {cut.former} to {cut.rate}"
+    count, per = _quantity(cut.former, unit)
+    return f"{name} from {_price(cut.former * count, unit)} to {_price(cut.rate * count, unit)} {per}"
 
 
 def _by(draw: Draw) -> str:
@@ -67,12 +76,11 @@ def _extremes(draw: Draw) -> tuple[int, int]:
     return min(rates), max(rates)
 
 
-def _quantity(draw: Draw, unit: Unit) -> tuple[int, str]:
-    """Return for how many of a metric's units a draw's prices are shown, and the words for that.
+def _quantity(highest: int, unit: Unit) -> tuple[int, str]:
+    """Return for how many of a metric's units rates up to `highest` are shown, and the words for that.
 
     `screens/allowances/features.js` has the same rule.
     """
-    _, highest = _extremes(draw)
     if not highest or highest * 100 >= 10**unit.decimals:
         return 1, "each"
     return (1_000, "per thousand") if highest * 1_000 >= 10**unit.decimals else (1_000_000, "per million")

@@ -19,8 +19,10 @@ from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.definitions.voids import reserved_properties
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError, UnavailableError
 from tallymark_protocol.messages import BackdatingResult, BackdatingStep, EventRecord
+from tallymark_protocol.model import Draw
 from tallymark_protocol.periods.instants import SECOND_NS, rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.rules.rate_names import RateNames
 from tallymark_store.corrections.event_costs import (
     Costs,
     apply_overlay,
@@ -33,6 +35,7 @@ from tallymark_store.corrections.event_reader import StoreReads, event_pages, va
 from tallymark_store.corrections.leadership import check_generation, wait_folded
 from tallymark_store.corrections.plans import Overlay, OverlayValues, overlay_of
 from tallymark_store.corrections.rates.cap_differences import CapDifferences
+from tallymark_store.corrections.rates.listing import rate_cuts
 from tallymark_store.corrections.rates.usage_differences import UsageDifferences
 from tallymark_store.corrections.settled_events import settled_usage_among
 from tallymark_store.corrections.work import Tools
@@ -68,10 +71,14 @@ async def backdate_rates(tools: Tools, step: BackdatingStep) -> BackdatingResult
     if partition.judged.rules.version < V14_BACKDATED_RATES:
         raise UnavailableError("a store in the cluster can't backdate rates yet: finish the upgrade")
     await wait_folded(store, partition, generation)
-    rates, raised = _rates_of(tools, partition, step)
-    result = BackdatingResult()
+    rates, pairs, raised = _rates_of(tools, partition, step)
+    result, ledger = BackdatingResult(), partition.judged.ledger
     if rates.draws:
-        result = await _Repricing(tools, partition, rates).run(is_preview=step.is_preview)
+        repricing = _Repricing(tools, partition, rates)
+        stored = ledger.features[ledger.feature_index_of(rates.feature)].feature
+        cuts = await tools.offload(partial(rate_cuts, step, stored, pairs)) if step.is_preview else []
+        result = await repricing.run(is_preview=step.is_preview)
+        result = replace(result, lowered=cuts[: limits.BACKDATED_RATES_LISTED_MAX], lowered_count=len(cuts))
     if not step.is_preview:
         ledger = partition.judged.ledger
         feature_index = ledger.feature_index_of(rates.feature)
@@ -81,8 +88,10 @@ async def backdate_rates(tools: Tools, step: BackdatingStep) -> BackdatingResult
     return replace(result, raised=raised, is_new=bool(rates.draws))
 
 
-def _rates_of(tools: Tools, partition: Partition, step: BackdatingStep) -> tuple[BackdatedRates, list[str]]:
-    """Return the draws that lower a rate after the step's `since_ns`, and the metrics with a higher rate."""
+def _rates_of(
+    tools: Tools, partition: Partition, step: BackdatingStep
+) -> tuple[BackdatedRates, list[tuple[Draw, Draw]], list[str]]:
+    """Return the ceilings, each draw that gets lower with its ceiling, and the metrics with a higher rate."""
     ledger, now_ns = partition.judged.ledger, tools.reads.now_ns(partition)
     if not ledger.is_recounted(feature_index := ledger.feature_index_of(step.found.uid)):
         raise NotFoundError(f"there is no feature {step.feature.code!r:.80}")
@@ -98,15 +107,16 @@ def _rates_of(tools: Tools, partition: Partition, step: BackdatingStep) -> tuple
     )
     if (until_ns := now_ns + 1 if step.is_preview else next(starts, None)) is None:
         raise UnavailableError(f"the partition hasn't got the new rates of {step.feature.code!r} yet")
-    draws, raised, bounds = {}, [], list[int]()
-    for new in step.feature.draws:
+    draws, pairs, raised, bounds = {}, [], [], list[int]()
+    for new, ceiling in zip(step.feature.draws, RateNames(step.feature).ceilings(step.only), strict=True):
         if (metric := tools.store.catalog.get(new.metric)) is None:
             continue
         for times, (_, own, old) in ledger.versions.rates_between(metric.uid, step.since_ns, until_ns):
             if old is None or own != feature_index or has_higher_rate(new, than=old):
                 raised.append(new.metric)
-            if old is not None and own == feature_index and lower_of(old, new) is not old:
-                draws[metric.uid] = new
+            if old is not None and own == feature_index and lower_of(old, ceiling) is not old:
+                draws[metric.uid] = ceiling
+                pairs.append((old, ceiling))
                 bounds += times.start_ns, times.end_ns
     rates = BackdatedRates(step.found.uid, min(bounds, default=0), max(bounds, default=0), draws)
     if ledger.versions.recount_starts[feature_index].has_opening_balance:
@@ -114,7 +124,7 @@ def _rates_of(tools: Tools, partition: Partition, step: BackdatingStep) -> tuple
         begun_ns = ledger.versions.recount_starts[feature_index].append_ns
         if step.since_ns < begun_ns:
             raise _too_early(begun_ns, "earlier usage was counted by a release that can't recount it")
-    return rates, sorted(set(raised))
+    return rates, pairs, sorted(set(raised))
 
 
 def _too_early(earliest_ns: int, cause: str, code: ErrorCode | None = None) -> InvalidRequestError:
