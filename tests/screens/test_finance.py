@@ -182,14 +182,20 @@ async def test_money_is_rounded_to_cents_alike_on_the_screens_and_in_the_compone
 
 
 @pytest.mark.long
-async def test_the_bills_stand_in_for_a_month_that_an_erasure_makes_unknown(world):
+async def test_erased_spend_counts_and_the_bills_stand_in_for_a_refused_month(world):
     """Initech has spent $3.50 between 17 January and 16 February, and its models are erased."""
     client, page, base = world
     await client.ingest(call("initech", "small", 1_000_000, noon(2, 2)))
     await client.accounts.erase("initech")
+    has(await page.go(f"{base}#/spend?period=2040-01"), "January 2040 $16.50", "(all) $2.00")
+    await page.run(
+        """const send = fetch;
+        window.fetch = async (path, request) => (path.startsWith("/v1/spend") && !path.includes("billed")
+          ? Response.json({ code: "events_dropped" }, { status: 400 }) : send(path, request))"""
+    )
     for screen in "overview", "spend":
         has(await page.go(f"{base}#/{screen}?period=2040-01"), "$14.50", "bills that end in January 2040")
-        has(await page.go(f"{base}#/{screen}"), "$8.08", "$3.50 of the total is not in the chart")
+        has(await page.go(f"{base}#/{screen}"), "$8.08", "of the total is not in the chart")
 
 
 SCREENS = ["overview", "spend", "bills", "bills/acme", "accounts/acme", "balances", "balances?account=acme"]

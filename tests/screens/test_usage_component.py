@@ -215,9 +215,8 @@ async def test_names_stay_text_and_links_stay_harmless(world):
     )
     await page.run(f"{USAGE}.labels = {json.dumps({'plan': SCRIPT})}")
     text = await shown(page, "1 of 50 <b>{unit}</b> used")
-    assert (
-        text.count(SCRIPT) == 7
-    )  # the label, the plan, the feature, the cap, its model, the member, the metric
+    # The label, the plan, the feature, the cap, its model, the member, the history and the metric.
+    assert text.count(SCRIPT) == 8
     for address in ("javascript:alert(1)", " JaVa\tScript:alert(1)", "data:text/html,x"):
         await page.run(f"{USAGE}.upgradeUrl = {json.dumps(address)}")
         assert await page.run(f"{USAGE}.shadowRoot.querySelectorAll('img, b, a').length") == 0

@@ -30,6 +30,7 @@ _MODULES: Final = b"<!-- MODULES -->"
 _RIGHTS: Final = b"{/* RIGHTS */}"
 _TEST_CLOCK: Final = b'<meta name="test-clock">\n'
 _IMPORT: Final = re.compile(rb'^import .* from "(\.[a-z./]+\.js)";$', re.MULTILINE)
+_DOC_COMMENT: Final = re.compile(rb"^ */\*\*.*?\*/", re.MULTILINE | re.DOTALL)
 _TYPES: Final = {
     "html": "text/html",
     "css": "text/css",
@@ -75,11 +76,17 @@ def screen_files(
 
 
 def _read(folder: Traversable, prefix: str = "") -> dict[str, bytes]:
-    """Return the contents of the files below a folder, by their relative paths."""
+    """Return the contents of the files below a folder, by their relative paths.
+
+    Scripts lose their documentation comments, which no browser needs, and keep their line numbers.
+    """
     contents: dict[str, bytes] = {}
     for entry in folder.iterdir():
         if entry.is_dir():
             contents |= _read(entry, f"{prefix}{entry.name}/")
+        elif entry.name.endswith(".js"):
+            script = entry.read_bytes()
+            contents[prefix + entry.name] = _DOC_COMMENT.sub(lambda one: b"\n" * one[0].count(b"\n"), script)
         elif entry.name.rpartition(".")[2] in _TYPES:
             contents[prefix + entry.name] = entry.read_bytes()
     return contents
