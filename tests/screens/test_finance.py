@@ -153,6 +153,7 @@ async def test_the_total_has_all_bills_and_a_lowered_rate_adjusts_them(world, mo
     await confirm(page, "Change the feature")
     await page.go(f"{base}#/bills?period=2040-02")
     has(await page.text_with("-$5.05"), "AI usage $3.29 $3.29 $0.00 -$5.05 $0.00")
+    await page.text_with("11 adjustments not invoiced yet")
 
 
 @pytest.mark.long

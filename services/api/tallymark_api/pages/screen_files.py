@@ -130,5 +130,6 @@ def _preloads(contents: dict[str, bytes], script: str) -> bytes:
     for name in needed:  # the list grows
         needed += [found for found in _imports(name, contents[name]) if found not in needed]
     if b"await import(" in contents[script]:
-        needed += sorted({name for name in contents if name.endswith(".js")} - {*needed, *_SCRIPTS.values()})
+        # The screens are in folders. The customer page's modules aren't, and would load the component too.
+        needed += sorted({name for name in contents if name.endswith(".js") and "/" in name} - {*needed})
     return "\n".join(f'<link rel="modulepreload" href="/screens/{name}">' for name in needed[1:]).encode()

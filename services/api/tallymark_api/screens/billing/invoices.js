@@ -6,6 +6,7 @@ import { many, midnight } from "../common/format.js";
 import { metricLink, titleOf } from "../common/names.js";
 import { act, each, live } from "../common/parts.js";
 import { troublesOf } from "./senders.js";
+import { drawnFeatures } from "../spend/choices.js";
 import { isByMonth } from "../metering/usage.js";
 
 const MONTH_MS = 32 * 86_400_000;
@@ -32,6 +33,12 @@ async function rowOf(metric, span) {
     waiting.length ? h("span", { class: "warn" }, waiting.join(", ")) : "none"];
 }
 
+/** Returns a feature's row if it has open adjustments, as after a backdated rate. */
+async function featureRow({ code }) {
+  const { adjustments = [] } = await known(metricPath(`tallymark.overage.${code}`, "adjustments"));
+  return adjustments.length > 0 && [titleOf("feature", code), "–", h("span", { class: "warn" }, `${many(adjustments.length, "adjustment")} not invoiced yet`)];
+}
+
 async function senderLines() {
   const { senders = [] } = await known("/v1/senders");
   const lines = senders.map((one) => h("li", {}, link(["senders", one.id], `The sender of ${titleOf("metric", one.metric)}`), ": ", troublesOf(one) ? h("span", { class: "warn" }, troublesOf(one)) : "running"));
@@ -39,10 +46,10 @@ async function senderLines() {
 }
 
 /** Returns buttons that save the files of `tallymark bills export` for a month. */
-async function exportButtons({ period, name }) {
-  const [{ features = [] }, { plans = [] }] = await Promise.all([known("/v1/features"), known("/v1/plans")]);
+async function exportButtons({ period, name }, features) {
+  const { plans = [] } = await known("/v1/plans");
   const saving = (text, file = "usage", more = {}) => act(text, async () => saveText(`${file} ${period}`, "csv", await textOf("/v1/export", { period, ...more })));
-  return h("p", { class: "row tools" }, saving(`Export every account's totals of ${name}`), features.filter((one) => one.draws.length).map(({ code }) => saving(`Export the overage of ${titleOf("feature", code)}`, code, { feature: code })),
+  return h("p", { class: "row tools" }, saving(`Export every account's totals of ${name}`), features.map(({ code }) => saving(`Export the overage of ${titleOf("feature", code)}`, code, { feature: code })),
     plans.length > 0 && saving("Export plans and seats", "plans", { plans: "true" }),
     !location.hash.startsWith("#/bills") && link(["bills"], `The bills of ${name}`, { period }));
 }
@@ -50,7 +57,8 @@ async function exportButtons({ period, name }) {
 /** Returns the section that says whether a range can be invoiced, with its exports. */
 export function invoices(metrics, span) {
   return live("Invoice checklist", async () => {
-    const [rows, senders, exports] = await Promise.all([each(metrics, (metric) => rowOf(metric, span)), senderLines(), span.period?.length === 7 && exportButtons(span)]);
-    return [table([["metric", false], ["corrections", false], ["still open", false]], rows.filter(Boolean), "No metric has corrections, staged loads or open adjustments."), senders, exports];
+    const features = await drawnFeatures();
+    const [adjusted, rows, senders, exports] = await Promise.all([each(features, featureRow), each(metrics, (metric) => rowOf(metric, span)), senderLines(), span.period?.length === 7 && exportButtons(span, features)]);
+    return [table([["feature or metric", false], ["corrections", false], ["still open", false]], [...adjusted, ...rows].filter(Boolean), "No corrections, staged loads or open adjustments."), senders, exports];
   }, { class: "wide" });
 }

@@ -45,7 +45,7 @@ export async function spend(_, settings) {
   }, { class: "wide" });
   return [account ? `Spend of ${account}` : "Spend",
     h("h1", {}, account ? [link(["accounts", account], account, {}, { class: "in-text" }), " › Spend"] : "Spend", h("small", {},
-      `Included usage and overage together, by calendar days in ${feature.time_zone}. `, link(account ? ["bills", account] : ["bills"], "Bills", { period: span.period?.length === 7 && span.period }), " follow billing months. ",
+      `Included usage and overage together, at the rates that customers pay, with any markup, by calendar days in ${feature.time_zone}. `, link(account ? ["bills", account] : ["bills"], "Bills", { period: span.period?.length === 7 && span.period }), " follow billing months. ",
       account && mayReadAll && link(["spend"], "All accounts", settingsOf({ feature, span })))),
     links,
     spanLinks(span, feature.time_zone, ["spend"], { feature: feature.code, account, by: settings.get("by") }),
