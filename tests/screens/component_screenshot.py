@@ -25,7 +25,7 @@ async def take(path):
                 """ counts='{"seats": 3}'></tallymark-usage>""",
             )
             await shown(page, "Team")
-            await page.screenshot(path, 900, 1_062, is_whole=False)
+            await page.screenshot(path, 900, 1_236, is_whole=False)
 
 
 if __name__ == "__main__":

@@ -39,7 +39,7 @@ async def take(folder):
     with tempfile.TemporaryDirectory() as data:
         async with (
             dev.running(Settings(port=0, data_dir=data, test_clock=NOW.isoformat())) as node,
-            AsyncClient(node.address) as client,
+            AsyncClient(node.address, timeout=120) as client,
             browser() as page,
         ):
 

@@ -17,6 +17,7 @@ import numpy as np
 
 from tallymark import AggType, AsyncClient, MetricSchema, PeriodType
 from tallymark_bench.harness import measured_server
+from tallymark_protocol.periods.instants import from_ns, to_ns
 
 from .browser import browser
 from .sample import DAY
@@ -60,19 +61,12 @@ def define_rates(address):
 
 
 async def fill_spend(client, events):
-    """Send model calls of all accounts on each day of the last two months. Return the last month's name."""
-    month = np.datetime64("today", "M")
-    first_ns, end_ns = (int(one.astype("datetime64[ns]").astype(np.int64)) for one in (month - 2, month))
+    """Send model calls of all accounts for two months of the test clock. Return the second month's name."""
+    first_ns, end_ns = to_ns("2040-01-01T00:00:00Z"), to_ns("2040-03-01T00:00:00Z")
     names = np.array([f"customer-{number}" for number in range(ACCOUNTS)])
-    for some in np.array_split(names, ACCOUNTS // 100):  # a feature applies from an account's first grant
-        await asyncio.gather(
-            *(
-                client.grant(name, "ai", 20 * 10**9, every="month", starts_at=first_ns)
-                for name in some.tolist()
-            )
-        )
     rng, size = np.random.default_rng(0), events * DAY // (end_ns - first_ns) // 2
     for day_ns in range(first_ns, end_ns, DAY):
+        await client.advance_clock(to=from_ns(day_ns + DAY))
         accounts, models, members = (
             rng.choice(one, size).tolist() for one in (names, MODELS, ["ann", "bob", "cho"])
         )
@@ -84,7 +78,7 @@ async def fill_spend(client, events):
                 timestamps_ns=day_ns + (half * size + np.arange(size)) * (DAY // 2 // size),
                 properties={"model": models, "priced_as": models, "member": members},
             )
-    return str(month - 1)
+    return "2040-02"
 
 
 async def spend_screens(client, month):
@@ -98,7 +92,8 @@ async def spend_screens(client, month):
 
 async def main(events, *, is_spend):
     """Print the medians of each screen."""
-    with measured_server.fresh() as server:
+    settings = {"test_clock": "2039-12-30T00:00:00Z"} if is_spend else {}
+    with measured_server.fresh(**settings) as server:
         async with AsyncClient([server.address], timeout=120) as client, browser() as page:
             screens = SCREENS
             if is_spend:

@@ -11,7 +11,7 @@ from typing import Final, Literal, TypeVar
 
 import msgspec
 
-from tallymark import AggType, Bill, CapState, Entitlement, MetricSchema, Period, internal
+from tallymark import AggType, BalanceHistory, Bill, CapState, Entitlement, MetricSchema, Period, internal
 from tallymark.answers.bills import bills_of
 from tallymark.answers.results import period_of_argument
 from tallymark.reading.bill_pages import bill_page
@@ -130,9 +130,9 @@ def _is_shown(state: CapState) -> bool:
     return state.cap.amount is not None or bool(state.cap.amounts) or state.source == "customer"
 
 
-def _has_balance(history: BalanceHistoryDocument) -> bool:
+def _has_balance(history: BalanceHistory) -> bool:
     """Return whether a month had a limited amount, or may have had one."""
-    return history.opening != "0" or any(one.kind not in {"used", "unlimited"} for one in history.entries)
+    return history.opening != 0 or any(one.kind not in {"used", "unlimited"} for one in history.entries)
 
 
 def _middle_ns(period: Period) -> int:
@@ -152,7 +152,7 @@ class _ViewReader:
         self._now_ns = context.now_ns()
         self._at_ns = self._now_ns if params.at is None else instant_of_argument(params.at)
         self._unanswered: dict[str, str] = {}
-        self._running: dict[str, BalanceHistoryDocument] = {}  # the running month of each shown balance
+        self._running: dict[str, BalanceHistory] = {}  # the running month of each shown balance
 
     async def view(self) -> CustomerView:
         subscriptions, features, month = await self._subscriptions(), await self._held(), await self._month()
@@ -219,18 +219,17 @@ class _ViewReader:
                     ),
                     count=await self._level(code) if one.is_switch else None,
                     caps=[convert(CapStateDocument, state, places) for state in own_caps if _is_held(one)],
-                    sources=[] if running is None else running.sources,
+                    sources=[] if running is None else convert(BalanceHistoryDocument, running).sources,
                     time_zone=billing.time_zone if billing else feature.time_zone if feature else "UTC",
                 )
             )
         return views
 
-    async def _history(self, code: str, month: str) -> BalanceHistoryDocument | None:
+    async def _history(self, code: str, month: str) -> BalanceHistory | None:
         read = self._client.balance_history(
             self._account, code, month, with_plans=self._permissions.metrics is None
         )
-        found = await self._unless_refused(read, code)
-        return None if found is None else convert(BalanceHistoryDocument, found)
+        return await self._unless_refused(read, code)
 
     def _kind_of(self, code: str, found: Entitlement) -> Literal["usage", "seats", "number", "switch"]:
         if not found.is_switch:
@@ -320,12 +319,14 @@ class _ViewReader:
 
     async def _balances(self, period: Period, bill: Bill | None) -> list[BalanceHistoryDocument]:
         """Return the histories of a month, without those in which there was no balance."""
-        found: list[BalanceHistoryDocument | None] = []
+        found: list[BalanceHistory | None] = []
         if period.start_ns <= self._now_ns < period.end_ns:
             found += self._running.values()
         elif period.end_ns <= self._now_ns and bill is not None:
             found += [await self._history(code, bill.month) for code in self._running]
-        return [one for one in found if one is not None and _has_balance(one)]
+        return [
+            convert(BalanceHistoryDocument, one) for one in found if one is not None and _has_balance(one)
+        ]
 
     async def _metric(
         self, schema: MetricSchema, zone: str, period: Period, before: Period
