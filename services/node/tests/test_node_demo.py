@@ -101,7 +101,9 @@ async def test_the_last_month_has_overage_refusals_and_alerts(client, is_first_i
     assert all(one.used > assistant.DOLLAR for one in dollars)
     assert set() < {account for account, one in zip(ACCOUNTS, dollars, strict=True) if one.over} <= set(PAID)
     assert dollars[6].included > 10 * assistant.DOLLAR  # a free account with a top-up
-    assert "budget" in {alert.threshold_code for alert in await client.list_alerts()}
+    alerts = await client.list_alerts()
+    assert "budget" in {alert.threshold_code for alert in alerts}
+    assert all(alert.value_at_cross for alert in alerts)
 
 
 async def test_a_later_run_on_the_same_data_adds_only_the_new_days(client):

@@ -103,6 +103,17 @@ async def test_a_budget_that_refuses_raises_the_alert_of_the_feature(shop):
     assert await alerts(shop) == [("100%", 20)]
 
 
+@pytest.mark.parametrize("top_up", [0, 30])
+async def test_late_takes_that_use_up_an_ended_window_raise_no_alert(shop, top_up):
+    await shop.subscribe("acme", "pro")
+    if top_up:
+        await shop.grant("acme", "api", top_up)
+    await shop.move_to("04-11 09:00")
+    taken = await shop.take_all([Event("acme", "calls", 30, at("04-09 09:00"))] * 5)
+    assert sum(map(bool, taken)) == (100 + top_up) // 30
+    assert await alerts(shop) == []
+
+
 async def test_a_share_a_cap_and_an_ended_window_raise_no_alert(shop):
     await shop.subscribe("acme", "pro")
     await shop.use("acme", 80)

@@ -486,7 +486,8 @@ def _judge_takes(
                 by_cap = ("", None, "") if cap is None or by_caps is None else by_caps.refusal_details(cap)
                 row = RefusalRow(append_ns, cost, left, over, is_reservation, *by_cap)
                 if not is_reservation or not _is_share(read_event(data, columns, event)):
-                    wanted = used + reserved + cost
+                    # What the payload has taken of ended windows isn't missing from the present balance.
+                    wanted = cost if balance.draws_on & PAST else used + reserved + cost
                     current = balance if time_ns >= append_ns else None
                     shortage = (
                         _budget_shortage(ledger, account, feature_index)
