@@ -443,7 +443,7 @@ type Entitlement struct {
 	MaxOverage string `json:"max_overage"`
 	// What the feature's amounts are shown in, such as USD.
 	Unit string
-	// Used plus Overage: what a bill calls used.
+	// Used plus Overage. Unlike a bill, it has earlier months' use of active grants.
 	TotalUsed string `json:"total_used"`
 	// What the active grants give in their windows; empty: unlimited.
 	Amount string

@@ -390,7 +390,7 @@ export interface Entitlement {
   isSwitch: boolean;
   /** What the active grants give in their windows; null: unlimited. */
   amount: Exact | null;
-  /** `used` plus `overage`: what a bill calls used. */
+  /** `used` plus `overage`. Unlike a bill, it has earlier months' use of active grants. */
   totalUsed: Exact;
   /** Null while there is too little recent usage to go by. */
   estimate: Estimate | null;

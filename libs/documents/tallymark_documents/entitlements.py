@@ -53,7 +53,7 @@ class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
     name: str  # The feature's name for display; empty if it has none.
     is_switch: bool  # Whether no metric draws on the feature, as on single sign-on or seats.
     amount: Units | None  # What the active grants give in their windows; null: unlimited.
-    total_used: Units  # `used` plus `overage`: what a bill calls used.
+    total_used: Units  # `used` plus `overage`. Unlike a bill, it has earlier months' use of active grants.
     estimate: EstimateDocument | None  # Null while there is too little recent usage to go by.
     debt: Units  # Unpaid excess over a hard limit, which the next one-time grants pay.
 

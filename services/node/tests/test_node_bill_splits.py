@@ -12,6 +12,7 @@ import aiohttp
 import pyarrow.parquet as pq
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from tallymark import (
     AggType,
@@ -57,12 +58,12 @@ class Site:
             Event(account, "images", value, time and at(time), properties, id=f"{model}/{value}")
         )
 
-    async def run(self, line, status=0):
+    async def run(self, line, status=0, *, with_hints=False):
         result = await asyncio.to_thread(
             CliRunner().invoke, cli, ["--server", self.node.address, *line.split()], catch_exceptions=False
         )
         assert result.exit_code == status, result.output
-        return result.output if status else result.stdout
+        return result.output if status or with_hints else result.stdout
 
     async def words(self, line):
         return " ".join((await self.run(line)).split())
@@ -98,7 +99,12 @@ async def site(tmp_path, monkeypatch):
     """Return a server on 10 March, when Acme has used $10 of the large model."""
     monkeypatch.setenv("TALLYMARK_KEY", KEY)
     settings = Settings(
-        port=0, data_dir=str(tmp_path / "data"), partition_count=2, test_clock="2041-02-27", admin_key=KEY
+        port=0,
+        data_dir=str(tmp_path / "data"),
+        partition_count=2,
+        test_clock="2041-02-27",
+        admin_key=KEY,
+        webhook_allow_private=True,
     )
     async with dev.running(settings) as node, AsyncClient(node.address) as client:
         filters = [DimensionFilter(key=key) for key in ("model", "version", "account")]
@@ -198,15 +204,48 @@ async def test_a_key_splits_only_the_metrics_that_it_may_read(site, monkeypatch)
     assert json.loads(await site.run("--json bills show acme --by model"))["usage"][0]["groups"]
 
 
+async def test_the_command_explains_what_could_mislead(site):
+    assert "give --feature ai" in await site.run("usage acme ai", status=1)
+    for code, warns in ("tallymark.alert.ai", True), ("ai", True), ("tallymark.alerts.ai", False):
+        shown = await site.run(
+            f"webhooks create http://{site.node.api_address}/ --metric {code}", with_hints=True
+        )
+        assert ("did you mean 'tallymark.alerts.ai'" in shown) == warns
+
+    await site.client.grant("globex", "ai", Decimal(10))
+    await site.use("large", 13, account="globex")
+    await site.go_to("04-03 12:00")
+    await site.use("large", 1, account="globex")
+    assert "this billing month $1.00 used of active grants $9.00" in await site.words("entitlement globex ai")
+    assert "ai: $1.00 used this billing month, $9.00" in await site.words("entitlement globex")
+    assert "next month" not in await site.run("bills export 2041-03 --feature ai", with_hints=True)
+
+    await site.client.close_bills("2041-03")
+    backdate = "features backdate ai --since 2041-03-01 --yes"
+    assert "`tallymark apply` first" in await site.run(backdate)
+    await site.client.features.update(replace(feature(), draws=[Draw("images", 10)]))
+    assert "apply" not in await site.run(backdate)
+    await site.go_to("04-04 12:00")
+    assert "backdated rate" in await site.words("bills show acme")
+
+    await site.client.accounts.set_billing("initech", day=15, time_zone="UTC")
+    await site.go_to("04-20 12:00")
+    await site.use("large", 1, account="initech")
+    assert "at least 1 account" in await site.run("bills export 2041-04 --feature ai", with_hints=True)
+
+
 async def test_the_command_shows_spend_and_refuses_what_cannot_apply(site):
     await site.use("small", 5)
     await site.use("small", 200, account="globex")
     for options, text in {
-        "acme": "account acme, ai: $10.50",
+        "acme": "account acme, ai, the current billing month: $10.50",
+        "": "all accounts, ai, this calendar month: $30.50",
+        "--period 2041-03 --billed": "ai, the bills of 2041-03: $30.50",
+        "acme --by day": "2041-03-05 $10.00 2041-03-10 $0.50",
         "acme --by model --unit day": "2041-03-05 large $10.00 2041-03-10 small $0.50 (total) $10.50",
         "--period 2041-03 --by account --limit 1": "globex $20.00 (further rows) $10.50 (total) $30.50",
         "--period all --unit month --filter model=small": "2041-03 $20.50",
-        "--from 2041-03-05 --to 2041-03-06": "all accounts, ai: $10.00",
+        "--from 2041-03-05 --to 2041-03-06": "to 2041-03-06 00:00 (Asia/Tokyo): $10.00",
         "acme --from 2041-03-06 --unit day": "2041-03-10 $0.50 (total) $0.50",
     }.items():
         assert text in await site.words(f"usage --feature ai {options}")
@@ -216,6 +255,7 @@ async def test_the_command_shows_spend_and_refuses_what_cannot_apply(site):
         "usage acme --feature ai --alone": "with --alone",
         "usage acme --feature ai --consistency stale": "with --consistency",
         "usage acme images --limit 3": "require --feature",
+        "usage --feature ai --by day --unit month": "one unit",
         "usage acme": "Missing argument 'METRIC'",
         "bills show acme --by modle": "'modle'",
         "bills export 2041-03 --feature ai --by modle": "'modle'",

@@ -19,6 +19,7 @@ def test_a_top_up_is_shown_and_exported_in_dollars(server, tally, api, tmp_path)
         client.take("acme", "images", 30)
         month = client.bill("acme").month
     shown = " ".join(tally("grants", "history", "acme", "art").stdout.split())
+    assert shown.count(f"up to {month}-") == 1
     assert "used =Top-up -$1.20 -$1.20 left now $8.80 $8.80" in shown
     assert tally("grants", "outstanding", "art").stdout == "outstanding: $8.80 in 1 account\n"
     document = api("GET", "/v1/balance-history?account=acme&feature=art")[1]

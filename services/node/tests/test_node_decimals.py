@@ -209,6 +209,10 @@ def test_an_integer_below_a_cent_keeps_its_meaning_and_warns(client):
             call()
         assert [(one.filename, one.lineno) for one in caught] == [(__file__, call.__code__.co_firstlineno)]
     assert client.entitlement("tiny", "ai").left == 5 * DOLLAR + 10
+    with pytest.warns(AmountWarning, match=r"change_grant\(account, feature, id, amount=Decimal"):
+        client.grant("mended", "ai", 10, id="p1")
+    client.change_grant("mended", "ai", "p1", amount=D(10))
+    assert client.entitlement("mended", "ai").left == 15 * DOLLAR
     for amount in (0, DOLLAR // 100, None):
         client.grant("quiet", "ai", amount)
     client.plans.update(replace(client.plans.get("tiny"), name="Read from the server"))

@@ -78,7 +78,7 @@ async def test_the_command_marks_estimates(tmp_path):
 
         shown = await command("entitlement", "acme", "api")
         assert "pace 100 a day in the last 7 days runs out about 2027-03-21 (estimate)" in shown
-        assert "used by 2027-03-31 about 2,050 (estimate)" in shown
+        assert "month's total about 2,050 by 2027-03-31 (estimate)" in shown
         assert "pace 0.43 a day" in await command("entitlement", "globex", "api")
         assert "about 2027-03-21" in await command("entitlement", "acme")
         assert "pace: runs out about 2027-03-21 (estimate), 1,050 left" in await command("alerts", "acme")

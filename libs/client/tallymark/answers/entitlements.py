@@ -70,7 +70,7 @@ class Entitlement(HasAmounts, frozen=True, kw_only=True):
 
     @property
     def total_used(self) -> int:
-        """`used` plus `overage`: what a bill calls used."""
+        """`used` plus `overage`. Unlike a bill, it has earlier months' use of active grants."""
         return self.used + self.overage
 
     def __bool__(self) -> bool:

@@ -45,19 +45,32 @@ class AmountWarning(UserWarning):
 
 
 async def scaled(
-    client: AsyncCalls, feature: str, value: object, timeout: float | None, *, warns: bool = True
+    client: AsyncCalls,
+    feature: str,
+    value: object,
+    timeout: float | None,
+    *,
+    warns: bool = True,
+    advice: str = "",
 ) -> tuple[Any, float | None]:
     """Do as `scaled_by_feature` does, for one feature."""
     if not isinstance(feature, str):  # the call refuses it
         return value, timeout
-    found, timeout = await scaled_by_feature(client, {feature: value}, timeout, warns=warns)
+    found, timeout = await scaled_by_feature(client, {feature: value}, timeout, warns=warns, advice=advice)
     return found[feature], timeout
 
 
 async def scaled_by_feature(
-    client: AsyncCalls, values: Mapping[str, T], timeout: float | None, *, warns: bool = True
+    client: AsyncCalls,
+    values: Mapping[str, T],
+    timeout: float | None,
+    *,
+    warns: bool = True,
+    advice: str = "",
 ) -> tuple[Mapping[str, T], float | None]:
     """Return amounts or definitions with integers in place of their Decimals, and the rest of the timeout.
+
+    `advice` ends the text of an `AmountWarning`.
 
     Raises:
         InvalidRequestError: an amount is a float, or a Decimal that its feature can't hold exactly.
@@ -83,7 +96,7 @@ async def scaled_by_feature(
         found[code] = _scaled(values[code], code, units[code].decimals)
     for code in to_check:
         if code in units:
-            _warn(code, written[code], units[code])
+            _warn(code, written[code], units[code], advice)
     return found, _seconds_until(client, deadline)
 
 
@@ -238,13 +251,13 @@ def _below_a_cent(amounts: list[int | Decimal], unit: FeatureUnit) -> list[int]:
     return [one for one in amounts if isinstance(one, int) and is_below_a_cent(one, unit.decimals, unit.name)]
 
 
-def _warn(feature: str, amounts: list[int | Decimal], unit: FeatureUnit) -> None:
+def _warn(feature: str, amounts: list[int | Decimal], unit: FeatureUnit, advice: str = "") -> None:
     for amount in _below_a_cent(amounts, unit)[:1]:
         given, meant = (exact_amount_in_words(amount, places, unit.name) for places in (unit.decimals, 0))
         text = f'the integer {amount} is {given} of {feature!r}: for {meant}, write Decimal("{amount}")'
         file, line, names = CALLER.get() or _awaiting_caller()
         registry = names.setdefault("__warningregistry__", {})
-        warnings.warn_explicit(text, AmountWarning, file, line, names.get("__name__", ""), registry)
+        warnings.warn_explicit(text + advice, AmountWarning, file, line, names.get("__name__", ""), registry)
 
 
 def _awaiting_caller() -> tuple[str, int, dict[str, Any]]:

@@ -90,7 +90,13 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             UnavailableError, OutcomeUnknownError: as for `ingest`. The call is safe to retry if it has an
                 `id`.
         """
-        (whole, most), timeout = await scaled(self, feature, (amount, max_overage), timeout)
+        advice = (
+            ". The grant is made as written, and its id can't be granted again: correct it with "
+            "change_grant(account, feature, id, amount=Decimal(...))"
+        )
+        (whole, most), timeout = await scaled(
+            self, feature, (amount, max_overage), timeout, advice="" if id is None else advice
+        )
         event = grant_event(
             account,
             feature,

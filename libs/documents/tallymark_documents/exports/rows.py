@@ -8,13 +8,15 @@ from decimal import Decimal
 from functools import lru_cache
 from typing import IO, Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from tallymark import OTHER, AggType, AsyncClient, MetricSchema, Period, internal
 from tallymark.answers.bills import name_of, total_decimals
 from tallymark.answers.corrections import change_of
 from tallymark.answers.results import Other, group_of, period_of_argument, wide
 from tallymark.history.adjustments import SETTLED_MAX
 from tallymark.history.balances import balance_pages
-from tallymark.reading.bill_pages import bill_pages
+from tallymark.reading.bill_pages import bill_page, bill_pages
 from tallymark_documents import values
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
@@ -34,7 +36,7 @@ from tallymark_protocol.messages import (
     UsageLine,
 )
 from tallymark_protocol.metric_kinds import UNRATED_CODE, MetricKind, kind_of
-from tallymark_protocol.periods.bill_periods import named_month
+from tallymark_protocol.periods.bill_periods import ZONE_AHEAD_MAX_NS, month_bounds, month_spec, named_month
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.names import PeriodKind
 from tallymark_protocol.rules.corrections import check_settlement
@@ -206,6 +208,26 @@ class Rows:
         for codes in self._read_together([*dict.fromkeys(features)]):
             async for page in self._pages([], codes, []):
                 yield list(self._feature_rows(page))
+
+    async def count_later(self, features: Sequence[str], now_ns: int) -> int:
+        """Return at least how many bills with these features begin in the month, and end in the next.
+
+        It reads only the first few thousand bills, so that a large export takes no second pass.
+        """
+        month = named_month(period_of_argument(self._period), now_ns)
+        if month is None:
+            return 0
+        asked = QueryBills(month_spec(month + 1), metrics=[], features=[*features], by_line=True)
+        before_ns = month_bounds(month).end_ns - ZONE_AHEAD_MAX_NS
+        count = read = 0
+        while read < asked.limit:
+            page = await bill_page(self._client, asked, None)
+            count += sum(bill.start_ns < before_ns for bill in page.bills if bill.features)
+            read += len(page.bills)
+            if not page.cursor:
+                break
+            asked = replace(asked, cursor=page.cursor)
+        return count
 
     def _read_together(self, codes: list[str]) -> list[list[str]]:
         """Return the codes for each pass over the accounts.

@@ -15,13 +15,14 @@ from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import PeriodType
 from tallymark_protocol.periods.account_months import MARGIN_NS, AccountMonths, Base
 from tallymark_protocol.periods.boundaries import DAY_NS, date_of, month_of, resolve
-from tallymark_protocol.periods.instants import Period
+from tallymark_protocol.periods.instants import SECOND_NS, Period
 from tallymark_protocol.periods.names import PeriodKind, PeriodSpec, local_period
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
 
 FIRST_MONTH: Final = 1970 * 12
 LAST_MONTH: Final = 2261 * 12 + 10
 _FIRST_DAY: Final = dt.date(1970, 1, 1)
+ZONE_AHEAD_MAX_NS: Final = 14 * 3_600 * SECOND_NS  # a month begins at most so much earlier than in UTC
 _CALENDAR: Final[Base] = partial(month_of, zone=UTC)
 
 

@@ -20,14 +20,12 @@ from tallymark_documents.fields.kinds import Interval, interval
 from tallymark_documents.periods import RangeParams, period_of
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.messages import BillsPage, QueryBills
-from tallymark_protocol.periods.bill_periods import month_bounds, month_spec, named_month
-from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_protocol.periods.bill_periods import ZONE_AHEAD_MAX_NS, month_bounds, month_spec, named_month
 from tallymark_protocol.permissions import Right
 from tallymark_protocol.values.scale import whole_number
 
 _PAGE: Final = 250  # bills that are added up before other requests can run
 _NAMED_MAX: Final = 200
-_ZONE_AHEAD_MAX_NS: Final = 14 * 3_600 * SECOND_NS
 
 
 class BillTotalParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -129,7 +127,7 @@ async def _later(
         begun = [
             bill
             for bill in page.bills
-            if bill.start_ns < end_ns - (_ZONE_AHEAD_MAX_NS if bill.account_id in billed else 0)
+            if bill.start_ns < end_ns - (ZONE_AHEAD_MAX_NS if bill.account_id in billed else 0)
         ]
         count += len(begun)
         kept = msgspec.structs.replace(page, bills=begun[: _NAMED_MAX - len(named)])

@@ -44,7 +44,8 @@ async def history(options: Options, account: int | str, feature: str, period: st
     rows = [("", "opening balance", "", text(found.opening), text(found.paid_opening))]
     for one in found.entries:
         kind, amount = one.kind.replace("_", " "), text(one.amount)
-        rows.append((f"{one.time:%Y-%m-%d}", kind, one.label or one.plan or "", amount, amount * one.paid))
+        day = "up to " * (one.kind == "used") + f"{one.time:%Y-%m-%d}"
+        rows.append((day, kind, one.label or one.plan or "", amount, amount * one.paid))
     last = "left now" if found.state == "running" else "closing balance"
     rows.append(("", last, "", text(found.closing), text(found.paid_closing)))
     output.table(("day (UTC)", "entry", "of", "amount", "paid"), rows, numbers={3, 4})

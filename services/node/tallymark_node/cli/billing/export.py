@@ -9,14 +9,18 @@ import tempfile
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from tallymark_node.cli.common import BY, Options, client_command, connected, metric, tell
 from tallymark_node.output import many
 from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.limits import DECIMALS_MAX
+
+if TYPE_CHECKING:
+    from tallymark_documents.exports.rows import Rows
 
 _ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
 OUTPUT: Final = click.option(
@@ -160,6 +164,7 @@ async def export(
         decimals = max([DECIMALS_MAX, *(schema.total_decimals for schema in schemas)])
         codes = (*(schema.code for schema in schemas), *map(grants_metric, features))
         written = await write_lines(client, codes, lines, partial(row_writer, output, columns, decimals))
+        await _tell_later_bills(rows, features)
     if rows.hard_lines and not has_hard:
         tell(
             f"{rows.hard_lines:,} of the lines have overage that occurred under a hard limit or in a trial: "
@@ -177,6 +182,17 @@ async def export(
             f"{written.running:,} of the lines are for billing months that haven't ended: the last one ends "
             f"at {max(written.ends)}"
         )
+
+
+async def _tell_later_bills(rows: Rows, features: tuple[str, ...]) -> None:
+    from tallymark_runtime.system.clock import RealClock
+
+    with contextlib.suppress(TallymarkError):  # the export is complete, so a hint must not fail it
+        if features and (count := await rows.count_later(features, RealClock().now_ns())):
+            tell(
+                "a bill that begins in this month and ends in the next is in the next month's export, with "
+                f"all its usage: this applies to at least {many(count, 'account')}"
+            )
 
 
 @contextlib.contextmanager

@@ -41,8 +41,12 @@ async def date_back(
     *,
     dry_run: bool,
     yes: bool,
+    is_stored: bool = False,
 ) -> None:
-    """Store a feature with its lower rates dated back, and report the result."""
+    """Store a feature with its lower rates dated back, and report the result.
+
+    `is_stored` says that the feature was read from the server.
+    """
     from tallymark_documents.features import backdating_document
 
     since_ns = parse.instant_ns(since)
@@ -61,7 +65,7 @@ async def date_back(
     if not dry_run and not yes:
         preview = await backdate(preview=True)
         if not options.as_json:
-            _show(preview, feature)
+            _show(preview, feature, is_stored=is_stored)
         confirm(f"Date {subject}? This can't be undone.")
     found = await backdate(preview=dry_run)
     if options.as_json:
@@ -69,10 +73,10 @@ async def date_back(
         return
     if not dry_run:
         output.line(f"dated {subject}")
-    _show(found, feature)
+    _show(found, feature, is_stored=is_stored)
 
 
-def _show(found: Backdating, feature: Feature) -> None:
+def _show(found: Backdating, feature: Feature, *, is_stored: bool) -> None:
     amount = amount_text(
         found.amount, measure_of(found.decimals, feature.unit.name if feature.unit else None)
     )
@@ -85,6 +89,10 @@ def _show(found: Backdating, feature: Feature) -> None:
         output.safe_line(f"the usage of {many(found.accounts, 'account')} {costs} {amount} less")
     else:
         output.line(f"no stored usage {costs} less")
+    if is_stored and not found.lowered_count:
+        output.line(
+            "this uses the server's rates: if the lower rates are in your file, run `tallymark apply` first"
+        )
     if found.closed_bills:
         output.line(f"adjustments correct {many(found.closed_bills, 'closed bill')}")
     if found.erased_accounts:

@@ -246,9 +246,8 @@ async def backdate(
     bills get adjustments. No event gets more expensive, so this can't be undone.
     """
     async with connected(options) as client:
-        await date_back(
-            options, client, await client.features.get(code), since, only, dry_run=dry_run, yes=yes
-        )
+        feature = await client.features.get(code)
+        await date_back(options, client, feature, since, only, dry_run=dry_run, yes=yes, is_stored=True)
 
 
 @features.command("list")

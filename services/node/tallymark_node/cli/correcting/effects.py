@@ -10,7 +10,7 @@ from tallymark_node.cli.common import Units, clocks
 from tallymark_node.cli.querying.events import event_row
 from tallymark_node.cli.text.amounts import amount_text, measure_of, unit_names
 from tallymark_node.output import many
-from tallymark_protocol.metric_kinds import PLANS_CODE
+from tallymark_protocol.metric_kinds import PLANS_CODE, MetricKind, kind_of
 
 if TYPE_CHECKING:
     from tallymark import Adjustment, AsyncClient, CorrectionEffect, TotalChange
@@ -32,9 +32,11 @@ def cause_of(one: Adjustment) -> str:
     """Return what has made an adjustment."""
     if one.change.metric_code == PLANS_CODE:
         return "backdated subscription"
-    return (
-        f"revert of {one.correction}" if one.is_revert else one.correction or "late, voided or loaded usage"
-    )
+    if one.is_revert:
+        return f"revert of {one.correction}"
+    if kind_of(one.change.metric_code) is MetricKind.OVERAGE:
+        return one.correction or "late or changed usage, or a backdated rate"
+    return one.correction or "late, voided or loaded usage"
 
 
 class EffectShown(NamedTuple):

@@ -15,15 +15,16 @@ from tallymark_node.cli.text.allowances import feature_measures
 from tallymark_node.cli.text.amounts import Measure, amount_text, decimals_of
 from tallymark_node.cli.text.feature_usage import show_months, show_refusals
 from tallymark_node.output import many
-from tallymark_protocol.errors import NotAllowedError
+from tallymark_protocol.errors import NotAllowedError, TallymarkError
 from tallymark_protocol.periods.instants import to_ns
 from tallymark_protocol.periods.zones import transitions
 
 if TYPE_CHECKING:
-    from tallymark import AsyncClient, Estimate
+    from tallymark import AsyncClient, Entitlement, Estimate
     from tallymark_protocol.periods.zones import ZoneTable
 
 _HAS_RUN_OUT: Final = "has run out"
+_USED_OF_GRANTS: Final = "used of active grants"
 _ROUNDED_FROM: Final = 10  # a lower pace of whole units has two significant digits
 
 
@@ -40,8 +41,9 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
     """Show what an account has left of its features.
 
     Without FEATURE, shows all features, the caps and the subscriptions of ACCOUNT. With FEATURE, also lists
-    its grants and the latest refusals. "Used" is the included usage plus the overage. Estimates assume the
-    recent pace.
+    its grants and the latest refusals. "Used" is what the active grants have covered, plus the overage. A
+    top-up counts from its start, so the billing month's usage is shown too if it differs. Estimates assume
+    the recent pace.
 
     Exit status: 1 if the account may not use FEATURE.
     """
@@ -67,6 +69,7 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
         refusals = await unless_unknown(client.refusals(account, feature))
         caps = await known_caps(client, account, feature)
         zone = None if found.estimate is None else await _zone(client, account, feature)
+        in_month = {} if options.as_json else await _differing_months(client, account, {feature: found})
 
     if options.as_json:
         of_caps = {"caps": caps_json(caps, measures)} if caps else {}
@@ -80,7 +83,8 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
     output.facts(
         [
             ("left", shown(found.left)),
-            ("used", shown(found.total_used)),
+            *(("used this billing month", shown(used)) for used in in_month.values()),
+            (_USED_OF_GRANTS if in_month else "used", shown(found.total_used)),
             *(
                 [("  included", shown(found.used)), ("  overage", shown(found.overage))]
                 if found.overage
@@ -114,6 +118,23 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
     return 0 if found.allowed else 1
 
 
+async def _differing_months(
+    client: AsyncClient, account: int | str, found: dict[str, Entitlement]
+) -> dict[str, int]:
+    """Return by feature the usage of the running billing month, where it isn't that of the active grants.
+
+    Acme used $8 of a top-up in May, and $1 in June. In June, $9 of its active grants are used.
+    """
+    months = {}
+    with suppress(TallymarkError):  # the balance is worth showing even if the bill can't be read
+        for code, one in sorted(found.items()):
+            if not one.is_switch:
+                months[code] = sum(
+                    month.used for month in await client.feature_usage(account, code, "current")
+                )
+    return {code: used for code, used in months.items() if used != found[code].total_used}
+
+
 async def _zone(client: AsyncClient, account: int | str, feature: str) -> ZoneTable:
     """Return the time zone of an account's billing months."""
     return transitions(
@@ -134,7 +155,7 @@ def _estimate_facts(estimate: Estimate, measure: Measure, zone: ZoneTable | None
         facts.append(("runs out", f"about {output.day(to_ns(estimate.runs_out_at), zone)} (estimate)"))
     return [
         *facts,
-        (f"used by {month_end}", f"about {amount_text(estimate.month_total, measure)} (estimate)"),
+        ("month's total", f"about {amount_text(estimate.month_total, measure)} by {month_end} (estimate)"),
     ]
 
 
@@ -147,6 +168,7 @@ async def _show_all(options: Options, account: int | str) -> None:
         with suppress(NotAllowedError):  # a key for some metrics can't read subscriptions
             subscriptions = await client.subscriptions(account)
         caps = await known_caps(client, account, None)
+        in_month = {} if options.as_json else await _differing_months(client, account, found)
         runs_out = {
             code: f"about {output.day(to_ns(one.estimate.runs_out_at), await _zone(client, account, code))}"
             for code, one in found.items()
@@ -189,4 +211,7 @@ async def _show_all(options: Options, account: int | str) -> None:
     ]
     columns = ("feature", "allowed", "left", "used", "included", "overage", "limit", "resets")
     output.table((*columns, "runs out (estimate)"), rows, numbers={2, 3, 4, 5}, optional={8})
+    for code, used in in_month.items():
+        month, grants = (amount_text(one, measures.get(code)) for one in (used, found[code].total_used))
+        output.safe_line(f"{code}: {month} used this billing month, {grants} {_USED_OF_GRANTS}")
     show_caps(caps, measures)

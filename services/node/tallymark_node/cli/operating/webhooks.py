@@ -2,16 +2,31 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from tallymark_node import output
-from tallymark_node.cli.common import ACCOUNT, SCALED, YES, Options, Units, client_command, confirm, connected
+from tallymark_node.cli import parse
+from tallymark_node.cli.common import (
+    ACCOUNT,
+    SCALED,
+    YES,
+    Options,
+    Units,
+    client_command,
+    confirm,
+    connected,
+    tell,
+)
 from tallymark_node.cli.results import print_json, report, report_table
+from tallymark_node.cli.text.allowances import feature_decimals
+from tallymark_protocol.errors import TallymarkError
+from tallymark_protocol.metric_kinds import MetricKind
 
 if TYPE_CHECKING:
-    from tallymark import Webhook
+    from tallymark import AsyncClient, Webhook
 
 LIMIT = 100
 LIMIT_MAX = 1_000
@@ -54,11 +69,25 @@ async def create(options: Options, url: str, **terms: Any) -> None:
     """
     async with connected(options) as client:
         made = await client.webhooks.create(url, **terms)
+        if made.metric_codes:
+            await _warn_of_unknown(client, made.metric_codes)
     if options.as_json:
         print_json(made)
         return
     output.line(f"created webhook {made.id}")
     output.facts([("url", made.url), ("secret", made.secret)])
+
+
+async def _warn_of_unknown(client: AsyncClient, codes: list[str]) -> None:
+    """Warn of codes that no metric has. They are no error, because the metric may be created later."""
+    with suppress(TallymarkError):  # the webhook exists, and its secret must be printed
+        known = [schema.code for schema in await client.metrics.list()]
+        known += [MetricKind.ALERTS.code(feature) for feature in await feature_decimals(client)]
+        for code in codes:
+            if code not in known:
+                of_feature = MetricKind.ALERTS.code(code)
+                hint = parse.closest(of_feature if of_feature in known else code, known)
+                tell(f"warning: no metric has the code {code!r}, so it raises no alerts{hint}")
 
 
 @webhooks.command(name="list")

@@ -3,15 +3,43 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from tallymark_node import output
+from tallymark_node.cli.parse import Zoneless
 from tallymark_node.cli.period import bucket_text
 from tallymark_node.cli.text.amounts import amount_text, measure_of
 from tallymark_protocol.periods.zones import transitions
 
 if TYPE_CHECKING:
     from tallymark import Feature, Spend
+
+_CALENDAR_PERIODS: Final = {
+    **dict.fromkeys(("current", "month"), "this calendar month"),
+    **dict.fromkeys(("last", "last-month"), "the last calendar month"),
+    "all": "all time",
+}
+
+
+def period_text(
+    period: str | None,
+    start_ns: int | None,
+    end_ns: int | None,
+    zone: str,
+    *,
+    of_account: bool,
+    is_billed: bool,
+) -> str:
+    """Return in words what the period options of spend cover."""
+    bounds = [
+        f"{word} {output.moment(time_ns)} ({zone if isinstance(time_ns, Zoneless) else 'UTC'})"
+        for word, time_ns in (("from", start_ns), ("to", end_ns))
+        if time_ns is not None
+    ]
+    text = " ".join(bounds) or period or "current"
+    if text in {"current", "last"} and (of_account or is_billed):
+        return f"the {text} billing month"
+    return "the bills of " * is_billed + _CALENDAR_PERIODS.get(text, text)
 
 
 def show_spend(found: Spend, feature: Feature, by: Sequence[str], unit: str | None, title: str) -> None:

@@ -25,8 +25,9 @@ from tallymark_node.cli.common import (
     tell,
 )
 from tallymark_node.cli.period import bucket_text, choose_period, period_options
-from tallymark_node.cli.querying.spend import show_spend
-from tallymark_protocol.errors import InvalidRequestError
+from tallymark_node.cli.querying.spend import period_text, show_spend
+from tallymark_node.cli.text.allowances import feature_decimals
+from tallymark_protocol.errors import InvalidRequestError, NotFoundError
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, MetricSchema
@@ -106,7 +107,7 @@ async def usage(
     metric, it covers the level during the period.
 
     Spend is a feature's usage in its unit, such as dollars. Without ACCOUNT, it is that of all accounts. --by
-    also takes `metric` and `account`, and goes together with --unit.
+    also takes `metric`, `account` and `day`, and goes together with --unit.
     """
     wanted = parse.filters(where)
     if feature is not None:
@@ -114,6 +115,11 @@ async def usage(
         unfit |= {"--consistency": consistency != "leader", "--unit hour": unit == "hour"}
         if given := [name for name, is_given in unfit.items() if is_given]:
             raise click.UsageError(f"--feature doesn't go together with {given[0]}")
+        if "day" in by:  # as in `bills show`
+            if unit == "month":
+                raise click.UsageError("--by day means --unit day: give one unit")
+            by, unit = tuple(key for key in by if key != "day"), "day"
+        by = tuple("day" if key == "properties.day" else key for key in by)
         when = (period, start_ns, end_ns)
         await _spend(options, account, feature, when, by, unit, filters=wanted, limit=limit, billed=billed)
         return
@@ -131,7 +137,7 @@ async def usage(
     # Refuse a wrong range without asking a server. The time zone is known later, with the metric.
     choose_period(period, start_ns, end_ns, with_units=unit is not None)
     async with connected(options) as client:
-        schema = await metric(client, code)
+        schema = await _metric_of_usage(client, code)
         bounds = choose_period(period, start_ns, end_ns, with_units=unit is not None, zone=schema.time_zone)
         _check_dimensions(schema, [*wanted, *by])
         zones = {} if options.as_json else await clocks(client, [schema])
@@ -154,6 +160,16 @@ async def usage(
             await _name_bill(client, account)
 
 
+async def _metric_of_usage(client: AsyncClient, code: str) -> MetricSchema:
+    try:
+        return await metric(client, code)
+    except NotFoundError as error:
+        if code not in await feature_decimals(client):
+            raise
+        message = f"{code!r} is a feature, not a metric: give --feature {code}"
+        raise NotFoundError(message, code=error.code) from None
+
+
 async def _spend(
     options: Options,
     account: int | str | None,
@@ -174,7 +190,10 @@ async def _spend(
             output.document(spend_document(found, [*spend_rows(found)]))
             return
         who = "all accounts" if account is None else f"account {account}"
-        show_spend(found, feature, by, unit, f"{who}, {code}")
+        span = period_text(
+            *when, feature.time_zone, of_account=account is not None, is_billed=scope["billed"]
+        )
+        show_spend(found, feature, by, unit, f"{who}, {code}, {span}")
         if account is not None and when[0] not in {None, "current", "last", "all"} and not scope["billed"]:
             await _name_bill(client, account)
 
