@@ -31,6 +31,10 @@ WATCH = """window.marks = {}; new MutationObserver(() => {
     if (document.querySelector("[data-live] > div:not(.waiting)")) marks.figure ??= performance.now();
     if (document.querySelector("main:not([aria-busy])")) marks.all ??= performance.now();
 }).observe(document, { subtree: true, childList: true, attributes: true });"""
+SLOWEST = """performance.getEntriesByType("resource").filter(({ name }) => name.includes("/v1/"))
+    .sort((one, other) => other.duration - one.duration).slice(0, 8)
+    .map(({ name, startTime, duration }) =>
+      `  ${Math.round(duration)} ms from ${Math.round(startTime)}: ${name.slice(location.origin.length)}`)"""
 
 
 async def fill(client, events):
@@ -118,6 +122,7 @@ async def main(events, *, is_spend):
                     f"{screen:24} heading {heading:5.0f} ms, first figures {first:5.0f} ms, all figures "
                     f"{whole:5.0f} ms, {size:4.0f} KB"
                 )
+                print(*await page.run(SLOWEST), sep="\n")
             assert page.errors == []
 
 
