@@ -56,7 +56,7 @@ export function live(title, content, attributes = {}, everyMs = RENEWED_MS) {
   const body = h("div", { class: "waiting" }, h("p", { class: "soft" }, "…"));
   const section = h("section", { ...attributes, "data-live": true }, title && h("h2", {}, title), body);
   let last = "";
-  let due = 0;
+  let due = Infinity; // no refresh repeats the requests of the first reading while that waits or runs
   let [readings, shown, questions] = [0, 0, 0]; // so that a late answer doesn't replace a newer one
   section.renew = async (isDue = false) => {
     if (isDue && performance.now() < due) return;
@@ -69,6 +69,7 @@ export function live(title, content, attributes = {}, everyMs = RENEWED_MS) {
       section.failure = "";
     } catch (error) {
       section.failure = error.message;
+      due = 0;
       throw error;
     } finally {
       section.askedAt = undefined;
