@@ -230,3 +230,16 @@ def test_a_command_without_a_server_prints_its_error_as_json(tmp_path):
     result = CliRunner().invoke(cli, ["--json", "check", "data", "--data-dir", str(tmp_path)])
     assert (result.exit_code, result.stdout) == (2, "")
     assert json.loads(result.stderr)["error"]["message"] == f"{tmp_path} is not a store's data directory"
+
+
+def test_a_change_of_a_grant_keeps_the_marks_that_it_omits(tally, client):
+    def marks():
+        return [(one.paid, one.label) for one in client.grants("buyer", "support")]
+
+    client.features.create(Feature("support"))
+    tally("grants", "create", "buyer", "support", "5", "--id", "order", "--paid", "--label", "Top-up")
+    tally("grants", "change", "buyer", "support", "order", "--amount", "6")
+    assert marks() == [(True, "Top-up")]
+    assert "Top-up" in tally("grants", "list", "buyer", "support").stdout
+    tally("grants", "change", "buyer", "support", "order", "--not-paid", "--label", "")
+    assert marks() == [(False, "")]
