@@ -222,10 +222,9 @@ class Split:
         """Yield as `_read` does the events in the first `length_ns` of some days, and append to `lost`."""
         if not len(days):
             return
-        if self._events.needs_free_values(slot):
-            is_erased = self._erased.offsets_of(days[:, 0].astype(np.uint64)) >= 0
-            lost.append(days[is_erased])
-            days = days[~is_erased]
+        is_lost = self._lost_by_erasure(slot, days)
+        lost.append(days[is_lost])
+        days = days[~is_lost]
         missed = self._missed_backdatings(days[:, 0])
         for count in sorted_distinct(missed).tolist():
             events = self._events.at_rates(self._rates_without(count)) if count else self._events
@@ -234,6 +233,15 @@ class Split:
                 async for rows, starts in self._read(events, slot, window):
                     chosen = await self._tools.offload(wanted.has, rows[:, Cost.ACCOUNT], starts)
                     yield rows[chosen], starts[chosen]
+
+    def _lost_by_erasure(self, slot: int, days: Ints) -> Rows:
+        """Return which days need what an erasure has made unreadable: free values, or voided events."""
+        is_erased = self._erased.offsets_of(days[:, 0].astype(np.uint64)) >= 0
+        if not is_erased.any() or self._slots[slot].voids >= 0 or self._events.needs_free_values(slot):
+            return is_erased
+        cells = [own for voids, own in self._void_cells.items() if self._slots[voids].voids == slot]
+        voided = _DaySet(np.concatenate([_NO_DAYS, *(rows[:, _DAY] for own in cells for rows in own)]))
+        return is_erased & voided.has(*days.T)
 
     def _windows(self, slot: int, days: Ints, length_ns: int, end: int, lost: list[Ints]) -> Iterator[Window]:
         """Yield the windows for `_read_days`, which may have other accounts' events too."""
