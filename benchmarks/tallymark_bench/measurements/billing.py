@@ -36,7 +36,10 @@ _SAMPLES: Final = 200
 
 
 async def bills(options: Options) -> AsyncIterator[Figure]:
-    """Measure the bills of a tenth of the accounts, with five metrics, two features and 28 billing days."""
+    """Measure the bills of a tenth of the accounts, with five metrics, two features and 28 billing days.
+
+    Every tenth account has also bought credits, and about half of those draw on them.
+    """
     count, today = options.accounts // 10, from_ns(time.time_ns())
     first = (today.replace(day=1, hour=0, minute=0, second=0, microsecond=0) - dt.timedelta(days=1)).replace(
         day=1
@@ -86,6 +89,13 @@ async def _fill(client: AsyncClient, count: int, used: dt.datetime) -> None:
                 for one in accounts
             ],
         )
+    await store_all(
+        client,
+        [
+            grant_event(one, "credits", 1_000, starts_at=since, paid=True, id="top-up")
+            for one in accounts[::10]
+        ],
+    )
     for code in _METRICS:
         await store_all(
             client, [Event(one, code, 1 if code == "calls" else one % 200, used) for one in accounts]

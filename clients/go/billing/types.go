@@ -554,7 +554,7 @@ type PaidCredits struct {
 	Outstanding string
 	// How many accounts have paid credits left.
 	Accounts int
-	// Whether the month is closed, and so is each paying account's bill with that instant.
+	// Whether the month is closed, and so is every account's bill with that instant.
 	IsFinal bool `json:"is_final"`
 }
 

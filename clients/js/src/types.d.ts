@@ -573,7 +573,7 @@ export interface PaidCredits {
   outstanding: Exact;
   /** How many accounts have paid credits left. */
   accounts: number;
-  /** Whether the month is closed, and so is each paying account's bill with that instant. */
+  /** Whether the month is closed, and so is every account's bill with that instant. */
   isFinal: boolean;
 }
 

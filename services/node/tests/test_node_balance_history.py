@@ -9,9 +9,13 @@ from msgspec.structs import replace
 
 from tallymark import Allowance, AsyncClient, Draw, Feature, InvalidRequestError, Plan, Rollover
 from tallymark_documents.exports.rows import BALANCE_COLUMNS, balance_lines, csv_rows
+from tallymark_protocol.periods.bill_periods import month_number
+from tallymark_protocol.periods.instants import to_ns
 from tallymark_query.bills import balances
 from tallymark_store.calls.bills import balance_pages, histories, pages
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.ledger.history import replay
+from tallymark_store.ledger.recount.account_grants import AccountGrants
 
 from .test_node_draws import at, site  # noqa: F401 - a fixture
 
@@ -276,13 +280,19 @@ async def test_pages_have_each_account_once_and_sums_exceed_64_bits(shop, monkey
 async def test_a_single_allowance_has_the_history_of_a_replay_without_one(shop, monkeypatch):
     await with_feature(shop, default=Allowance(10, every="day"))
     await shop.client.subscribe("globex", "plain", when=at(5, 1))
+    await shop.client.grant("hooli", "api", 20, every="month", starts_at=at(5, 1))
+    await shop.client.grant("globex", "api", 7)
+    await shop.use(15)
     await shop.go_to(7, 2)
-    for account in "globex", "initech":
+    for account in "globex", "initech", "hooli":
         await shop.use(30, at(6, 9), account)
     for skipped in "single_allowance_history", "replayed_history":
         with monkeypatch.context() as patch:
             patch.setattr(histories, skipped, lambda *_: None)
-            assert await told(shop, 6, "globex") == "0, allowance 100, used -30, expired -70, 0"
+            assert await told(shop, 6, "globex") == "7, allowance 100, used -30, expired -70, 7"
+            assert await told(shop, 6, "hooli") == "0, allowance 20, used -20, 0"
+            assert await told(shop, 6) == "45, allowance 300, expired -300, 45"
+            assert await outstanding(shop, 5) == (45, 1, False)
             assert await told(shop, 6, "initech") == "0, allowance 300, used -10, expired -290, 0"
 
 
@@ -302,3 +312,74 @@ async def test_a_key_for_one_feature_sees_no_plan(shop):
     async with AsyncClient(shop.node.address, key=key.secret) as partner:
         found = await partner.balance_history("globex", "api")
     assert [(one.amount, one.plan) for one in (*found.entries, *found.sources)] == [(100, None)] * 2
+
+
+@pytest.mark.ci
+async def test_paid_credits_are_not_final_while_any_account_can_get_a_backdated_grant(shop):
+    await shop.client.accounts.set_billing("globex", day=17, time_zone="UTC")
+    await shop.go_to(6, 20)
+    await shop.client.close_bills("2041-05")
+    assert await outstanding(shop, 5) == (50, 1, False)
+    await shop.client.grant("globex", "api", 7, starts_at=at(5, 20), paid=True)
+    await shop.client.grant("globex", "api", 9, starts_at=at(5, 20), id="gift")
+    await shop.client.close_bills("2041-06")
+    assert await outstanding(shop, 5) == (57, 2, True)
+    await shop.client.change_grant("globex", "api", "gift", paid=True)
+    await shop.client.change_grant("acme", "api", "pack", expires_at=at(5, 20))
+    await shop.client.accounts.set_billing("initech", day=17, time_zone="UTC")
+    await shop.client.grant("initech", "api", 3, starts_at=at(5, 20), paid=True)
+    assert await outstanding(shop, 5) == (57, 2, True)
+
+
+@pytest.mark.long
+async def test_a_billing_day_cannot_reopen_final_paid_credits(shop):
+    await shop.go_to(6, 2)
+    await shop.client.close_bills("2041-05")
+    await shop.client.accounts.set_billing("initech", day=17, time_zone="UTC", since="2041-04-17")
+    await shop.client.grant("initech", "api", 3, starts_at=at(5, 20), paid=True)
+    assert await outstanding(shop, 5) == (50, 1, True)
+
+
+@pytest.mark.long
+async def test_a_month_beside_a_damaged_one_has_no_history_and_its_bill_closes(shop, monkeypatch):
+    await shop.go_to(6, 2)
+    await shop.client.close_bills("2041-05")
+    await shop.use(5, at(5, 20))
+    await shop.use(1)
+    await shop.go_to(7, 2)
+
+    class Damaged(histories.StoredBillReader):
+        def bill(self, account, period):
+            if period.month == month_number(to_ns(at(5, 9))):
+                raise FileDamagedError.__new__(FileDamagedError)
+            return super().bill(account, period)
+
+    for state in "ended", "closed":
+        assert await told(shop, 6) == "50, correction -5*, used -1*, 44"
+        with monkeypatch.context() as patch:
+            patch.setattr(histories, "StoredBillReader", Damaged)
+            if state == "closed":
+                assert (await shop.client.close_bills("2041-06")).closed == 1
+            june = await history(shop, 6)
+        assert (june.state, june.opening, "damaged" in june.unknown) == (state, None, True)
+    assert (await history(shop, 6), await told(shop, 7)) == (june, "44, 44")
+
+
+@pytest.mark.long
+async def test_the_work_for_unspent_credits_grows_with_their_number_only(shop, monkeypatch):
+    await with_feature(shop, carry_debt=True)
+    await shop.use(75)
+    for number in range(100):
+        await shop.client.grant(
+            "acme", "api", 10, id=str(number), expires_at=at(5 + number % 2, 28 - number % 9)
+        )
+        await shop.use(3)
+        if number % 7 == 1:
+            await shop.client.change_grant("acme", "api", str(number // 2), amount=number % 20)
+    await shop.go_to(6, 25, 12)
+    counter, calls = AccountGrants.counter, []
+    monkeypatch.setattr(AccountGrants, "counter", lambda *args: calls.append(1) or counter(*args))
+    months = [sorted((await told(shop, month)).split(", ")) for month in (5, 6)]
+    assert len(calls) < 30 * 100
+    monkeypatch.setattr(replay, "_FEW_GRANTS", 1_000)
+    assert [sorted((await told(shop, month)).split(", ")) for month in (5, 6)] == months

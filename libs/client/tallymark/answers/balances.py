@@ -73,7 +73,7 @@ class PaidCredits(HasAmounts, frozen=True):
     time: dt.datetime
     outstanding: ScaledInt
     accounts: int  # How many accounts have paid credits left.
-    is_final: bool  # Whether the month is closed, and so is each paying account's bill with that instant.
+    is_final: bool  # Whether the month is closed, and so is every account's bill with that instant.
 
 
 def history_of(row: BalanceRow, feature: str, decimals: int | None) -> BalanceHistory:

@@ -165,11 +165,24 @@ def _day_period(seconds: int, zone: ZoneTable) -> Period:
     return _period(_day_start_s(day, zone), _day_start_s(day + 1, zone))
 
 
+# Recent months, which all accounts ask for. The key has the zone's `id`, the cycle day and a UTC day.
+# A value holds its zone, so that no other zone can get that `id`.
+_recent_months: Final[dict[tuple[int, int, int], tuple[Period, ZoneTable]]] = {}
+_RECENT_MONTHS_MAX: Final = 256
+
+
 def _month_period(seconds: int, cycle_day: int, zone: ZoneTable) -> Period:
+    known = _recent_months.get(key := (id(zone), cycle_day, seconds // DAY_S))
+    if known is not None and known[0].start_ns <= seconds * SECOND_NS < known[0].end_ns:
+        return known[0]
     month = _month_index(_day_number(seconds, zone), cycle_day)
-    return _period(
+    found = _period(
         _day_start_s(_month_day(month, cycle_day), zone), _day_start_s(_month_day(month + 1, cycle_day), zone)
     )
+    if len(_recent_months) >= _RECENT_MONTHS_MAX:
+        _recent_months.clear()
+    _recent_months[key] = found, zone
+    return found
 
 
 def _year_period(seconds: int, zone: ZoneTable) -> Period:

@@ -95,6 +95,10 @@ async def outstanding(options: Options, feature: str, month: str | None) -> None
     if options.as_json:
         output.document(convert(PaidCreditsDocument, found))
         return
-    caveat = "; this can change until their bills are closed" if month and not found.is_final else ""
+    caveat = (
+        "; this can change until all bills with that instant are closed"
+        if month and not found.is_final
+        else ""
+    )
     amount = amount_text(found.outstanding, measure)
     output.line(f"outstanding: {amount} in {many(found.accounts, 'account')}{caveat}")

@@ -6,9 +6,11 @@ import asyncio
 import heapq
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
+from itertools import pairwise
 from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 from msgspec.structs import replace
 
 from tallymark_framing.turns import Turns
@@ -27,8 +29,10 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.model import PeriodType
 from tallymark_protocol.periods.bill_periods import (
+    bill_at,
     bill_periods,
     line_ranges,
+    month_bounds,
     month_number,
     month_spec,
     named_month,
@@ -38,8 +42,9 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.calls.bills.histories import Histories, MonthHistory
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
-from tallymark_store.ledger.history.accounts import grant_rows, left_now
+from tallymark_store.ledger.history.accounts import grant_rows, left_now, steady_grants
 from tallymark_store.ledger.history.months import History, concatenated
+from tallymark_store.ledger.notes import FormerTerms
 from tallymark_store.ledger.storage.marks import UNMARKED
 from tallymark_store.ledger.storage.tables import Rows
 from tallymark_store.partition.partition import Partition
@@ -48,6 +53,12 @@ _MONTHS_MAX: Final = 24  # in one history
 _PAGE_ACCOUNTS: Final = 2_000
 _PAGE_ENTRIES: Final = 10_000  # a soft limit, as is the next one
 _PAGE_S: Final = 1.0
+
+
+def _next_accounts(accounts: npt.NDArray[np.uint64], after: int) -> list[int]:
+    later = accounts if after < 0 else accounts[accounts > np.uint64(after)]
+    found: list[int] = sorted_distinct(later)[:_PAGE_ACCOUNTS].tolist()
+    return found
 
 
 class BalancePages:
@@ -85,8 +96,10 @@ class BalancePages:
             return await self._page(asked.period, read.after)
         months = self._months(account, asked.period)
         await self._histories.load(Period(months[0].start_ns, months[-1].end_ns), account, account)
-        await self._recount([(account, self._feature_index)])
-        return BalancesPage([self._row(account, self._read(account, asked.period))])
+        found = await self._read_in_turns(account, months) if len(months) > 1 else None
+        if found is None:
+            await self._recount([(account, self._feature_index)])
+        return BalancesPage([self._row(account, found or self._read(account, asked.period))])
 
     # ------------------------------------------------------------ one account
 
@@ -132,6 +145,20 @@ class BalancePages:
         empty = History(start_ns, start_ns, following.unknown, following.opening, following.opening)
         return [MonthHistory(empty, closed_ns)]
 
+    async def _read_in_turns(self, account: int, months: Sequence[Period]) -> list[MonthHistory] | None:
+        """Read months, and let other calls run between them. Return None if they don't fit together."""
+        turns, found = Turns(), []
+        for month in months:
+            await turns.step()
+            await self._recount([(account, self._feature_index)])
+            found.append(self._at(account, month.start_ns))
+        for (one, _), (later, _) in pairwise(found):
+            if (one.end_ns, one.closing) != (later.start_ns, later.opening) and not (
+                one.unknown or later.unknown
+            ):
+                return None
+        return found
+
     def _row(self, account: int, months: Sequence[MonthHistory]) -> BalanceRow:
         history = concatenated([one.history for one in months])
         closed_ns = max(one.closed_ns or TIME_END_NS for one in months)
@@ -167,15 +194,20 @@ class BalancePages:
             sources=[BalanceSourceRow(*one[:6], label(one.grant), one.plan) for one in history.sources],
         )
 
-    def _paid_at(self, account: int, end_ns: int) -> tuple[int | None, bool]:
-        """Return the paid credits at a calendar month's end, or now if earlier, and whether that is final."""
-        now_ns = self._now_ns()
-        history, closed_ns = self._at(account, min(end_ns - 1, now_ns))
+    def _paid_at(self, account: int, end_ns: int) -> int | None:
+        """Return the paid credits at a calendar month's end, or now if earlier; None if they aren't known."""
+        ledger, chain, now_ns = self._ledger, (account, self._feature_index), self._now_ns()
+        if ledger.histories_ns < end_ns <= now_ns and self._histories.is_plain_replay(*chain, end_ns - 1):
+            paid = set(ledger.marks.paid(account, ever=False))
+            match steady_grants(ledger, *chain, Period(end_ns, end_ns), paid):
+                case idle, []:
+                    return sum(one.amount for one in idle)
+        history = self._at(account, min(end_ns - 1, now_ns)).history
         if history.unknown:
-            return None, False
+            return None
         if end_ns == history.end_ns or end_ns > now_ns:
-            return history.closing.paid, bool(closed_ns)
-        return history.paid_at.get(end_ns, 0) if end_ns > self._ledger.histories_ns else None, bool(closed_ns)
+            return history.closing.paid
+        return history.paid_at.get(end_ns, 0) if end_ns > ledger.histories_ns else None
 
     # ------------------------------------------------------------ all accounts
 
@@ -198,16 +230,54 @@ class BalancePages:
         offsets = [one for account in accounts for one in self._ledger.marks.paid(account, ever=ever)]
         return grant_rows(self._ledger, self._feature_index, offsets, time_ns)
 
+    def _payers(self, accounts: Sequence[int], time_ns: int) -> set[int]:
+        """Return the accounts that may have had a paid grant at an instant, whatever was changed later."""
+        grants, notes = self._paid_grants(accounts, time_ns, ever=True), self._ledger.notes
+        is_over = grants["expires_ns"] <= time_ns
+        ended = set(grants["account"][is_over].tolist())
+        changed = {one for one in ended if notes.of(one, self._feature_index, FormerTerms)}
+        return changed.union(grants["account"][~is_over].tolist())
+
+    def _closed_with_nothing(self, accounts: Sequence[int], time_ns: int) -> set[int]:
+        """Return the accounts that a backdated billing day has taken out of a closing with an instant.
+
+        May is closed, and a new account then gets the billing day 17 since April. That puts the end of May
+        on an open bill. The closing has found no paid credits of the account, and that stays so.
+        """
+        ledger, month, found = self._ledger, month_number(time_ns, self._zone), set[int]()
+        closings, rows = self._partition.fold.bills.closed.closings, ledger.billings.rows
+        for closing in *closings.get(month, ()), *closings.get(month + 1, ()):
+            began = closing.end.began
+            moved = rows["account"][(rows["offset"] >= began) & (rows["from_ns"] <= time_ns)]
+            for account in set(accounts).intersection(moved.tolist()):
+                months = ledger.billings.months_before(account, began)
+                bill = bill_at(
+                    months, time_ns if months.billing_at(time_ns) else month_bounds(month).start_ns
+                )
+                # A paying account may have got its billing day while the closing ran.
+                marks = ledger.marks.of(account, closing.closed_ns)
+                had_paid = any(mark.is_paid and offset < began for offset, mark in marks.items())
+                if bill.month == closing.end.month and closing.covers(account, bill) and not had_paid:
+                    found.add(account)
+        return found
+
+    async def _are_closed(self, accounts: Sequence[int], time_ns: int) -> bool:
+        turns = Turns()
+        for account in accounts:
+            if not self._histories.is_closed(account, self._feature_index, time_ns):
+                return False
+            await turns.step()
+        return True
+
     async def _page(self, spec: PeriodSpec, after: int) -> BalancesPage:
         calendar, grants, rows = self._calendar_month(spec), self._ledger.tables.grants, []
-        chains = grants["account"][grants["feature"] == self._feature_index]
-        later = chains if after < 0 else chains[chains > np.uint64(after)]
-        accounts = sorted_distinct(later)[:_PAGE_ACCOUNTS].tolist()
+        accounts = _next_accounts(grants["account"][grants["feature"] == self._feature_index], after)
         self._after = accounts[-1] if len(accounts) == _PAGE_ACCOUNTS else None
-        payers = set(self._paid_grants(accounts, calendar.end_ns - 1, ever=True)["account"].tolist())
+        payers = self._payers(accounts, min(calendar.end_ns - 1, self._now_ns()))
+        payers -= self._closed_with_nothing(accounts, calendar.end_ns - 1)
         async for account in self._visit(accounts, calendar):
             months = self._read(account, spec)
-            paid = self._paid_at(account, calendar.end_ns)[0] if account in payers else 0
+            paid = self._paid_at(account, calendar.end_ns) if account in payers else 0
             if paid != 0 or any(self._is_listed(account, one.history) for one in months):
                 row = self._row(account, months)
                 rows.append(replace(row, outstanding=None if paid is None else int128.to_bytes(paid)))
@@ -221,26 +291,34 @@ class BalancePages:
 
     async def _paid_credits(self, spec: PeriodSpec | None, after: int) -> PaidCreditsResult:
         end_ns = TIME_END_NS if spec is None else self._calendar_month(spec).end_ns
-        accounts = heapq.nsmallest(
-            _PAGE_ACCOUNTS, (one for one in self._ledger.marks.accounts if one > after)
-        )
+        closings = self._partition.fold.bills.closed.closings.get(month_number(end_ns - 1, self._zone), ())
+        closing = next((one for one in closings if one.end.has_calendar), None)
+        candidates = {*self._ledger.marks.accounts}
+        if closing is not None:  # any account with an open bill can still get a backdated paid grant
+            candidates.update(
+                closing.end.skipped, _next_accounts(self._partition.fold.billings.accounts, after)
+            )
+        accounts = heapq.nsmallest(_PAGE_ACCOUNTS, (one for one in candidates if one > after))
         self._after = accounts[-1] if len(accounts) == _PAGE_ACCOUNTS else None
+        accounts = sorted({*accounts} - self._closed_with_nothing(accounts, end_ns - 1))
+        is_final = closing is not None and closing.closed_ns > self._ledger.histories_ns
+        is_final = is_final and end_ns <= self._now_ns() and await self._are_closed(accounts, end_ns - 1)
         await self._recount(
             [chain for chain in self._ledger.stale_chains() if chain[1] == self._feature_index]
         )
         now_ns, lefts = self._now_ns(), dict[int, int]()
-        closings = self._partition.fold.bills.closed.closings.get(month_number(end_ns - 1, self._zone), ())
-        time_ns, is_final = min(end_ns, now_ns), any(one.end.has_calendar for one in closings)
         if end_ns > now_ns:
-            lefts, replayed = left_now(self._paid_grants(accounts, now_ns, ever=False))
+            grants = self._paid_grants(accounts, now_ns, ever=False)
+            lefts, replayed = left_now(grants[grants["expires_ns"] > now_ns])
         else:
-            replayed = set(self._paid_grants(accounts, end_ns - 1, ever=True)["account"].tolist())
+            replayed = self._payers(accounts, end_ns - 1)
+        time_ns = min(end_ns, now_ns)
         async for account in self._visit(sorted(replayed), Period(time_ns, time_ns)):
-            paid, is_closed = self._paid_at(account, end_ns)
+            paid = self._paid_at(account, end_ns)
             if paid is None:
                 name = self._partition.judged.names.name_of(account) or account
                 raise InvalidRequestError(f"the balance of {name} has no history for the end of this month")
-            lefts[account], is_final = paid, is_final and is_closed
+            lefts[account] = paid
         amounts = [
             left for one, left in lefts.items() if left and (self._after is None or one <= self._after)
         ]

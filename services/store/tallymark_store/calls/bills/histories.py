@@ -38,6 +38,7 @@ _CLOSED_WITHOUT: Final = "the month was closed by a release that kept no history
 _COUNTED_WITHOUT: Final = "the month's usage was counted by a release that kept no history of balances"
 _INCONSISTENT: Final = "the month's history doesn't agree with its bill: please report this defect"
 _DAMAGED: Final = "a file that the history needed was damaged when the month was closed"
+_NO_NEIGHBOUR: Final = "the history must continue a closed month, whose file was found damaged"
 _UNUSED: Final = Month(0, 0, 0, 0, 0)
 
 
@@ -77,6 +78,18 @@ class Histories:
         closed = self._closed(account, feature_index, time_ns)
         return closed or MonthHistory(self._open(account, feature_index, month, now_ns))
 
+    def is_closed(self, account: int, feature_index: int, time_ns: int) -> bool:
+        """Return whether the billing month at an instant is closed. This reads no file."""
+        return self._fold.bills.closed.is_closed(account, self._month_at(account, feature_index, time_ns)[1])
+
+    def is_plain_replay(self, account: int, feature_index: int, time_ns: int) -> bool:
+        """Return whether today's facts alone decide the balance at an instant, and no closed month does."""
+        month, _ = self._month_at(account, feature_index, time_ns)
+        return self._has_usage_rows(feature_index, month) and not (
+            self.is_closed(account, feature_index, time_ns)
+            or self.is_closed(account, feature_index, month.end_ns)
+        )
+
     def to_store(self, account: int, months: Iterable[tuple[int, Period]], now_ns: int) -> bytes:
         """Return `BillInfo.balances` for an ended bill, given each feature's index and month."""
         found = []
@@ -104,6 +117,11 @@ class Histories:
     def _open(self, account: int, feature_index: int, month: Period, now_ns: int) -> History:
         if not self._has_usage_rows(feature_index, month):
             return History(month.start_ns, month.end_ns, _COUNTED_WITHOUT)
+        try:
+            before = self._neighbour(account, feature_index, month.start_ns - 1)
+            after = self._neighbour(account, feature_index, month.end_ns)
+        except FileDamagedError:
+            return History(month.start_ns, month.end_ns, _NO_NEIGHBOUR)
         found = None
         if month.end_ns <= now_ns:
             blank = partial(self._blank, account, feature_index, month)
@@ -111,15 +129,10 @@ class Histories:
         if found is None:
             found = replayed_history(self._ended, account, feature_index, month, now_ns)
             found = found if found.unknown else self._checked(account, feature_index, found, now_ns)
-        before = self._neighbour(account, feature_index, month.start_ns - 1)
-        return between(found, before, self._neighbour(account, feature_index, month.end_ns))
+        return between(found, before, after)
 
     def _neighbour(self, account: int, feature_index: int, time_ns: int) -> History | None:
-        """Return the history of a closed month. A damaged file costs only its own month (ADR 49)."""
-        try:
-            closed = self._closed(account, feature_index, time_ns) if time_ns >= 0 else None
-        except FileDamagedError:
-            return None
+        closed = self._closed(account, feature_index, time_ns) if time_ns >= 0 else None
         return None if closed is None else closed.history
 
     def _has_usage_rows(self, feature_index: int, month: Period) -> bool:
@@ -180,7 +193,9 @@ class Histories:
         return self._months[key]
 
     def _calendar_key(self, account: int, feature_index: int, time_ns: int) -> object:
+        if not self._ledger.billings.count:
+            return feature_index, time_ns
         floor_ns = time_ns - 3 * MONTH_NS_MAX  # how much earlier a billing day was set makes no difference
-        billings = self._ledger.billings.months_of(account).billings if self._ledger.billings.count else ()
+        billings = self._ledger.billings.months_of(account).billings
         days = [(max(one.from_ns, floor_ns), one.day, one.clock_ns, id(one.zone)) for one in billings]
         return feature_index, time_ns, *days

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final
 
 import numpy as np
@@ -140,7 +139,7 @@ class PageAccounts:
         # A backdated change may have removed the grant with which a neighbouring month was closed.
         neighbours = {month + step for month in self._bill_months() for step in (-1, 1) if features}
         for month in sorted(neighbours.intersection(records.months(RecordKind.BILL))):
-            with suppress(FileDamagedError):
+            try:
                 found = await accounts_with_records(
                     records,
                     self._offload,
@@ -149,6 +148,12 @@ class PageAccounts:
                     after=self._read.after,
                     count=self._fetch_count,
                 )
+            except FileDamagedError:  # any account may be among them
+                accounts = ledger.tables.grants["account"]
+                self._add_lowest_accounts(
+                    accounts if has_calendar else accounts[np.isin(accounts, self._fold.billings.accounts)]
+                )
+            else:
                 own = [one for one in found if has_calendar or ledger.subscriptions.of(one)]
                 has_more = len(found) >= self._fetch_count
                 self._add_accounts([*own, *found[-1:] * has_more], has_more=has_more)

@@ -105,6 +105,11 @@ class BillingDays:
         self._last = account, _months_from_rows(own, self._zones, self._upgraded_ns)
         return self._last[1]
 
+    def months_before(self, account: int, offset: int) -> AccountMonths:
+        """Return an account's billing months as they were before the record at `offset`."""
+        rows = self.rows[self.rows_of(account)]
+        return _months_from_rows(rows[rows["offset"] < offset], self._zones, self._upgraded_ns)
+
     def snapshot(self, account: int | None = None) -> Callable[[int], AccountMonths]:
         """Return a thread-safe `months_of` that ignores later changes, for all accounts or just `account`."""
         rows = self.rows if account is None else self.rows[self.rows_of(account)]

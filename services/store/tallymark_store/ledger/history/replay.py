@@ -12,9 +12,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from tallymark_protocol.definitions.features import EVERY_ADDED, UNLIMITED
+from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.messages import EntryKind, SourceKind
 from tallymark_protocol.periods.boundaries import Period, month_of
+from tallymark_store.ledger.history.credit_queue import CreditQueue
 from tallymark_store.ledger.history.months import NO_GRANT, Entry, History, Left, Source
 from tallymark_store.ledger.notes import LateSettlement
 from tallymark_store.ledger.recount.account_grants import AccountGrants
@@ -31,7 +32,7 @@ from tallymark_store.ledger.storage.starting_points import ORIGIN
 from tallymark_store.ledger.storage.tables import DEFAULT_OFFSET, Rows
 from tallymark_store.ledger.storage.usage_rows import UsageRow
 
-_FEW_GRANTS: Final = 8
+_FEW_GRANTS: Final = 8  # more need a `CreditQueue`
 _ENTRIES_MAX: Final = 1_000  # of a month; further entries are added up by kind
 
 
@@ -53,6 +54,14 @@ def blank_history(ledger: LedgerState, account: int, feature_index: int, month: 
     """Return an ended month's history as if the account had nothing but an unused default allowance."""
     grants = _DefaultOnly(ledger, account, feature_index)
     return _HistoryReplayer(ledger, grants, month, month.end_ns).run_without_usage()
+
+
+def calendar_ends(ledger: LedgerState, feature_index: int, month: Period) -> list[int]:
+    """Return the ends of calendar months that lie strictly within a billing month."""
+    zone, end_ns, found = ledger.features[feature_index].zone, max(month.start_ns, 0), []
+    while (end_ns := month_of(end_ns, zone).end_ns) < month.end_ns:
+        found.append(end_ns)
+    return found
 
 
 class _DefaultOnly(AccountGrants):
@@ -97,6 +106,8 @@ class _HistoryReplayer(Replayer):
         self._opening = self._closing = Left()
         self._paid_at: dict[int, int] = {}
         self._rolled_over = self._over = 0
+        self._credits: CreditQueue | None = None
+        self._calendar_ends = calendar_ends(ledger, grants.feature_index, month) if self._paid else []
 
     def run_without_usage(self) -> History:
         """Replay the grants alone."""
@@ -106,10 +117,16 @@ class _HistoryReplayer(Replayer):
     def run(self, replay_range: ReplayRange | None) -> History:
         """Replay up to the month's end, or up to the present."""
         rows, month, sources = self._restore_start(replay_range), self._month, []
-        settlements = {note.used_ns for note in self._notes if isinstance(note, LateSettlement)}
+        notes = [note for note in self._notes if isinstance(note, LateSettlement)]
+        if len(self.grants.all) > _FEW_GRANTS:
+            self._credits = CreditQueue(self.grants, self._order, notes)
+        settlements = {note.used_ns for note in notes}
         rows = [row for row in rows if row.start_ns < month.end_ns or row.start_ns in settlements]
         self._advance_to(self._last_ns, self._replay_rows(rows))
         if self._last_ns < month.end_ns:
+            if self._credits is not None:
+                self._credits.offer_all()
+                self._windows = self._windows_at(self._last_ns)
             self._closing = self._sum({offset: one.left for offset, one in self._windows.items()})
             sources = [self._source(one) for one in self._windows.values() if one.left]
         return History(
@@ -135,6 +152,11 @@ class _HistoryReplayer(Replayer):
         reserved: Sequence[tuple[ReplayGrant, int]],
     ) -> None:
         self._uses.clear()
+        if self._credits is not None:
+            if any(row.cost < 0 for row in rows):
+                self._credits.offer_all()
+            else:
+                self._credits.offer_for(sum(row.cost for row in rows), rows[0].start_ns)
         super()._replay_interval(rows, interval, period, reserved)
         for use in self._uses if period == self._month else ():
             time_ns = max(row.last_ns for row in rows) if self._last_ns < period.end_ns else period.end_ns
@@ -143,7 +165,7 @@ class _HistoryReplayer(Replayer):
             for position, (grant, amount) in enumerate(use.covered):
                 if position < len(reserved):
                     self._add("reserved", grant, time_ns, amount)
-                elif self._windows[grant.offset].amount == UNLIMITED:
+                elif (window := self._windows.get(grant.offset)) and window.amount == UNLIMITED:
                     self._add("unlimited", grant, time_ns, amount)
                 self._add("used", grant, time_ns, -amount)
 
@@ -154,27 +176,20 @@ class _HistoryReplayer(Replayer):
 
     def _advance_to(self, time_ns: int, settled: ReservedUsage) -> None:
         while (boundary_ns := self._next_ns) <= min(time_ns, self._last_ns):
-            super()._advance_to(boundary_ns - 1, settled)
+            if self._notes or self._debt.instants:
+                super()._advance_to(boundary_ns - 1, settled)
             self._pass_boundary(boundary_ns, settled)
         super()._advance_to(time_ns, settled)
-        if len(self.grants.all) > _FEW_GRANTS:
-            self._forget_spent_grants(time_ns)
-
-    def _forget_spent_grants(self, time_ns: int) -> None:
-        """Drop the credits that are used up for good, so that hundreds of top-ups don't slow the replay."""
-        if time_ns < self._ledger.versions.recount_starts[self._feature_index].append_ns:
-            return  # a void within an opening balance refills grants
-
-        def is_spent(grant: ReplayGrant) -> bool:
-            terms = grant.terms[0][1]
-            is_plain = grant.every == EVERY_ADDED and len(grant.terms) == 1 and not terms.overage_max
-            return is_plain and 0 < terms.amount <= grant.counters[0].used
-
-        self.grants.all = [one for one in self.grants.all if not (one.counters and is_spent(one))]
 
     def _pass_boundary(self, time_ns: int, settled: ReservedUsage) -> None:
-        month = self._month
-        before = self._windows_at(time_ns - 1) if time_ns == month.start_ns else self._windows
+        month, before = self._month, self._windows
+        if self._credits is not None:
+            if time_ns in {month.start_ns, month.end_ns, *self._calendar_ends}:
+                self._credits.offer_all()
+            else:
+                self._credits.offer_changing(time_ns)
+        if time_ns == month.start_ns or self._credits is not None:
+            before = self._windows_at(time_ns - 1)
         unsettled = [one.left for one in before.values()] if self._notes else []
         settled.draw_until(time_ns)
         for old, left in zip(before.values(), unsettled, strict=False):
@@ -186,17 +201,12 @@ class _HistoryReplayer(Replayer):
             return
         if time_ns == month.start_ns:
             self._opening, self._rolled_over = self._sum(kept), 0
-        elif self._paid and self._ends_calendar_month(time_ns) and (paid := self._sum(kept).paid):
+        elif time_ns in self._calendar_ends and (paid := self._sum(kept).paid):
             self._paid_at[time_ns] = paid
         for offset, new in after.items():
             if change := new.left - kept.get(offset, 0):
                 self._begin(new, change, time_ns)
-        if time_ns in self._debt.instants:
-            self._pay_debt(time_ns, settled)
         self._windows, self._next_ns = after, self.grants.interval_at(time_ns, month).end_ns
-
-    def _ends_calendar_month(self, time_ns: int) -> bool:
-        return month_of(time_ns, self._ledger.features[self._feature_index].zone).start_ns == time_ns
 
     def _windows_at(self, time_ns: int) -> dict[int, _Window]:
         grants, found = self.grants, {}
@@ -253,14 +263,19 @@ class _HistoryReplayer(Replayer):
             return "expired"
         return "moved" if self._debt.has_moved(grant, time_ns) else "refunded"
 
-    def _pay_debt(self, time_ns: int, settled: ReservedUsage) -> None:
+    def _pay_debt(self, time_ns: int) -> None:
+        if self._credits is not None:
+            self._credits.offer_for(self._debt.due_max(time_ns), time_ns)
+        if not self._month.start_ns <= time_ns < min(self._month.end_ns, self._last_ns + 1):
+            super()._pay_debt(time_ns)
+            return
         payers = [
             (grant, counter, counter.used)
             for grant in self.grants.all
             if grant.every in ONE_TIME
             for counter in grant.counters
         ]
-        super()._advance_to(time_ns, settled)
+        super()._pay_debt(time_ns)
         for grant, counter, used in payers:
             # A refund that reopens debt also takes back the credits that had paid the debt.
             self._add("refunded", grant, time_ns, min(counter.used - used, 0))

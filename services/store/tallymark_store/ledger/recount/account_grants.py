@@ -120,17 +120,15 @@ class AccountGrants:
 
     def _grants_from_events(self) -> Iterator[ReplayGrant]:
         tables = self._ledger.tables
-        former = self._ledger.notes.former_terms(self.account, self.feature_index)
+        former: dict[int, list[tuple[int, Terms]]] = {}  # by grant
+        for one in self._ledger.notes.former_terms(self.account, self.feature_index):
+            terms = Terms(one.amount, one.overage_max, one.expires_ns)
+            former.setdefault(one.grant, []).append((one.until_ns, terms))
         for row in tables.chain(self.account, self.feature_index):
             *_, amount, starts_ns, expires_ns, _, _, offset, _, _, every, _ = tables.grants[row].item()
             if every != EVERY_DEFAULT and not every & EVERY_PLAN:
-                terms = [
-                    (one.until_ns, Terms(one.amount, one.overage_max, one.expires_ns))
-                    for one in former
-                    if one.grant == offset
-                ]
                 present = Terms(amount, int(tables.side_row(row)["overage_max"]), expires_ns)
-                yield ReplayGrant(offset, every, starts_ns, [*terms, (TIME_END_NS, present)])
+                yield ReplayGrant(offset, every, starts_ns, [*former.get(offset, ()), (TIME_END_NS, present)])
 
     def _plan_grants(self) -> Iterator[ReplayGrant]:
         for plan in self._ledger.plan_grants(self.account, self.feature_index).values():
@@ -379,8 +377,9 @@ class AccountGrants:
         for grant in self.in_force(time_ns):
             counter = self.counter(grant, time_ns)
             bounds += counter.start_ns, counter.end_ns
-        start_ns = max(bound for bound in bounds if bound <= time_ns)
-        return Period(max(start_ns, 0), min(bound for bound in bounds if bound > time_ns))
+        bounds.sort()
+        following = bisect_right(bounds, time_ns)
+        return Period(max(bounds[following - 1], 0), bounds[following])
 
     # ------------------------------------------------------------ starting points
 

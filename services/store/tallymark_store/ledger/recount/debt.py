@@ -12,6 +12,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import Counter as Sums
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from typing import Final
 
 from tallymark_protocol import limits
@@ -79,6 +80,12 @@ class DebtReplay:
             self._done += 1
             yield self.instants[self._done - 1]
 
+    def due_max(self, time_ns: int) -> int:
+        """Return an upper bound of what `pay_at` draws: the open debt, and what may reopen or move in."""
+        reopened = sum(counter.used for grant in self._changed[time_ns] for counter in grant.counters)
+        moved = sum(one.amount for one in self._grants.debt_moves if one.time_ns == time_ns)
+        return sum(amount for _, amount in self._owed) + reopened + moved
+
     def pay_at(self, time_ns: int) -> int:
         """Reopen, move and pay debt at a payment instant. Return what is paid, less what is reopened."""
         paid = -sum(self._reopen(grant, time_ns) for grant in self._changed[time_ns])
@@ -135,11 +142,22 @@ class DebtReplay:
 
     def has_moved(self, grant: ReplayGrant, time_ns: int) -> bool:
         """Return whether a join has set a grant's amount to 0 by `time_ns`, which is no refund."""
-        chain = self._grants.account, self._grants.feature_index
-        records = {one.offset for one in self._notes.of(*chain, GrantMoved) if one.grant == grant.offset}
-        return any(
-            one.offset in records and one.until_ns <= time_ns for one in self._notes.of(*chain, FormerTerms)
+        return self._moved_ns.get(grant.offset, TIME_END_NS + 1) <= time_ns
+
+    @cached_property
+    def _moved_ns(self) -> dict[int, int]:
+        """By a grant's offset, when a join first moved it."""
+        chain, changed, found = (
+            (self._grants.account, self._grants.feature_index),
+            dict[int, int](),
+            dict[int, int](),
         )
+        for terms in self._notes.of(*chain, FormerTerms):
+            changed[terms.offset] = min(terms.until_ns, changed.get(terms.offset, TIME_END_NS))
+        for move in self._notes.of(*chain, GrantMoved):
+            if move.offset in changed:
+                found[move.grant] = min(changed[move.offset], found.get(move.grant, TIME_END_NS))
+        return found
 
     def _move(self, move: DebtMove) -> None:
         """Receive debt or hand it over: a join takes all debt, a separation only what its join brought."""

@@ -239,10 +239,13 @@ class Replayer:
         """Draw what time alone makes due up to `time_ns`: settlements on ended windows, and debt."""
         for instant_ns in self._debt.pass_instants(time_ns):
             settled.draw_until(instant_ns)
-            if paid := self._debt.pay_at(instant_ns):
-                month = self.grants.month_at(instant_ns)
-                self._months.setdefault(month.start_ns, MonthSums(month.end_ns)).debt_paid += paid
+            self._pay_debt(instant_ns)
         settled.draw_until(time_ns)
+
+    def _pay_debt(self, time_ns: int) -> None:
+        if paid := self._debt.pay_at(time_ns):
+            month = self.grants.month_at(time_ns)
+            self._months.setdefault(month.start_ns, MonthSums(month.end_ns)).debt_paid += paid
 
     def _pre_feature_rows(self) -> list[UsageRow]:
         """Return a placeholder row for events older than the feature, if a backdated grant covers them."""
