@@ -296,12 +296,13 @@ async def test_a_key_for_the_feature_alone_learns_nothing_about_its_metrics(site
                 assert (await client.spend("acme", "ai", filters={"model": "large"})).used == 10
 
 
+@pytest.mark.long
 async def test_a_voided_event_of_an_erased_account_is_in_no_day_of_another_zone(site):
     await site.define()
     await site.go_to(5, 9)
     await site.client.ingest([Event("acme", "images", 1, at(5, day, 14), id=str(day)) for day in (3, 6)])
     await site.client.void("acme", "images", id="3")
-    await site.client.accounts.erase("acme")
+    assert (await site.client.accounts.erase("acme", wait=60)).is_finished
     found = await site.client.spend(
         None, "ai", (at(5, 2), at(5, 8)), unit="day", time_zone="Pacific/Auckland"
     )
