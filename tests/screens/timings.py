@@ -82,6 +82,7 @@ async def fill_spend(client, events):
                 timestamps_ns=day_ns + (half * size + np.arange(size)) * (DAY // 2 // size),
                 properties={"model": models, "priced_as": models, "member": members},
             )
+    await client.spend(None, "ai", "2040-01", billed=True)  # waits for the recounts of the late events
     return "2040-02"
 
 

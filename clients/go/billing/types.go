@@ -683,6 +683,8 @@ type Spend struct {
 	Used string
 	// By period, then the largest first. There are no rows of 0.
 	Rows []SpendRow
+	// As in a row.
+	Compared string
 }
 
 // SpendRow: The spend of one group in one period. Amounts are text in units.
@@ -693,6 +695,8 @@ type SpendRow struct {
 	// Nil unless rows are by day or month, and where the time isn't known.
 	Period *Period
 	Used   string
+	// The usage from "compare_from" to "compare_to".
+	Compared string
 }
 
 // StoredEvent: An event as it was stored. Amounts are text in units.

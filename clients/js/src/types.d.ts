@@ -645,6 +645,8 @@ export interface Spend {
   used: Exact;
   /** By period, then the largest first. There are no rows of 0. */
   rows: SpendRow[];
+  /** As in a row. */
+  compared?: Exact;
 }
 
 /** The spend of one group in one period. */
@@ -654,6 +656,8 @@ export interface SpendRow {
   /** Null unless rows are by day or month, and where the time isn't known. */
   period: Period | null;
   used: Exact;
+  /** The usage from `compare_from` to `compare_to`. */
+  compared?: Exact;
 }
 
 /** An event as it was stored. */

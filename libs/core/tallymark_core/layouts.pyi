@@ -936,6 +936,8 @@ class SpendSum:
 class Spend:
     RANGES: int
     RANGE_COUNT: int
+    RECENT: int
+    RECENT_SIZE: int
     KEEPS_RANGES: int
     BOUNDS: int
     BOUND_COUNT: int

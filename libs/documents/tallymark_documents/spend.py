@@ -19,6 +19,7 @@ class SpendRowDocument(msgspec.Struct, frozen=True):
     group: dict[str, str]
     period: Interval | None  # Null unless rows are by day or month, and where the time isn't known.
     used: Units
+    compared: Units | msgspec.UnsetType = msgspec.UNSET  # The usage from `compare_from` to `compare_to`.
 
 
 class SpendDocument(msgspec.Struct, frozen=True):
@@ -27,15 +28,24 @@ class SpendDocument(msgspec.Struct, frozen=True):
     feature: str
     used: Units  # The sum of all rows, also of those beyond the limit.
     rows: list[SpendRowDocument]  # By period, then the largest first. There are no rows of 0.
+    compared: Units | msgspec.UnsetType = msgspec.UNSET  # As in a row.
+
+
+def _compared(amount: int | None, found: Spend) -> str | msgspec.UnsetType:
+    return msgspec.UNSET if amount is None else values.shown(amount, found.decimals)
 
 
 def spend_document(found: Spend, rows: list[SpendRowDocument]) -> SpendDocument:
     """Return spend as documents have it, with some of its `spend_rows`."""
-    return SpendDocument(found.feature, values.shown(found.used, found.decimals), rows)
+    return SpendDocument(
+        found.feature, values.shown(found.used, found.decimals), rows, _compared(found.compared, found)
+    )
 
 
 def spend_rows(found: Spend) -> Iterator[SpendRowDocument]:
     """Yield the rows of spend as documents have them."""
     for row in found.rows:
         period = None if row.period is None else interval(row.period)
-        yield SpendRowDocument(row.group, period, values.shown(row.used, found.decimals))
+        yield SpendRowDocument(
+            row.group, period, values.shown(row.used, found.decimals), _compared(row.compared, found)
+        )

@@ -101,7 +101,13 @@ async def test_whole_days_are_split_without_raw_events(site, monkeypatch):
     assert await site.split(account=None, unit="month", period=ALL_TIME) == {"05-01": 642}
     assert await site.split("account", account=None, limit=1) == {"globex": 500}
     assert await site.split("model", filters={"member": "ann", "metric": "calls"}) == {"large": 30, "new": 5}
+    found = await site.client.spend(
+        None, "ai", (at(5, 2), at(5, 4)), group_by="account", limit=1, compare=(at(5, 4), at(5, 5))
+    )
+    rows = [(row.group["account"], row.used, row.compared) for row in found.rows]
+    assert (found.used, found.compared, rows) == (37, 605, [("acme", 37, 105), ("globex", 0, 500)])
     for wrong, text in [
+        ({"compare": JUNE}, "only calendar ranges"),
         ({"group_by": "modle"}, "split by account, metric, member, model"),
         ({"unit": "hour"}, "by day or by month"),
         ({"time_zone": "Asia/Tokyo"}, "time zone"),

@@ -19,7 +19,7 @@ from tallymark_protocol.messages import QuerySpend, SpendResult, StoreSpend
 from tallymark_protocol.periods.account_months import NO_BILLINGS
 from tallymark_protocol.periods.names import OWN_KINDS
 from tallymark_protocol.periods.zones import UTC
-from tallymark_protocol.totals.spend_rows import ACCOUNT, RowKey, row_of, row_order
+from tallymark_protocol.totals.spend_rows import ACCOUNT, RowKey, SpendSums
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query.bills.dependencies import Surroundings
 from tallymark_runtime.server.handlers import Origin, handles
@@ -58,15 +58,18 @@ class SpendCalls:
             raise UnavailableError(f"the feature {call.feature!r} was created again meanwhile: call again")
         names = {one.account_id: one.account for one in questions[0].payers}
         sums = await in_steps(_add_up(answers, names))
-        rows = (await ordered([row_order(row) for row in sums.items() if row[1]]))[: call.limit]
+        if call.compared is None:
+            sums = SpendSums(sums.used)
+        rows = await ordered([sums.order(key) for key in sums.first(sums.nonzero(), call.limit)])
         if len(rows) > limits.QUERY_ROWS_MAX:
             raise InvalidRequestError(
                 f"the result would have more than {limits.QUERY_ROWS_MAX} rows", code=ErrorCode.TOO_LARGE
             )
         return SpendResult(
-            await listed(row_of(key, -negated, names.get(key[1], "")) for _, negated, key in rows),
+            await listed(sums.row(key, names.get(key[1], "")) for *_, key in rows),
             int128.to_bytes(sum(int128.from_bytes(one.used) for one in answers)),
             overage.schema.decimals or 0,
+            compared=int128.to_bytes(sum(int128.from_bytes(one.compared) for one in answers)),
         )
 
     async def _ask(self, question: StoreSpend) -> SpendResult:
@@ -108,18 +111,19 @@ class SpendCalls:
         ]
 
 
-def _add_up(
-    answers: Iterable[SpendResult], names: dict[int, str]
-) -> Generator[None, None, dict[RowKey, int]]:
+def _add_up(answers: Iterable[SpendResult], names: dict[int, str]) -> Generator[None, None, SpendSums]:
     """Return the sums of the partitions' rows, and add their accounts to `names`."""
-    sums: defaultdict[RowKey, int] = defaultdict(int)
+    used, compared = defaultdict[RowKey, int](int), defaultdict[RowKey, int](int)
     for number, row in enumerate(row for answer in answers for row in answer.rows):
-        sums[row.period, row.account_id, row.group] += int128.from_bytes(row.used)
+        key = row.period, row.account_id, row.group
+        used[key] += int128.from_bytes(row.used)
+        if row.compared:
+            compared[key] += int128.from_bytes(row.compared)
         if row.account:
             names[row.account_id] = row.account
         if not number % _ROWS_PER_STEP:
             yield
-    return sums
+    return SpendSums(used, compared)
 
 
 def _check(call: QuerySpend, now_ns: int) -> None:
@@ -133,6 +137,8 @@ def _check(call: QuerySpend, now_ns: int) -> None:
         )
     if len(set(call.group_by)) < len(call.group_by) or len(set(filtered)) < len(filtered):
         raise InvalidRequestError("a dimension is given twice")
+    if call.compared is not None and (call.unit or call.is_billed or call.compared.kind in OWN_KINDS):
+        raise InvalidRequestError("only calendar ranges can be compared, and not by day or month")
     if ACCOUNT in filtered:
         raise InvalidRequestError("accounts can't be filtered: ask for one account, or split by account")
     if call.limit is not None and not 1 <= call.limit <= limits.QUERY_ROWS_MAX:

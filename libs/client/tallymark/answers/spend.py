@@ -19,6 +19,7 @@ class SpendRow(HasAmounts, frozen=True, kw_only=True):
     group: dict[str, str]
     period: Period | None  # absent unless rows are by day or month, and where the time isn't known
     used: ScaledInt
+    compared: ScaledInt | None = None  # the usage in the period `compare`
 
 
 class Spend(HasAmounts, frozen=True, kw_only=True):
@@ -28,6 +29,7 @@ class Spend(HasAmounts, frozen=True, kw_only=True):
     decimals: int  # the number of decimal places in the amounts
     used: ScaledInt  # the sum of all rows, also of those beyond a limit
     rows: list[SpendRow]  # by period, then the largest first; there are no rows of 0
+    compared: ScaledInt | None = None  # as in a row
 
 
 def spend_rows_of(found: SpendResult, keys: Sequence[str]) -> Iterator[SpendRow]:
@@ -37,5 +39,8 @@ def spend_rows_of(found: SpendResult, keys: Sequence[str]) -> Iterator[SpendRow]
         if ACCOUNT in group:
             group[ACCOUNT] = row.account or str(row.account_id)
         yield SpendRow(
-            group=group, period=Period(*row.period) if row.period[1] else None, used=wide(row.used)
+            group=group,
+            period=Period(*row.period) if row.period[1] else None,
+            used=wide(row.used),
+            compared=wide(row.compared) if row.compared else None,
         )

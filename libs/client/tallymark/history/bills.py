@@ -125,6 +125,7 @@ class AsyncBillCalls(AsyncClusterCalls):
         filters: Filters | None = None,
         limit: int | None = None,
         billed: bool = False,
+        compare: PeriodLike | str | None = None,
         timeout: float | None = None,
     ) -> Spend:
         """Return a feature's usage in its unit, such as dollars, with each event at the rate of its time.
@@ -141,6 +142,8 @@ class AsyncBillCalls(AsyncClusterCalls):
             limit: the most rows. With `group_by="account"`, the result is a ranking.
             billed: whether the period names bills, as in `bills`. The rows then add up to their `used`, with
                 the adjustments of these lines.
+            compare: a second range, whose amounts are in `compared`. `limit` then keeps the largest rows, and
+                as many with the largest changes.
             timeout: in seconds, including retries.
 
         Raises:
@@ -158,6 +161,7 @@ class AsyncBillCalls(AsyncClusterCalls):
             zone=time_zone or "",
             limit=limit,
             is_billed=billed,
+            compared=None if compare is None else months_of_argument(compare),
         )
         return await read_spend(self, asked, timeout)
 

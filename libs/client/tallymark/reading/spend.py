@@ -22,7 +22,10 @@ async def read_spend(client: AsyncCalls, asked: QuerySpend, timeout: float | Non
     """Return the answer to a query."""
     found = await client._call_new(asked, SpendResult, timeout, "query")
     rows = await listed(with_decimals(row, found.decimals) for row in spend_rows_of(found, asked.group_by))
-    spend = Spend(feature=asked.feature, decimals=found.decimals, used=wide(found.used), rows=[])
+    compared = None if asked.compared is None else wide(found.compared)
+    spend = Spend(
+        feature=asked.feature, decimals=found.decimals, used=wide(found.used), rows=[], compared=compared
+    )
     with_decimals(spend, found.decimals).rows.extend(rows)
     return spend
 

@@ -25,6 +25,7 @@ class QuerySpend(Call, QueryCall, frozen=True, tag="query_spend"):
     # Only the paying accounts count whose numbers leave the remainder `part` when divided by `parts`.
     part: int = 0
     parts: int = 1
+    compared: PeriodSpec | None = None  # a second period; `limit` then keeps the largest changes too
 
     rule = Rule(Right.READ, accounts=Accounts.ONE, metrics=Metrics.FEATURE, for_customers=True)
 
@@ -58,6 +59,7 @@ class SpendInfo(Message, frozen=True, gc=False):
     account_id: int  # 0 unless the rows are split by account
     group: tuple[str, ...]  # in the order of `group_by`; the account's value is empty
     account: str = ""  # its name, if it has one
+    compared: bytes = b""  # 16 bytes if the query has a second period: the usage in that period
 
 
 class SpendResult(Message, frozen=True):
@@ -67,4 +69,5 @@ class SpendResult(Message, frozen=True):
     used: bytes = b""  # 16 bytes; includes the rows beyond the limit
     decimals: int = 0
     uid: int = 0  # of the feature
+    compared: bytes = b""  # as in SpendInfo
     payers: list[SpendPayer] = []

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
+import heapq
+from collections.abc import Mapping
+from typing import Final, NamedTuple
 
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.messages import QuerySpend, SpendInfo
@@ -27,11 +29,31 @@ def needs_metrics(asked: QuerySpend) -> bool:
     return bool(asked.filters or set(asked.group_by) - {ACCOUNT})
 
 
-def row_order(row: tuple[RowKey, int]) -> tuple[tuple[int, int], int, RowKey]:
-    """Return the sort key of a row with its amount: by period, then the largest first."""
-    return row[0][0], -row[1], row[0]
+class SpendSums(NamedTuple):
+    """The amounts of rows in a query's period, and in its second period if it has one."""
 
+    used: Mapping[RowKey, int]
+    compared: Mapping[RowKey, int] | None = None
 
-def row_of(key: RowKey, used: int, account: str = "") -> SpendInfo:
-    """Return a row as messages have it."""
-    return SpendInfo(int128.to_bytes(used), *key, account)
+    def nonzero(self) -> set[RowKey]:
+        """Return the rows that have usage in either period."""
+        return {key for amounts in self for key, amount in (amounts or {}).items() if amount}
+
+    def order(self, key: RowKey) -> tuple[tuple[int, int], int, RowKey]:
+        """Return the sort key of a row: by period, then the largest first."""
+        return key[0], -self.used.get(key, 0), key
+
+    def first(self, keys: set[RowKey], limit: int | None) -> set[RowKey]:
+        """Return the first `limit` of some rows, and in a comparison as many with the largest changes."""
+        if limit is None or len(keys) <= limit:
+            return keys
+        found, (used, compared) = set(heapq.nsmallest(limit, keys, self.order)), self
+        if compared is not None:
+            changes = ((-abs(used.get(key, 0) - compared.get(key, 0)), key) for key in keys)
+            found.update(key for _, key in heapq.nsmallest(limit, changes))
+        return found
+
+    def row(self, key: RowKey, account: str = "") -> SpendInfo:
+        """Return a row as messages have it."""
+        compared = b"" if self.compared is None else int128.to_bytes(self.compared.get(key, 0))
+        return SpendInfo(int128.to_bytes(self.used.get(key, 0)), *key, account, compared)

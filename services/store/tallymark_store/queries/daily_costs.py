@@ -34,7 +34,7 @@ INEXACT: Final = 1  # the core's COST_INEXACT
 DAY_NS_MAX: Final = DAY_NS + DAY_NS // 12  # a day is longer when daylight saving time ends
 _UNDECLARED: Final = 2  # the kind of a `GroupValue` that stands for all undeclared values
 _FIRST_ROWS: Final = 256
-_BATCH_ROWS: Final = 16_384  # more than the cells of one day
+_BATCH_ROWS: Final = 65_536  # more than the cells of one day; a thread waits for the GIL after each batch
 
 Days = dict[int, int]  # costs by the start of a day, in no order
 
@@ -157,6 +157,8 @@ class DailyCosts:
     def without_unapplied_loads(self, rows: Ints, months_of: Callable[[int], AccountMonths]) -> Ints:
         """Return the costs without those of loads that don't count, and flag days that count in part."""
         loads = self._loads
+        if all(one.usage.source == OWN_EVENTS for one in self.slots.values()):
+            return rows
         for slot in np.flatnonzero(np.bincount(rows[:, Cost.SLOT])).tolist():
             source = self.slots[slot].usage.source
             if source == OWN_EVENTS or (source in loads.applied and source not in loads.partial):

@@ -75,9 +75,11 @@ typedef struct {
 typedef struct {
     tm_spend_range *ranges; /* disjoint, and sorted by account and time */
     int64_t range_count;
+    int32_t *recent;     /* by a hash of the account, the range that was found last; zeros at first */
+    int64_t recent_size; /* a power of two */
     int64_t keeps_ranges;
     const int64_t *bounds; /* ascending; bucket k is from bound k to the next one */
-    int64_t bound_count;
+    int64_t bound_count;   /* at least 1 */
     tm_spend_sum *sums;
     int32_t *index;     /* a hash table of the rows of `sums`, plus one */
     int64_t index_size; /* a power of two, above the capacity of `sums` */

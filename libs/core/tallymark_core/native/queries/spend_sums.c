@@ -7,24 +7,23 @@ static tm_spend_range *range_after(const tm_spend *spend, uint64_t account, int6
     tm_spend_range *found = spend->ranges;
     int64_t count = spend->range_count;
     if (!count) return NULL;
+    int32_t *recent = &spend->recent[mix64(account) & (uint64_t)(spend->recent_size - 1)];
+    if (found[*recent].account == account && found[*recent].start_ns <= time && time < found[*recent].end_ns)
+        return &found[*recent];
     for (; count > 1; count -= count / 2) { /* without branches: accounts come in any order */
         const tm_spend_range *one = &found[count / 2 - 1];
         found += count / 2 * ((one->account < account) | ((one->account == account) & (one->end_ns <= time)));
     }
+    *recent = (int32_t)(found - spend->ranges);
     return found->account == account && time < found->end_ns ? found : NULL;
 }
 
 /* Return the number of the bounds that are at most `time`. */
 static int64_t bounds_until(const tm_spend *spend, int64_t time) {
-    int64_t low = 0, high = spend->bound_count;
-    while (low < high) {
-        int64_t middle = low + (high - low) / 2;
-        if (spend->bounds[middle] <= time)
-            low = middle + 1;
-        else
-            high = middle;
-    }
-    return low;
+    int64_t low = 0;
+    for (int64_t count = spend->bound_count; count > 1; count -= count / 2)
+        low += count / 2 * (spend->bounds[low + count / 2 - 1] <= time);
+    return low + (spend->bounds[low] <= time);
 }
 
 static int32_t *index_entry(const tm_spend *spend, const tm_spend_sum *key) {

@@ -29,6 +29,9 @@ class SpendParams(RangeParams, frozen=True, kw_only=True):
     time_zone: str | None = None  # The time zone of the row boundaries for `by`. Default: the feature's.
     limit: Annotated[int, Meta(ge=1, le=QUERY_ROWS_MAX)] | None = None  # The maximum number of rows.
     billed: Literal["true", "false"] = "false"  # The period names bills, as in `/v1/bills`.
+    # A second range, as `from` and `to`. `limit` then keeps as many rows with the largest changes too.
+    compare_from: str | None = None
+    compare_to: str | None = None
 
 
 ROUTES = Routes()
@@ -43,6 +46,7 @@ async def spend(context: ApiContext, call: Call) -> Answer:
     """
     params: SpendParams = call.params
     client, account, covered = context.client, asked_account(call), call.permissions.metrics
+    second = RangeParams(start=params.compare_from, end=params.compare_to)
     asked = QuerySpend(
         params.feature,
         period_of_argument(period_of(params)),
@@ -54,6 +58,7 @@ async def spend(context: ApiContext, call: Call) -> Answer:
         limit=params.limit,
         is_billed=params.billed == "true",
         covered=None if covered is None else sorted(covered),
+        compared=None if second == RangeParams() else period_of_argument(period_of(second)),
     )
     found = await read_spend(client, asked, limits.CALL_SECONDS)
     return Answer(200, await with_rows(spend_document(found, []), "rows", spend_rows(found)))

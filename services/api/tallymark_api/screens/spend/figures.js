@@ -12,8 +12,8 @@ import { asked, before, later } from "../common/spans.js";
  * @typedef {{code: string, time_zone: string, unit?: {name: string}, draws: {metric: string, by?: string, else_by?: string}[]}} Feature
  * @typedef {{code: string, dimensions: {key: string}[]}} Metric
  * @typedef {{from: string, to: string, name: string, by: string, period?: string, settings: object, filters: Record<string, string>}} Span
- * @typedef {{group: Record<string, string>, used: string}} Row
- * @typedef {{used: string, rows: (Row & {period: ?{start: string}})[], isBilled?: boolean}} Spend
+ * @typedef {{group: Record<string, string>, used: string, compared?: string}} Row
+ * @typedef {{used: string, rows: (Row & {period: ?{start: string}})[], compared?: string, isBilled?: boolean}} Spend
  * @typedef {{feature: Feature, span: Span, account?: string}} Scope
  */
 
@@ -56,6 +56,19 @@ export async function spendOf({ feature, span, account }, more = {}) {
  */
 export const spendBefore = ({ feature, span, account }, more = {}) =>
   ask("/v1/spend", { feature: feature.code, account, ...asked(before(span, feature.time_zone)), ...more }).catch(nullIfDropped);
+
+/**
+ * Returns the spend of a range beside that of the range before, or alone if the comparison needs dropped events.
+ * @param {Scope} scope
+ * @param {object} more parameters of /v1/spend
+ * @returns {Promise<Spend>}
+ */
+export async function comparedSpend(scope, more) {
+  const { feature, span, account } = scope;
+  const { from, to } = before(span, feature.time_zone);
+  const question = { feature: feature.code, account, ...asked(span), compare_from: from, compare_to: to, ...more };
+  return await ask("/v1/spend", question).catch(nullIfDropped) ?? spendOf(scope, more);
+}
 
 /**
  * Returns the settings of the spend screen's address.

@@ -2,50 +2,43 @@
 
 import { sparkline } from "../common/chart.js";
 import { amountCell, h, link, table } from "../common/elements.js";
-import { change, difference, many } from "../common/format.js";
+import { change, difference } from "../common/format.js";
 import { named } from "../common/names.js";
 import { live } from "../common/parts.js";
-import { barsOf, groupLink, headline, settingsOf, spendBefore, spendChart, spendOf, splitTable, stepOf } from "./figures.js";
+import { barsOf, comparedSpend, groupLink, headline, settingsOf, spendBefore, spendChart, spendOf, splitTable, stepOf } from "./figures.js";
 
 /** @import {Row, Scope} from "./figures.js" */
 
 const ROWS = 6;
-const COMPARED = 20_000; // accounts of each range
 
 /** @param {Scope} scope */
 export const spendLink = (scope) => link(["spend"], named("feature", scope.feature.code), settingsOf(scope));
 
 /**
- * Returns the table of the accounts whose spend has changed most. An account that a cut ranking lacks has an unknown change, and is left out.
+ * Returns the table of the accounts whose spend has changed most.
  * @param {Scope} scope
- * @param {Row[][]} rankings of the range, and of the range before
+ * @param {Row[]} compared
  */
-function movers(scope, rankings) {
-  const [now, then] = rankings.map((rows) => new Map(rows.map(({ group, used }) => [group.account, used])));
-  const cut = [now, then].filter(({ size }) => size >= COMPARED);
-  const known = [...new Set([...now.keys(), ...then.keys()])].filter((account) => cut.every((ranking) => ranking.has(account)));
-  const sizes = known.map((account) => ({ account, size: Math.abs(Number(now.get(account) ?? 0) - Number(then.get(account) ?? 0)) }));
-  const rows = sizes.filter(({ size }) => size).sort((one, other) => other.size - one.size).slice(0, ROWS).map(({ account }) => {
-    const [used, old] = [now.get(account) ?? "0", then.get(account) ?? "0"];
-    return [groupLink(scope, "account", account), ...[used, difference(used, old)].map((amount) => amountCell(amount, scope.feature.unit?.name)), change(used, old)];
-  });
-  return [table([["account", false], ["used", true, false, true], ["difference", true], ["%", true, true]], rows, "No changes."),
-    cut.length > 0 && h("p", { class: "row tools soft" }, `Among the largest ${many(COMPARED, "account")}.`)];
+function movers(scope, compared) {
+  const sizes = compared.map((row) => ({ ...row, size: Math.abs(Number(row.used) - Number(row.compared)) }));
+  const rows = sizes.filter(({ size }) => size).sort((one, other) => other.size - one.size).slice(0, ROWS).map(({ group, used, compared: old = "0" }) =>
+    [groupLink(scope, "account", group.account), ...[used, difference(used, old)].map((amount) => amountCell(amount, scope.feature.unit?.name)), change(used, old)]);
+  return table([["account", false], ["used", true, false, true], ["difference", true], ["%", true, true]], rows, "No changes.");
 }
 
 /**
- * Returns the section of the feature that the overview starts with. It makes three requests.
+ * Returns the section of the feature that the overview starts with.
  * @param {Scope} scope
  * @param {string|undefined} key that splits the chart
  */
 export const summary = (scope, key) => live(spendLink(scope), async () => {
   const { feature, span } = scope;
-  const ranking = { group_by: "account", limit: COMPARED };
-  const [course, now, then] = await Promise.all([spendOf(scope, { by: stepOf(span), group_by: key }), spendOf(scope, ranking), spendBefore(scope, ranking)]);
+  const [course, now] = await Promise.all([spendOf(scope, { by: stepOf(span), group_by: key }), comparedSpend(scope, { group_by: "account", limit: ROWS })]);
+  const then = now.compared === undefined ? null : { used: now.compared, rows: [] };
   return [headline(scope, course, then), spendChart(scope, course, key),
     h("div", { class: "halves" },
-      h("div", {}, h("h3", {}, "Largest customers"), splitTable(feature, { used: now.used, rows: now.rows.slice(0, ROWS) }, "account", (value) => groupLink(scope, "account", value))),
-      then && !now.isBilled && h("div", {}, h("h3", {}, "Largest changes"), movers(scope, [now.rows, then.rows]))),
+      h("div", {}, h("h3", {}, "Largest customers"), splitTable(feature, { used: now.used, rows: now.rows.filter(({ used }) => Number(used)).slice(0, ROWS) }, "account", (value) => groupLink(scope, "account", value))),
+      then && h("div", {}, h("h3", {}, "Largest changes"), movers(scope, now.rows))),
     h("p", { class: "row tools soft" }, link(["spend"], `All spend of ${span.name}`, settingsOf(scope)), "·", link(["balances"], "Paid credits outstanding", { feature: feature.code }))];
 }, { class: "wide" });
 

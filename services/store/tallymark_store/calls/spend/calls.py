@@ -8,15 +8,15 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Final, NamedTuple
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from tallymark_framing.turns import Turns
 from tallymark_protocol import limits
 from tallymark_protocol.errors import NotAllowedError, UnavailableError
 from tallymark_protocol.messages import SpendPayer, SpendResult, StoreSpend
 from tallymark_protocol.periods.boundaries import Period
-from tallymark_protocol.totals.spend_rows import ACCOUNT, needs_metrics
+from tallymark_protocol.totals.spend_rows import ACCOUNT, RowKey, SpendSums, needs_metrics
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.calls.billing_days import zone_of
 from tallymark_store.calls.bills.layouts import check_tracks_usage
@@ -25,7 +25,7 @@ from tallymark_store.calls.deleted_months import check_feature_months_kept
 from tallymark_store.calls.leader_parts import LeaderParts
 from tallymark_store.calls.spend.groups import check_keys
 from tallymark_store.calls.spend.ranges import Scope, line_bounds
-from tallymark_store.calls.spend.rows import Remainder, ResultRows, bounds_of_buckets, keeps_ranges
+from tallymark_store.calls.spend.rows import Remainder, ResultRows, bounds_of_buckets, keeps_ranges, result_of
 from tallymark_store.calls.spend.splits import Split
 from tallymark_store.calls.spend.sums import Sums
 from tallymark_store.corrections.leadership import check_generation, wait_folded
@@ -36,6 +36,8 @@ from tallymark_store.partition.partition import Partition
 
 _READINGS_MAX: Final = 5  # of one query; three suffice unless the accounts change meanwhile
 _NAMES_PER_STEP: Final = 500
+
+_Amounts = dict[RowKey, int]
 
 
 class SpendCalls:
@@ -56,16 +58,24 @@ class SpendCalls:
         else:
             await self._check_keys(partition, feature_index, call)
             async with nullcontext() if call.accounts else self._locks[call.partition]:
-                found = await _Query(self._parts, partition, feature_index, call).run()
-            account = call.accounts[0] if call.accounts and asked.is_billed else None
-            check_feature_months_kept(partition, account, feature_index, asked.period, call.now_ns)
+                sums = SpendSums(await self._amounts(partition, feature_index, call))
+                if asked.compared is not None:
+                    second = replace(call, asked=replace(asked, period=asked.compared))
+                    sums = SpendSums(sums.used, await self._amounts(partition, feature_index, second))
+            found = await store.offload(result_of, call, sums)
         turns = Turns()
         for first in range(0, len(found.rows), _NAMES_PER_STEP) if ACCOUNT in asked.group_by else ():
             some = slice(first, first + _NAMES_PER_STEP)
             found.rows[some] = records_with_names(partition.judged.names, found.rows[some])
             await turns.step()
         check_still_leading(store, call.partition, generation, is_valid=self._parts.lease.is_valid)
-        return msgspec.structs.replace(found, uid=(partition.judged.ledger.features[feature_index].uid))
+        return replace(found, uid=partition.judged.ledger.features[feature_index].uid)
+
+    async def _amounts(self, partition: Partition, feature_index: int, call: StoreSpend) -> _Amounts:
+        found = await _Query(self._parts, partition, feature_index, call).run()
+        account = call.accounts[0] if call.accounts and call.asked.is_billed else None
+        check_feature_months_kept(partition, account, feature_index, call.asked.period, call.now_ns)
+        return found
 
     async def _payers(self, partition: Partition, feature_index: int, call: StoreSpend) -> SpendResult:
         ledger, turns, found = partition.judged.ledger, Turns(), []
@@ -119,11 +129,12 @@ class _Query:
             zone_of(call.asked.zone) if call.asked.zone else self._ledger.features[feature_index].zone
         )
         self._latest_ns = 0  # no event is timed so late
+        self._lacks_cells = False  # whether all accounts have lost days
         self._by_month: set[int] = set()  # the accounts with lost days
         # The accounts and ends of the months whose events cost more than the ledger says.
         self._unsplit: set[tuple[int, int]] = set()
 
-    async def run(self) -> SpendResult:
+    async def run(self) -> _Amounts:
         if self._call.asked.is_billed:
             await self._scope.find_lines()
         for _ in range(_READINGS_MAX):
@@ -131,13 +142,15 @@ class _Query:
                 return found
         raise UnavailableError("the accounts kept changing while their spend was read: try again")
 
-    async def _read(self) -> SpendResult | None:
+    async def _read(self) -> _Amounts | None:
         store, partition, scope = self._store, self._partition, self._scope
         ended = EndedMonths(self._ledger, partition.fold.month_records)
         await scope.load_shed_months(ended, store.offload)
-        await self._parts.recounts.catch_up(
-            partition, [(one, self._feature_index) for one in scope.stale_accounts()]
-        )
+        # A calendar range of all accounts doesn't wait for recounts: only lost days need the ledger's totals.
+        stale = scope.stale_accounts()
+        if not (self._call.asked.is_billed or self._call.accounts or self._lacks_cells):
+            stale = [one for one in stale if one in self._by_month]
+        await self._parts.recounts.catch_up(partition, [(one, self._feature_index) for one in stale])
         await wait_folded(store, partition, self._generation)
         async with store.folding.lock_totals(partition, fold_s=None) as run:
             check_generation(
@@ -149,14 +162,16 @@ class _Query:
                 return None
             self._latest_ns = self._parts.reads.now_ns(partition) + limits.TIME_FUTURE_NS_MAX + 1
             split = Split(self._parts.recounts.tools, partition, self._feature_index, self._call)
-            lacks_cells = bool(_within(split.deleted, scope.period.start_ns, scope.period.end_ns))
-            ranges = scope.snapshot(ended, None if lacks_cells else self._by_month)
+            if _within(split.deleted, scope.period.start_ns, scope.period.end_ns) and not self._lacks_cells:
+                self._lacks_cells = True
+                return None
+            ranges = scope.snapshot(ended, None if self._lacks_cells else self._by_month)
             cells = await run(lambda: self._add_cells(split, ranges))
         await wait_folded(store, partition, self._generation)
         await split.add_events()
         if len(differing := _differing(cells)):
             await split.move_early_events(cells.ranges[differing])
-        found: SpendResult | None = await store.offload(self._result, split, cells, split.lost_days())
+        found: _Amounts | None = await store.offload(self._result, split, cells, split.lost_days())
         return found
 
     def _add_cells(self, split: Split, find_ranges: Callable[[], Rows]) -> _Cells:
@@ -175,7 +190,7 @@ class _Query:
         split.add_cells(sums, times)
         return _Cells(ranges, unsplit, bounds, sums)
 
-    def _result(self, split: Split, cells: _Cells, lost: dict[int, list[Period]]) -> SpendResult | None:
+    def _result(self, split: Split, cells: _Cells, lost: dict[int, list[Period]]) -> _Amounts | None:
         """Return the rows, or None after noting what the next reading must do differently."""
         is_final, totals = True, cells.sums.totals
         has_losses = lost or any(one.end_ns for one in split.deleted)
@@ -196,11 +211,11 @@ class _Query:
                 is_final = False
         if not is_final:
             return None
-        rows = ResultRows(self._call, cells.bounds)
+        rows = ResultRows(self._call.asked, cells.bounds)
         rows.add_sums(cells.sums.rows, cells.ranges, split.groups.values)
         for one in remainders:
             rows.add_remainder(one)
-        return rows.result()
+        return rows.rows
 
     def _times_of(self, month: Rows) -> Period:
         return Period(

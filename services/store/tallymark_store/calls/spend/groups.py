@@ -58,7 +58,7 @@ class Groups:
         self._asked, self._metrics = asked, metrics
         self._numbers: dict[tuple[str, ...], int] = {}
         self._needed = {dimension_of(key) for key in (*asked.group_by, *(one.key for one in asked.filters))}
-        self._of_combination = np.zeros(0, np.int32)  # group numbers plus two; 0: not known yet
+        self._of_combination = np.zeros(0, np.int64)  # group numbers plus two; 0: not known yet
 
     def dimensions(self, slot: int) -> dict[int, str]:
         """Return by their positions those of a slot's dimensions that the query needs."""
@@ -84,9 +84,11 @@ class Groups:
     def of_cells(self, fold: Fold, combinations: Ints) -> Ints:
         """Return the groups of cells, given their `Cost.GROUP`. The fold must not change between calls."""
         if not len(self._of_combination):
-            self._of_combination = np.zeros(fold.dimensions.combo_count + fold.schemas.count, np.int32)
+            self._of_combination = np.zeros(fold.dimensions.combo_count + fold.schemas.count, np.int64)
         known, table = self._of_combination, fold.dimensions.arrays.combos
-        new = sorted_distinct(combinations[known[combinations] == 0])
+        if (found := known[combinations]).all():
+            return found - 2
+        new = sorted_distinct(combinations[found == 0])
         slots = np.where(new < 0, -1 - new, table[new.clip(0), C_SLOT])
         for slot in sorted_distinct(slots).tolist():
             own = new[slots == slot]
@@ -96,8 +98,8 @@ class Groups:
                 self.number_of(slot, [_text_of(fold, column.item(sample)) for column in codes])
                 for sample in samples.tolist()
             ]
-            known[own] = np.array(numbers, np.int32)[kinds] + 2
-        return known[combinations].astype(np.int64) - 2
+            known[own] = np.array(numbers, np.int64)[kinds] + 2
+        return known[combinations] - 2
 
 
 def _text_of(fold: Fold, code: int) -> str:

@@ -190,7 +190,7 @@ class Scope:
             # The other accounts get the period as it is: the ends of their months may need raw events.
             others = sorted_distinct(found.grants["account"])
             if self._has_whole_months:
-                others = others[np.isin(others, found.with_billings)]
+                others = others[np.isin(others, found.with_billings) | _are_in(others, found.stale)]
             others = others[~_are_in(others, by_month)]
             ranges = np.concatenate(
                 [ranges[~np.isin(ranges["account"], others)], self._period_ranges(found, others)]

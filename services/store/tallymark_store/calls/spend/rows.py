@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import heapq
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Sequence
@@ -15,7 +14,7 @@ from tallymark_protocol.messages import QuerySpend, SpendResult, StoreSpend
 from tallymark_protocol.periods.boundaries import Period, bucket_bounds, day_of, month_of
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
-from tallymark_protocol.totals.spend_rows import ACCOUNT, UNSPLIT, RowKey, row_of, row_order
+from tallymark_protocol.totals.spend_rows import ACCOUNT, UNSPLIT, RowKey, SpendSums
 from tallymark_store.fold.reads.account_totals import Ints
 from tallymark_store.ledger.storage.tables import Row, Rows
 from tallymark_store.queries.scan.raw_totals import too_many_rows
@@ -53,12 +52,12 @@ def bounds_of_buckets(asked: QuerySpend, period: Period, times: Period, zone: Zo
 
 
 class ResultRows:
-    """Collects the rows of one response. `bounds` are those of the buckets."""
+    """Collects the amounts of one period in `rows`. `bounds` are those of the buckets."""
 
-    def __init__(self, call: StoreSpend, bounds: Sequence[int]) -> None:
-        self._call, self._asked, self._bounds = call, call.asked, bounds
-        self._by_account = ACCOUNT in call.asked.group_by
-        self._rows: defaultdict[RowKey, int] = defaultdict(int)
+    def __init__(self, asked: QuerySpend, bounds: Sequence[int]) -> None:
+        self._asked, self._bounds = asked, bounds
+        self._by_account = ACCOUNT in asked.group_by
+        self.rows: defaultdict[RowKey, int] = defaultdict(int)
 
     def _period_of(self, month: Row, bucket: int) -> tuple[int, int]:
         if _is_by_line(self._asked):
@@ -73,7 +72,7 @@ class ResultRows:
         payers = ranges["payer"].tolist() if self._by_account else None
         for number, bucket, group, low, high in sums.tolist():
             period = self._period_of(ranges[number], bucket) if self._asked.unit else (0, 0)
-            self._rows[period, payers[number] if payers else 0, groups[group]] += high << 64 | low & _WORD
+            self.rows[period, payers[number] if payers else 0, groups[group]] += high << 64 | low & _WORD
 
     def add_remainder(self, one: Remainder) -> None:
         """Add usage as the row `(all)`. Raises InvalidRequestError if the query needs only a part of it."""
@@ -92,15 +91,17 @@ class ResultRows:
         has_period = asked.unit and times.end_ns <= bounds[bucket + 1]
         group = tuple("" if key == ACCOUNT else UNSPLIT for key in asked.group_by)
         payer = int(one.month["payer"]) if self._by_account else 0
-        self._rows[self._period_of(one.month, bucket) if has_period else (0, 0), payer, group] += one.amount
+        self.rows[self._period_of(one.month, bucket) if has_period else (0, 0), payer, group] += one.amount
 
-    def result(self) -> SpendResult:
-        """Return the rows, without those that can't be among the first `limit` of all partitions."""
-        rows, limit = [row for row in self._rows.items() if row[1]], self._asked.limit
-        if self._by_account and limit is not None and limit < len(rows):
-            payers = {one.account_id for one in self._call.payers}  # other partitions may add to their rows
-            whole = (row for row in rows if row[0][1] not in payers)
-            rows = [*heapq.nsmallest(limit, whole, row_order), *(row for row in rows if row[0][1] in payers)]
-        if len(rows) > limits.QUERY_ROWS_MAX:
-            raise too_many_rows(limits.QUERY_ROWS_MAX)
-        return SpendResult([row_of(*row) for row in rows], int128.to_bytes(sum(self._rows.values())))
+
+def result_of(call: StoreSpend, sums: SpendSums) -> SpendResult:
+    """Return the rows, without those that can't be among the first `limit` of all partitions."""
+    keys = sums.nonzero()
+    if ACCOUNT in call.asked.group_by:
+        payers = {one.account_id for one in call.payers}  # other partitions may add to their rows
+        partial = {key for key in keys if key[1] in payers} if payers else set()
+        keys = sums.first(keys - partial, call.asked.limit) | partial
+    if len(keys) > limits.QUERY_ROWS_MAX:
+        raise too_many_rows(limits.QUERY_ROWS_MAX)
+    used, compared = (int128.to_bytes(sum((one or {}).values())) for one in sums)
+    return SpendResult([sums.row(key) for key in sorted(keys)], used, compared=compared)

@@ -33,9 +33,12 @@ class Sums:
     def _with_capacity(self, rows: int) -> Structure:
         former, self._sums = self.rows, np.empty((1 << rows.bit_length(), SpendSum.WORDS), np.int64)
         self._sums[: self._count] = former
+        recent = np.zeros(4 << len(self._ranges).bit_length(), np.int32)
         native = core.structures["spend"](
             ranges=self._ranges,
             range_count=len(self._ranges),
+            recent=recent,
+            recent_size=len(recent),
             keeps_ranges=int(self._keeps_ranges),
             bounds=self._bounds,
             bound_count=len(self._bounds),
