@@ -115,7 +115,7 @@ def test_retry_is_blocking_after_other_calls(client, gateway):
     """
     gateway.script.append(fake.silent_after)
     with pytest.raises(IngestError) as caught:
-        client.grant(1, "exports", 5, timeout=0.02)
+        client.grant(1, "exports", None, timeout=0.02)  # a small amount would need a lookup first
     assert caught.value.retry().ok
 
 

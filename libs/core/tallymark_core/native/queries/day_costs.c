@@ -7,7 +7,7 @@
 #include "fold/cell_groups.h"
 #include "metrics/calendar.h"
 
-#define LONGEST_DAY_NS (26 * 3600 * 1000000000ll)
+static const int64_t LONGEST_DAY_NS = 26ll * 3600 * 1000000000;
 
 /* The sums of the cells of one day. */
 typedef struct {
