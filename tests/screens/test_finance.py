@@ -4,6 +4,7 @@ import datetime as dt
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from tallymark import AggType, Allowance, DimensionFilter, Draw, Event, Feature, MetricSchema, Unit
 from tallymark_api.routes.billing import bill_totals
@@ -95,7 +96,7 @@ async def test_a_balance_explains_itself_to_finance_and_to_the_customer(world):
     await page.text_with("2040: done")
     assert ",43.4999985,outstanding" in await page.run("saved[0].text()")
 
-    await page.go(f"{base}#/accounts/acme")
+    has(await page.go(f"{base}#/accounts/acme"), "$11.08 of $55.00 used", "$4.58 used this billing month")
     text = await page.click("Balance and history")
     has(text, "$43.92 left", "resets 2040-03-01 $5.00 $0.42", "Top-up paid never expires $50.00 $43.50")
     has(
@@ -110,6 +111,7 @@ async def test_a_balance_explains_itself_to_finance_and_to_the_customer(world):
 
     await page.load(f"{base}customer#token={await client.keys.token('acme')}")
     has(await shown(page, "$11.08 of $55.00 used $43.92 left"), "$0.42 of $5.00", "Top-up $43.50 of $50.00")
+    await shown(page, "$4.58 used this billing month, and the rest earlier")
     await page.run(f"{USAGE}.shadowRoot.querySelector('.history summary').click()")
     has(await shown(page, "Balance now $43.92"), "Opening balance $43.50", "+$5.00", "Used -$4.58")
     await press(page, "Earlier month")
@@ -154,6 +156,20 @@ async def test_the_total_has_all_bills_and_a_lowered_rate_adjusts_them(world, mo
     await page.go(f"{base}#/bills?period=2040-02")
     has(await page.text_with("-$5.05"), "AI usage $3.29 $3.29 $0.00 -$5.05 $0.00")
     await page.text_with("11 adjustments not invoiced yet")
+    has(await page.go(f"{base}#/bills/acme"), "or a backdated rate")
+    await page.load(f"{base}customer#token={await client.keys.token('acme')}")
+    has(await shown(page, "Corrections of earlier bills"), "-$5.00 -$5.00")
+
+
+@pytest.mark.long
+async def test_the_alert_of_a_refusal_says_so(world):
+    client, page, base = world
+    await client.features.update(replace(await client.features.get("ai"), alert_at_percent=[100]))
+    assert not await client.take("globex", "tokens", 600_000)
+    assert await client.take("hooli", "tokens", 500_000)
+    await client.advance_clock()
+    has(await page.go(f"{base}#/accounts/globex"), "A call was refused at the limit, $5.00 left")
+    has(await page.go(f"{base}#/accounts/hooli"), "Reached 100% of the allowance, $0.00 left")
 
 
 @pytest.mark.long

@@ -335,7 +335,7 @@ async def test_earlier_months_have_their_closed_bills_and_later_ones_the_correct
         page, with_script(base, "<tallymark-usage token='tmc_…'>", await client.keys.token("acme"))
     )
     await page.resize(1_280)
-    assert "Exports Feb 10 – Mar 9, 2027 +100 +30" in await shown(page, "Corrections of earlier bills")
+    assert "Exports Feb 10 – Mar 9, 2027 +130 +100 +30" in await shown(page, "Corrections of earlier bills")
     await press(page, "Earlier month")
     text = await shown(page, "Bill Final")
     assert not lacking(

@@ -94,7 +94,7 @@ function estimateOf(words, entitlement, zone) {
 }
 
 /** Returns the row of a feature that usage draws on. */
-function allowanceOf(words, { entitlement, caps, sources, time_zone: zone }) {
+function allowanceOf(words, { entitlement, caps, sources, month_used: inMonth, time_zone: zone }) {
   const { feature, unit, allowed, amount, total_used: total, used, left, held, overage, limit, max_overage: most, rolled_over: rolled, resets_at: reset } = entitlement;
   const some = (key, value) => Number(value) > 0 && words.say(key, { amount: words.amount(value, unit) });
   const isLimited = Number(amount) > 0;
@@ -112,6 +112,7 @@ function allowanceOf(words, { entitlement, caps, sources, time_zone: zone }) {
       h("p", { class: "split" }, h("strong", { title: words.tooltip(total, unit) }, figure),
         isOver ? badge(some("over", overage), "warn") : h("span", { class: "soft", title: words.tooltip(left, unit) }, rest)),
       isLimited && meter({ used, over: overage, held, left, isOpen: allowed }),
+      facts(Number(inMonth ?? total) < Number(total) && words.say("usedInMonth", { amount: words.amount(inMonth, unit) })),
       facts(!isOver && some("overEarlier", overage), some("rolledOver", rolled), some("reserved", held), amount !== null && limit === "soft" && (most === null ? words.say("overageAllowed") : some("overageUpTo", most))),
       facts(some("debt", entitlement.debt)),
       estimateOf(words, entitlement, zone),

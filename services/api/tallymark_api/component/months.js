@@ -65,13 +65,22 @@ function debtLines(words, { feature, unit, debt_paid: paid }, dates, signed) {
   return Number(paid) ? [[[name, facts(dates)], null, signed ? words.bare(paid, unit, signed) : words.amount(paid, unit), null]] : [];
 }
 
+/** Returns the exact sum of decimal texts. */
+function sum(...texts) {
+  const parts = texts.map((text) => text.split("."));
+  const places = Math.max(...parts.map(([, fraction = ""]) => fraction.length));
+  const total = parts.reduce((all, [whole, fraction = ""]) => all + BigInt(whole + fraction.padEnd(places, "0")), 0n);
+  const digits = String(total < 0 ? -total : total).padStart(places + 1, "0");
+  return (total < 0 ? "-" : "") + (places ? `${digits.slice(0, -places)}.${digits.slice(-places)}` : digits);
+}
+
 function adjustmentLines(words, line) {
   const { metric, feature, unit, period, difference, included, plans } = line;
   const signed = { signDisplay: "exceptZero" };
   if (metric === PLANS_METRIC) return planLines(words, plans, signed);
   const dates = facts(words.days(period));
   if (!feature) return [[[words.name("metric", metric), dates], words.total(difference, signed)]];
-  return [[[words.name("feature", feature), dates], null, words.bare(included, unit, signed), words.bare(difference, unit, signed)],
+  return [[[words.name("feature", feature), dates], words.bare(sum(included, difference), unit, signed), words.bare(included, unit, signed), words.bare(difference, unit, signed)],
     ...debtLines(words, line, words.days(period), signed)];
 }
 

@@ -63,6 +63,7 @@ class FeatureView(msgspec.Struct, frozen=True, kw_only=True):
     # Metrics draw only on `usage`. `seats`: a plan gives 1 for each seat.
     kind: Literal["usage", "seats", "number", "switch"]
     entitlement: EntitlementDocument
+    month_used: str | None  # The account's own usage in the running billing month; null: unknown.
     count: str | None  # Without draws: the present level of the metric with the same code.
     caps: list[CapStateDocument]
     sources: list[BalanceSource]  # What the balance consists of.
@@ -133,6 +134,13 @@ def _is_shown(state: CapState) -> bool:
 def _has_balance(history: BalanceHistory) -> bool:
     """Return whether a month had a limited amount, or may have had one."""
     return history.opening != 0 or any(one.kind not in {"used", "unlimited"} for one in history.entries)
+
+
+def _used_in(history: BalanceHistory | None) -> str | None:
+    if history is None or history.over is None:
+        return None
+    included = -sum(one.amount for one in history.entries if one.kind == "used")
+    return values.shown(included + history.over, history.decimals)
 
 
 def _middle_ns(period: Period) -> int:
@@ -217,6 +225,7 @@ class _ViewReader:
                     entitlement=entitlement_document(
                         self._name, code, one, places, self._context.metrics.unit_name(code)
                     ),
+                    month_used=_used_in(running),
                     count=await self._level(code) if one.is_switch else None,
                     caps=[convert(CapStateDocument, state, places) for state in own_caps if _is_held(one)],
                     sources=[] if running is None else convert(BalanceHistoryDocument, running).sources,

@@ -17,6 +17,8 @@ function eventOf(alert, { zone, unit, cap }) {
   const left = alert.left === null ? "" : `, ${inCents(alert.left, unit)} left`;
   if (alert.runs_out_at) return h("span", {}, `On course to run out around ${day(alert.runs_out_at, zone)}${left} `, badge("estimate", "plain"));
   if (alert.threshold === "below") return `Fell below ${inUnit(alert.threshold_value, unit)}${left}`;
+  const isRefusal = !cap && alert.threshold === "100%" && (!Number(alert.included) || Number(alert.used) < Number(alert.included));
+  if (isRefusal) return `A call was refused at the limit${left}`;
   return `Reached ${alert.threshold} of the ${cap ? `cap ${cap}${alert.cap_value ? ` for ${alert.cap_value}` : ""}` : "allowance"}${left}`;
 }
 

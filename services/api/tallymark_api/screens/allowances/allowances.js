@@ -24,11 +24,12 @@ function estimateOf({ estimate, unit }, zone) {
     h("p", { class: "soft" }, Number(pace) ? `At about ${about(pace, unit)} a day, the average of the last ${many(days, "day")}.` : `Nothing was used on the last ${many(days, "day")}.`));
 }
 
-function balance(found, zone) {
+function balance(found, zone, inMonth) {
   const shown = (amount) => amountText(amount, found.unit);
   const parts = Number(found.overage) > 0 && h("p", {}, shown(found.used), " included + ", badge([shown(found.overage), " overage"], "warn"));
+  const earlier = Number(inMonth) < Number(found.total_used) && h("p", {}, shown(inMonth), " used this billing month, and the rest earlier.");
   const debt = Number(found.debt) > 0 && h("p", {}, badge([shown(found.debt), " debt"], "bad"), " The next credits pay it first.");
-  if (found.left === null) return [h("p", { class: "figure" }, "no limit"), h("p", {}, shown(found.total_used), " used"), parts, debt];
+  if (found.left === null) return [h("p", { class: "figure" }, "no limit"), h("p", {}, shown(found.total_used), " used"), parts, earlier, debt];
   if (!Number(found.amount)) {
     return [h("p", { class: "figure" }, "none"), h("p", { class: "soft" }, "No plan or credits include it now."), parts && h("p", {}, shown(found.total_used), " used"), parts, debt];
   }
@@ -38,6 +39,7 @@ function balance(found, zone) {
     meter(part, !found.allowed ? "bad" : part >= NEARLY ? "warn" : ""),
     h("p", {}, shown(found.total_used), " of ", shown(found.amount), " used ", !found.allowed && badge("refused now", "bad")),
     parts,
+    earlier,
     debt,
     h("p", { class: "soft" }, Number(found.rolled_over) > 0 && ["Includes ", shown(found.rolled_over), " rolled over. "], Number(found.held) > 0 && [shown(found.held), " reserved. "],
       limitOf(found), found.resets_at && ` Resets on ${dayInWords(found.resets_at, zone)}.`),
@@ -51,7 +53,9 @@ function balance(found, zone) {
  */
 export const allowance = (account, feature, zone, more) => live(named("feature", feature), async () => {
   const [found, end] = await Promise.all([ask("/v1/entitlements", { account, feature }), more()]);
-  return [balance(found, zone), estimateOf(found, zone), end];
+  // A top-up counts as used from its start. The month is read afterwards, so that new usage can't look like earlier usage.
+  const usage = Number(found.used) > 0 && await ask("/v1/feature-usage", { account, feature, period: "current" }).catch(() => null);
+  return [balance(found, zone, usage?.months?.[0]?.used), estimateOf(found, zone), end];
 });
 
 /** Returns one tile for the features that no metric draws on: a switch is on or off, and seats are a number. */

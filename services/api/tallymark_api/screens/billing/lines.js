@@ -13,7 +13,7 @@ export const stateOf = (bill) => [badge(...STATES[bill.state]), bill.is_changing
 
 const PLANS = "tallymark.plans"; // the metric of the adjustments of plans and seats
 
-export const causeOf = (one) => (one.metric === PLANS ? "backdated subscription" : one.is_revert ? `revert of ${one.correction}` : one.correction || "late, voided or loaded usage");
+export const causeOf = (one) => (one.metric === PLANS ? "backdated subscription" : one.is_revert ? `revert of ${one.correction}` : one.correction || (one.feature || one.metric.startsWith("tallymark.overage.") ? "late or changed usage, or a backdated rate" : "late, voided or loaded usage"));
 
 const debtOf = (line) => [["debt incurred", line.debt_incurred], ["debt paid", line.debt_paid]].filter(([, amount]) => Number(amount));
 

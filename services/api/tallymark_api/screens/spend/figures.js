@@ -98,7 +98,7 @@ export function headline({ feature: { unit, time_zone: zone }, span }, now, then
   const total = figure(now.used, "", unit?.name);
   if (now.isBilled) return [total, h("p", { class: "soft warn" }, `These figures are those of the bills that end in ${span.name}. Figures by the calendar would need dropped or erased events.`)];
   return [total, then && h("p", { class: "soft" },
-    Number(then.used) ? [badge(change(now.used, then.used), "plain"), " from ", amountText(then.used, unit?.name)] : "no usage before", ` (${before(span, zone).name})`)];
+    Number(then.used) ? [badge(change(now.used, then.used), "plain"), " from ", amountText(then.used, unit?.name)] : "nothing counted towards this feature before", ` (${before(span, zone).name})`)];
 }
 
 /**
