@@ -318,7 +318,7 @@ async def test_plans_amounts_and_limits_read_as_a_customer_would_say_them(world)
         "Team 5 seats Changes to 3 seats on Apr 10",
         "Boost Add-on Trial Quantity: 2 Trial ends Mar 31",
         "AI credits Limit reached Resets Apr 10 10,000 of 10,000 credits used 0 left Up to",
-        "Spend $0.0025025 of $9,223,372,036.854775806 used $9,223,372,036.852273306 left",
+        "Spend <$0.01 of $9,223,372,036.85 used $9,223,372,036.85 left",
         "120 of 2,100 used 2,000 left Includes 20 of earlier extra usage",
         "Projects Up to 10 Members 4 of 5 seats",
         "Model calls 1,001",
@@ -339,11 +339,15 @@ async def test_earlier_months_have_their_closed_bills_and_later_ones_the_correct
     await press(page, "Earlier month")
     text = await shown(page, "Bill Final")
     assert not lacking(
-        text, "Feb 10 – Mar 9, 2027 AI usage 4,200", "AI credits 4,200 credits 4,200 credits 0 credits"
+        text,
+        "Feb 10 – Mar 9, 2027 AI credits: balance history Exports: balance history AI usage 4,200",
+        "AI credits 4,200 credits 4,200 credits 0 credits",
     )
     assert await violations(page) == []
     await press(page, "Later month")
-    await shown(page, "Mar 10 – Apr 9, 2027 AI usage 6,500")
+    await shown(
+        page, "Mar 10 – Apr 9, 2027 AI credits: balance history Exports: balance history AI usage 6,500"
+    )
 
 
 @pytest.mark.long
