@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from types import GenericAlias
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, get_args, get_type_hints
@@ -83,7 +82,7 @@ def blocking(
     """Make a method that waits for the result of an asynchronous one."""
 
     def call(self: BlockingCalls, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        frame = sys._getframe().f_back
+        frame = getattr(inspect.currentframe(), "f_back", None)
         token = CALLER.set(frame and (frame.f_code.co_filename, frame.f_lineno, frame.f_globals))
         try:
             return self._wait(self._begin(method, *args, **kwargs))

@@ -7,7 +7,7 @@ with other decimals. Only the check for the warning uses a cache, and it never f
 from __future__ import annotations
 
 import contextlib
-import sys
+import inspect
 import warnings
 from collections.abc import Collection, Mapping
 from contextvars import ContextVar
@@ -261,7 +261,8 @@ def _warn(feature: str, amounts: list[int | Decimal], unit: FeatureUnit, advice:
 
 
 def _awaiting_caller() -> tuple[str, int, dict[str, Any]]:
-    frame = sys._getframe()
+    frame = inspect.currentframe()
+    assert frame is not None, "the interpreter has frames"
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("tallymark."):
         frame = frame.f_back
     return frame.f_code.co_filename, frame.f_lineno, frame.f_globals
