@@ -67,6 +67,18 @@ def has(text, *parts):
         rest = rest.partition(part)[2]
 
 
+@pytest.mark.long
+async def test_the_tiles_of_a_feature_with_many_metrics_are_folded(world):
+    client, page, base = world
+    feature = await client.features.get("ai")
+    for code in "images", "minutes":
+        await client.metrics.create(MetricSchema(code=code))
+    await client.features.update(replace(feature, draws=[*feature.draws, Draw("images"), Draw("minutes")]))
+    assert "458,003" not in await page.go(f"{base}#/overview")
+    await page.click("4 metrics of AI usage")
+    await page.until("/458,003.*3 metrics without usage/s.test(document.body.innerText)")
+
+
 async def test_last_month_is_split_by_model_and_by_customer(world):
     _, page, base = world
     text = await page.go(f"{base}#/overview")

@@ -1,7 +1,7 @@
 """Measure the screens over much usage: `python -m tests.screens.timings [EVENTS]`.
 
 With `--spend`, the accounts call models, and draw on the feature that `tallymark rates` writes.
-Each screen is opened with an empty cache.
+Each screen is opened with an empty cache, and from another screen.
 """
 
 import argparse
@@ -31,6 +31,14 @@ WATCH = """window.marks = {}; new MutationObserver(() => {
     if (document.querySelector("[data-live] > div:not(.waiting)")) marks.figure ??= performance.now();
     if (document.querySelector("main:not([aria-busy])")) marks.all ??= performance.now();
 }).observe(document, { subtree: true, childList: true, attributes: true });"""
+FOLLOW = """new Promise((done) => {
+    const [began, former] = [performance.now(), document.querySelector("main")];
+    new MutationObserver(() => {
+        const main = document.querySelector("main:not([aria-busy])");
+        if (main && main !== former) done(performance.now() - began);
+    }).observe(document, { subtree: true, childList: true, attributes: true });
+    location.hash = "#/%s";
+})"""
 SLOWEST = """performance.getEntriesByType("resource").filter(({ name }) => name.includes("/v1/"))
     .sort((one, other) => other.duration - one.duration).slice(0, 8)
     .map(({ name, startTime, duration }) =>
@@ -95,6 +103,13 @@ async def spend_screens(client, month):
     return [f"{screen}?period={month}" for screen in ("overview", "spend", "bills")]
 
 
+async def from_another_screen(page, screen):
+    """Return the milliseconds from following a link until a screen has all its figures."""
+    for target in ("keys", screen):
+        took = await page.run(FOLLOW % target)
+    return took
+
+
 async def main(events, *, is_spend):
     """Print the medians of each screen."""
     settings = {"test_clock": "2039-12-30T00:00:00Z"} if is_spend else {}
@@ -124,6 +139,8 @@ async def main(events, *, is_spend):
                     f"{whole:5.0f} ms, {size:4.0f} KB"
                 )
                 print(*await page.run(SLOWEST), sep="\n")
+                times = [await from_another_screen(page, screen) for _ in range(ROUNDS)]
+                print(f"{screen:24} from another screen: all figures {statistics.median(times):5.0f} ms")
             assert page.errors == []
 
 

@@ -21,6 +21,7 @@ import { course, hasUsage, ranking, shownSpan, unitOf } from "./usage.js";
 
 const [ROWS, TILES] = [8, 12];
 const [USUAL_DAYS, PEAK] = [7, 3]; // so many days with usage say what is usual, and a day with so many times the median is unusual
+const SHOWN_DRAWS = 3; // a feature with more metrics, such as the kinds of tokens, stands for them
 const STEADY = 0.85; // where this part of the days has usage, a day without usage is unusual
 
 /** Returns a line about the day that stands out most: a peak, or a gap in steady usage. */
@@ -73,6 +74,15 @@ function tiles(kind, definitions, linkOf, contentOf) {
   return [grid, fold, others.length > 0 && h("p", { class: "row" }, `More ${kind}s:`, others.map(linkOf))];
 }
 
+const metricTiles = (metrics, span) => tiles("metric", metrics, ({ code }) => metricLink(code, span.settings), (one) => metricTile(one, span));
+
+/** Returns tiles of metrics that are read when somebody unfolds them. */
+function foldedTiles(title, metrics, span) {
+  const fold = h("details", { class: "wide" }, h("summary", {}, title));
+  fold.addEventListener("toggle", () => fold.append(...metricTiles(metrics, span).filter(Boolean)), { once: true });
+  return fold;
+}
+
 /** Returns the sections with a metric's accounts, and the links to those of other metrics. */
 const accountsOf = (metric, choices, span) => [
   chips("The metric of the accounts below", choices.slice(0, TILES).map(({ code }) => code), metric.code, (code) => [["overview"], named("metric", code), { ...span.settings, metric: code }]),
@@ -97,6 +107,7 @@ export async function overview(_, settings) {
   const leading = features.find(({ draws }) => draws.some((draw) => draw.metric === used?.code));
   const choices = metrics.filter(({ code }) => !leading?.draws.some((draw) => draw.metric === code)); // the feature has its own rankings
   const metric = metrics.find(({ code }) => code === settings.get("metric")) ?? (leading ? choices[0] : used);
+  const own = metrics.filter((one) => !choices.includes(one));
   const zone = (leading ?? metric)?.time_zone ?? "UTC";
   return ["Overview",
     h("h1", {}, "Overview", h("small", {}, `Usage in ${note} Compared with ${before(span, zone).name}. These are calendar dates: bills follow each account's billing month.`)),
@@ -104,7 +115,8 @@ export async function overview(_, settings) {
     leading && summary({ feature: leading, span }, keysOf(leading, metrics)[0]),
     tiles("feature", features.filter((one) => one !== leading).map((feature) => ({ feature, span })), spendLink, featureTile),
     features.length > 0 && metrics.length > 0 && h("h2", { class: "wide" }, "Metrics"),
-    tiles("metric", metrics, ({ code }) => metricLink(code, span.settings), (one) => metricTile(one, span)),
+    metricTiles(own.length > SHOWN_DRAWS ? choices : metrics, span),
+    own.length > SHOWN_DRAWS && foldedTiles(`${many(own.length, "metric")} of ${titleOf("feature", leading.code)}`, own, span),
     metric && accountsOf(metric, choices, span),
     await revenueCard(),
     invoices(metrics, span),
