@@ -76,7 +76,8 @@ async def test_the_tiles_of_a_feature_with_many_metrics_are_folded(world):
     await client.features.update(replace(feature, draws=[*feature.draws, Draw("images"), Draw("minutes")]))
     assert "458,003" not in await page.go(f"{base}#/overview")
     await page.click("4 metrics of AI usage")
-    await page.until("/458,003.*3 metrics without usage/s.test(document.body.innerText)")
+    await page.text_with("3 metrics without usage")
+    await page.text_with("458,003")
 
 
 async def test_last_month_is_split_by_model_and_by_customer(world):
