@@ -103,6 +103,21 @@ async def test_a_cancelled_commitment_is_used_before_credits_that_outlast_it(sho
     assert await shop.left() == 12_500
 
 
+@pytest.mark.long
+async def test_an_erasure_ends_a_commitment_and_adjusts_its_closed_plan_lines(shop):
+    client, number = shop.client, await shop.client.account_number("acme")
+    await shop.go_to(5, 3)
+    await client.grant("acme", "api", 500, expires_at=on(2042, 9, 1))
+    await shop.use(400)
+    await shop.go_to(6, 5)
+    await client.close_bills("2041-05")
+    await client.bill("acme", "2041-06")
+    await client.accounts.erase("acme")
+    assert (await client.entitlement(number, "api")).left == 500
+    (adjustment,) = (await client.bill(number, "2041-06")).adjustments
+    assert (adjustment.included, adjustment.plans[0].features[0].included) == (0, 400)
+
+
 async def test_what_if_replays_the_end_of_a_year(shop):
     await left_on(shop, 2042, 5, 9)
     await shop.use(14_500)

@@ -103,8 +103,7 @@ class History:
 
     async def _add_subscriber(self, account: str, plans: dict[str, Version]) -> None:
         facts = self.facts
-        # An erasure would reorder the draws of a commitment's year, for which no closed bill is reviewed.
-        may_commit = COMMITMENTS[0] in plans and account not in facts.billing and not self.will_be_erased
+        may_commit = COMMITMENTS[0] in plans and account not in facts.billing
         kind = Committer if may_commit and self._rng.random() < 0.4 else Subscriber
         subscriber = kind(account, facts, self._rng, plans, done, self.counts, self._trace)
         self.subscribers[account] = subscriber

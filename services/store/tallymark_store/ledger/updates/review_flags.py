@@ -11,7 +11,7 @@ from tallymark_store.fold import Fold
 from tallymark_store.fold.billing.frozen_plan_lines import freeze
 from tallymark_store.fold.billing.review_flags import ReviewFlags
 from tallymark_store.fold.month_records import RecordKind
-from tallymark_store.fold.rules import V13_TERMS
+from tallymark_store.fold.rules import V13_TERMS, V14_ERASED_TEXTS
 from tallymark_store.ledger.records import (
     AccountRecount,
     LedgerChange,
@@ -46,7 +46,8 @@ def fold_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
             flag = ReviewFlag(max(months[0].start_ns, 0), changed_ns, is_sealed)
             flags.flag(recount.account, flag, offset, is_effect=True, until_ns=recount.until_ns)
         if flags.until_ns and fold.rules.version >= V13_TERMS:
-            _flag_backdated_grants(flags, recount, offset)
+            is_erased = fold.rules.version >= V14_ERASED_TEXTS and fold.erased.offset_of(recount.account) >= 0
+            _flag_backdated_grants(flags, recount, offset, is_erased=is_erased)
             # Usage that has moved within a month leaves the month's totals unchanged, but may change its
             # rollover.
             flags.extend(recount.account, recount.until_ns, offset)
@@ -60,13 +61,16 @@ def _flag_subscription_changes(fold: Fold, change: SubscriptionChanges, offset: 
             fold.bills.flags.flag(one.account, ReviewFlag(max(since_ns, 0), TIME_END_NS), offset)
 
 
-def _flag_backdated_grants(flags: ReviewFlags, recount: AccountRecount, offset: int) -> None:
+def _flag_backdated_grants(
+    flags: ReviewFlags, recount: AccountRecount, offset: int, *, is_erased: bool
+) -> None:
     """Flag an account whose backdated grant may now cover usage that a plan had covered.
 
-    That changes the plan lines of a bill, although the month's totals stay the same.
+    That changes the plan lines of a bill, although the month's totals stay the same. So may an erasure: it
+    ends subscriptions, whose last windows then draw earlier.
     """
     seen = flags.reviewed_below_offset(recount.account)
-    starts = [(one.past or one.present).start_ns for one in recount.grants if one.grant >= seen]
+    starts = [(one.past or one.present).start_ns for one in recount.grants if is_erased or one.grant >= seen]
     if recount.shedding is not None and recount.shedding.records and recount.grants:
         shed_ns = max(month_bounds(recount.shedding.records[0][0]).start_ns - MONTH_NS_MAX, 0)
         if shed_ns < flags.until_ns:
