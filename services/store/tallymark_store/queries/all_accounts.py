@@ -49,7 +49,7 @@ IntArray = npt.NDArray[np.int64]
 
 NO_DAYS: Final[IntArray] = np.zeros(0, np.int64)
 # Of one partition's result for a query with groups. Each row takes 2 KB on its way to the caller.
-_GROUPED_ROWS_MAX: Final = size_by_memory(12_500, limits.QUERY_ROWS_MAX)
+GROUPED_ROWS_MAX: Final = size_by_memory(12_500, limits.QUERY_ROWS_MAX)
 _MANY_COMBINATIONS: Final = 2_000  # if there are more, only those of the queried days are resolved
 _BATCH_CELLS: Final = 65_536  # cells processed at a time
 _SHORTEST_DAY_NS: Final = 20 * 3_600 * 10**9  # no time zone transition shortens a day by more
@@ -105,9 +105,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         self._as_of = fold.applied
         request, agg_type = query.request, query.metric.agg_type
         # Bills use lists, which must not fail for the size of the machine.
-        self._rows_max = (
-            _GROUPED_ROWS_MAX if request.group_by and not self._is_list else limits.QUERY_ROWS_MAX
-        )
+        self._rows_max = GROUPED_ROWS_MAX if request.group_by and not self._is_list else limits.QUERY_ROWS_MAX
         self._is_single = len(request.buckets) == 1 and not request.group_by
         is_in_period = bool(query.plan[0, BucketPlan.IS_PERIOD]) if len(query.plan) else False
         self._ranks_cells = is_in_period and request.top > 0 and not self._keeps_rows and not cell_parts

@@ -33,6 +33,7 @@ from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.storage.tables import Rows, read_int128
 from tallymark_store.partition.named_records import records_with_names
 from tallymark_store.partition.partition import Partition
+from tallymark_store.queries.all_accounts import GROUPED_ROWS_MAX
 
 _READINGS_MAX: Final = 5  # of one query; three suffice unless the accounts change meanwhile
 _NAMES_PER_STEP: Final = 500
@@ -184,9 +185,7 @@ class _Query:
             is_unsplit[:] = [one in self._unsplit for one in ranges[["account", "end_ns"]].tolist()]
             is_unsplit &= ranges["has_total"]
         ranges, unsplit = ranges.compress(~is_unsplit), ranges.compress(is_unsplit)
-        sums = Sums(
-            ranges, bounds, keeps_ranges=keeps_ranges(asked), rows_max=limits.QUERY_ROWS_MAX + len(ranges)
-        )
+        sums = Sums(ranges, bounds, keeps_ranges=keeps_ranges(asked), rows_max=GROUPED_ROWS_MAX + len(ranges))
         split.add_cells(sums, times)
         return _Cells(ranges, unsplit, bounds, sums)
 

@@ -228,7 +228,7 @@ class Split:
         missed = self._missed_backdatings(days[:, 0])
         for count in sorted_distinct(missed).tolist():
             events = self._events.at_rates(self._rates_without(count)) if count else self._events
-            wanted = _DaySet(days[missed == count])
+            wanted = await self._tools.offload(_DaySet, days[missed == count])
             for window in self._windows(slot, days[missed == count], length_ns, end, lost):
                 async for rows, starts in self._read(events, slot, window):
                     chosen = await self._tools.offload(wanted.has, rows[:, Cost.ACCOUNT], starts)
