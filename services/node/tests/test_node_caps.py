@@ -325,7 +325,7 @@ async def test_values_are_limited_and_leave_memory(site, monkeypatch):
         [Event("acme", "calls", properties={"member": str(one)}) for one in range(2_100)]
     )
     refused = await site.take(1, member="one more")
-    assert (refused.retry_at, "values of the account" in refused.message) == (at(3, 12, 11), True)
+    assert (refused.retry_at, "as many values" in refused.message) == (at(3, 12, 11), True)
     assert await site.take(1, member="7")
     assert len(site.counts.rows) == 2_001
     await site.go_to(at(3, 12, 11, 5))

@@ -9,7 +9,7 @@ from tallymark_protocol.messages.base import Message
 from tallymark_protocol.messages.calls import Accounts, Call, Change, KeyPrefix, Metrics, NodeCall, Rule
 from tallymark_protocol.messages.metrics import Found
 from tallymark_protocol.model import Feature
-from tallymark_protocol.permissions import Permissions, Right, check_accounts, check_metrics
+from tallymark_protocol.permissions import Permissions, Right, check_accounts, check_metrics, check_sets_caps
 
 
 class StoreEntitlement(NodeCall, frozen=True, tag="store_entitlement"):
@@ -150,6 +150,10 @@ class FeatureUnitsGet(Call, frozen=True, tag="feature_units_get"):
     with_names: bool = False  # of the units
 
     rule = Rule(*Right, accounts=Accounts.UNCHECKED, for_customers=True)
+
+    def _check_further(self, permissions: Permissions) -> None:
+        if permissions.is_customer:  # its caps are the only amounts that a customer writes
+            check_sets_caps(permissions)
 
     def _check_metrics(self, permissions: Permissions) -> None:
         check_metrics(permissions, map(grants_metric, self.features))

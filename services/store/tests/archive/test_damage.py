@@ -14,7 +14,7 @@ from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import incoming_archive
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.manifest import Manifest
-from tallymark_store.corrections.ledger_recounts import _is_loss_of_events
+from tallymark_store.corrections.event_reader import is_loss_of_events
 from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.whole_files import read_file, write_synced
@@ -75,7 +75,7 @@ async def test_a_damaged_file_costs_only_its_events(cluster: Cluster, kind: str,
         assert damaged(cluster) == [file.name]
     with pytest.raises(FileDamagedError, match=file.name) as caught:
         await raw_count(cluster, 5, 90)
-    assert not _is_loss_of_events(caught.value)
+    assert not is_loss_of_events(caught.value)
     assert damaged(cluster) == [file.name]
     assert await raw_count(cluster, FILE + 5, FILE + 90) == 85
     await fill(cluster, 12, 4)
@@ -131,7 +131,7 @@ async def test_a_damaged_manifest_leaves_the_files_alone(cluster: Cluster, kind:
     assert await cluster.count("a", 1, at_ns=TIME) == 13 * BATCH
     with pytest.raises(UnavailableError, match=manifests.NAME) as caught:
         await raw_count(cluster, 5, 90)
-    assert not _is_loss_of_events(caught.value)
+    assert not is_loss_of_events(caught.value)
 
     write_synced(disk, manifests.NAME, manifests.encode(manifest))
     await cluster.nodes["a"].verifier.verify_damaged_files()
