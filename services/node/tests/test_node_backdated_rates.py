@@ -434,6 +434,7 @@ async def test_the_ledger_ends_as_if_the_rates_had_always_been_right(shop, seed)
     assert await figures("late") == await figures("right")
 
 
+@pytest.mark.long
 def test_the_command_previews_and_asks(server, tally):
     with Client(server) as client:
         client.metrics.create(CALLS)

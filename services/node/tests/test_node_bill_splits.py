@@ -204,6 +204,7 @@ async def test_a_key_splits_only_the_metrics_that_it_may_read(site, monkeypatch)
     assert json.loads(await site.run("--json bills show acme --by model"))["usage"][0]["groups"]
 
 
+@pytest.mark.long
 async def test_the_command_explains_what_could_mislead(site):
     assert "give --feature ai" in await site.run("usage acme ai", status=1)
     for code, warns in ("tallymark.alert.ai", True), ("ai", True), ("tallymark.alerts.ai", False):

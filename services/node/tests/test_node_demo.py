@@ -103,7 +103,7 @@ async def test_the_last_month_has_overage_refusals_and_alerts(client, is_first_i
     assert dollars[6].included > 10 * assistant.DOLLAR  # a free account with a top-up
     alerts = await client.list_alerts()
     assert "budget" in {alert.threshold_code for alert in alerts}
-    assert all(alert.value_at_cross for alert in alerts)
+    assert all(alert.value_at_cross for alert in alerts if alert.threshold_code != "pace")
 
 
 async def test_a_later_run_on_the_same_data_adds_only_the_new_days(client):

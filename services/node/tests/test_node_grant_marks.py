@@ -57,6 +57,7 @@ async def test_marks_follow_the_credits_through_a_join_and_back(site):  # noqa: 
     assert await listed(client) == [(0, False, "Order 7"), (7, False, "Order 7")]
 
 
+@pytest.mark.long
 async def test_packs_are_paid_also_if_they_were_granted_before_or_during_an_upgrade(tmp_path, monkeypatch):
     async with running(tmp_path, monkeypatch) as shop:
         minutes = {"phone": Allowance(1_000, every=None)}

@@ -174,6 +174,7 @@ async def test_a_joined_month_is_on_the_payers_bill_in_which_it_ends(site):
     assert all(one.judged.ledger.shed.latest_ns for one in site.node._store.store.partitions.values())
 
 
+@pytest.mark.long
 async def test_corrections_of_a_sealed_month_count(site):
     await site.define(grace_seconds=3_600)
     await site.go_to(5, 9)
@@ -206,6 +207,7 @@ async def test_usage_that_needs_erased_events_is_one_row(site):
             await site.split(account=7, **options)
 
 
+@pytest.mark.long
 async def test_an_erased_account_keeps_its_cost_when_a_rate_is_dated_back(site):
     await site.define(models=["small", "large"])
     await site.go_to(5, 9)
@@ -220,6 +222,7 @@ async def test_an_erased_account_keeps_its_cost_when_a_rate_is_dated_back(site):
         assert found == {"1": 3, "2": 10, "3": 4}
 
 
+@pytest.mark.long
 async def test_a_deleted_metric_keeps_its_part_of_the_total(site):
     await site.define()
     await site.go_to(5, 9)
@@ -249,6 +252,7 @@ async def test_events_that_arrive_during_a_read_are_split_too(site, monkeypatch)
     assert await site.split("model") == {"large": 10, "small": 2}
 
 
+@pytest.mark.long
 async def test_a_day_with_too_many_combinations_and_a_result_with_too_many_rows(site, monkeypatch):
     await site.define()
     await site.go_to(5, 9)
