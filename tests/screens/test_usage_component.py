@@ -259,7 +259,8 @@ async def test_it_polls_each_minute_but_not_while_hidden_and_keeps_the_focus(wor
     assert [await page.run(f"({hide})({hidden})") for hidden in ("true", "false")] == [0, 1]
 
     await page.run(
-        f"window.table = {USAGE}.shadowRoot.querySelector('summary'), table.click(), table.focus()"
+        f"window.table = {USAGE}.shadowRoot.querySelector('details:not(.history) > summary'), "
+        "table.click(), table.focus()"
     )
     await client.ingest(Event("acme", "tokens", 1))
     await page.run(f"{USAGE}.setAttribute('refresh-seconds', 5)")
