@@ -77,7 +77,7 @@ class CapDifferences:
             self._sums[key] = known._replace(cost=known.cost + cost)
 
     def rows(self) -> list[CappedDifference]:
-        """Return the differences. Those that add come first, because a count never goes below 0."""
+        """Return the differences. Increases come first, because a count never goes below 0."""
         return [
             one._replace(cost=max(min(one.cost, limits.VALUE_MAX), -limits.VALUE_MAX))
             for one in sorted(self._sums.values(), key=lambda one: -one.cost)

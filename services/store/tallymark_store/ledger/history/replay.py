@@ -1,6 +1,6 @@
 """Watches a replay of one month, and writes down each change of the balance. It has no rule for drawing.
 
-The replay stops at each boundary of an interval. What ends there belongs to the time before the boundary, and
+The replay stops at each boundary of an interval. An end there belongs to the time before the boundary, and
 what begins there to the time after it. So May's allowance expires in May, and June's allowance comes in June.
 
 The opening and the closing balance are read from the replay's counters, and never computed from the entries.
@@ -284,7 +284,7 @@ class _HistoryReplayer(Replayer):
     # ------------------------------------------------------------ entries
 
     def _add(self, kind: EntryKind, grant: ReplayGrant, time_ns: int, amount: int) -> None:
-        """Add an entry. What repeats is added up for each source, so a daily allowance has three entries."""
+        """Add an entry. Repeats are added up for each source, so a daily allowance has three entries."""
         if not amount or time_ns < self._month.start_ns:
             return
         plan, offset, is_paid = self._plan_of(grant, time_ns), grant.offset, grant.offset in self._paid
