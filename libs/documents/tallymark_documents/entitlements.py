@@ -158,7 +158,7 @@ def take_answer(found: Taken, decimals: int | None) -> TakeAnswer:
     return TakeAnswer(
         allowed=found.allowed,
         left=values.shown_amount(found.left, decimals),
-        resets_at=values.shown_instant(found.resets_at),
+        resets_at=values.shown_reset(found.resets_at),
         reason=None if found.reason is None else found.reason.name.lower(),
         over=values.shown(found.over, decimals),
         cap=found.cap,

@@ -12,6 +12,7 @@ distinct value above 2^53 is accepted only as a string.
 from __future__ import annotations
 
 import datetime as dt
+import functools
 from decimal import ROUND_HALF_EVEN, Context, Decimal, InvalidOperation
 from typing import Annotated, Any, Final, Literal
 
@@ -87,6 +88,8 @@ def number_of(given: int | Decimal | str, decimals: int | None) -> int:
 
 def checked_number(given: Any, decimals: int | None, complaint: str) -> int:
     """Return `number_of` an untyped field. Raises InvalidRequestError with `complaint` if it is no number."""
+    if type(given) is int and not decimals and 0 <= given <= EXACT_MAX:  # most numbers
+        return given
     if isinstance(given, bool) or not isinstance(given, int | Decimal | str):
         raise InvalidRequestError(complaint)
     return number_of(given, decimals)
@@ -180,6 +183,9 @@ def shown_amount(amount: int | None, decimals: int | None) -> str | None:
 def shown_instant(moment: dt.datetime | None) -> str | None:
     """Return an instant in RFC 3339; None, for never, stays."""
     return None if moment is None else rfc3339(to_ns(moment))
+
+
+shown_reset: Final = functools.lru_cache(256)(shown_instant)  # most accounts reset at one of a few instants
 
 
 def shown(value: int, decimals: int | None) -> str:

@@ -21,7 +21,7 @@ from tallymark_protocol.errors import (
     NotFoundError,
     Reason,
 )
-from tallymark_protocol.messages import CapRoom, EntitlementResult, GrantBalance, PaceEstimate
+from tallymark_protocol.messages import CapRoom, EntitlementResult, GrantBalance, PaceEstimate, TakeBalance
 from tallymark_protocol.model import EventId, Every, Limit
 from tallymark_protocol.periods.instants import SECOND_NS, from_ns
 from tallymark_protocol.periods.zones import TIME_END_NS
@@ -228,19 +228,8 @@ def granted(receipt: Receipt, feature: str, *, names_limit: bool = False, is_mar
 
 def taken_of(receipt: Receipt, now_ns: Callable[[], int]) -> list[Taken]:
     """Return the answer for each event of a taking call. `now_ns` returns the server's time."""
-    if (only := receipt.room_of_single_event()) is not None:  # what nearly every `take` gets
-        left = None if only.left == UNLIMITED else only.left
-        nearest = None if only.nearest_cap is None else _nearest_cap(only.nearest_cap, only.decimals)
-        taken = Taken(
-            allowed=True,
-            left=left,
-            resets_at=_instant(only.resets_ns),
-            reason=None,
-            over=only.over,
-            nearest_cap=nearest,
-        )
-        taken.__dict__[DECIMALS_KEY] = only.decimals
-        return [taken]
+    if (stored := receipt.rooms_if_all_stored()) is not None:  # what nearly every call gets
+        return [*map(_allowed, stored)]
     refused = {one.index: (one.reason, without_index(one.message)) for one in receipt.rejected}
     for conflict in receipt.conflicts:
         refused[conflict.index] = Reason.CONFLICT, "another event is stored under this id"
@@ -278,6 +267,19 @@ def taken_of(receipt: Receipt, now_ns: Callable[[], int]) -> list[Taken]:
         )
         found[-1].__dict__[DECIMALS_KEY] = None if room is None else room.decimals
     return found
+
+
+def _allowed(room: TakeBalance) -> Taken:
+    taken = Taken(
+        allowed=True,
+        left=None if room.left == UNLIMITED else room.left,
+        resets_at=_instant(room.resets_ns),
+        reason=None,
+        over=room.over,
+        nearest_cap=None if room.nearest_cap is None else _nearest_cap(room.nearest_cap, room.decimals),
+    )
+    taken.__dict__[DECIMALS_KEY] = room.decimals
+    return taken
 
 
 def _nearest_cap(room: CapRoom, decimals: int | None) -> NearestCap:

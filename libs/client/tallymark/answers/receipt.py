@@ -347,9 +347,17 @@ class Receipt:
             for position, room in part.chunk.rooms.items()
         }
 
-    def room_of_single_event(self) -> TakeBalance | None:
-        """Return `rooms()[0]` if the call has one event, and has stored it; else None. For internal use."""
-        return self._parts[0].chunk.rooms.get(0) if self.n_events == 1 and self._simple else None
+    def rooms_if_all_stored(self) -> list[TakeBalance] | None:
+        """Return the values of `rooms` in order, if one chunk has stored all events; else None.
+
+        For internal use.
+        """
+        if not self._simple or len(self._parts) != 1:
+            return None
+        try:
+            return [*map(self._parts[0].chunk.rooms.__getitem__, range(self.n_events))]
+        except KeyError:
+            return None
 
     def _event(self, index: int) -> Event | None:
         return None if self._events is None else self._events[index]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import struct
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -25,8 +27,13 @@ from tallymark_protocol.chunks.payload import (
 from tallymark_protocol.model import Event, OperationType
 
 Ints = npt.NDArray[np.int64]
+_Unpack = Callable[[Any, int], tuple[int, ...]]  # reads numbers at a position of an array of bytes
 
 _NUMBER_TAG: Final = 2  # of a number in the text column
+_NUMBERS: Final[dict[tuple[int, bool], _Unpack]] = {  # by width, and whether the number is signed
+    (struct.calcsize(kind), kind.islower()): struct.Struct(f"<{kind}").unpack_from for kind in "BIQq"
+}
+_BOUNDS: Final[_Unpack] = struct.Struct("<2I").unpack_from
 
 
 class SingleEvent(NamedTuple):
@@ -58,7 +65,7 @@ def read_event(data: Bytes, columns: Columns, event: int) -> SingleEvent:
         _number(data, columns, lay.COLUMN_VALUE, 8, event, absent=1, signed=True),
         _entry(data, columns, C_PROPERTY_ENDS, C_PROPERTY_BYTES, properties - 1) if properties else b"",
         _entry(data, columns, C_ID_ENDS, C_ID_BYTES, event)
-        if columns[C_ACCOUNT_ENCODING + lay.COLUMN_ID] == lay.PLAIN
+        if columns.item(C_ACCOUNT_ENCODING + lay.COLUMN_ID) == lay.PLAIN
         else b"",
     )
 
@@ -159,17 +166,15 @@ def _wide(kind: str) -> str:
 def _number(
     data: Bytes, columns: Columns, column: int, width: int, event: int, *, absent: int, signed: bool = False
 ) -> int:
-    encoding = columns[C_ACCOUNT_ENCODING + column]
+    encoding = columns.item(C_ACCOUNT_ENCODING + column)
     if encoding == lay.ABSENT:
         return absent
-    start = int(columns[C_ACCOUNT + column]) + (width * event if encoding == lay.PLAIN else 0)
-    return int.from_bytes(data[start : start + width].tobytes(), "little", signed=signed)
+    start = columns.item(C_ACCOUNT + column) + (width * event if encoding == lay.PLAIN else 0)
+    return _NUMBERS[width, signed](data, start)[0]
 
 
 def _entry(data: Bytes, columns: Columns, ends: int, content: int, number: int) -> bytes:
     """Return an entry of a table, given the indexes in `columns` of the table's ends and content."""
-    at = int(columns[ends]) + 4 * number
-    start = int.from_bytes(data[at - 4 : at].tobytes(), "little") if number else 0
-    end = int.from_bytes(data[at : at + 4].tobytes(), "little")
-    base = int(columns[content])
+    at, base = columns.item(ends), columns.item(content)
+    start, end = _BOUNDS(data, at + 4 * number - 4) if number else (0, *_NUMBERS[4, False](data, at))
     return data[base + start : base + end].tobytes()

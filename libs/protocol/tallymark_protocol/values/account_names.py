@@ -37,6 +37,8 @@ def account_of(text: str) -> int | str:
     Raises:
         InvalidRequestError: the text is neither a number nor a name.
     """
+    if text.isascii() and text >= ":" and text.isprintable() and len(text) <= limits.ACCOUNT_NAME_BYTES_MAX:
+        return text  # most names: no digit and no sign sorts after ":"
     if _NUMERAL.fullmatch(text):
         if not text.isdigit() or (text[0] == "0" and text != "0"):
             advice = "" if (usual := account_to_read(text)) == text else f"write {usual}, or add a prefix: "

@@ -375,7 +375,10 @@ class Ledger(LedgerState):
             self.tables.native, accounts, feature_indexes, len(feature_indexes), append_ns, buffers
         )
         found = [
-            FeatureBalance(left, resets_ns, over, most) if append_ns < resets_ns else None
+            # `FeatureBalance(…)` would run a function in Python.
+            tuple.__new__(FeatureBalance, (left, resets_ns, over, most, 0, PRESENT, 0))
+            if append_ns < resets_ns
+            else None
             for left, resets_ns, over, most in buffers.tolist()
         ]
         if self.reservations:

@@ -86,8 +86,8 @@ from tallymark_store.partition.restrictions import Mask
 from tallymark_store.partition.takes import (
     Remaining,
     build_append_response,
+    judge_fitting_takes,
     judge_grants,
-    judge_single_take,
     judge_takes,
 )
 from tallymark_store.wal import PartitionIndex
@@ -120,15 +120,15 @@ def prepare_fresh(
     payload: bytes,
     checksum: int,
     now_ns: int,
-    remaining: Remaining | None = None,
+    remaining: list[Remaining] | None = None,
     *,
     are_cells_readable: bool = False,
 ) -> Prepared | None:
     """Judge a small payload whose chunks and events are all new, in one call to the core.
 
     The payload's chunks and event ids are remembered. For any other payload the result is None, nothing
-    changes, and the caller uses `prepare`. `payload` need not be validated. If it is a single take that the
-    caller has allowed, `remaining` is the balance after it. Unless the caller has found that
+    changes, and the caller uses `prepare`. `payload` need not be validated. If it has takes that the
+    caller has allowed, `remaining` has the balances after them. Unless the caller has found that
     `are_cells_readable`, no event may need a cell file. The other arguments are those of `prepare`.
     """
     judged = partition.judged
@@ -172,7 +172,7 @@ def prepare_fresh(
     end = base + n
     found = judged.found.words
     return Prepared(
-        Appended(None, base) if remaining is None else build_append_response(None, base, [remaining]),
+        Appended(None, base) if remaining is None else build_append_response(None, base, remaining),
         end,
         False,
         FoldItem(end, base, append_ns, payload, bytes(found), None, None),
@@ -245,8 +245,8 @@ def prepare(
         moved = _retime_sealed_changes(partition, index, payload, columns, slots, append_ns, check)
         if moved is not None:
             payload, columns, checksum = moved
-    if takes and n == 1 and stores and redacted is None and without_memory is None and unreadable is None:
-        remaining = judge_single_take(ledger, payload, columns, partition.judged.schemas, slots, append_ns)
+    if takes and stores and redacted is None and without_memory is None and unreadable is None:
+        remaining = judge_fitting_takes(ledger, payload, columns, partition.judged.schemas, slots, append_ns)
         if remaining is not None:
             fresh = prepare_fresh(
                 partition, index, payload.tobytes(), checksum, now_ns, remaining, are_cells_readable=True

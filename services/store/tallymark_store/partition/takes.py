@@ -18,13 +18,16 @@ from tallymark_core.layouts import LedgerCounters
 from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.chunks.layout import ABSENT, TIME_ABSENT
-from tallymark_protocol.chunks.payload import C_TIME_ENCODING, parse_properties
+from tallymark_protocol.chunks.payload import C_EVENTS, C_TIME_ENCODING, parse_properties
 from tallymark_protocol.chunks.sections import property_set
 from tallymark_protocol.chunks.single_events import (
     SingleEvent,
+    account_numbers,
+    metric_numbers,
     property_numbers,
     property_set_at,
     read_event,
+    sent_values,
     taking_columns,
 )
 from tallymark_protocol.definitions.features import SHARE_PROPERTIES, UNLIMITED, hold_of, is_of_join, terms_of
@@ -191,15 +194,45 @@ def _feature_indexes_of(ledger: Ledger, slots: Ints) -> list[int]:
     ]
 
 
-def judge_single_take(
+def judge_fitting_takes(
     ledger: Ledger, data: Bytes, columns: Ints, schemas: SchemaTable, slots: Ints, append_ns: int
-) -> Remaining | None:
-    """Judge a payload's only take, as a shortcut for `judge_takes`. Return what is left if the take fits.
+) -> list[Remaining] | None:
+    """Do as `judge_takes` does, in less time, if all of a payload's takes are new and fit.
 
     None means that `judge_takes` has to decide. Nothing is changed.
     """
     if ledger.has_featureless_metric(schemas, slots) or columns[C_TIME_ENCODING] != ABSENT:
         return None
+    if columns[C_EVENTS] == 1:
+        only = _judge_single_take(ledger, data, columns, slots, append_ns)
+        return None if only is None else [only]
+    drawings = [one for one in map(ledger.current_draw, slots.tolist()) if one is not None]
+    features = [one.feature_index for one in drawings]
+    has_caps = ledger.caps is not None and not ledger.caps.feature_indexes.isdisjoint(features)
+    if has_caps or len(drawings) < len(slots) or columns[C_EVENTS] > limits.FRESH_EVENTS_MAX:
+        return None
+    accounts, metrics = account_numbers(data, columns), metric_numbers(data, columns)
+    balances = ledger.current_balances(accounts, np.array(features, np.int64)[metrics], append_ns)
+    uids = [ledger.features[feature_index].uid for feature_index in features]
+    events = zip(
+        accounts.tolist(), metrics.tolist(), sent_values(data, columns).tolist(), balances, strict=True
+    )
+    found: list[Remaining] = []
+    taken: dict[tuple[int, int], int] = {}  # by account and feature
+    for event, (account, metric, value, balance) in enumerate(events):
+        cost, chain = _take_cost(drawings[metric], data, columns, event, value), (account, features[metric])
+        used = taken.get(chain, 0)
+        if balance is None or cost < 0 or not _balance_covers(balance, used, cost):
+            return None
+        taken[chain] = used + cost
+        left, resets_ns, over = _remaining_after(balance, used + cost, 0)
+        found.append((left, resets_ns, over, None, None, uids[metric], None))
+    return found
+
+
+def _judge_single_take(
+    ledger: Ledger, data: Bytes, columns: Ints, slots: Ints, append_ns: int
+) -> Remaining | None:
     drawing = ledger.current_draw(int(slots[0]))
     if drawing is None:
         return None  # the event is no take, but may be a reservation

@@ -65,6 +65,8 @@ _ORIGIN = np.uint64(1 << 63)
 
 _LOAD_MAX = 0.82
 _GROWTH = 1.25
+# A small shard doubles, by at most so many entries: each rebuild takes its payload off the judge's fast path.
+_SMALL_GROWTH_MAX = 128
 _REFILL_MAX = 0.92
 _SLOTS_MAX = 2**31  # 64 GiB of address space; it costs nothing until it is used
 _SWEEP_SPENT_MIN = 16  # a sweep rebuilds a shard if one in this many of its entries can be dropped
@@ -221,7 +223,8 @@ class DedupIndex:
             if done == n:
                 return fingerprints
             try:
-                self._rebuild_shard(self._shard_of_key(int(keys_lo[done])))
+                shard = self._shard_of_key(int(keys_lo[done]))
+                self._rebuild_shard(shard, min(int(self._arena.used[shard]), _SMALL_GROWTH_MAX) or 1)
             except TableFullError:
                 self.truncate(base_offset)
                 raise
