@@ -147,6 +147,7 @@ ended_shares = AsyncClient._ended_shares
 refund = AsyncClient._refund
 settlement_of = AsyncClient._settlement_of
 store_by_ids = AsyncClient._store_by_ids
+end_settlement = AsyncClient._end_settlement
 queue_errand = AsyncClient._queue
 set_customers = AsyncSenders._set_customers  # can also store the customers that the API learns from Stripe
 
@@ -172,7 +173,7 @@ start_local_takes = AsyncClient._start_local_takes
 running_local_takes: Callable[[AsyncClient], LocalTakes | None] = operator.attrgetter("_local_takes")
 patience = AsyncClient._patience
 take_one = AsyncClient._take_one
-take_unless_overloaded = AsyncClient._take_unless_overloaded
+unless_overloaded = AsyncClient._unless_overloaded
 take_beside_shares = AsyncClient._take_beside_shares
 
 

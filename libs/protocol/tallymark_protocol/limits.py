@@ -69,6 +69,7 @@ SHARE_DIVISOR = 8  # a share is at most what the account has left, divided by th
 SHARE_MIN = 8  # where a share couldn't be as large as this, the server decides each take
 SHARE_USABLE_SECONDS = 10  # for which a client answers takes from a share
 RESERVING_EVENTS_MAX = 64  # that make or end reservations, in a chunk of a key without `credit`
+BATCHED_CALLS_MAX = RESERVING_EVENTS_MAX  # of single HTTP requests, that the API sends as one call
 SHARES_CHECKED_MAX = 1_000  # in one call
 SHARE_RESERVED_SECONDS = 900  # for which a share stays reserved unless its client releases it
 

@@ -45,7 +45,8 @@ def test_only_these_calls_go_by_no_right():
         return {kind.__name__ for kind in CALLS if kind.rule is callers}
 
     of_stores = {kind.__name__ for kind in CALLS if kind.__name__.startswith("Store")}
-    assert named(Callers.NODES) == of_stores | {"CoordinatorCall", "QueryJoins"}
+    merged = {"QueryRealtimeEach", "EntitlementEach", "ModelCallReserveEach"}
+    assert named(Callers.NODES) == of_stores | merged | {"CoordinatorCall", "QueryJoins"}
     assert named(Callers.AUTHENTICATED) == {"ClockWatch", "GetTopology"}
 
 

@@ -26,7 +26,6 @@ from tallymark import AsyncClient, internal
 from tallymark_api import limits
 from tallymark_api.config import ApiConfig, has_waiting_takes
 from tallymark_api.counters import ApiCounters
-from tallymark_api.otlp.messages import status_of
 from tallymark_api.otlp.state import OtlpMemory
 from tallymark_api.pages import api_docs, screen_files
 from tallymark_api.pages.api_docs import docs_page
@@ -35,22 +34,22 @@ from tallymark_api.requests.key_clients import KeyClients
 from tallymark_api.requests.large_responses import LongAnswers, Pieces
 from tallymark_api.requests.metric_cache import MetricCache
 from tallymark_api.requests.rejections import RefusedRequests
-from tallymark_api.requests.route import Answer, ApiContext
+from tallymark_api.requests.route import ApiContext
 from tallymark_api.route_table import OTHER_ROUTES, ROUTES
-from tallymark_api.routes.otlp import endpoints as otlp_routes
 from tallymark_api.server import gate, sockets
 from tallymark_api.server.executor import Executor
 from tallymark_api.server.handlers import date_lines, describe_fault, is_urgent
 from tallymark_api.server.idempotency import KeptAnswers
 from tallymark_api.server.origins import Origins, headers_of_refusal
+from tallymark_api.server.plain_requests import PlainRequests, Surroundings
 from tallymark_api.server.probes import HEALTH_PATHS, Probes
+from tallymark_api.server.responses import NOT_STORED, OPEN, SECURITY, refusal
 from tallymark_api.server.router import Router
 from tallymark_api.stripe.follower import StripeFollower
 from tallymark_api.uploads.messages import Way
 from tallymark_api.uploads.worker_pool import FileReaders
-from tallymark_documents.problems import ProblemError, headers_of, problem, problem_of
 from tallymark_framing.identity import identity_of
-from tallymark_protocol.errors import TallymarkError, UnavailableError
+from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.permissions import Permissions
 from tallymark_runtime.admission.connections import Admission
 from tallymark_runtime.auth.access import Guard
@@ -68,18 +67,8 @@ from tallymark_runtime.system.tasks import stop_tasks, wait_event
 _log = logging.getLogger(__name__)
 
 _SHUTDOWN_SECONDS: Final = 10.0  # for the requests in progress to end
-_NOT_STORED: Final = b"Cache-Control: no-store\r\n"
-_OPEN: Final = b"Tallymark-Open: true\r\n"  # makes the screens warn that others need no key
 _FOR_ALL_SITES: Final = header_lines(
     {"Access-Control-Allow-Origin": "*", "Cross-Origin-Resource-Policy": "cross-origin"}
-)
-_SECURITY: Final = header_lines(
-    {
-        "X-Content-Type-Options": "nosniff",
-        "Cache-Control": "no-store",
-        "Cross-Origin-Resource-Policy": "same-origin",
-        "Content-Security-Policy": "default-src 'none'; frame-ancestors 'none'",
-    }
 )
 
 
@@ -129,6 +118,7 @@ class ApiService:
         self._connecting: asyncio.Task[None] | None = None
         self._is_closing = False
         self._router = Router(ROUTES + OTHER_ROUTES)
+        self._plain = PlainRequests(self._router, self._executor, self._origins, counters)
         self._pages = {
             **_described(config.version),
             **screen_files.screen_files(
@@ -169,10 +159,10 @@ class ApiService:
         handlers = Handlers(
             self._handle,
             self._identify,
-            self._handle_at_once,
             is_urgent,
             describe_fault,
             date_lines(self._clock),
+            self._plain,
         )
         guard = self._guard
         self._server = HttpServer(handlers, guard.admission or Admission(), guard.context, guard.stranger)
@@ -266,7 +256,18 @@ class ApiService:
             self._clock.monotonic_ns,
             backup=self._backup,
             has_backup_wait=waits,
+            faults=self._gate_faults,
         )
+        if not waits:  # else each request needs a task, which the backup's refusal cancels
+            self._plain.around = Surroundings(
+                self._around,
+                self._gate,
+                self._identify,
+                self._permissions_of_proxy,
+                self._is_serving,
+                self._common_lines,
+                self._clock.monotonic_ns,
+            )
         if self.stripe is not None:
             self.stripe.start(client)
         self._connected.set()
@@ -298,22 +299,15 @@ class ApiService:
             self._origins.checked_host(request, "Or have the proxy send a key")
         return permissions
 
-    def _handle_at_once(self, connection: HttpConnection, request: Request) -> bool:
-        """Answer a proxy's sub-request from a share, and return whether that was possible."""
-        if not request.raw_path.startswith(gate.PREFIX) or self._around is None or self._is_closing:
-            return False
-        if self._backup.refusal:
-            return False
-        began_ns = self._clock.monotonic_ns()
-        try:
-            lines = self._gate.allow_again(request, self._permissions_of_proxy(request), began_ns)
-        except (ProblemError, TallymarkError):  # `_handle_gate` meets the same error, and reports it
-            return False
-        if lines is None:
-            return False
-        self.counters.answered(gate.NAME, 200, self._clock.monotonic_ns() - began_ns)
-        connection.respond(request, 200, _NOT_STORED + lines)
-        return True
+    def _is_serving(self) -> bool:
+        return not (self._is_closing or self._backup.refusal or self._moving.is_draining)
+
+    def _common_lines(self) -> bytes:
+        """Return the headers that the responses of all routes have."""
+        is_open = (
+            self._config.is_exposed and (access := self._guard.access) is not None and access.is_open_to(None)
+        )
+        return SECURITY + OPEN if is_open else SECURITY
 
     async def _handle_gate(self, connection: HttpConnection, request: Request) -> None:
         """Answer a proxy's sub-request. If the proxy hangs up, its take is withdrawn."""
@@ -326,13 +320,11 @@ class ApiService:
                 await self._surroundings()
                 status, lines, body = await self._gate.answer(request, permissions)
         except Exception as error:
-            headers = {"Content-Type": "application/problem+json"}
-            status, body, _ = _refusal(self._gate_faults.reported(error, began_ns), request, headers)
-            lines = header_lines(headers)
+            status, lines, body = self._gate_faults.response_to(error, request, began_ns)
         finally:
             self.counters.under_way -= 1
         self.counters.answered(gate.NAME, status, self._clock.monotonic_ns() - began_ns)
-        connection.respond(request, status, _NOT_STORED + lines, body)
+        connection.respond(request, status, NOT_STORED + lines, body)
 
     async def _handle_probe(self, connection: HttpConnection, request: Request, probes: Probes) -> None:
         """Answer a health check or a scrape. Hosts send those under names of their own."""
@@ -342,10 +334,8 @@ class ApiService:
                 raise UnavailableError(self._backup.refusal)  # the key may be revoked at the new server
             status, body, media = await probes.answer(request, self._executor.permissions_of)
         except Exception as error:
-            status, body, media = _refusal(error, request, headers)
-        connection.respond(
-            request, status, _SECURITY + header_lines({**headers, "Content-Type": media}), body
-        )
+            status, body, media = refusal(error, request, headers)
+        connection.respond(request, status, SECURITY + header_lines({**headers, "Content-Type": media}), body)
 
     async def _handle(self, connection: HttpConnection, request: Request) -> None:
         """Answer a request, whatever happens."""
@@ -389,14 +379,12 @@ class ApiService:
             async with self._backup.serving():
                 answer, caller = await self._executor.answer(connection, request, checked, path)
         except Exception as error:
-            answer, caller = _refusal(error, request, headers), None
+            answer, caller = refusal(error, request, headers), None
         finally:
             self.counters.under_way -= 1
         status, body, media = answer
         self.counters.answered(route, status, self._clock.monotonic_ns() - began_ns)
-        lines = _SECURITY + header_lines(headers) if headers else _SECURITY
-        if self._config.is_exposed and (access := self._guard.access) is not None and access.is_open_to(None):
-            lines += _OPEN
+        lines = self._common_lines() + header_lines(headers) if headers else self._common_lines()
         if body is None:
             connection.respond(request, status, lines)
             return
@@ -417,23 +405,6 @@ def _described(version: str) -> dict[str, tuple[str, bytes, str]]:
         "/openapi.json": ("application/json", msgspec.json.encode(document), api_docs.SECURITY),
         "/docs": ("text/html", docs_page(document).encode(), api_docs.SECURITY),
     }
-
-
-def _refusal(error: Exception, request: Request, headers: dict[str, str]) -> Answer:
-    """Return the response to a request that has failed, in the format of the request's protocol.
-
-    Add its headers.
-    """
-    if isinstance(error, ProblemError | TallymarkError):
-        found = problem_of(error)
-    else:
-        _log.error("a request failed with an internal error", exc_info=error)
-        found = problem(500, "internal", "the server failed: its log says why").problem
-    headers |= headers_of(found)
-    if request.path.startswith(otlp_routes.PREFIX):
-        media, body = status_of(found, request.headers)
-        return Answer(found.status, body, media)
-    return Answer(found.status, msgspec.json.encode(found) + b"\n", "application/problem+json")
 
 
 _compressed: Final = functools.cache(gzip.compress)  # the pages are few, and never change

@@ -50,10 +50,14 @@ class Proxy:
         """Ask until a share answers, and return how often."""
         count = 0
         async with asyncio.timeout(20):
-            while not count or not self.node.http._service._gate._from_shares:
+            while not count or not self._has_queued_a_take():
                 assert (await self.ask())[0] == 200
                 count += 1
         return count
+
+    def _has_queued_a_take(self):
+        tracker = self.node.http._service._gate._client._tracker
+        return tracker is not None and tracker.appended
 
     async def total(self, expected, metric="requests"):
         async with asyncio.timeout(20):

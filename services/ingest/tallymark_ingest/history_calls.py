@@ -58,6 +58,7 @@ from tallymark_protocol.messages import (
     TakeRefund,
     TakeRefunded,
     TakeWithdraw,
+    TakeWithdrawOne,
     VoidResult,
     VoidsOpen,
     Withdrawn,
@@ -120,7 +121,7 @@ class LoadCalls:
         return await self._committed(await self._loads.open_voids(call.metric_code))
 
     @handles
-    async def _withdraw(self, call: TakeWithdraw) -> Withdrawn:
+    async def _withdraw(self, call: TakeWithdraw | TakeWithdrawOne) -> Withdrawn:
         return await withdraw(call, self._leaders, self._loads)
 
     async def _committed(self, answer: LoadsResult) -> LoadsResult:

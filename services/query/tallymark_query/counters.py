@@ -15,6 +15,7 @@ from tallymark_protocol.messages import (
     QueryLatest,
     QueryPaidCredits,
     QueryRealtime,
+    QueryRealtimeEach,
     QuerySpend,
     QueryStatement,
     QuerySums,
@@ -27,6 +28,7 @@ CANCELLED = 0  # stands in place of an error code if the caller or its connectio
 
 KINDS: dict[type[Call], str] = {
     QueryRealtime: "realtime",
+    QueryRealtimeEach: "realtime",
     QueryTotals: "totals",
     QueryTop: "top",
     QuerySums: "sums",

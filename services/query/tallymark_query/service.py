@@ -38,19 +38,24 @@ from tallymark_protocol.messages import (
     QueryJoins,
     QueryLatest,
     QueryRealtime,
+    QueryRealtimeEach,
     QueryResult,
+    QueryResults,
     QueryStatement,
     QuerySums,
     QueryTop,
     QueryTotals,
     RealtimeResult,
+    RealtimeResults,
     StatementResult,
     StoreAlerts,
+    StoreRealtimeEach,
     StoreTotals,
     TotalsResult,
 )
 from tallymark_protocol.rules.alert_offsets import offset_ahead
 from tallymark_protocol.rules.joins import Joins, is_joinable
+from tallymark_protocol.values.identifiers import partition_of_all
 from tallymark_protocol.values.partitions import Move, Partitioning
 from tallymark_protocol.wire.codec import decode, encode
 from tallymark_query import plan, statements
@@ -314,6 +319,22 @@ class QueryService(HandlerBase):
                 if await self._is_same_metric(record, found.answers):
                     return found.result(result)
             call = _at_leader(call)
+
+    @handles
+    async def _realtime_of_each(self, call: QueryRealtimeEach) -> QueryResults:
+        """Return the running totals that a leader has at hand. It is asked once."""
+        record, joined = await self._metric(call.metric_code), self._joins.joins.accounts
+        partition = partition_of_all(call.account_ids, self.partition_count)
+        asked = StoreRealtimeEach(partition, call.metric_code, call.account_ids)
+        found = await self._asking.ask_once(partition, asked, RealtimeResults)
+        return QueryResults(
+            [
+                None
+                if one is None or one.metric_uid != record.uid or account in joined
+                else plan.realtime_result(partition, record, one)
+                for account, one in zip(call.account_ids, found.results, strict=True)
+            ]
+        )
 
     @handles
     async def _totals(self, call: QueryTotals) -> QueryResult:

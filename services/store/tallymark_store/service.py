@@ -23,6 +23,7 @@ from tallymark_protocol.messages import (
     FrameType,
     Message,
     StoreRealtime,
+    StoreRealtimeEach,
 )
 from tallymark_protocol.wire.frames import Frame
 from tallymark_runtime.auth.access import OPEN, Guard
@@ -187,9 +188,11 @@ class StoreService(HandlerBase):
     def answer_now(self, call: Call) -> Message | None:
         """Answer a read of running totals if that needs no waiting; otherwise return None."""
         parts = self.node.parts
-        return (
-            parts.calls.reads.answer_now(call) if type(call) is StoreRealtime and parts is not None else None
-        )
+        if parts is None:
+            return None
+        if type(call) is StoreRealtime:
+            return parts.calls.reads.answer_now(call)
+        return parts.calls.reads.answer_each_now(call) if type(call) is StoreRealtimeEach else None
 
     async def on_call(self, connection: ServerConnection, call: Call) -> Message:
         """Answer reads, status, and calls to the coordinator if this process hosts it."""

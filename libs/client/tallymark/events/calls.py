@@ -458,20 +458,23 @@ class AsyncIngestCalls(AsyncCalls):
         sent: list[Flight] | None = None,
         brief_s: float = math.inf,
         deadline: float | None = None,
+        prepared: Prepared | None = None,
     ) -> list[Taken]:
         """Do what `take_all` does.
 
         `sent` becomes the call's list of flights. `brief_s` is as in `Flight`. `deadline` replaces `timeout`.
+        `prepared` has the events of several callers, and its flights are kept: pass them to `SharedChunks`.
         """
         if deadline is None:
             deadline = self._deadline(timeout)
         deferred: dict[str, int] = {}
-        prepared = await self._prepared(events, deadline, deferred)
+        is_shared = prepared is not None
+        prepared = prepared or await self._prepared(events, deadline, deferred)
         # The flights are brief: a late taking event would use up what its caller was refused.
         call = _Call(len(events), None, prepared, 0, FrameType.TAKE, True)
         call.link, call.named = self._gateways.link, events
         for flight in call.flights:
-            flight.brief_s = brief_s
+            flight.brief_s, flight.is_kept = brief_s, is_shared
         if sent is not None:
             sent[:] = call.flights
             call.flights = sent
@@ -490,9 +493,10 @@ class AsyncIngestCalls(AsyncCalls):
         return answers
 
     async def _resend(self, flight: Flight) -> Receipt:
-        """Return the receipt of a single take's flight, which is resumed if necessary. Raises as `ingest`."""
-        call = _Call(1, None, Prepared([], []))
-        call.flights, call.parts = [flight], [ChunkPositions(flight.chunk, [0])]
+        """Return the receipt of a flight of takes, which is resumed if necessary. Raises as `ingest`."""
+        count = flight.chunk.body.event_count
+        call = _Call(count, None, Prepared([], []))
+        call.flights, call.parts = [flight], [ChunkPositions(flight.chunk, range(count))]
         return await self._settle(call, self._deadline(None))
 
     async def _store_together(
@@ -509,7 +513,12 @@ class AsyncIngestCalls(AsyncCalls):
             UnavailableError, OutcomeUnknownError: as `ingest`.
         """
         deadline = self._deadline(timeout)
-        prepared = await self._prepared(events, deadline)
+        return await self._send_together(events, await self._prepared(events, deadline), deadline, is_brief)
+
+    def _send_together(
+        self, events: Sequence[Event], prepared: Prepared, deadline: float, is_brief: bool = False
+    ) -> Awaitable[Receipt]:
+        """Begin to do as `_store_together` does, with events that are prepared."""
         if len(prepared.bodies) > 1:
             raise InvalidRequestError(
                 f"{len(events)} events that are stored together or not at all are too many for one request"
@@ -518,7 +527,7 @@ class AsyncIngestCalls(AsyncCalls):
             prepared = Prepared([], with_others_refused(prepared.bad, len(events)))
         call = _Call(len(events), None, prepared, FLAG_TOGETHER, FrameType.INGEST, is_brief)
         call.link, call.named = self._gateways.link, events
-        return await self._settle(call, deadline)
+        return self._settle(call, deadline)
 
     async def _store_by_ids(self, events: Sequence[Event], timeout: float | None) -> Receipt:
         """Do as `ingest` does, but remember nothing after a failure: the events' ids make a repeat safe."""

@@ -185,6 +185,7 @@ class Flight:
         "forks",
         "identified",
         "is_brief",
+        "is_kept",
         "kind",
         "landings",
         "producer",
@@ -214,6 +215,7 @@ class Flight:
         self.producer: Producer | None = None  # None until the flight is admitted, or left by its caller
         self.sequence = 0
         self.is_brief = is_brief  # whether no leader may store the chunk once its caller has stopped waiting
+        self.is_kept = False  # whether `hold_chunks` finds the chunk even when the flight is done
         self.brief_s = math.inf  # the most that counts as that wait, from when the chunk is first sent
         self.retries_overload = True  # False: the flight is parked if the server is too busy
         self.identified = 0.0  # on the loop's clock: when it got producer and sequence
@@ -283,6 +285,7 @@ class HeldChunk(NamedTuple):
     data: bytes
     expires: float  # on the loop's clock: from when on its partition may have forgotten it
     release: Callable[[], object]
+    position: int | None = None  # of the caller's event; None: all events are the caller's
 
 
 def hold_chunks(flights: Iterable[Flight]) -> list[HeldChunk]:
@@ -300,6 +303,29 @@ def hold_chunks(flights: Iterable[Flight]) -> list[HeldChunk]:
             release = functools.partial(producer.unresolved.pop, flight.sequence, None)
             held.append(HeldChunk(flight.data, flight.expires, release))
     return held
+
+
+class SharedChunks:
+    """Holds the chunks of flights with the events of several callers, until all of them have released them.
+
+    Whoever makes this object counts as one of them.
+    """
+
+    def __init__(self, flights: Iterable[Flight]) -> None:
+        self._held = hold_chunks(flights)
+        self._holders = 1
+
+    def hold(self, position: int) -> list[HeldChunk]:
+        """Do as `hold_chunks` does, for the caller whose event is at a position."""
+        self._holders += len(self._held)
+        return [one._replace(release=self.release, position=position) for one in self._held]
+
+    def release(self) -> None:
+        """End one hold."""
+        self._holders -= 1
+        if not self._holders:
+            for one in self._held:
+                one.release()
 
 
 class Sender:
@@ -555,7 +581,7 @@ class Sender:
             del self._active[flight]
             self._active_bytes -= flight.size
             self._queue.pop(flight, None)
-        if state is not PARKED:
+        if state is not PARKED and not (flight.is_kept and state is DONE):
             flight.data = b""
             if flight.producer is not None:
                 flight.producer.unresolved.pop(flight.sequence, None)

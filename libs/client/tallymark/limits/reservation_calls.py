@@ -19,6 +19,7 @@ import msgspec
 
 from tallymark.answers.entitlements import Taken, granted
 from tallymark.answers.failures import IngestError
+from tallymark.answers.receipt import Receipt
 from tallymark.cluster.features import AsyncFeatures
 from tallymark.connections.account_numbers import Account
 from tallymark.connections.amounts import (
@@ -34,6 +35,7 @@ from tallymark.limits.reservations import (
     check_settled,
     digest_of,
     held_or_refused,
+    hold_event,
     name_of,
     usage_events,
     usage_of,
@@ -42,6 +44,7 @@ from tallymark.limits.take_calls import AsyncTakeCalls
 from tallymark.tracking.entries import (
     Errand,
     ModelSettlement,
+    OneWithdrawal,
     Refund,
     Release,
     Settlement,
@@ -54,7 +57,7 @@ from tallymark.tracking.entries import (
 from tallymark.tracking.refusals import is_refusal
 from tallymark.tracking.tracker import Tracker
 from tallymark_framing.shields import shield
-from tallymark_protocol.definitions.features import end_event, grants_metric, reserve_event, settlement_event
+from tallymark_protocol.definitions.features import end_event, grants_metric, settlement_event
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     InvalidRequestError,
@@ -62,7 +65,13 @@ from tallymark_protocol.errors import (
     Reason,
     TallymarkError,
 )
-from tallymark_protocol.messages import ModelCallSettle, ModelCallSettled, TakeWithdraw, Withdrawn
+from tallymark_protocol.messages import (
+    ModelCallSettle,
+    ModelCallSettled,
+    TakeWithdraw,
+    TakeWithdrawOne,
+    Withdrawn,
+)
 from tallymark_protocol.model import Event, EventId
 from tallymark_protocol.periods.instants import SECOND_NS, to_ns
 
@@ -137,7 +146,7 @@ class AsyncReservationCalls(AsyncTakeCalls):
             if id is not None and attempt is None:  # no other block has a generated id
                 unanswered = self._unanswered_attempts.pop(key, None)
                 own_attempt = unanswered or self._new_name()
-            event = _hold_event(account, feature, whole, name, seconds, properties, own_attempt)
+            event = hold_event(account, feature, whole, name, seconds, properties, own_attempt)
             sent: list[Flight] = []
             try:
                 (answer,) = await self._take([event], left_s, sent)
@@ -186,7 +195,7 @@ class AsyncReservationCalls(AsyncTakeCalls):
         have one id, give each a new `attempt`, such as a UUID: only the first is then allowed.
         """
         whole, timeout = await self._reserved(feature, amount, timeout)
-        event = _hold_event(account, feature, whole, id, seconds, properties, attempt)
+        event = hold_event(account, feature, whole, id, seconds, properties, attempt)
         (answer,) = await self._take([event], timeout, None)
         return held_or_refused(answer, feature)
 
@@ -386,6 +395,8 @@ class AsyncReservationCalls(AsyncTakeCalls):
                         await self._store_release(Release(0, account, feature.code, errand.name), timeout)
             case Refund():
                 await self._refund(account, errand.metric, errand.secret, timeout=timeout)
+            case OneWithdrawal():
+                await self._call(TakeWithdrawOne(errand.chunk, errand.position), Withdrawn, timeout)
             case Withdrawal():
                 await self._call(TakeWithdraw(errand.chunk), Withdrawn, timeout)
 
@@ -415,25 +426,42 @@ class AsyncReservationCalls(AsyncTakeCalls):
         with contextlib.suppress(AlreadyExistsError):
             await self._call_new_until(call, ModelCallSettled, deadline)
 
-    async def _store_settlement(self, settlement: Settlement, timeout: float | None) -> None:
+    async def _events_of_settlement(
+        self, settlement: Settlement, time_ns: int | None, timeout: float | None
+    ) -> list[Event]:
+        """Return a settlement's events. One record has them all, so the usage and the end count together."""
         account, feature, name = settlement.account, settlement.feature, settlement.name
-        time_ns = settlement.time_ns
         used: Usage = {
             (one.metric, tuple(sorted(one.properties.items()))): one.value for one in settlement.used
         }
         aggregations = (
             await self._aggregations.of([one.metric for one in settlement.used], timeout) if used else {}
         )
-        if time_ns is None and self._has_waited(settlement):
-            time_ns = settlement.tracked_ns
-        events_at = partial(usage_events, account, used, aggregations, f"{feature}/{name}/settled")
-        first = settlement_event(account, feature, digest_of(used), id=f"{name}/settled")
-        end = end_event(account, feature, f"{name}/held", id=self._rng.getrandbits(128))
-        # One record has all of it, so the usage is stored and the reservation ends, or neither.
-        receipt = await self._store_together([first, *events_at(time_ns), end], timeout)
+        return [
+            settlement_event(account, feature, digest_of(used), id=f"{name}/settled"),
+            *usage_events(account, used, aggregations, f"{feature}/{name}/settled", time_ns),
+            end_event(account, feature, f"{name}/held", id=self._rng.getrandbits(128)),
+        ]
+
+    async def _store_settlement(self, settlement: Settlement, timeout: float | None) -> None:
+        if settlement.time_ns is None and self._has_waited(settlement):
+            settlement = msgspec.structs.replace(settlement, time_ns=settlement.tracked_ns)
+        events = await self._events_of_settlement(settlement, settlement.time_ns, timeout)
+        await self._end_settlement(settlement, await self._store_together(events, timeout), timeout)
+
+    async def _end_settlement(self, settlement: Settlement, receipt: Receipt, timeout: float | None) -> None:
+        """Finish a settlement, given the receipt of its events. If the receipt is `ok`, nothing is left."""
+        account, feature, name, time_ns = (
+            settlement.account,
+            settlement.feature,
+            settlement.name,
+            settlement.time_ns,
+        )
         if time_ns == settlement.tracked_ns and any(one.reason in _REFUSED_TIMES for one in receipt.rejected):
             # The caller named no time. Usage that counts on arrival is better than usage that is lost.
-            receipt = await self._store_together([first, *events_at(None), end], timeout)
+            receipt = await self._store_together(
+                await self._events_of_settlement(settlement, None, timeout), timeout
+            )
         check_settled(receipt, feature)
         if not receipt.ok:
             # A repeat with another time is refused as a whole. The reservation still needs its end if it was
@@ -453,22 +481,6 @@ class AsyncReservationCalls(AsyncTakeCalls):
                 return
         event = end_event(account, feature, held, id=self._rng.getrandbits(128))
         granted(await self._store_by_ids([event], timeout), feature)
-
-
-def _hold_event(
-    account: Account,
-    feature: str,
-    amount: int,
-    reservation: EventId,
-    seconds: float,
-    properties: Mapping[str, str] | None,
-    attempt: str | None,
-) -> Event:
-    """Return the event that makes a reservation. Raises InvalidRequestError."""
-    held = f"{name_of(reservation)}/held"
-    return reserve_event(
-        account, feature, amount, seconds, id=held, properties=properties or {}, attempt=attempt
-    )
 
 
 def _code(text: str) -> str:

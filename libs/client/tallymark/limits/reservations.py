@@ -20,6 +20,7 @@ from tallymark.connections.account_numbers import Account
 from tallymark_protocol.amounts import Decimals, Left, known_decimals, with_decimals
 from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.chunks.sections import GIVE_UP, property_set
+from tallymark_protocol.definitions.features import reserve_event
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     ErrorCode,
@@ -327,6 +328,22 @@ class Aggregations:
             self._known = {schema.code: schema.aggregation for schema in await self._read(timeout=timeout)}
             self._until = now + _KNOWN_S
         return self._known
+
+
+def hold_event(
+    account: Account,
+    feature: str,
+    amount: int,
+    reservation: EventId,
+    seconds: float,
+    properties: Mapping[str, str] | None,
+    attempt: str | None,
+) -> Event:
+    """Return the event that makes a reservation. Raises InvalidRequestError."""
+    held = f"{name_of(reservation)}/held"
+    return reserve_event(
+        account, feature, amount, seconds, id=held, properties=properties or {}, attempt=attempt
+    )
 
 
 def held_or_refused(answer: Taken, feature: str) -> Taken:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime as dt
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -16,16 +16,17 @@ from tallymark.answers.failures import IngestError
 from tallymark.connections.account_numbers import Account
 from tallymark.connections.calls import TIMEOUT_SECONDS_MAX
 from tallymark.connections.gateways import BACKOFF_MAX
-from tallymark.events.sender import DONE, Flight, hold_chunks
+from tallymark.events.sender import DONE, Flight, HeldChunk, hold_chunks
 from tallymark.limits.local_takes import LocalTakes
 from tallymark.limits.outages import LastRefusals, OutageWatch, Patience, UndecidedError
 from tallymark.limits.reservations import name_of
 from tallymark.limits.shares import InUse
 from tallymark.limits.unanswered_takes import UnansweredTakes, is_stored
 from tallymark.tracking.calls import AsyncTrackCalls
-from tallymark.tracking.entries import Refund, Withdrawal, plain_account, plain_text
+from tallymark.tracking.entries import OneWithdrawal, Refund, Withdrawal, plain_account, plain_text
 from tallymark.tracking.queues import held_briefly
 from tallymark_protocol.amounts import known_decimals, with_decimals
+from tallymark_protocol.chunks.events import Prepared
 from tallymark_protocol.definitions.features import UNCHECKED
 from tallymark_protocol.errors import (
     BackpressureError,
@@ -44,10 +45,15 @@ from tallymark_protocol.messages import (
     TakeRefund,
     TakeRefunded,
 )
-from tallymark_protocol.model import DeliveryMode, Event, EventId
+from tallymark_protocol.model import DeliveryMode, Event, EventId, OperationType
 from tallymark_protocol.rules.refunds import TAKE_ID_PREFIX
 
 _OVERLOAD_CHECK_S: Final = 0.2  # well below the silence of an outage
+_NO_OPERATION: Final = OperationType.NONE  # looking up a member of an enum is slow
+_SYNC: Final = DeliveryMode.SYNC
+
+T = TypeVar("T")
+Hold = Callable[[], list[HeldChunk]]  # holds the chunks of one take
 
 
 class TakeRequest(NamedTuple):
@@ -154,18 +160,23 @@ class AsyncTakeCalls(AsyncTrackCalls):
         return self._local_takes
 
     async def _take_beside_shares(
-        self, request: TakeRequest, otherwise: bool | None, timeout: float | None
+        self,
+        request: TakeRequest,
+        otherwise: bool | None,
+        timeout: float | None,
+        refused: Taken | None = None,
     ) -> Taken:
         """Have the server decide a local take.
 
         If this client's own shares or queued refunds may be in the way, ask again after they are back.
+        `refused` is the server's refusal, if the server was asked while the client had shares of the account.
         """
         takes, account = self._start_local_takes(), request.account
-        had_shares, tracker = takes.has_shares(account), takes.tracker
+        had_shares, tracker = refused is not None or takes.has_shares(account), takes.tracker
         had_refunds = tracker.finished < tracker.last_refund
         patience = None if otherwise is None else self._patience(otherwise, timeout)
         deadline = self._deadline(timeout) if patience is None else patience.deadline
-        taken = await self._take_one(request, otherwise, timeout, patience)
+        taken = await self._take_one(request, otherwise, timeout, patience) if refused is None else refused
         if (
             taken.reason is Reason.LIMIT_REACHED
             and taken.is_certain
@@ -185,11 +196,13 @@ class AsyncTakeCalls(AsyncTrackCalls):
         seconds = min(self._timeout if timeout is None else timeout, TIMEOUT_SECONDS_MAX)
         return Patience.of(seconds, deadline - seconds, otherwise=otherwise)
 
-    async def _take_unless_overloaded(self, request: TakeRequest) -> Taken:
-        """Have the server decide a take for a remote caller, to whom long retries would look like an outage.
+    async def _unless_overloaded(self, take: Callable[[list[Flight]], Awaitable[T]]) -> T:
+        """Have the server decide takes for a remote caller, to whom long retries would look like an outage.
+
+        `take` gets the list for its flights.
 
         Raises:
-            BackpressureError: the server is too busy. The take ends only between its tries, so a slow server
+            BackpressureError: the server is too busy. A take ends only between its tries, so a slow server
                 still decides it.
         """
         loop = self._ready()
@@ -208,7 +221,7 @@ class AsyncTakeCalls(AsyncTrackCalls):
         timer = loop.call_later(_OVERLOAD_CHECK_S, check)
         try:
             async with asyncio.timeout(None) as timeout:
-                return await self._take_one(request, None, None, sent=sent)
+                return await take(sent)
         except TimeoutError:
             raise BackpressureError("the server is too busy to decide the take") from None
         finally:
@@ -225,57 +238,76 @@ class AsyncTakeCalls(AsyncTrackCalls):
         """Have the server decide a take. `patience` replaces the timeout, and needs an `otherwise`."""
         if otherwise and patience is None:
             patience = self._patience(otherwise, timeout)
-        account, metric_code, value, given_id, timestamp, properties, event_id = request
-        if event_id is None and given_id is None and otherwise:
-            event_id = f"{TAKE_ID_PREFIX}{self._rng.getrandbits(128):032x}"
-        event = Event(
-            account,
-            metric_code,
-            value,
-            timestamp,
-            properties=dict(properties or {}),
-            delivery_mode=DeliveryMode.SYNC,
-            id=event_id or given_id,
-        )
-        if type(value) is int and value < 0:
-            raise InvalidRequestError("the value of a take can't be less than 0")
+        event = self._event_of_take(request, otherwise)
         sent = [] if sent is None else sent
-        name = (account, metric_code, event.id)
-        unanswered = self._unanswered
         try:
             (answer,) = await (
                 self._take([event], timeout, sent)
                 if patience is None
-                else self._take_patiently(event, patience, sent)
+                else self._take_patiently([event], patience, sent)
             )
-        except asyncio.CancelledError:
-            if given_id is not None:
-                unanswered.doubt(name, hold_chunks(sent))
-            elif otherwise is not None:  # nothing is served, and nobody can retry the take
-                with contextlib.suppress(TallymarkError):
-                    self._withdraw(name, sent)
-            raise
-        except IngestError as error:
-            if otherwise is None or not (error.retriable or isinstance(error, OutcomeUnknownError)):
-                if given_id is not None:
-                    unanswered.doubt(name, hold_chunks(sent))
+        except (asyncio.CancelledError, IngestError, UndecidedError) as error:
+            found = self._without_answer(request, event, otherwise, error, sent, partial(hold_chunks, sent))
+            if found is None:
                 raise
-            return self._undecided(request, event, sent, allows=otherwise and not is_overload(error))
-        except UndecidedError as error:
-            return self._undecided(request, event, sent, allows=bool(otherwise) and error.is_outage)
-        checked(answer, metric_code)  # a faulty event says nothing of earlier ones
-        may_change_refusals = self._last_refusals.count or not answer.allowed
-        if may_change_refusals and patience is not None and given_id is None and timestamp is None:
+            return found
+        return self._with_answer(request, event, answer, is_patient=patience is not None)
+
+    def _event_of_take(self, request: TakeRequest, otherwise: bool | None) -> Event:
+        """Return a take's event. Raises InvalidRequestError."""
+        account, metric_code, value, given_id, timestamp, properties, event_id = request
+        if type(value) is int and value < 0:
+            raise InvalidRequestError("the value of a take can't be less than 0")
+        if event_id is None and given_id is None and otherwise:
+            event_id = f"{TAKE_ID_PREFIX}{self._rng.getrandbits(128):032x}"
+        properties = dict(properties) if properties else {}
+        return Event(
+            account, metric_code, value, timestamp, properties, _NO_OPERATION, _SYNC, event_id or given_id
+        )
+
+    def _with_answer(self, request: TakeRequest, event: Event, answer: Taken, *, is_patient: bool) -> Taken:
+        """Return the server's answer to a take, and end the doubts about earlier tries. Raises as `take`."""
+        account, metric_code = request.account, request.metric_code
+        if not answer.allowed:
+            checked(answer, metric_code)  # a faulty event says nothing of earlier ones
+        may_change_refusals = is_patient and (self._last_refusals.count or not answer.allowed)
+        if may_change_refusals and request.id is None and request.timestamp is None:
             self._last_refusals.note(
                 (account, metric_code), _usage_of(event), answer, self._sender.loop.time()
             )
         if answer.allowed:
-            unanswered.settled(name)
+            self._unanswered.settled((account, metric_code, event.id))
         else:
-            self._withdraw(name, [])
+            self._withdraw(event, [])
         return answer
 
-    async def _take_patiently(self, event: Event, patience: Patience, sent: list[Flight]) -> list[Taken]:
+    def _without_answer(
+        self,
+        request: TakeRequest,
+        event: Event,
+        otherwise: bool | None,
+        error: BaseException,
+        sent: list[Flight],
+        hold: Hold,
+    ) -> Taken | None:
+        """Answer a take whose call has failed or was cancelled; None if its caller gets the error."""
+        if isinstance(error, UndecidedError):
+            return self._undecided(request, event, sent, hold, allows=bool(otherwise) and error.is_outage)
+        is_open = isinstance(error, OutcomeUnknownError) or (
+            isinstance(error, IngestError) and error.retriable
+        )
+        if is_open and otherwise is not None and isinstance(error, IngestError):
+            return self._undecided(request, event, sent, hold, allows=otherwise and not is_overload(error))
+        if request.id is not None:
+            self._unanswered.doubt((request.account, request.metric_code, event.id), hold())
+        elif otherwise is not None and isinstance(error, asyncio.CancelledError):
+            with contextlib.suppress(TallymarkError):  # nothing is served, and nobody can retry the take
+                self._withdraw(event, hold())
+        return None
+
+    async def _take_patiently(
+        self, events: list[Event], patience: Patience, sent: list[Flight], prepared: Prepared | None = None
+    ) -> list[Taken]:
         """Do as `_take` does, for as long as the server is only slow. Also raises UndecidedError."""
         # The watch ends the call, before its own timeout cuts a retry's pause short.
         deadline = patience.deadline + BACKOFF_MAX
@@ -284,14 +316,14 @@ class AsyncTakeCalls(AsyncTrackCalls):
         try:
             try:
                 if not wait.number:
-                    await watch.wait_turn(str(event.account_id), wait)
+                    await watch.wait_turn(str(events[0].account_id), wait)
                     self._ready()  # the client may be closed by now
                 # The chunk expires early, so that after an outage the queued event is stored, with its mark.
-                answers = await self._take([event], None, sent, patience.timeout_s, deadline)
+                answers = await self._take(events, None, sent, patience.timeout_s, deadline, prepared)
             except OutcomeUnknownError:  # an overloaded leader has come to the chunk too late
-                if event.id is None:
+                if any(event.id is None for event in events):
                     raise
-                answers = await self._take([event], None, sent, deadline=deadline)
+                answers = await self._take(events, None, sent, deadline=deadline, prepared=prepared)
             finally:
                 watch.end(wait, is_decided=answers is not None)
         except UndecidedError:
@@ -300,20 +332,22 @@ class AsyncTakeCalls(AsyncTrackCalls):
             raise
         return answers
 
-    def _undecided(self, request: TakeRequest, event: Event, sent: list[Flight], *, allows: bool) -> Taken:
+    def _undecided(
+        self, request: TakeRequest, event: Event, sent: list[Flight], hold: Hold, *, allows: bool
+    ) -> Taken:
         """Answer a take that the server hasn't decided."""
         subject, refusal = (request.account, request.metric_code), None
         if request.id is None and request.timestamp is None:
             refusal = self._last_refusals.find(subject, _usage_of(event), self._sender.loop.time())
         if allows and refusal is None:
-            self._allow_unchecked(event, sent, has_own_id=request.id is None)
+            self._allow_unchecked(event, sent, hold, has_own_id=request.id is None)
         else:
-            self._withdraw((*subject, event.id), sent)
+            self._withdraw(event, hold())
         if refusal is not None:
             return with_decimals(replace(refusal, is_certain=False), known_decimals(refusal))
         return Taken(allowed=allows, left=None, resets_at=None, reason=None, is_certain=False)
 
-    def _allow_unchecked(self, event: Event, sent: list[Flight], *, has_own_id: bool) -> None:
+    def _allow_unchecked(self, event: Event, sent: list[Flight], hold: Hold, *, has_own_id: bool) -> None:
         """Queue the event of an unanswered take.
 
         An event with the caller's id stays as it is, because the caller may send it again.
@@ -325,20 +359,21 @@ class AsyncTakeCalls(AsyncTrackCalls):
             with held_briefly(tracker.lock):
                 payload = tracker.append(event, None, is_now=has_own_id)
         except TallymarkError:
-            self._withdraw((event.account_id, event.metric_code, event.id), sent)
+            self._withdraw(event, hold())
             raise
         if not has_own_id and sent and sent[-1].chunk.sent:
             tracker.claims[payload] = partial(is_stored, partial(self._resend, sent[-1]))
         self._unchecked_takes += 1
         self._unanswered.note_allowed(event.metric_code)
 
-    def _withdraw(self, name: tuple[Account, str, EventId | None], sent: list[Flight]) -> None:
+    def _withdraw(self, event: Event, held: list[HeldChunk]) -> None:
         """Have the unanswered chunks of a take not count."""
-        chunks = self._unanswered.refuse(name, hold_chunks(sent))
+        chunks = self._unanswered.refuse((event.account_id, event.metric_code, event.id), held)
         for chunk in () if self._track_options.outbox is None else chunks:
             with contextlib.suppress(TallymarkError):  # the client still has the chunk in memory
+                fields = self._track_options.wall_ns(), plain_account(event.account_id), bytes(chunk.data)
                 self._start_tracker().add(
-                    Withdrawal(self._track_options.wall_ns(), plain_account(name[0]), bytes(chunk.data))
+                    Withdrawal(*fields) if chunk.position is None else OneWithdrawal(*fields, chunk.position)
                 )
 
     def _queue_refund(self, account: Account, metric_code: str, secret: str) -> None:

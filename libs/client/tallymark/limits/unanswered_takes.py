@@ -34,12 +34,13 @@ from tallymark.events.calls import AsyncIngestCalls
 from tallymark.events.sender import LATE_S, HeldChunk
 from tallymark_protocol.errors import (
     BackpressureError,
+    ErrorCode,
     InvalidRequestError,
     NotAllowedError,
     OutcomeUnknownError,
     TallymarkError,
 )
-from tallymark_protocol.messages import TakeWithdraw, Withdrawn
+from tallymark_protocol.messages import TakeWithdraw, TakeWithdrawOne, Withdrawn
 
 _log = logging.getLogger("tallymark")
 
@@ -162,7 +163,9 @@ class UnansweredTakes:
     async def _take_back(self, refused: _Refused, timeout: float | None) -> bool:
         """Take the events of a chunk back; return whether an answer came."""
         try:
-            answer = await self._client._call(TakeWithdraw(refused.held.data), Withdrawn, timeout)
+            chunk, position = refused.held.data, refused.held.position
+            call = TakeWithdraw(chunk) if position is None else TakeWithdrawOne(chunk, position)
+            answer = await self._client._call(call, Withdrawn, timeout)
             now = asyncio.get_running_loop().time()
             if answer.is_needed and now + refused.pause < refused.held.expires:
                 refused.is_needed = True
@@ -170,7 +173,9 @@ class UnansweredTakes:
                 refused.pause *= 2
                 return True
         except TallymarkError as error:
-            is_final = isinstance(error, InvalidRequestError | NotAllowedError)
+            # During an upgrade, a node may not know the call yet.
+            is_too_new = error.code == ErrorCode.MALFORMED and refused.held.position is not None
+            is_final = isinstance(error, InvalidRequestError | NotAllowedError) and not is_too_new
             if not is_final and asyncio.get_running_loop().time() < refused.held.expires:
                 return False
             _log.warning(

@@ -117,7 +117,13 @@ class Withdrawal(_Errand, frozen=True):
     chunk: bytes
 
 
-Errand = Settlement | ModelSettlement | Release | ShareNote | Refund | Withdrawal
+class OneWithdrawal(Withdrawal, frozen=True, tag="one_withdrawal"):
+    """The same for a take that shares its chunk with the takes of other callers."""
+
+    position: int
+
+
+Errand = Settlement | ModelSettlement | Release | ShareNote | Refund | Withdrawal | OneWithdrawal
 Entry = Tracked | Errand
 
 _encode: Final = msgspec.msgpack.encode

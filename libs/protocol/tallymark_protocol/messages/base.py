@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import enum
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
+from tallymark_protocol import limits
+
 PROTOCOL_VERSION: Final = 1
 PROTOCOL_VERSION_MIN: Final = 1
+
+AccountsOfBatch = Annotated[list[int], msgspec.Meta(min_length=1, max_length=limits.BATCHED_CALLS_MAX)]
 
 
 class FrameType(enum.IntEnum):

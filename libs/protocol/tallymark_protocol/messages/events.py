@@ -275,6 +275,21 @@ class TakeWithdraw(Call, frozen=True, tag="take_withdraw"):
     rule = Rule(Right.INGEST, accounts=Accounts.UNCHECKED, metrics=Metrics.UNCHECKED)
 
 
+class StoreWithdrawOne(StoreWithdraw, frozen=True, tag="store_withdraw_one"):
+    """Pass a TakeWithdrawOne on to a partition's leader."""
+
+    position: int  # in the payload
+
+
+class TakeWithdrawOne(TakeWithdraw, frozen=True, tag="take_withdraw_one"):
+    """Take back one event of a chunk that has the takes of several callers. The answer is a Withdrawn.
+
+    The call has a tag of its own, because a server that ignored the position would void the other events too.
+    """
+
+    position: int  # in the chunk
+
+
 class Withdrawn(Message, frozen=True):
     """The answer to StoreWithdraw: nothing of the chunk counts, unless metrics are named."""
 

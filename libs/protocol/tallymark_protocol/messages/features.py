@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tallymark_protocol.definitions.features import grants_metric
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import AccountsOfBatch, Message
 from tallymark_protocol.messages.calls import Accounts, Call, Change, KeyPrefix, Metrics, NodeCall, Rule
 from tallymark_protocol.messages.metrics import Found
 from tallymark_protocol.model import Feature
@@ -179,6 +179,27 @@ class Entitlement(Call, frozen=True, tag="entitlement"):
     feature: str
 
     rule = Rule(Right.READ, accounts=Accounts.ONE, metrics=Metrics.FEATURE, for_customers=True)
+
+
+class EntitlementEach(NodeCall, frozen=True, tag="entitlement_each"):
+    """An Entitlement for each of some accounts of one partition. The answer is an EntitlementResults."""
+
+    account_ids: AccountsOfBatch
+    feature: str
+
+
+class StoreEntitlementEach(NodeCall, frozen=True, tag="store_entitlement_each"):
+    """Pass an EntitlementEach on to the leader of its partition."""
+
+    partition: int
+    account_ids: AccountsOfBatch
+    feature: str
+
+
+class EntitlementResults(Message, frozen=True):
+    """The answer to EntitlementEach."""
+
+    results: list[EntitlementResult | None]  # None: the account needs an Entitlement, which may wait
 
 
 class ShareGet(Call, frozen=True, tag="share_get"):

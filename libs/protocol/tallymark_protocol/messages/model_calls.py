@@ -8,9 +8,9 @@ import msgspec
 from msgspec import Meta
 
 from tallymark_protocol import limits
-from tallymark_protocol.errors import NotAllowedError
+from tallymark_protocol.errors import NotAllowedError, WireError
 from tallymark_protocol.messages.base import Message
-from tallymark_protocol.messages.calls import Accounts, Call, Metrics, Rule
+from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, Rule
 from tallymark_protocol.permissions import OTHER_ACCOUNTS, Permissions, Right, account_names
 
 _Number = Annotated[int, Meta(ge=0, le=limits.OUTLINE_NUMBER_MAX)]
@@ -74,6 +74,19 @@ class ModelCallReserved(Message, frozen=True):
     # The options that make the provider send its count, by the request's field that they are added to.
     additions: dict[str, dict[str, bool]]
     choices: int  # the number of answers
+
+
+class ModelCallReserveEach(NodeCall, frozen=True, tag="model_call_reserve_each"):
+    """Several ModelCallReserve, for accounts of one partition. The answer is a ModelCallsReserved."""
+
+    calls: Annotated[list[ModelCallReserve], Meta(min_length=1, max_length=limits.BATCHED_CALLS_MAX)]
+
+
+class ModelCallsReserved(Message, frozen=True):
+    """The answer to ModelCallReserveEach. A call without a result or an error has to be made by itself."""
+
+    results: dict[int, ModelCallReserved]  # by position
+    errors: dict[int, WireError]
 
 
 class ModelCallSettle(_ModelCallStep, frozen=True, tag="model_call_settle"):

@@ -8,7 +8,7 @@ from typing import Any
 from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.arithmetic.quotients import held_of
 from tallymark_protocol.definitions.loads import is_part
-from tallymark_protocol.messages.base import Consistency, Message
+from tallymark_protocol.messages.base import AccountsOfBatch, Consistency, Message
 from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, QueryCall, Rule
 from tallymark_protocol.periods.boundaries import Period, PeriodSpec
 from tallymark_protocol.permissions import Permissions, Right
@@ -177,6 +177,20 @@ class RealtimeResult(Message, frozen=True):
     loads: list[str] = []  # as in TotalsResult
 
 
+class StoreRealtimeEach(NodeCall, frozen=True, tag="store_realtime_each"):
+    """A StoreRealtime for each of some accounts. The answer is a RealtimeResults."""
+
+    partition: int
+    metric_code: str
+    account_ids: AccountsOfBatch
+
+
+class RealtimeResults(Message, frozen=True):
+    """The answer to StoreRealtimeEach."""
+
+    results: list[RealtimeResult | None]  # None: the account's total isn't at hand
+
+
 class QueryTotals(Call, QueryCall, frozen=True, tag="query_totals"):
     """One account's usage of a metric in a period, filtered."""
 
@@ -228,6 +242,19 @@ class QueryRealtime(Call, QueryCall, frozen=True, tag="query_realtime"):
     consistency: Consistency = Consistency.LEADER
 
     rule = Rule(Right.READ, accounts=Accounts.ONE_WITHOUT_LOADS, metrics=Metrics.ONE, for_customers=True)
+
+
+class QueryRealtimeEach(NodeCall, QueryCall, frozen=True, tag="query_realtime_each"):
+    """A QueryRealtime for each of some accounts of one partition. The answer is a QueryResults."""
+
+    account_ids: AccountsOfBatch
+    metric_code: str
+
+
+class QueryResults(Message, frozen=True):
+    """The answer to QueryRealtimeEach."""
+
+    results: list[QueryResult | None]  # None: the account needs a QueryRealtime
 
 
 class QueryTop(Call, QueryCall, frozen=True, tag="query_top"):

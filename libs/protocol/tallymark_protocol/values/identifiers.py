@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import operator
 import uuid
+from collections.abc import Iterable
 from contextlib import suppress
 
 from tallymark_protocol import limits
@@ -141,6 +142,14 @@ def partition_of(account_id: int, count: int) -> int:
     """
     assert count >= 1, "a cluster has at least one partition"
     return mix64(check_account_id(account_id)) % count
+
+
+def partition_of_all(account_ids: Iterable[int], count: int) -> int:
+    """Return the one partition that holds some accounts. Raises InvalidRequestError if there are several."""
+    partition, *others = {mix64(account) % count for account in account_ids}
+    if others:
+        raise InvalidRequestError("the accounts of the call lie in several partitions")
+    return partition
 
 
 def check_account_id(account_id: int) -> int:

@@ -319,6 +319,16 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
             request = SlicedCoroutine(request, self, self._clock)
         return self._loop.create_task(request)
 
+    def call_soon(self, work: Work) -> None:
+        """Run the work of some requests within the caller's time slices. The work must call `charge`."""
+        usage = self._usage
+        if usage.is_limited and self.scheduler.last is not usage:
+            self.scheduler.switch_to(usage)
+        if usage.is_available:
+            self._loop.call_soon(work)
+        else:
+            self.enqueue(work)
+
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         """Let another protocol read from now on."""
         self._protocol = protocol

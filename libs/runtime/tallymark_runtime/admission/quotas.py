@@ -47,32 +47,32 @@ class Quota:
         )
         self._used: dict[CallerId, tuple[int, int]] = {}  # count and size, of callers with a request
 
-    def take(self, caller: CallerId, size: int) -> None:
-        """Count a request. Raises BackpressureError if it is too much for its caller, or for all."""
+    def take(self, caller: CallerId, size: int, count: int = 1) -> None:
+        """Count requests of a total size. Raises BackpressureError if they exceed a limit."""
         own_count, own_size = self._used.get(caller, _NOTHING)
-        total_count, total_size = self.count + 1, self.size + size
+        total_count, total_size = self.count + count, self.size + size
         if total_count > self._count_safe or total_size > self._size_safe:
-            self.check(caller, size)
-        self._used[caller] = own_count + 1, own_size + size
+            self.check(caller, size, count)
+        self._used[caller] = own_count + count, own_size + size
         self.count, self.size = total_count, total_size
 
-    def check(self, caller: CallerId, size: int) -> None:
+    def check(self, caller: CallerId, size: int, count: int = 1) -> None:
         """Raise as `take` would."""
         own_count, own_size = self._used.get(caller, _NOTHING)
         count_left = self._count_max - self.count + own_count  # by the other callers
         size_left = self._size_max - self.size + own_size
-        count, size = own_count + 1, own_size + size
+        count, size = own_count + count, own_size + size
         if count > count_left or size > size_left:
             raise BackpressureError(f"the server has too many {self._subject}, or they are too large")
-        if own_count:  # a caller's only request may be larger than its fraction
+        if count > 1:  # a caller's only request may be larger than its fraction
             fraction = FRACTIONS[caller.kind]
             if count > fraction * count_left or size > fraction * size_left:
                 raise BackpressureError(f"this caller has too many {self._subject}, or they are too large")
 
-    def release(self, caller: CallerId, size: int) -> None:
-        """Stop counting a request that `take` has counted."""
+    def release(self, caller: CallerId, size: int, count: int = 1) -> None:
+        """Stop counting requests that `take` has counted."""
         own_count, own_size = self._used.pop(caller)
-        if own_count > 1:
-            self._used[caller] = own_count - 1, own_size - size
-        self.count -= 1
+        if own_count > count:
+            self._used[caller] = own_count - count, own_size - size
+        self.count -= count
         self.size -= size

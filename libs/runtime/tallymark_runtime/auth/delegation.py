@@ -8,7 +8,7 @@ this second check catches any step that the first check missed.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextvars import ContextVar
 from typing import Final
 
@@ -16,11 +16,16 @@ from tallymark_protocol.chunks.events import Body, seal
 from tallymark_protocol.errors import NotAllowedError
 from tallymark_protocol.messages import (
     Call,
+    Entitlement,
+    EntitlementEach,
     FrameType,
     Message,
     MetricList,
+    ModelCallReserveEach,
     QueryBalances,
     QueryBills,
+    QueryRealtime,
+    QueryRealtimeEach,
     QuerySpend,
 )
 from tallymark_protocol.permissions import EVERYTHING, Permissions, Right
@@ -81,12 +86,26 @@ def with_metrics(codes: Iterable[str]) -> contextlib.AbstractContextManager[None
     )
 
 
+def _single_calls(message: QueryRealtimeEach | EntitlementEach | ModelCallReserveEach) -> Sequence[Call]:
+    """Return the calls that a call with a list stands for, as far as their checks can differ."""
+    if isinstance(message, ModelCallReserveEach):
+        return message.calls
+    accounts = message.account_ids[:1] if _permissions.get().accounts is None else message.account_ids
+    if isinstance(message, QueryRealtimeEach):
+        return [QueryRealtime(account, message.metric_code) for account in accounts]
+    return [Entitlement(account, message.feature) for account in accounts]
+
+
 class CallersRights:
     """The `Delegation` of a role's client."""
 
     def check_call(self, message: Message) -> None:
         """Refuse a call that the current caller may not make."""
         assert isinstance(message, Call), "clients send calls"
+        if isinstance(message, QueryRealtimeEach | EntitlementEach | ModelCallReserveEach):
+            for call in _single_calls(message):
+                self.check_call(call)
+            return
         covered = _permissions.get().metrics
         # A query node would show a node everything.
         if isinstance(message, QueryBills | QuerySpend) and covered is not None:

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from email.utils import formatdate
 from http import HTTPStatus
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple, Protocol, cast
 
 from multidict import CIMultiDict
 
 from tallymark_runtime.admission.callers import CallerKind
 from tallymark_runtime.admission.connections import AdmittedConnection
 from tallymark_runtime.http import limits
+from tallymark_runtime.http.known_heads import REQUEST_BYTES_MAX, Head, KnownHeads
 from tallymark_runtime.http.request import Request
 from tallymark_runtime.http.request_parser import RequestParser
 
@@ -34,6 +36,8 @@ _STATUS_LINES: Final = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus
 }
 PLAIN_TEXT: Final = b"Content-Type: text/plain; charset=utf-8\r\n"
+
+Handle = Callable[["HttpConnection", Request], Awaitable[None]]
 
 
 def header_lines(headers: Mapping[str, str]) -> bytes:
@@ -58,27 +62,40 @@ class DateHeader:
         return self._line
 
 
+class Batching(Protocol):
+    """Serves requests in batches. The batch ends each request with the connection's `finish` or `go_on`."""
+
+    heads: KnownHeads
+
+    def has_route(self, request: Request) -> bool:
+        """Return whether a complete request may go into a batch, as far as its path and its size tell."""
+
+    def add(
+        self, connection: HttpConnection, head: Head, query: str, values: list[bytes], body: bytes
+    ) -> bool:
+        """Put a request into a batch, and return whether that was possible. Nothing is answered yet."""
+
+
 class Handlers(NamedTuple):
     """What a server's user decides.
 
     Attributes:
         handle: answers a request with `respond`, or with `begin` and `write`. It raises nothing.
         identify: sets the caller of a request.
-        handle_at_once: may answer a complete request with `respond`, which saves its task, and returns
-            whether it has.
         is_urgent: returns whether the first request of an anonymous connection runs before the work of other
             anonymous connections (`AdmittedConnection.is_new`).
         describe_fault: returns the headers and the body of the response to a malformed request, given the
             status and the reason.
         date: returns the header lines that end the head of every response.
+        batching: serves some requests without a task; None: every request gets a task.
     """
 
-    handle: Callable[[HttpConnection, Request], Awaitable[None]]
+    handle: Handle
     identify: Callable[[Request], None] = lambda _: None
-    handle_at_once: Callable[[HttpConnection, Request], bool] = lambda *_: False
     is_urgent: Callable[[Request], bool] = lambda _: False
     describe_fault: Callable[[int, str], tuple[bytes, bytes]] = lambda _, fault: (PLAIN_TEXT, fault.encode())
     date: Callable[[], bytes] = bytes
+    batching: Batching | None = None
 
 
 class HttpConnection(asyncio.Protocol):
@@ -89,6 +106,7 @@ class HttpConnection(asyncio.Protocol):
         connections: the open connections, which this connection joins and leaves.
 
     Attributes:
+        admitted: the transport, which charges time to the caller.
         connected: whether the connection is open.
         quiet_since: when the connection was made, or its last request answered, on the loop's clock; infinity
             while a request is in progress.
@@ -101,9 +119,12 @@ class HttpConnection(asyncio.Protocol):
         self._connections = connections
         self._loop = asyncio.get_running_loop()
         self._transport: AdmittedConnection
+        self.admitted: AdmittedConnection
         self._parser = RequestParser()
         self._unparsed = b""
         self._request: Request | None = None
+        self._is_batched = False  # whether that request is in a batch; `_request` then stands in for it
+        self._unbatched: asyncio.Future[None] | None = None  # for a wait until `_is_batched` ends
         self._is_paused = False  # whether reading is paused
         self._drained: asyncio.Future[None] | None = None  # while the transport's write buffer is full
         self._input_bytes = 0  # as they are counted for the caller
@@ -120,7 +141,7 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Join the open connections."""
-        self._transport = cast("AdmittedConnection", transport)
+        self.admitted = self._transport = cast("AdmittedConnection", transport)
         self.connected = True
         self._connections.add(self)
 
@@ -132,6 +153,10 @@ class HttpConnection(asyncio.Protocol):
         self._unparsed = b""
         self._stop_probing()
         self.resume_writing()
+        if not self._is_batched:
+            self._end_lost()
+
+    def _end_lost(self) -> None:
         if self.task is None or self._request is None:
             self._leave()
             return
@@ -144,7 +169,28 @@ class HttpConnection(asyncio.Protocol):
         self.task = None  # a cancelled task keeps its frames, and with them this connection and its buffers
 
     def data_received(self, data: bytes) -> None:
-        """Parse requests."""
+        """Parse requests. A request with a known head goes into a batch unparsed."""
+        parser, batching = self._parser, self._handlers.batching
+        is_next = self._request is None and parser.is_idle and not self._unparsed and self._drained is None
+        if is_next and batching is not None and len(data) <= REQUEST_BYTES_MAX:
+            if (found := batching.heads.find(data)) is not None:
+                head, query, values, body = found
+                if head.request.caller_id != self._transport.caller:
+                    self._handlers.identify(head.request)
+                    self._count_for(head.request)
+                if batching.add(self, head, query, values, body):
+                    self._request, self._is_batched = head.request, True
+                    self.quiet_since, self._has_responded = _UNDER_WAY, False
+                else:
+                    self._start(head.request_of(query, values, body))
+                return
+            if data.count(b"\r\n\r\n") == 1:  # else the bytes may have many requests
+                parser.feed(data)
+                only = parser.requests[0] if parser.is_idle and len(parser.requests) == 1 else None
+                self._advance()
+                if only is not None and self._is_batched:
+                    batching.heads.learn(data, only)
+                return
         self._unparsed += data
         self._advance()
 
@@ -194,7 +240,7 @@ class HttpConnection(asyncio.Protocol):
         parser = self._parser
         while True:
             while parser.requests and self._request is None:
-                self._start()
+                self._start(parser.requests.popleft())
             if parser.requests or not self._unparsed:
                 break
             end = self._unparsed.find(b"\r\n\r\n", _PARSED_BYTES_MIN, _PARSED_BYTES_MAX)
@@ -253,19 +299,25 @@ class HttpConnection(asyncio.Protocol):
         else:
             self.abort()
 
-    def _start(self) -> None:
-        request = self._request = self._parser.requests.popleft()
-        self.quiet_since, self._has_responded = _UNDER_WAY, False
+    def _start(self, request: Request) -> None:
+        self._request, self.quiet_since, self._has_responded = request, _UNDER_WAY, False
         self._handlers.identify(request)
+        self._count_for(request)
+        batching = self._handlers.batching
+        is_whole = request.is_complete and request.keeps_alive and self._drained is None
+        if is_whole and batching is not None and batching.has_route(request):
+            head = Head(request)
+            if batching.add(self, head, request.raw_query, [], bytes(request.unread or b"")):
+                self._request, self._is_batched = head.request, True
+                return
+        self.task = self._transport.create_task(self._serve(request, self._handlers.handle))
+
+    def _count_for(self, request: Request) -> None:
+        """Count the connection for the caller of a request."""
         if request.caller_id is not self._transport.caller:
             self._transport.identify(request.caller_id)
         elif self._transport.is_new and request.caller_id.kind is CallerKind.ANONYMOUS:
             self._transport.is_new = self._handlers.is_urgent(request)
-        may_skip_task = request.is_complete and request.keeps_alive and self._drained is None
-        if may_skip_task and self._handlers.handle_at_once(self, request):
-            self._request, self.quiet_since = None, self._loop.time()
-        else:
-            self.task = self._transport.create_task(self._serve(request))
 
     async def read_body(self, request: Request, check_size: Callable[[int], None]) -> bytes:
         """Wait for a body, and decompress it. `check_size` gets its size so far, as in `Request.read`.
@@ -289,9 +341,9 @@ class HttpConnection(asyncio.Protocol):
             self._is_reading_body = False
             self.control_flow()
 
-    async def _serve(self, request: Request) -> None:
+    async def _serve(self, request: Request, handle: Handle) -> None:
         try:
-            await self._handlers.handle(self, request)
+            await handle(self, request)
             if self._request is None:  # it has switched protocols
                 return
             if not request.is_complete or self._drained is not None:
@@ -299,6 +351,10 @@ class HttpConnection(asyncio.Protocol):
         except BaseException:
             self.abort()
             raise
+        self._end(request)
+
+    def _end(self, request: Request) -> None:
+        """Go on to the next request, or hang up."""
         self.quiet_since = self._loop.time()
         if not request.keeps_alive or not self.connected:
             self._hang_up()
@@ -331,6 +387,42 @@ class HttpConnection(asyncio.Protocol):
         request = Request("GET", "/", CIMultiDict(), is_http_1_0=False, keeps_alive=False)
         self.respond(request, status, *self._handlers.describe_fault(status, fault))
         self.close()
+
+    # ------------------------------------------------------------ requests in batches
+
+    def finish(self, status: int, headers: bytes, body: bytes) -> None:
+        """Respond to the request that is in a batch."""
+        request = self._request
+        assert request is not None, "a request is in a batch"
+        self.respond(request, status, headers, body)
+        if self._drained is not None or self._unbatched is not None or not self.connected:
+            self.go_on(copy.copy(request), _do_nothing)
+        else:
+            self._is_batched = False
+            self._end(request)
+
+    def go_on(self, request: Request, handle: Handle | None = None) -> None:
+        """Take the request out of its batch, and have a task answer it: by default, as any other request."""
+        stand_in = self._request
+        assert stand_in is not None, "a request is in a batch"
+        request.keeps_alive, request.finishes = stand_in.keeps_alive, stand_in.finishes
+        self._request, self._is_batched = request, False
+        if handle is None:
+            self._handlers.identify(request)
+            self._count_for(request)
+        self.task = self._transport.create_task(self._serve(request, handle or self._handlers.handle))
+        if not self.connected:
+            self._end_lost()
+        if self._unbatched is not None and not self._unbatched.done():
+            self._unbatched.set_result(None)
+
+    async def wait_answered(self) -> None:
+        """Wait until the request in progress has ended, if there is one. Raises what its task raises."""
+        if self._is_batched:
+            self._unbatched = self._loop.create_future()
+            await self._unbatched
+        if self.task is not None:
+            await self.task
 
     # ------------------------------------------------------------ responses
 
@@ -396,6 +488,8 @@ class HttpConnection(asyncio.Protocol):
     def close(self) -> None:
         """Close the connection, after the response to the request in progress if there is one."""
         if self._request is not None:
+            if self._is_batched:  # other connections have the same object
+                self._request = copy.copy(self._request)
             self._request.keeps_alive = False
         else:
             self.connected = False
@@ -408,3 +502,7 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection at once, and drop what isn't sent yet."""
         self.connected = False
         self._transport.abort()
+
+
+async def _do_nothing(_connection: HttpConnection, _request: Request) -> None:
+    """Leave a request that has its response to the connection."""

@@ -59,9 +59,9 @@ class ProbeConnection(HttpConnection):
         parser = self._parser
         parser.feed(re.sub(rb"\r?\n", b"\r\n", head))  # a request that is typed into netcat has no CR
         if parser.requests:
-            request = parser.requests[0]
+            request = parser.requests.popleft()
             request.is_complete, request.keeps_alive = True, False
-            self._start()
+            self._start(request)
         elif head.startswith(b"PRI "):  # llhttp doesn't parse the method with which HTTP/2 begins
             self._refuse(405, parser.fault)
         else:

@@ -98,13 +98,7 @@ class Request:
 
     def query(self) -> list[tuple[str, str]]:
         """Return the names and values of the query parameters, decoded. Raises as `unescaped`."""
-        raw = self.raw_query
-        if not raw:
-            return []
-        pairs = [item.partition("=")[::2] for item in raw.replace("+", " ").split("&") if item]
-        if "%" in raw:
-            return [(unescaped(name), unescaped(value)) for name, value in pairs]
-        return pairs
+        return query_of(self.raw_query)
 
     def evict(self, reason: str) -> None:
         """Drop the body, and tell its reader why."""
@@ -207,6 +201,16 @@ class _Inflater:
             return 16 + zlib.MAX_WBITS
         # Some clients send deflate without zlib's header.
         return zlib.MAX_WBITS if first_byte & 0x0F == zlib.DEFLATED else -zlib.MAX_WBITS
+
+
+def query_of(raw: str) -> list[tuple[str, str]]:
+    """Do as `Request.query` does, for a query with its percent escapes."""
+    if not raw:
+        return []
+    pairs = [item.partition("=")[::2] for item in raw.replace("+", " ").split("&") if item]
+    if "%" in raw:
+        return [(unescaped(name), unescaped(value)) for name, value in pairs]
+    return pairs
 
 
 def unescaped(text: str) -> str:

@@ -35,6 +35,7 @@ class RequestParser:
         requests: those whose heads have arrived, for the connection to take.
         incomplete: the request whose body is arriving.
         head_bytes: the size of the unfinished head, as it was sent.
+        is_idle: whether the bytes so far end with a whole request, so that the next byte begins a request.
         fault: why the bytes are no valid request; "" if they are. Nothing is parsed after a fault.
         fault_status: the status of the response that reports the fault.
     """
@@ -49,6 +50,7 @@ class RequestParser:
         "fault_status",
         "head_bytes",
         "incomplete",
+        "is_idle",
         "requests",
     )
 
@@ -63,6 +65,7 @@ class RequestParser:
         self._upgrade = ""  # the header that `_without_upgrade` has removed
         self._silent_bytes = 0  # since the last callback
         self.head_bytes = 0
+        self.is_idle = True
 
     @property
     def held_bytes(self) -> int:
@@ -94,7 +97,7 @@ class RequestParser:
         """Parse nothing more, and tell the reader of an incomplete body why."""
         if not self.fault:
             self.fault, self.fault_status = fault, status
-        self._parser = None
+        self._parser, self.is_idle = None, False
         self._forget_head()
         if (request := self.incomplete) is not None:
             request.fault, request.keeps_alive = self.fault, False
@@ -117,6 +120,10 @@ class RequestParser:
         )
         rest = f" HTTP/{parser.get_http_version()}\r\n{lines}\r\n".encode("utf-8", "surrogateescape")
         return parser.get_method() + b" " + target + rest
+
+    def on_message_begin(self) -> None:
+        """Take notice of a request's first byte."""
+        self.is_idle = False
 
     def on_url(self, part: bytes) -> None:
         """Take a part of the target."""
@@ -177,7 +184,7 @@ class RequestParser:
 
     def on_message_complete(self) -> None:
         """End the body."""
-        self._silent_bytes = 0
+        self._silent_bytes, self.is_idle = 0, True
         if (request := self.incomplete) is not None:
             self.incomplete, request.is_complete = None, True
             request.wake_reader()

@@ -51,7 +51,7 @@ class HttpServer(Listener):
         """Stop listening, and give the requests in progress so long to finish."""
         self.close()
         self._sweeper.cancel()
-        requests = [connection.task for connection in self.connections if connection.task is not None]
+        requests = [connection.wait_answered() for connection in self.connections]
         for connection in self.connections:
             connection.close()
         with contextlib.suppress(TimeoutError):

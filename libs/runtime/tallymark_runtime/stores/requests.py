@@ -196,7 +196,15 @@ class Asking:
             await self._wait_news(partition, wait)
             delay = min(delay * 2, RETRY_MAX_S)
 
-    def answer_now(self, partition: int, question: Question) -> Message | None:
+    async def ask_once(self, partition: int, question: Call, kind: type[T]) -> T:
+        """Ask a partition's leader once, within the time of the present call. Raises TallymarkError."""
+        if isinstance(near := self.answer_now(partition, question), kind):
+            return near
+        left = less_margin(call_deadline() - asyncio.get_running_loop().time())
+        address = self.leaders.address(partition)
+        return decode(kind, await self._attempt(partition, address, encode(question), left, is_stale=False))
+
+    def answer_now(self, partition: int, question: Call) -> Message | None:
         """Return the answer of an in-process leader that waits for nothing; None: send the request."""
         peer = self._stores.get(self.leaders.address(partition))
         if peer is None or peer.link is None:

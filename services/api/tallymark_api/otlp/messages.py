@@ -16,6 +16,7 @@ from tallymark_api.otlp.protobuf_size import protobuf_messages
 from tallymark_documents.json_size import json_values
 from tallymark_documents.problems import Problem, ProblemError, problem
 
+PREFIX: Final = "/otlp/"  # of the endpoints' paths
 PROTOBUF: Final = "application/x-protobuf"
 JSON: Final = "application/json"
 # The codes of google.rpc.Status, by HTTP status. Any other status is INVALID_ARGUMENT.

@@ -50,6 +50,12 @@ def events_of(body: bytes, content_type: str) -> tuple[list[tuple[int, NewEvent]
     return list(enumerate(events)), []
 
 
+def one_event_of(body: bytes) -> NewEvent:
+    """Return the event of a body that is one valid event. Raises the errors of msgspec for any other body."""
+    found: NewEvent = _lines_decoder.decode(body)
+    return found
+
+
 def cloud_events_of(
     body: bytes, content_type: str, headers: Mapping[str, str], *, has_lines: bool
 ) -> tuple[list[tuple[int, CloudEvent]], list[RefusedEvent]] | None:
@@ -132,7 +138,16 @@ class DerivedIds:
         """Return the id of the request's next event."""
         digest = keyed_digest(self._key, event)
         self._seen[digest] += 1
-        return f"{digest.hex()}:{self._seen[digest]}"
+        return _id_of(digest, self._seen[digest])
+
+
+def derived_id(key: str, event: NewEvent) -> str:
+    """Return the id that `DerivedIds` gives a request's only event."""
+    return _id_of(keyed_digest(key, event), 1)
+
+
+def _id_of(digest: bytes, number: int) -> str:
+    return f"{digest.hex()}:{number}"
 
 
 def keyed_digest(key: str, content: Any) -> bytes:

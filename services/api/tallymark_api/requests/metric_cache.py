@@ -42,17 +42,22 @@ class MetricCache:
         """Return whether there is a metric, as far as this process knows."""
         return self._metrics.get(code) is not None
 
+    def known(self, code: str) -> MetricSchema | None:
+        """Return a metric with its units, if the coordinator needn't be asked for that."""
+        record = self._metrics.get(code)
+        if record is None or record.uid not in self._units.known:
+            return None
+        return self._units.with_units(record).schema
+
     async def lookup(self, code: str) -> MetricSchema | None:
         """Return a metric, with its units; None where there is none, also after the coordinator was asked.
 
         Raises:
             UnavailableError: the coordinator can't be reached.
         """
-        record = self._metrics.get(code)
-        if record is not None and record.uid in self._units.known:
-            return self._units.with_units(record).schema
-        if record is None:
-            record = await self._metrics.fetch(code)
+        if (known := self.known(code)) is not None:
+            return known
+        record = self._metrics.get(code) or await self._metrics.fetch(code)
         return None if record is None else (await self._units.read(record)).schema
 
     def known_feature_of(self, metric: str) -> Feature | None:

@@ -17,6 +17,7 @@ import msgspec
 from tallymark_api import limits
 from tallymark_api.otlp.duplicates import Connection
 from tallymark_api.otlp.state import OtlpMemory
+from tallymark_api.requests.plain import Plain
 from tallymark_api.requests.rejections import RefusedRequests
 from tallymark_documents.json_size import json_values
 from tallymark_protocol.permissions import EVERYTHING, Permissions, Right
@@ -186,6 +187,7 @@ class Route(NamedTuple):
     finishes: bool = False
     # Whether an answer has few rows; None: unless it is about usage.
     is_short: Callable[[Call], bool] | None = None
+    plain: Plain | None = None  # None: no request goes into a batch
     repeats: Repeats | None = None  # None: `HARMLESS` for GET, else `KEPT`
     description: str = ""
 

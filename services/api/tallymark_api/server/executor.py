@@ -111,8 +111,7 @@ class Executor:
         if route.permit is SIGNED:
             return await self._answer_signed(connection, request, checked, path), None
         request.finishes = route.finishes
-        permissions, digest = self.permissions_of(request)
-        check_rights(permissions, route.permit)
+        permissions, digest = self.admit(request, route)
         params, filters = checked.params(request.query())
         context = await self._connected()
         if cluster := headers.get("Tallymark-Cluster"):
@@ -166,10 +165,7 @@ class Executor:
             else:
                 answer = await self._execute(context, request, route, call)
         except (ProblemError, TallymarkError) as error:
-            if (
-                checked.repeats is Repeats.BY_IDS and context.refused is not None
-            ):  # a route that stores events
-                context.refused.note(context.now_ns(), route.path, problem_of(error))
+            note_refusal(context, checked, error)
             raise
         finally:
             if has_slot:
@@ -177,6 +173,12 @@ class Executor:
             if size is not None:
                 self.requests.release(caller, size)
         return answer, call.caller if isinstance(answer.document, Pieces) else None
+
+    def admit(self, request: Request, route: Route) -> tuple[Permissions, bytes]:
+        """Do as `permissions_of` does, and refuse a caller whose key covers no request of a route."""
+        permissions, digest = self.permissions_of(request)
+        check_rights(permissions, route.permit)
+        return permissions, digest
 
     async def _wait_for_slot(self, caller: CallerId) -> None:
         try:
@@ -282,6 +284,12 @@ class Executor:
                 else "this cluster requires a key: send it as `Authorization: Bearer tm_…`"
             )
             raise problem(401, "not_allowed", advice) from None
+
+
+def note_refusal(context: ApiContext, checked: CheckedRoute, error: ProblemError | TallymarkError) -> None:
+    """Remember why a request was refused, if its route stores events."""
+    if checked.repeats is Repeats.BY_IDS and context.refused is not None:
+        context.refused.note(context.now_ns(), checked.route.path, problem_of(error))
 
 
 def _check_size(bytes_max: int, size: int) -> None:

@@ -16,6 +16,11 @@ class Router:
     def __init__(self, routes: Iterable[Route]) -> None:
         self._routes = list({route[:2]: CheckedRoute(route) for route in routes}.values())
         self._literal: dict[tuple[str, str], CheckedRoute] = {}  # routes without parameters that were found
+        self._plain = {one.route[:2]: one for one in self._routes if one.route.plain is not None}
+
+    def plain_route_of(self, request: Request) -> CheckedRoute | None:
+        """Return a request's route if that has batches."""
+        return self._plain.get((request.method, request.raw_path))
 
     def route_of(self, request: Request, headers: dict[str, str]) -> tuple[CheckedRoute, dict[str, str]]:
         """Return a request's route, and the parameters in its path.

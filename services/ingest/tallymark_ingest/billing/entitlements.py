@@ -11,13 +11,16 @@ from tallymark_protocol.messages import (
     CapSet,
     CapsResult,
     Entitlement,
+    EntitlementEach,
     EntitlementResult,
+    EntitlementResults,
     StoreCaps,
     StoreEntitlement,
+    StoreEntitlementEach,
 )
 from tallymark_protocol.permissions import Right, covers_feature
 from tallymark_protocol.rules.caps import check_cap_call
-from tallymark_protocol.values.identifiers import partition_of
+from tallymark_protocol.values.identifiers import partition_of, partition_of_all
 from tallymark_runtime.server.handlers import Origin, handles
 
 
@@ -33,6 +36,12 @@ class EntitlementCalls:
         partition = partition_of(call.account_id, self._leaders.partition_count)
         question = StoreEntitlement(partition, call.account_id, call.feature)
         return await self._leaders.ask(partition, question, EntitlementResult)
+
+    @handles
+    async def _entitlement_of_each(self, call: EntitlementEach) -> EntitlementResults:
+        partition = partition_of_all(call.account_ids, self._leaders.partition_count)
+        question = StoreEntitlementEach(partition, call.account_ids, call.feature)
+        return await self._leaders.ask(partition, question, EntitlementResults)
 
     @handles
     async def _caps(self, call: CapCall, origin: Origin) -> CapsResult:

@@ -5,11 +5,17 @@ from __future__ import annotations
 from typing import Final
 
 from tallymark_ingest.history.loads import LoadAdmin
-from tallymark_ingest.ingestion.split import sizes_of, split
+from tallymark_ingest.ingestion.split import partitions_of, sizes_of, split
 from tallymark_ingest.leaders import Leaders
 from tallymark_protocol.chunks.payload import OK, explain
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
-from tallymark_protocol.messages import StoreWithdraw, TakeWithdraw, Withdrawn
+from tallymark_protocol.messages import (
+    StoreWithdraw,
+    StoreWithdrawOne,
+    TakeWithdraw,
+    TakeWithdrawOne,
+    Withdrawn,
+)
 
 _ATTEMPTS_MAX: Final = 4  # at events some of whose metrics can't have voided events yet
 
@@ -20,20 +26,31 @@ async def withdraw(call: TakeWithdraw, leaders: Leaders, loads: LoadAdmin) -> Wi
     Raises:
         TallymarkError: why the events aren't taken back yet, or can't be.
     """
-    sizes_of(call.chunk)
-    found = split([call.chunk], leaders.partition_count)
-    if found.status != [OK]:
-        raise explain(found.status[0], "chunk")
-    if len(found.payloads) != 1:
-        raise InvalidRequestError("a call can withdraw the events of only one account")
-    (payload,) = found.payloads
+    question = _for_leader(call, leaders.partition_count)
     for _ in range(_ATTEMPTS_MAX):
-        done = await leaders.ask(
-            payload.partition, StoreWithdraw(payload.partition, bytes(payload.data)), Withdrawn
-        )
+        done = await leaders.ask(question.partition, question, Withdrawn)
         if not done.voids:
             return done
         for code in done.voids:
             await loads.open_voids(code)
         await leaders.commit_metrics(loads.revision)
     raise UnavailableError("the metrics of these events keep changing: call again")
+
+
+def _for_leader(call: TakeWithdraw, partition_count: int) -> StoreWithdraw:
+    """Return the call for the leader that has the events. Raises TallymarkError."""
+    sizes_of(call.chunk)
+    found = split([call.chunk], partition_count)
+    if found.status != [OK]:
+        raise explain(found.status[0], "chunk")
+    payloads = {one.partition: bytes(one.data) for one in found.payloads}
+    if isinstance(call, TakeWithdrawOne):
+        # After a move, the chunk's accounts lie in several partitions.
+        partitions = partitions_of(found.part, found.firsts, 0).tolist()
+        if not 0 <= call.position < len(partitions):
+            raise InvalidRequestError(f"the chunk has no event at position {call.position}")
+        partition = partitions[call.position]
+        return StoreWithdrawOne(partition, payloads[partition], partitions[: call.position].count(partition))
+    if len(payloads) != 1:
+        raise InvalidRequestError("a call can withdraw the events of only one account")
+    return StoreWithdraw(*payloads.popitem())

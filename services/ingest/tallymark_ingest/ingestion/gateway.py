@@ -431,8 +431,8 @@ class Gateway(AppendSender):
         count = append.counts[number]
         error = outcome.error
         if error is not None:
-            # The leader has other content under this identity, so it has stored none of this chunk.
-            not_stored = error.code == ErrorCode.SEQUENCE_REUSED
+            # The leader has other content under this identity, or has found the chunk new and refused it.
+            not_stored = error.code in {ErrorCode.SEQUENCE_REUSED, ErrorCode.PARTITION_DAMAGED}
             request.failures.append(PartitionFailure(partition, count, error, not_stored))
             return
         repeatable, partitioning = request.repeatable, self._partitioning
@@ -455,25 +455,9 @@ class Gateway(AppendSender):
         """Add what each event has left to the receipts of its request."""
         start = 0
         for number, (request, count) in enumerate(zip(append.requests, append.counts, strict=True)):
-            if append.partition not in request.left:
-                pass
-            elif request.events == 1 and start < len(appended.balances):
-                # Finding positions costs more than the rest.
-                left, resets_ns = appended.balances[start]
-                request.balances.append(
-                    TakeBalance(
-                        0,
-                        left,
-                        resets_ns,
-                        appended.overs.get(start, 0),
-                        appended.caps.get(start),
-                        appended.nearest_caps.get(start),
-                        appended.decimals[start] if start < len(appended.decimals) else None,
-                        appended.refusals.get(start),
-                    )
-                )
-            else:
-                indexes = append.positions(number).tolist()
+            if append.partition in request.left:
+                # Finding positions costs more than the rest, and most chunks lie in one partition.
+                indexes = range(count) if request.events == count else append.positions(number).tolist()
                 found = enumerate(zip(indexes, appended.balances[start : start + count], strict=False), start)
                 request.balances += [
                     TakeBalance(

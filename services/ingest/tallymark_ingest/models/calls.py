@@ -17,26 +17,31 @@ import msgspec
 
 from tallymark import AsyncClient, Event, Taken, internal
 from tallymark.answers.failures import unknown_feature
-from tallymark.limits.reservations import amounts_of, usage_of
+from tallymark.limits.reservations import amounts_of, held_or_refused, hold_event, usage_of
 from tallymark_framing.shields import shield
+from tallymark_framing.turns import Turns
 from tallymark_ingest.definitions.known_features import KnownFeatures
 from tallymark_ingest.leaders import seconds_left
 from tallymark_ingest.models.quotes import quote, reservation_for
 from tallymark_ingest.models.rates import Rates
-from tallymark_ingest.models.requests import Terms, read_request
+from tallymark_ingest.models.requests import ModelRequest, Terms, read_request
 from tallymark_ingest.models.responses import read_response
 from tallymark_ingest.models.settlements import PricedCall
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     InvalidRequestError,
     NotFoundError,
+    TallymarkError,
+    to_wire,
 )
 from tallymark_protocol.limits import VALUE_MAX
 from tallymark_protocol.messages import (
     ModelCallReserve,
     ModelCallReserved,
+    ModelCallReserveEach,
     ModelCallSettle,
     ModelCallSettled,
+    ModelCallsReserved,
     ModelQuote,
     ModelQuoteGet,
     Outline,
@@ -94,24 +99,56 @@ class ModelCalls:
             NotAllowedError: the key couldn't store the call's usage.
             LimitReachedError: too little is left.
         """
+        request, amount, by_model, terms = await self._reservation(call, origin)
+        client, model = await self._connected(), max(by_model, key=by_model.__getitem__)
+        if others := {name: part for name, part in by_model.items() if name != model}:
+            await _check_caps(client, call, others)
+        return _reserved(call, request, terms, await _hold(client, call, model, amount))
+
+    @handles
+    async def reserve_each(self, batch: ModelCallReserveEach, origin: Origin) -> ModelCallsReserved:
+        """Do as `reserve` does for each call that needs one reservation, all in one chunk."""
+        priced, events, turns = [], [], Turns()
+        for position, call in enumerate(batch.calls):
+            await turns.step()
+            # A call that is made by itself meets the same error.
+            with contextlib.suppress(TallymarkError):
+                call.check_unnamed()
+                request, amount, by_model, terms = await self._reservation(call, origin, is_batched=True)
+                if len(by_model) == 1:
+                    properties = {**call.properties, MODEL: next(iter(by_model))}
+                    events.append(
+                        hold_event(
+                            call.account, call.feature, amount, call.id, call.seconds, properties, None
+                        )
+                    )
+                    priced.append((position, call, request, terms))
+        answers = await (await self._connected()).take_all(events, timeout=seconds_left())
+        found = ModelCallsReserved({}, {})
+        for (position, call, request, terms), answer in zip(priced, answers, strict=True):
+            try:
+                found.results[position] = _reserved(
+                    call, request, terms, held_or_refused(answer, call.feature)
+                )
+            except TallymarkError as error:
+                found.errors[position] = to_wire(error)
+        return found
+
+    async def _reservation(
+        self, call: ModelCallReserve, origin: Origin, *, is_batched: bool = False
+    ) -> tuple[ModelRequest, int, Mapping[str, int], Terms]:
+        """Return a call's request, the amount to reserve, its parts by model, and the settlement's terms."""
         check_own_properties(call.properties)
         assumed = call.unmeasured_tokens, call.output_tokens
         request = await self._read(
             call.request, lambda: read_request(call.host, call.path, call.request, *assumed)
         )
         rates, (amount, by_model, terms) = await self._priced(
-            call, call.host, lambda rates: reservation_for(rates, request)
+            call, call.host, lambda rates: reservation_for(rates, request), tries_again=not is_batched
         )
         draws = filter(None, [*rates.draws.values(), draw_of_kind(rates.feature, REPORTED_COST)])
         _check_covered(call, origin, [draw.metric for draw in draws])
-        client, model = await self._connected(), max(by_model, key=by_model.__getitem__)
-        if others := {name: part for name, part in by_model.items() if name != model}:
-            await _check_caps(client, call, others)
-        held = await _hold(client, call, model, amount)
-        expires_ns = to_ns(held.resets_at or 0)
-        reserved_ns = max(expires_ns - round(call.seconds * SECOND_NS), 0)  # the same for a retry
-        text = msgspec.json.encode(msgspec.structs.replace(terms, reserved_ns=reserved_ns)).decode()
-        return ModelCallReserved(held.left, expires_ns, text, request.additions, terms.choices)
+        return request, amount, by_model, terms
 
     @handles
     async def settle(self, call: ModelCallSettle, origin: Origin) -> ModelCallSettled:
@@ -163,7 +200,12 @@ class ModelCalls:
             return await asyncio.to_thread(read)
 
     async def _priced(
-        self, call: ModelQuoteGet | ModelCallReserve | ModelCallSettle, host: str, price: Callable[[Rates], T]
+        self,
+        call: ModelQuoteGet | ModelCallReserve | ModelCallSettle,
+        host: str,
+        price: Callable[[Rates], T],
+        *,
+        tries_again: bool = True,
     ) -> tuple[Rates, T]:
         """Return a feature's rates, and the result of `price`. Only present definitions refuse a call."""
         known, table = self._known, self._loading_table()
@@ -180,8 +222,11 @@ class ModelCalls:
 
         if not known.is_fresh:
             await known.read()
-        with contextlib.suppress(InvalidRequestError, NotFoundError):
+        try:
             return attempt()
+        except (InvalidRequestError, NotFoundError):
+            if not tries_again:
+                raise
         await shield(table)  # for snapshots, and for the advice
         await known.read()
         return attempt()
@@ -217,6 +262,13 @@ class ModelCalls:
             causes = [error.message]
         if causes:
             _log.error("usage without a rate isn't stored (%s): %s", causes[0], dict(unrated))
+
+
+def _reserved(call: ModelCallReserve, request: ModelRequest, terms: Terms, held: Taken) -> ModelCallReserved:
+    expires_ns = to_ns(held.resets_at or 0)
+    reserved_ns = max(expires_ns - round(call.seconds * SECOND_NS), 0)  # the same for a retry
+    text = msgspec.json.encode(msgspec.structs.replace(terms, reserved_ns=reserved_ns)).decode()
+    return ModelCallReserved(held.left, expires_ns, text, request.additions, terms.choices)
 
 
 async def _hold(client: AsyncClient, call: ModelCallReserve, model: str, amount: int) -> Taken:

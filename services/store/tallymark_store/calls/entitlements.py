@@ -26,6 +26,7 @@ from tallymark_protocol.messages import (
     CapsResult,
     EntitlementList,
     EntitlementResult,
+    EntitlementResults,
     EntitlementsResult,
     FeatureMonths,
     FeatureMonthsList,
@@ -38,6 +39,7 @@ from tallymark_protocol.messages import (
     StoreCaps,
     StoreCustomers,
     StoreEntitlement,
+    StoreEntitlementEach,
     StoreFeatureUsage,
     StoreShares,
     StoreSubscriptions,
@@ -97,7 +99,13 @@ class EntitlementCalls:
 
     @handles
     async def answer(
-        self, call: StoreEntitlement | StoreFeatureUsage | StoreSubscriptions | StoreCaps | StoreCustomers
+        self,
+        call: StoreEntitlement
+        | StoreEntitlementEach
+        | StoreFeatureUsage
+        | StoreSubscriptions
+        | StoreCaps
+        | StoreCustomers,
     ) -> Message:
         """Answer a call.
 
@@ -113,6 +121,8 @@ class EntitlementCalls:
         found: Message
         if isinstance(call, StoreEntitlement):
             found = (await self._entitlements(partition, call.account_id, [call.feature]))[call.feature]
+        elif isinstance(call, StoreEntitlementEach):
+            found = await self._entitlement_of_each(partition, call)
         elif isinstance(call, StoreFeatureUsage):
             found = await self._answer_usage_call(partition, call.call, call.audit)
         elif isinstance(call, StoreCustomers):
@@ -354,6 +364,23 @@ class EntitlementCalls:
         feature_index = await self._feature_index_of(partition, code)
         await self._store.wait_applied(partition)
         return partition.refusals.refusals_of(call.account_id, feature_index, code)
+
+    async def _entitlement_of_each(
+        self, partition: Partition, call: StoreEntitlementEach
+    ) -> EntitlementResults:
+        """Return the entitlements of the accounts that need no recount, for which the others would wait."""
+        feature_index = await self._feature_index_of(partition, call.feature)
+        await self._store.estimates.wait_readable(partition, feature_index, call.account_ids)
+        ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
+        estimator = self._store.estimates.estimator_of(partition, feature_index)
+        return EntitlementResults(
+            [
+                None
+                if ledger.is_stale(account, feature_index)
+                else entitlement_result(partition, account, feature_index, now_ns, estimator)
+                for account in call.account_ids
+            ]
+        )
 
     async def _entitlements(
         self, partition: Partition, account: int, codes: list[str]

@@ -20,8 +20,10 @@ from tallymark_protocol.messages import (
     EventsResult,
     Message,
     RealtimeResult,
+    RealtimeResults,
     StoreEvents,
     StoreRealtime,
+    StoreRealtimeEach,
     StoreTotals,
     TotalsResult,
 )
@@ -80,19 +82,38 @@ class ReadCalls:
         Raises:
             UnavailableError: this store doesn't lead the partition, or its lease has expired.
         """
-        if call.consistency != Consistency.LEADER:
-            return None
-        partition = self._store.serving(call.partition)
+        return self._running_totals([call])[0] if call.consistency == Consistency.LEADER else None
+
+    @handles
+    async def _answer_each(self, call: StoreRealtimeEach) -> RealtimeResults:
+        return self.answer_each_now(call)
+
+    def answer_each_now(self, call: StoreRealtimeEach) -> RealtimeResults:
+        """Do as `answer_now` does for each account."""
+        calls = [StoreRealtime(call.partition, call.metric_code, account) for account in call.account_ids]
+        return RealtimeResults(self._running_totals(calls))
+
+    def _running_totals(self, calls: list[StoreRealtime]) -> list[RealtimeResult | None]:
+        """Return the results that are at hand. The calls are about one metric and one partition."""
+        partition = self._store.serving(calls[0].partition)
         # The fold learns of a metric with the metric's first batch, so the fold must catch up first.
         is_folded = self._store.folding.catch_up(partition)
+        if not self._reads.knows_metric(partition, calls[0].metric_code):
+            return [None] * len(calls)
+        now_ns = partition.judged.stamp(self._store.clock.now_ns())
+        found = [self._running_total(partition, call, now_ns, is_folded=is_folded) for call in calls]
+        if not self._lease.is_valid:  # there was no `await`, so only the lease can have changed
+            self._check_lease()
+        return found
+
+    def _running_total(
+        self, partition: Partition, call: StoreRealtime, now_ns: int, *, is_folded: bool
+    ) -> RealtimeResult | None:
         if not is_folded and not self._store.folding.can_read_while_paused(partition, call.account_id):
-            return None
-        if not self._reads.knows_metric(partition, call.metric_code):
             return None
         billings = partition.judged.ledger.billings
         if billings.count and billings.rows_of(call.account_id):
             return None
-        now_ns = partition.judged.stamp(self._store.clock.now_ns())
         try:
             if partition.fold.state.spilled.files:
                 check_spilled_cells(partition.fold, call, now_ns, self._store.check_pages)
@@ -101,8 +122,6 @@ class ReadCalls:
             return None  # `answer` meets the same error, and handles it
         if answer is None:
             return None  # raw events have to be read
-        if not self._lease.is_valid:  # there was no `await`, so only the lease can have changed
-            self._check_lease()
         return answer if is_folded else msgspec.structs.replace(answer, as_of=partition.high_watermark)
 
     async def _compute(self, partition: Partition, call: Read) -> Message:

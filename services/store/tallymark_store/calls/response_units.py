@@ -15,6 +15,11 @@ def response_with_units(store: Store, call: m.Message, found: m.Message | None) 
     match found:
         case m.EntitlementResult() if isinstance(call, m.StoreEntitlement):
             found = replace(found, decimals=decimals_of(call.feature))
+        case m.EntitlementResults() if isinstance(call, m.StoreEntitlementEach):
+            if (decimals := decimals_of(call.feature)) is not None:
+                found = m.EntitlementResults(
+                    [one and replace(one, decimals=decimals) for one in found.results]
+                )
         case m.EntitlementsResult():
             features = {
                 code: replace(one, decimals=decimals_of(code)) for code, one in found.features.items()

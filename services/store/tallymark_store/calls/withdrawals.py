@@ -22,7 +22,7 @@ from tallymark_protocol.chunks.payload import (
     validate_payload,
 )
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason, UnavailableError
-from tallymark_protocol.messages import ChunkOutcome, StoreWithdraw, Withdrawn
+from tallymark_protocol.messages import ChunkOutcome, StoreWithdraw, StoreWithdrawOne, Withdrawn
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.engine.store import Store
 from tallymark_store.partition import judge, withdrawn_takes
@@ -55,8 +55,8 @@ class WithdrawalCalls:
         self._refused = WithdrawnCalls()
 
     @handles
-    async def answer(self, call: StoreWithdraw) -> Withdrawn:
-        """Void a chunk's events, if they were stored.
+    async def answer(self, call: StoreWithdraw | StoreWithdrawOne) -> Withdrawn:
+        """Void a chunk's events, or one of them, if they were stored.
 
         Raises:
             UnavailableError: this store doesn't lead the partition, or the chunk may still be stored. Retry.
@@ -66,13 +66,14 @@ class WithdrawalCalls:
         store, number = self._store, call.partition
         partition = store.leading(number)
         generation = store.generation(number)
-        done = await self._withdraw_payload(partition, np.frombuffer(call.payload, np.uint8))
+        only = call.position if isinstance(call, StoreWithdrawOne) else None
+        done = await self._withdraw_payload(partition, np.frombuffer(call.payload, np.uint8), only)
         if not done.voids:
             await store.wait_committed(partition, partition.log_end, generation)
         return done
 
-    async def _withdraw_payload(self, partition: Partition, payload: Bytes) -> Withdrawn:
-        """Void the stored events of a payload, which must have exactly one chunk."""
+    async def _withdraw_payload(self, partition: Partition, payload: Bytes, only: int | None) -> Withdrawn:
+        """Void the stored events of a payload, which must have exactly one chunk, or `only` one of them."""
         columns = np.zeros(COLUMNS, np.int64)
         status = validate_payload(payload, 0, len(payload), columns)
         if status != OK:
@@ -102,6 +103,9 @@ class WithdrawalCalls:
                 stored[at] = original
         for at in (at for one in usage for at in one.positions):
             stored.pop(at, None)
+        if only is not None:
+            stored = {at: event for at, event in stored.items() if at == only}
+            usage = [one for one in usage if only in one.positions]
         copies, missing, is_needed = self._make_copies(
             partition, {first + at: event for at, event in stored.items()}
         )
@@ -110,7 +114,8 @@ class WithdrawalCalls:
         if copies:
             await self._append_events(partition, copies)
         for one in usage:
-            is_needed |= (await self._withdraw_payload(partition, one.payload)).is_needed
+            position = None if only is None else one.positions.index(only)
+            is_needed |= (await self._withdraw_payload(partition, one.payload, position)).is_needed
         return Withdrawn(is_needed=is_needed)
 
     def _make_copies(self, partition: Partition, stored: dict[int, int]) -> tuple[list[Any], list[str], bool]:

@@ -7,8 +7,10 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from tallymark import LimitReachedError, internal
+from tallymark import AsyncClient, LimitReachedError, internal
+from tallymark.limits.merged_calls import partition_of_account, reserve_model_calls
 from tallymark_api import limits
+from tallymark_api.requests.plain import Merger, Plain, PlainRequest, Reader
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Routes
 from tallymark_api.requests.scopes import account_in_body, nothing
 from tallymark_api.routes.allowances.features import decimals_of
@@ -29,7 +31,7 @@ from tallymark_protocol.messages import (
     Outline,
 )
 from tallymark_protocol.periods.instants import rfc3339, to_ns
-from tallymark_protocol.permissions import Right, check_metrics
+from tallymark_protocol.permissions import Permissions, Right, check_metrics
 from tallymark_protocol.rules.model_calls import KINDS
 
 _Tokens = Annotated[int, Meta(gt=0, lt=2**32)]
@@ -110,12 +112,49 @@ _PERMIT = Permit((Right.INGEST,), account_in_body, lambda call: [grants_metric(c
 ROUTES = Routes()
 
 
+def _reserving_call(wanted: NewModelCall, covered: list[str] | None) -> ModelCallReserve:
+    fields = msgspec.structs.asdict(wanted) | {"account": values.account(wanted.account)}
+    return ModelCallReserve(**fields, covered=covered)
+
+
+def _answer(found: ModelCallReserved | LimitReachedError, decimals: int | None) -> ModelCallAnswer:
+    if isinstance(found, LimitReachedError):
+        return ModelCallAnswer(**msgspec.structs.asdict(refused_reservation(found, decimals)))
+    return ModelCallAnswer(
+        allowed=True,
+        left=values.shown_amount(found.left, decimals),
+        expires_at=rfc3339(found.expires_ns),
+        terms=found.terms,
+        additions=found.additions,
+        choices=found.choices,
+    )
+
+
+def _read_plain(context: ApiContext, reader: Reader, request: PlainRequest, _: Permissions) -> Merger | None:
+    asked = request.item = _reserving_call(reader.document(request.body, request.head.headers), None)
+    schema = context.metrics.known(grants_metric(asked.feature))
+    if schema is None or (partition := partition_of_account(context.client, asked.account)) is None:
+        return None
+    request.state = schema.decimals
+    return _reserve_each, context.client, partition
+
+
+async def _reserve_each(client: AsyncClient, requests: list[PlainRequest]) -> list[object]:
+    """Return the requests' documents as their results: a refusal by a limit is no error here."""
+    outcomes = await reserve_model_calls(client, [one.item for one in requests])
+    return [
+        _answer(found, request.state) if isinstance(found, ModelCallReserved | LimitReachedError) else found
+        for request, found in zip(requests, outcomes, strict=True)
+    ]
+
+
 @ROUTES.add(
     "POST",
     "/v1/model-calls",
     {200: ModelCallAnswer},
     _PERMIT,
     body=NewModelCall,
+    plain=Plain(_read_plain, lambda _context, _request, document: document),
     finishes=True,
     repeats=Repeats.BY_IDS,
 )
@@ -125,23 +164,13 @@ async def reserve_model_call(context: ApiContext, call: Call) -> Answer:
     If the provider answers with an error status, release the reservation with `/v1/reservations/settle`.
     """
     wanted: NewModelCall = call.document
-    fields = msgspec.structs.asdict(wanted) | {"account": values.account(wanted.account)}
-    asked = ModelCallReserve(**fields, covered=_covered(call))
+    asked = _reserving_call(wanted, _covered(call))
     decimals = await decimals_of(context, wanted.feature)
     try:
         found = await internal.call_new(context.client, asked, ModelCallReserved, limits.CALL_SECONDS)
     except LimitReachedError as error:
-        refusal = refused_reservation(error, decimals)
-        return Answer(200, ModelCallAnswer(**msgspec.structs.asdict(refusal)))
-    answer = ModelCallAnswer(
-        allowed=True,
-        left=values.shown_amount(found.left, decimals),
-        expires_at=rfc3339(found.expires_ns),
-        terms=found.terms,
-        additions=found.additions,
-        choices=found.choices,
-    )
-    return Answer(200, answer)
+        return Answer(200, _answer(error, decimals))
+    return Answer(200, _answer(found, decimals))
 
 
 @ROUTES.add(

@@ -2,16 +2,32 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from collections.abc import Awaitable
+from functools import partial
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta
 
-from tallymark import InvalidRequestError, LimitReachedError, Reason, internal
-from tallymark.limits.reservations import with_estimates
+from tallymark import (
+    AsyncClient,
+    Event,
+    Feature,
+    InvalidRequestError,
+    LimitReachedError,
+    MetricSchema,
+    Reason,
+    Receipt,
+    Taken,
+    internal,
+)
+from tallymark.limits.merged_calls import Outcomes, locate, store_settlements, take_each, take_events
+from tallymark.limits.reservations import held_or_refused, hold_event, with_estimates
 from tallymark.limits.take_calls import TakeRequest
+from tallymark.tracking import entries
 from tallymark_api import limits
 from tallymark_api.requests.event_bodies import keyed_digest
+from tallymark_api.requests.plain import Merger, Plain, PlainRequest, Reader, of_items
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Routes
 from tallymark_api.requests.scopes import account_in_body
 from tallymark_api.routes.allowances.features import decimals_of
@@ -22,9 +38,13 @@ from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.errors import NotFoundError
 from tallymark_protocol.limits import RESERVED_SECONDS_MAX
 from tallymark_protocol.periods.instants import to_ns
-from tallymark_protocol.permissions import Right
+from tallymark_protocol.permissions import Permissions, Right
 
 _VALUE = Meta(description="In units.", extra_json_schema={"type": ["number", "string"]})
+_NO_FEATURE: Final = Reason.NO_FEATURE  # looking up a member of an enum is slow
+_REPORT_OVERLOAD: Final = "report-overload"
+_reserve_each: Final = of_items(take_events)
+_settle_each: Final = of_items(store_settlements)
 
 
 class TakingEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -83,8 +103,45 @@ TAKING = Permit((Right.INGEST,), account_in_body, lambda call: [call.document.me
 ROUTES = Routes()
 
 
+def _take_request(wanted: TakingEvent, account: int | str, schema: MetricSchema, key: str) -> TakeRequest:
+    """Return a request's take. Without an id, it gets one if a repeated request can be known by its key."""
+    value = _number(wanted.value, schema.places)
+    timestamp = None if wanted.time is None else to_ns(wanted.time)
+    event_id = wanted.id or (f"take {keyed_digest(key, wanted).hex()}" if key else None)
+    return TakeRequest(account, wanted.metric, value, event_id, timestamp, wanted.properties)
+
+
+def _take_answer(found: Taken, schema: MetricSchema, feature: Feature | None) -> TakeAnswer:
+    if found.reason is _NO_FEATURE:
+        return take_answer(found, schema.places)
+    return take_answer(found, (schema.places or 0) + _rate_decimals(feature))
+
+
+def _read_take(context: ApiContext, reader: Reader, request: PlainRequest, _: Permissions) -> Merger | None:
+    wanted: TakingEvent = reader.document(request.body, request.head.headers)
+    account, metrics, client = values.account(wanted.account), context.metrics, context.client
+    schema, feature = request.state = metrics.known(wanted.metric), metrics.known_feature_of(wanted.metric)
+    if schema is None or feature is None or (at := locate(client, account)) is None:
+        return None
+    request.item = _take_request(wanted, account, schema, request.repeat_key)
+    return _take_each, client, at[1], _REPORT_OVERLOAD in request.header("prefer")
+
+
+def _take_each(
+    client: AsyncClient, requests: list[PlainRequest], reports_overload: bool
+) -> Awaitable[Outcomes[Taken]]:
+    return take_each(client, [one.item for one in requests], reports_overload=reports_overload)
+
+
 @ROUTES.add(
-    "POST", "/v1/take", {200: TakeAnswer}, TAKING, body=TakingEvent, finishes=True, repeats=Repeats.BY_IDS
+    "POST",
+    "/v1/take",
+    {200: TakeAnswer},
+    TAKING,
+    body=TakingEvent,
+    finishes=True,
+    plain=Plain(_read_take, lambda _, request, found: _take_answer(found, *request.state)),
+    repeats=Repeats.BY_IDS,
 )
 async def take(context: ApiContext, call: Call) -> Answer:
     """Store an event if enough is left.
@@ -93,26 +150,15 @@ async def take(context: ApiContext, call: Call) -> Answer:
     waits. With the header `Prefer: report-overload`, it gets 429 instead: repeat it with the same `id`.
     """
     wanted: TakingEvent = call.document
-    account = values.account(wanted.account)
-    value, decimals = await stored_value(context, wanted.metric, wanted.value)
-    timestamp = None if wanted.time is None else to_ns(wanted.time)
-    request = TakeRequest(
-        account, wanted.metric, value, wanted.id or _id_of(call), timestamp, wanted.properties
+    account, client = values.account(wanted.account), context.client
+    schema = await _schema_of(context, wanted.metric)
+    take_one = partial(
+        internal.take_one, client, _take_request(wanted, account, schema, call.repeat_key), None, None, None
     )
-    if "report-overload" in call.headers.get("Prefer", ""):
-        found = await internal.take_unless_overloaded(context.client, request)
-    else:
-        found = await internal.take_one(context.client, request, None, None)
-    if found.reason is not Reason.NO_FEATURE:
-        decimals = (decimals or 0) + await rate_decimals(context, wanted.metric)
-    return Answer(200, take_answer(found, decimals))
-
-
-def _id_of(call: Call) -> str | None:
-    """Return the id of an event without one, if a repeated request can be known by its key."""
-    if not call.repeat_key:
-        return None
-    return f"take {keyed_digest(call.repeat_key, call.document).hex()}"
+    reports_overload = _REPORT_OVERLOAD in call.headers.get("Prefer", "")
+    found = await (internal.unless_overloaded(client, take_one) if reports_overload else take_one())
+    feature = None if found.reason is _NO_FEATURE else await context.metrics.feature_of(wanted.metric)
+    return Answer(200, _take_answer(found, schema, feature))
 
 
 @ROUTES.add(
@@ -130,12 +176,41 @@ async def refund(context: ApiContext, call: Call) -> Answer:
     return Answer(200, RefundAnswer(found))
 
 
+def _reservation_event(wanted: NewReservation, account: int | str, decimals: int | None) -> Event:
+    amount = _number(wanted.amount, decimals)
+    return hold_event(
+        account, wanted.feature, amount, wanted.id, wanted.seconds, wanted.properties, wanted.attempt
+    )
+
+
+def _reservation_answer(found: Taken, feature: str, decimals: int | None) -> ReservationAnswer:
+    try:
+        held_or_refused(found, feature)
+    except LimitReachedError as error:
+        return refused_reservation(error, decimals)
+    left, expires_at = values.shown_amount(found.left, decimals), values.shown_instant(found.resets_at)
+    return ReservationAnswer(allowed=True, left=left, expires_at=expires_at)
+
+
+def _read_reservation(
+    context: ApiContext, reader: Reader, request: PlainRequest, _: Permissions
+) -> Merger | None:
+    wanted: NewReservation = reader.document(request.body, request.head.headers)
+    account, schema = values.account(wanted.account), context.metrics.known(grants_metric(wanted.feature))
+    if schema is None or (at := locate(context.client, account)) is None:
+        return None
+    request.item = _reservation_event(wanted, account, schema.decimals)
+    request.state = wanted.feature, schema.decimals
+    return _reserve_each, context.client, at[1]
+
+
 @ROUTES.add(
     "POST",
     "/v1/reservations",
     {200: ReservationAnswer},
     Permit((Right.INGEST,), account_in_body, lambda call: [grants_metric(call.document.feature)]),
     body=NewReservation,
+    plain=Plain(_read_reservation, lambda _, request, found: _reservation_answer(found, *request.state)),
     finishes=True,
     repeats=Repeats.BY_IDS,
 )
@@ -147,20 +222,8 @@ async def reserve(context: ApiContext, call: Call) -> Answer:
     wanted: NewReservation = call.document
     account = values.account(wanted.account)
     decimals = await decimals_of(context, wanted.feature)
-    try:
-        found = await context.client.hold(
-            account,
-            wanted.feature,
-            _number(wanted.amount, decimals),
-            id=wanted.id,
-            seconds=wanted.seconds,
-            properties=wanted.properties,
-            attempt=wanted.attempt,
-        )
-    except LimitReachedError as error:
-        return Answer(200, refused_reservation(error, decimals))
-    left, expires_at = values.shown_amount(found.left, decimals), values.shown_instant(found.resets_at)
-    return Answer(200, ReservationAnswer(allowed=True, left=left, expires_at=expires_at))
+    (found,) = await context.client.take_all([_reservation_event(wanted, account, decimals)])
+    return Answer(200, _reservation_answer(found, wanted.feature, decimals))
 
 
 def refused_reservation(error: LimitReachedError, decimals: int | None) -> ReservationAnswer:
@@ -176,6 +239,42 @@ def refused_reservation(error: LimitReachedError, decimals: int | None) -> Reser
     )
 
 
+def _settlement(
+    context: ApiContext, wanted: Settlement, account: int | str, used: dict[str, int]
+) -> entries.Settlement:
+    """Return a request's settlement, given its usage as scaled integers."""
+    time = None if context.has_test_clock and values.is_own_time(wanted.time) else wanted.time
+    if strange := sorted(set(wanted.estimated) - used.keys()):
+        raise InvalidRequestError(f"estimated names {strange[0]!r:.80}, which used lacks")
+    usage = with_estimates(used, wanted.estimated, wanted.properties)
+    time_ns = None if time is None else to_ns(time)
+    settlement = internal.settlement_of(context.client, account, wanted.feature, wanted.id, usage, time_ns)
+    if values.is_own_time(time):  # the settlement has waited in a client's queue since that time
+        return msgspec.structs.replace(settlement, tracked_ns=time_ns)
+    return settlement
+
+
+def _read_settlement(
+    context: ApiContext, reader: Reader, request: PlainRequest, _: Permissions
+) -> Merger | None:
+    wanted: Settlement = reader.document(request.body, request.head.headers)
+    account, used = values.account(wanted.account), {}
+    for metric, value in wanted.used.items():
+        if (schema := context.metrics.known(metric)) is None:
+            return None
+        used[metric] = _number(value, schema.places)
+    if not used or (at := locate(context.client, account)) is None:
+        return None
+    request.item = _settlement(context, wanted, account, used)
+    return _settle_each, context.client, at[1]
+
+
+def _answer_settlement(context: ApiContext, request: PlainRequest, receipt: Receipt) -> object:
+    if receipt.ok:
+        return None
+    return partial(internal.end_settlement, context.client, request.item, receipt, limits.CALL_SECONDS)
+
+
 @ROUTES.add(
     "POST",
     "/v1/reservations/settle",
@@ -186,6 +285,7 @@ def refused_reservation(error: LimitReachedError, decimals: int | None) -> Reser
         lambda call: [grants_metric(call.document.feature), *call.document.used],
     ),
     body=Settlement,
+    plain=Plain(_read_settlement, _answer_settlement),
     finishes=True,
     repeats=Repeats.BY_IDS,
 )
@@ -201,29 +301,31 @@ async def settle(context: ApiContext, call: Call) -> Answer:
         await context.client.release(account, wanted.feature, wanted.id)
         return Answer(204)
     used = {metric: (await stored_value(context, metric, value))[0] for metric, value in wanted.used.items()}
-    time = None if context.has_test_clock and values.is_own_time(wanted.time) else wanted.time
-    if strange := sorted(set(wanted.estimated) - used.keys()):
-        raise InvalidRequestError(f"estimated names {strange[0]!r:.80}, which used lacks")
-    usage = with_estimates(used, wanted.estimated, wanted.properties)
-    time_ns = None if time is None else to_ns(time)
-    settlement = internal.settlement_of(context.client, account, wanted.feature, wanted.id, usage, time_ns)
-    if values.is_own_time(time):  # the settlement has waited in a client's queue since that time
-        settlement = msgspec.structs.replace(settlement, tracked_ns=time_ns)
-    await internal.queue_errand(context.client, settlement, limits.CALL_SECONDS)
+    await internal.queue_errand(
+        context.client, _settlement(context, wanted, account, used), limits.CALL_SECONDS
+    )
     return Answer(204)
 
 
 async def stored_value(context: ApiContext, metric: str, given: Any) -> tuple[int, int | None]:
     """Return an event's value as the log has it, and the metric's decimals."""
+    schema = await _schema_of(context, metric)
+    return _number(given, schema.places), schema.places
+
+
+async def _schema_of(context: ApiContext, metric: str) -> MetricSchema:
     schema = await context.metrics.lookup(metric)
     if schema is None:
         raise NotFoundError(f"no metric has the code {metric!r:.80}")
-    return _number(given, schema.places), schema.places
+    return schema
 
 
 async def rate_decimals(context: ApiContext, metric: str) -> int:
     """Return how many more decimals than a metric's values the amounts of its feature have."""
-    feature = await context.metrics.feature_of(metric)
+    return _rate_decimals(await context.metrics.feature_of(metric))
+
+
+def _rate_decimals(feature: Feature | None) -> int:
     return 0 if feature is None or feature.unit is None else feature.unit.decimals
 
 

@@ -16,17 +16,21 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from tallymark import Event, IngestError, Reason, Receipt, internal
+from tallymark import AsyncClient, Event, IngestError, Reason, Receipt, internal
+from tallymark.limits.merged_calls import locate, needs_separate_calls
 from tallymark_api import limits
 from tallymark_api.requests.event_bodies import (
     LINES,
     DerivedIds,
     check_count,
     cloud_events_of,
+    derived_id,
     events_of,
     has_cloud_lines,
+    one_event_of,
 )
 from tallymark_api.requests.json_arrays import PIECE_BYTES, json_pieces, line_pieces
+from tallymark_api.requests.plain import Merger, Plain, PlainRequest
 from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Repeats, Route
 from tallymark_documents import values
 from tallymark_documents.cloud_events import BATCH, ONE, CloudEvent, check, usage_of
@@ -41,14 +45,25 @@ from tallymark_documents.problems import (
 )
 from tallymark_documents.usage import NewEvent, Stored
 from tallymark_framing.turns import Turns, in_steps
-from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.errors import InvalidRequestError, TallymarkError
+from tallymark_protocol.metric_kinds import is_internal
 from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_protocol.periods.instants import SECOND_NS
-from tallymark_protocol.permissions import EVERYTHING, Right, ingest_refusals, rights_to_store
+from tallymark_protocol.permissions import (
+    EVERYTHING,
+    Permissions,
+    Right,
+    check_right,
+    ingest_refusals,
+    right_to_store,
+    rights_to_store,
+)
 from tallymark_runtime.http.request import untrimmed
 
 _ABSENT: Final = values.ABSENT
 _COUNT: Final = AggType.COUNT  # looking up a member of an enum is slow
+_JSON: Final = "application/json"
+_PLAIN_TYPES: Final = frozenset({_JSON, f"{_JSON}; charset=utf-8", f"{_JSON}; charset=UTF-8"})
 _TOGETHER: Final = 5_000  # events that go to the cluster in one call
 SENDERS: Final = (Right.INGEST, Right.MANAGE, Right.CREDIT)  # one of them is needed to store any event
 
@@ -85,9 +100,7 @@ async def store(context: ApiContext, call: Call) -> Answer:
         window_s = topology.dedup_window_ns // SECOND_NS
         return Answer(200, Stored(0, 0, dedup_window_seconds=window_s, cluster=topology.cluster))
     stored, duplicates, refused = await store_events(context, call, call.document)
-    if call.repeat_key:  # the answer is that to the first attempt, which may have stored them
-        stored, duplicates = stored + duplicates, 0
-    return _answer(stored, duplicates, refused, call.document.counted)
+    return Answer(200, _document(stored, duplicates, refused, call.document.counted, call.repeat_key))
 
 
 async def store_events(
@@ -234,7 +247,7 @@ class Reader:
                 )
             else:
                 positions.append(before + index)
-                if item.value is not _ABSENT and schema.agg_type is _COUNT and item.value != 1:
+                if item.value is not _ABSENT and _ignores_value(item, schema):
                     self.counted = code
         self._before += last + 1
         check_count(self._before)
@@ -354,15 +367,22 @@ def _refused(receipt: Receipt, positions: list[int], events: list[Event]) -> lis
     ]
 
 
-def _answer(stored: int, duplicates: int, refused: list[RefusedEvent], counted: str = "") -> Answer:
+def _ignores_value(item: NewEvent, schema: MetricSchema) -> bool:
+    return schema.agg_type is _COUNT and item.value != 1
+
+
+def _document(stored: int, duplicates: int, refused: list[RefusedEvent], counted: str, key: str) -> Stored:
+    """Return the answer to a request. Raises ProblemError if events are refused."""
+    if key:  # the answer is that to the first attempt, which may have stored them
+        stored, duplicates = stored + duplicates, 0
     if not refused:
         if not counted:
-            return Answer(200, Stored(stored, duplicates))
+            return Stored(stored, duplicates)
         note = (
             f"{counted} counts events and ignores their values: to add values up, use a metric with the "
             "aggregation sum"
         )
-        return Answer(200, Stored(stored, duplicates, note))
+        return Stored(stored, duplicates, note)
     refused.sort(key=lambda item: item.index)
     raise ProblemError(
         Problem(
@@ -398,6 +418,64 @@ def _open(error: IngestError, *, repeats_safely: bool, is_begun: bool) -> Proble
     return Problem(title=TITLES[status], status=status, code=found.code, detail=f"{found.detail}; {advice}")
 
 
+# ---------------------------------------------------------------- one event in a batch
+
+
+def _read_plain(
+    context: ApiContext, _: object, request: PlainRequest, permissions: Permissions
+) -> Merger | None:
+    """Read a body that is one event of usage. The audit log lists no such event."""
+    if request.head.headers.get("Content-Type", _JSON) not in _PLAIN_TYPES:
+        return None
+    item = one_event_of(request.body)
+    if is_internal(item.metric) or (schema := context.metrics.known(item.metric)) is None:
+        return None
+    check_right(permissions, right_to_store(item.metric))
+    if context.has_test_clock:
+        item = _without_own_time(item)
+    key = request.repeat_key
+    identifier = item.id if item.id is not _ABSENT else derived_id(key, item) if key else None
+    event = request.item = event_of(item, schema, identifier)
+    request.state = item.metric if item.value is not _ABSENT and _ignores_value(item, schema) else ""
+    return (
+        None
+        if (at := locate(context.client, event.account_id)) is None
+        else (_store_each, context.client, at[1])
+    )
+
+
+async def _store_each(client: AsyncClient, requests: list[PlainRequest]) -> list[object]:
+    """Do as `store_events` does for each request's event, in one call."""
+    events = [one.item for one in requests]
+    failure = None
+    try:
+        receipt = await client.ingest(events)
+    except IngestError as error:
+        receipt, failure = error.receipt, error
+    except TallymarkError:  # the chunk wasn't sent
+        return [None] * len(events)
+    found: list[object] = [(1, 0, [])] * len(events)
+    if failure is None and receipt.n_stored == len(events):
+        return found
+    for duplicate in receipt.duplicates:
+        found[duplicate.index] = 0, 1, []
+    for refused in _refused(receipt, list(range(len(events))), events):
+        found[refused.index] = 0, 0, [msgspec.structs.replace(refused, index=0)]
+    if failure is not None:
+        is_separated = needs_separate_calls(failure, receipt)
+        for index in (*receipt.unknown, *receipt.not_stored):
+            can_repeat = bool(requests[index].repeat_key or events[index].id)
+            problem = _open(failure, repeats_safely=can_repeat, is_begun=False)
+            found[index] = None if is_separated else ProblemError(problem)
+    for index in internal.unsent_indexes(receipt):
+        found[index] = None
+    return found
+
+
+def _answer_plain(_: ApiContext, request: PlainRequest, found: tuple[int, int, list[RefusedEvent]]) -> Stored:
+    return _document(*found, request.state, request.repeat_key)
+
+
 async def store_cloud_events(context: ApiContext, call: Call) -> Answer:
     """Store events as `store` does; the function's name is that of the operation in the API's description."""
     return await store(context, call)
@@ -416,6 +494,7 @@ _STORING: Final = Route(
     values_max=limits.BODY_VALUES_MAX,
     takes_bytes=True,
     finishes=True,
+    plain=Plain(_read_plain, _answer_plain),
     repeats=Repeats.BY_IDS,
     description=(
         "The body is one event, an array, or one event per line (`application/x-ndjson`). 200: every event "
@@ -433,6 +512,7 @@ ROUTES = [
         path="/v1/cloudevents",
         summary="Store CloudEvents",
         handler=store_cloud_events,
+        plain=None,
         body=list[CloudEvent],
         media=BATCH,
         description="An alias of `POST /v1/events`. `subject` is the account, and each metric's `source` "

@@ -10,9 +10,11 @@ import msgspec
 from msgspec import Meta
 
 from tallymark import InvalidRequestError, NotFoundError
+from tallymark.limits.merged_calls import locate, running_totals
 from tallymark_api import limits
 from tallymark_api.requests.large_responses import with_rows
 from tallymark_api.requests.periods import billed_period
+from tallymark_api.requests.plain import Merger, Plain, PlainRequest, Reader, of_items
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
 from tallymark_api.requests.scopes import asked_account, asked_accounts, metric_in_query
 from tallymark_documents import values
@@ -22,7 +24,8 @@ from tallymark_documents.totals import usage_document, usage_row
 from tallymark_documents.usage import Usage
 from tallymark_documents.values import shown_group
 from tallymark_protocol.periods.instants import from_ns
-from tallymark_protocol.permissions import Right
+from tallymark_protocol.permissions import Permissions, Right
+from tallymark_runtime.http.request import query_of
 
 _AHEAD: Final = dt.timedelta(days=3)  # no event is timed so far ahead, by the clocks of any time zone
 _CURRENT: Final = period_of(PeriodParams())
@@ -43,6 +46,19 @@ class UsageParams(PeriodParams, frozen=True, kw_only=True):
 
 
 ROUTES = Routes()
+_ask_each: Final = of_items(running_totals)
+
+
+def _read_plain(context: ApiContext, reader: Reader, request: PlainRequest, _: Permissions) -> Merger | None:
+    """Read a request for an account's running total, without further parameters."""
+    query = query_of(request.query)
+    params, _filters = reader.params(query)
+    if len(query) != 2 or params.account is None:
+        return None
+    if (at := locate(context.client, values.account(params.account))) is None:
+        return None
+    request.item, request.state = at[0], (params.metric, params.account)
+    return _ask_each, context.client, at[1], params.metric
 
 
 @ROUTES.add(
@@ -53,6 +69,7 @@ ROUTES = Routes()
     params=UsageParams,
     is_short=lambda call: not call.params.by and not call.params.group_by,
     has_filters=True,
+    plain=Plain(_read_plain, lambda _, request, found: usage_document(found, *request.state)),
 )
 async def usage(context: ApiContext, call: Call) -> Answer:
     """Read usage.

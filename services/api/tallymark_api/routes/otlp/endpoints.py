@@ -10,15 +10,13 @@ from functools import partial
 from typing import Final
 
 from tallymark_api import limits
-from tallymark_api.otlp.messages import JSON, METRICS, TRACES, Signal, media_of
+from tallymark_api.otlp.messages import JSON, METRICS, PREFIX, TRACES, Signal, media_of
 from tallymark_api.otlp.points import counted
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Reading, Repeats, Route
 from tallymark_api.routes.metering.events import SENDERS, store_events
 from tallymark_api.routes.otlp.usage import Usage, UsageReader, warning_of_repeats
 from tallymark_documents.problems import problem
 from tallymark_framing.turns import in_steps
-
-PREFIX: Final = "/otlp/"
 
 
 async def _read(signal: Signal, context: ApiContext, call: Call) -> Reading:
