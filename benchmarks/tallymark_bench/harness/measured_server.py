@@ -38,17 +38,22 @@ class Target:
         self.own_memory_bytes_max = 0
         self._checkout = checkout
 
+    def environment(self) -> dict[str, str]:
+        """Return the environment in which `TALLYMARK` runs this server's code, with its settings."""
+        environment = environment_with(self.settings)
+        if self._checkout is not None:
+            root = self._checkout.resolve()
+            packages = [*root.glob("libs/*"), *root.glob("services/*")]
+            environment["PYTHONPATH"] = os.pathsep.join(map(str, packages))
+        return environment
+
     def start(self, port: int = 0) -> None:
         """Start the process, by default on a free port, and wait until it serves.
 
         Raises:
             RuntimeError: the server ended before it served.
         """
-        environment = environment_with(self.settings)
-        if self._checkout is not None:
-            root = self._checkout.resolve()
-            packages = [*root.glob("libs/*"), *root.glob("services/*")]
-            environment["PYTHONPATH"] = os.pathsep.join(map(str, packages))
+        environment = self.environment()
         command = [*TALLYMARK, "dev", "--port", str(port), "--data-dir", str(self.data_dir)]
         begun = time.perf_counter()
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment)

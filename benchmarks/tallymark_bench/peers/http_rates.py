@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import click
 import msgspec
 
-from tallymark import AsyncClient, Draw, Feature, MetricSchema
+from tallymark import AsyncClient, Draw, Event, Feature, MetricSchema
 from tallymark_bench.harness import measured_server
 from tallymark_bench.harness.server_readings import free_port
 from tallymark_bench.peers.private_server import private_folder, private_server
@@ -23,7 +23,7 @@ from tallymark_protocol.definitions.features import grant_event
 
 CONNECTIONS: Final = 64
 _ROUNDS: Final = 3
-_ACCOUNTS: Final = 1_000
+ACCOUNTS: Final = 1_000
 _SCRIPT: Final = """
 local requests, count = {{}}, 0
 function init()
@@ -51,7 +51,7 @@ class HttpLoad(NamedTuple):
     body: str = ""
     connections: int = CONNECTIONS
     keeps_alive: bool = True
-    accounts: int = _ACCOUNTS
+    accounts: int = ACCOUNTS
     names_account: bool = False  # in a header, as a proxy does
 
 
@@ -110,14 +110,15 @@ async def drive(address: str, load: HttpLoad, key: str, seconds: float, folder: 
     return rate_in(report.decode())
 
 
-async def prepare(address: str) -> str:
-    """Create the metrics and grants of the loads, and require keys. Return the key of the loads."""
+async def prepare(address: str, grants: Sequence[Event] = ()) -> str:
+    """Create the loads' metrics and grants, and further `grants`. Require keys, and return one."""
     async with AsyncClient([address]) as client:
         for code in ("plain", "calls"):
             await client.metrics.create(MetricSchema(code=code))
         await client.features.create(Feature(code="calls", draws=[Draw("calls")]))
-        accounts = range(1, _ACCOUNTS + 1)
+        accounts = range(1, ACCOUNTS + 1)
         await client.ingest([grant_event(account, "calls", 10**12, id="plan") for account in accounts])
+        await client.ingest(grants)
         admin = (await client.keys.create("admin", ["admin"])).secret
     async with AsyncClient([address], key=admin) as client:
         key = (await client.keys.create("bench", ["ingest", "read"])).secret
