@@ -134,6 +134,17 @@ def greeds(credential):
     def in_messages(more):
         return lambda: messages(more())
 
+    def plain_requests():
+        """Return requests that go into batches, some with heads that never repeat."""
+        account, header = f"Tallymark-Account: {ACCOUNT}", f"X-Unlisted: {time.monotonic_ns()}"
+        return 20 * (
+            whole("POST /v1/take", credential, one)
+            + whole("POST /v1/events", credential, one, header)
+            + head(f"GET /v1/entitlements?account={ACCOUNT}&feature=api", credential)
+            + head(f"GET /v1/usage?account={ACCOUNT}&metric=calls", credential)
+            + head("GET /v1/gate/calls", credential, account)
+        )
+
     def batch():
         return gzip.compress(json.dumps([{"account": ACCOUNT, "metric": "calls"}] * 20_000).encode())
 
@@ -160,6 +171,7 @@ def greeds(credential):
         "HTTP events": lambda: Greed(
             "api", 1_500, b"", forever(whole("POST /v1/events", credential, one) * 100)
         ),
+        "HTTP plain requests": lambda: Greed("api", 1_500, b"", plain_requests),
         "HTTP batches": lambda: Greed(
             "api", 200, b"", forever(whole("POST /v1/events", credential, batch(), gzipped))
         ),
