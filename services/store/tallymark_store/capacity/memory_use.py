@@ -141,7 +141,7 @@ def _bill_bytes_by_kind(fold: Fold) -> dict[str, int]:
 def _ledger_bytes_by_kind(ledger: Ledger) -> dict[str, int]:
     kinds = {
         "billing_days": ledger.billings.memory_bytes,
-        "subscriptions": ledger.subscriptions.memory_bytes,
+        "subscriptions": ledger.subscriptions.memory_bytes + ledger.subscriptions.long_histories.memory_bytes,
         "caps": ledger.account_caps.memory_bytes,
         "reservations": ledger.reservations.memory_bytes,
         "ledger_notes": _NOTE_BYTES * len(ledger.notes) + ledger.marks.memory_bytes,

@@ -354,6 +354,7 @@ class LedgerState:
                     record.uid,
                     bool(record.feature.draws),
                     self.windows(account, feature_index).plan_window,
+                    (self.billings.months_of(account).billings, record.zone),
                     partial(self._default_before, account, feature_index, [*found.values()]),
                 )
                 found |= prorated_grants(

@@ -60,6 +60,7 @@ from tallymark_store.ledger.rules.phases import (
     Phase,
     Timeline,
     Timelines,
+    count_before,
     phase_at,
     phase_settings,
     phases_from,
@@ -424,7 +425,7 @@ class Schedule:
         """Return how new facts change a group's timeline; None if they only repeat an earlier call."""
         old, known = self.timeline(group), self._known_facts(group)
         from_ns = min([self.now_ns, *(fact.announced_ns for fact in new)])
-        derivation = Derivation([*known, *new], context, old, min(from_ns, derived_ns))
+        derivation = Derivation(known, new, context, old, min(from_ns, derived_ns))
         derivation.run_until(self.now_ns)
         before = derivation.scheduled()
         derivation.run_until(self.now_ns + 1)
@@ -438,7 +439,8 @@ class Schedule:
         timeline = (
             derivation.phases if self.has_terms else to_legacy_timeline(derivation.phases, [*known, *new])
         )
-        same = _common_prefix_length(old, timeline)
+        copied = count_before(old, min(from_ns, derived_ns)) if self.has_terms else 0
+        same = copied + _common_prefix_length(old[copied:], timeline[copied:])
         if same == len(old) == len(timeline):
             is_scheduled = any(one not in before for one in after) or any(one not in after for one in before)
             # A backdated fact is stored even if it changes nothing, because it may matter once an earlier

@@ -1,5 +1,6 @@
 """The rules of subscriptions and allowances, as pure functions that know nothing of the log or its tables.
 
+- `bookmarks`: lets the other rules go on from where they were before an account's last change.
 - `facts`: the dated facts that calls state about a subscription.
 - `timelines`: derives the `phases` of a subscription from its facts.
 - `terms`: the months and years that count from an anchor.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from tallymark_protocol.periods.boundaries import Period
+from tallymark_store.ledger.rules.bookmarks import span_of
 from tallymark_store.ledger.rules.phases import (
     NO_PLAN,
     Timeline,
@@ -18,8 +19,7 @@ from tallymark_store.ledger.rules.terms import (
     MONTH,
     Calendar,
     Periods,
-    paid_phases,
-    periods_of,
+    paid_subscription,
     window_with_remainder,
     with_phase_cycle,
 )
@@ -36,9 +36,11 @@ class PlanMonth(NamedTuple):
 
 def plan_month(timeline: Timeline, calendar: Calendar, now_ns: int) -> PlanMonth | None:
     """Return the subscription's month at `now_ns`; None if caps can count in the billing month instead."""
-    phases = phases_before(timeline, now_ns + 1)
-    if not any(phase.anchor_ns or phase.trial_starts_ns or phase.is_contract_end for phase in timeline):
+    if not span_of(
+        timeline, plan_month, lambda one: one.anchor_ns or one.trial_starts_ns or one.is_contract_end
+    ):
         return None
+    phases = phases_before(timeline, now_ns + 1)
     if (phase := phases[-1]).trial_starts_ns:
         trial = Period(phase.trial_starts_ns, phase.trial_ends_ns)
         month = window_with_remainder(
@@ -67,7 +69,7 @@ def budget_month(
     if (phase := phase_at(timeline, now_ns) or NO_PLAN).trial_starts_ns:
         end_ns = min(end_ns, phase.trial_ends_ns)
     else:
-        paid_ns = paid_phases(timeline, now_ns)[0].start_ns
+        paid_ns = paid_subscription(timeline, now_ns).since_ns
         if (phase_at(timeline, paid_ns - 1) or NO_PLAN).trial_starts_ns:
             start_ns = max(start_ns, paid_ns)
     return month._replace(period=Period(start_ns, end_ns))
@@ -93,9 +95,9 @@ def _invoiced_timeline(timelines: Timelines, plans: Plans, uid: int, now_ns: int
 
 
 def _paid_month(timeline: Timeline, calendar: Calendar, now_ns: int) -> Period:
-    paid = paid_phases(timeline, now_ns)
-    months = periods_of(paid, calendar, MONTH)
+    paid = paid_subscription(timeline, now_ns)
+    months = paid.periods(calendar, MONTH)
     end = next((phase for phase in phases_from(timeline, now_ns) if not phase.plan), None)
     if end is None or not end.is_contract_end:
         return months.at(now_ns)
-    return window_with_remainder(months, now_ns, Period(paid[0].start_ns, end.start_ns))
+    return window_with_remainder(months, now_ns, Period(paid.since_ns, end.start_ns))

@@ -19,7 +19,8 @@ from tallymark_protocol.definitions.features import EVERY_ADD_ON, UNLIMITED
 from tallymark_protocol.periods.anchors import Anchor
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
-from tallymark_store.ledger.rules.phases import Timeline, phases_from
+from tallymark_store.ledger.rules.bookmarks import span_of
+from tallymark_store.ledger.rules.phases import Phase, Timeline, count_before
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, Plans
 from tallymark_store.ledger.rules.rollover import FOREVER, Carried, total, unexpired_rollover
 
@@ -83,11 +84,15 @@ def reordered_since_ns(timeline: Timeline, plans: Plans, change_ns: int) -> int:
     A cancellation in December makes the whole year the last window, so May's usage may draw on the plan in
     place of credits. Return TIME_END_NS if the subscription had no yearly allowance.
     """
-    since_ns = change_ns - _YEARLY_WINDOW_NS
-    for phase in phases_from(timeline, since_ns):
+
+    def is_yearly(phase: Phase) -> bool:
         allowances = plans[phase.plan, phase.version].allowances | phase.overrides if phase.plan else {}
-        if any(one.every == "year" for one in allowances.values()):
-            return max(phase.start_ns, since_ns)
+        return any(one.every == "year" for one in allowances.values())
+
+    since_ns, yearly = change_ns - _YEARLY_WINDOW_NS, span_of(timeline, reordered_since_ns, is_yearly)
+    for at in range(max(count_before(timeline, since_ns + 1) - 1, yearly.start), yearly.stop):
+        if is_yearly(timeline[at]):
+            return max(timeline[at].start_ns, since_ns)
     return TIME_END_NS
 
 

@@ -11,6 +11,7 @@ import msgspec
 
 from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.model import Allowance, Term
+from tallymark_store.ledger.rules.bookmarks import span_of
 
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 
@@ -129,9 +130,14 @@ def phase_at(timeline: Timeline, time_ns: int) -> Phase | None:
     return timeline[count - 1] if count else None
 
 
+def count_before(timeline: Timeline, time_ns: int) -> int:
+    """Return the number of phases that start before an instant."""
+    return bisect_right(timeline, time_ns - 1, key=_start_of)
+
+
 def phases_before(timeline: Timeline, time_ns: int) -> Timeline:
     """Return the phases that start before an instant."""
-    return timeline[: bisect_right(timeline, time_ns - 1, key=_start_of)]
+    return timeline[: count_before(timeline, time_ns)]
 
 
 def phases_from(timeline: Timeline, time_ns: int) -> Timeline:
@@ -159,14 +165,20 @@ def phase_settings(phase: Phase) -> tuple[object, ...]:
 
 def has_proration(timeline: Timeline) -> bool:
     """Return whether any change of a timeline is prorated, even a change of a suspended subscription."""
-    return any(phase.prorated or (phase.suspended and has_proration([phase.suspended])) for phase in timeline)
+    return bool(span_of(timeline, _is_prorated, _is_prorated))
+
+
+def _is_prorated(phase: Phase) -> bool:
+    return bool(phase.prorated) or (phase.suspended is not None and _is_prorated(phase.suspended))
 
 
 def plan_started_ns(timeline: Timeline, phase: Phase) -> int:
     """Return since when an account has been on a phase's plan without a break. A pause is no break."""
-    since_ns = phase.start_ns
-    for earlier in reversed(phases_before(timeline, phase.start_ns)):
-        if (earlier.subscriptions() or [NO_PLAN])[0].plan != phase.plan:
-            break
-        since_ns = earlier.start_ns
-    return since_ns
+    count = count_before(timeline, phase.start_ns)
+    others = span_of(
+        timeline,
+        (plan_started_ns, phase.plan),
+        lambda one: (one.subscriptions() or [NO_PLAN])[0].plan != phase.plan,
+        count,
+    )
+    return timeline[others.stop].start_ns if others.stop < count else phase.start_ns

@@ -12,7 +12,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from itertools import takewhile
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple
 
 from tallymark_protocol import limits
@@ -20,6 +20,7 @@ from tallymark_protocol.definitions.features import EVERY, EVERY_ADD_ON, EVERY_P
 from tallymark_protocol.model import Every, Rollover
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger.rules.bookmarks import resumed
 from tallymark_store.ledger.rules.phases import Phase, PlanVersion, Timeline, Timelines
 from tallymark_store.ledger.rules.rollover import (
     Carried,
@@ -35,6 +36,7 @@ Plans = Mapping[tuple[str, int], PlanVersion]
 LENGTHS: Final[Mapping[Every | None, int]] = {"month": MONTH, "year": YEAR}
 
 _start_of: Final = itemgetter(0)
+_rollover_of: Final = attrgetter("included.rollover")
 # The core's code for how often a grant resets. The code of a plan grant has EVERY_PLAN added.
 EVERY_CODES: Final = {every: code for code, every in enumerate((None, *EVERY))}
 _FIRST_KEY: Final = -2  # plan grants' keys count down from here, because -1 is the default allowance
@@ -200,7 +202,7 @@ class PlanGrant(NamedTuple):
     @property
     def rolls_over(self) -> bool:
         """Whether any step of this grant, or the grant that it resumes, has a rollover."""
-        return self.resumes_rollover or any(step.included.rollover is not None for step in self.steps)
+        return self.resumes_rollover or any(map(_rollover_of, self.steps))
 
     @property
     def window_months(self) -> int:
@@ -242,18 +244,38 @@ class PlanGrant(NamedTuple):
         )
 
 
+class _GrantsSoFar(NamedTuple):
+    """What `grants_of_group` has found after some phases."""
+
+    found: Sequence[PlanGrant] = ()
+    last: PlanStep | None = None  # of the last phase
+    suspended: PlanGrant | None = None
+    follows_trial: bool = False  # whether the last phase is a trial that includes the feature
+    # The monthly cycles of the paid subscription, tracked even while its plan lacks the feature.
+    months: Sequence[Cycle] = ()
+
+
 def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, terms_ns: int) -> list[PlanGrant]:
     """Return the grants of the feature with a uid that are derived from one timeline, not yet prorated.
 
     `terms_ns` is when rules version 13 began.
     """
-    found: list[PlanGrant] = []
-    last: PlanStep | None = None  # of the previous phase
-    suspended: PlanGrant | None = None
-    follows_trial = False  # whether the previous phase was a trial that included the feature
-    # The monthly cycles of the paid subscription, tracked even while its plan lacks the feature.
-    months: Sequence[Cycle] = ()
-    for phase in timeline:
+
+    def advance(before: _GrantsSoFar, start: int, end: int) -> _GrantsSoFar:
+        return _grants_after(before, group, timeline[start:end], plans, uid, terms_ns)
+
+    key = grants_of_group, group, uid, terms_ns
+    return _with_resumed_ends(resumed(timeline, key, _GrantsSoFar(), advance).found)
+
+
+def _grants_after(
+    before: _GrantsSoFar, group: str, phases: Timeline, plans: Plans, uid: int, terms_ns: int
+) -> _GrantsSoFar:
+    """Return the grants after some more phases."""
+    (_, last, suspended, follows_trial, months), found = before, [*before.found]
+    if last is not None:  # `_extend_over_phase` adds steps in place
+        found[-1] = found[-1]._replace(steps=[*found[-1].steps])
+    for phase in phases:
         step = _step_of(phase, plans, uid)
         if last is not None and step is not None:
             step = _with_trial_windows(step, last, plans, uid)
@@ -279,10 +301,10 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, term
             found[position], suspended = _expire_grant(suspended, phase, terms_ns), None
         months = () if phase.paid is None else with_phase_cycle(months, phase.paid, MONTH)
         last, follows_trial = step, step is not None and bool(phase.trial_starts_ns)
-    return _with_resumed_ends(found)
+    return _GrantsSoFar(found, last, suspended, follows_trial, months)
 
 
-def _with_resumed_ends(grants: list[PlanGrant]) -> list[PlanGrant]:
+def _with_resumed_ends(grants: Sequence[PlanGrant]) -> list[PlanGrant]:
     """Copy the cycles, fixed term and `lost_ns` of each resuming grant to the grant that it resumes."""
     resuming: dict[int, PlanGrant] = {}  # by the key of the grant that it resumes
     found = []

@@ -24,9 +24,10 @@ from tallymark_protocol.definitions.features import UNLIMITED, replaces_default
 from tallymark_protocol.model import Every
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger.rules.bookmarks import resumed, span_of
 from tallymark_store.ledger.rules.downgrades import RESETS_PER_CENTURY
 from tallymark_store.ledger.rules.legacy_proration import with_stored_amounts
-from tallymark_store.ledger.rules.phases import PaidTime, Phase, Timeline, phases_before, phases_from
+from tallymark_store.ledger.rules.phases import PaidTime, Phase, Timeline, count_before, phases_from
 from tallymark_store.ledger.rules.plan_grants import (
     Included,
     PlanGrant,
@@ -44,6 +45,7 @@ class ProrationContext(NamedTuple):
     uid: int  # of the feature
     is_metered: bool  # False: the amount is a number such as seats, which no plan prorates
     window_at: Callable[[PlanGrant, int], Period]
+    calendar: object  # differs if `window_at` may return other windows for the same grant
     # Returns the default allowance at an instant, unless a plan or a grant had replaced it just before.
     default_at: Callable[[int], Included | None]
 
@@ -72,8 +74,15 @@ def prorated_grants(
     grants: Sequence[PlanGrant], timeline: Timeline, context: ProrationContext
 ) -> dict[int, PlanGrant]:
     """Return by key the grants of one timeline, with `PlanStep.first_amount` and the steps that it needs."""
-    found = {grant.key: with_stored_amounts(grant, context.window_at) for grant in grants}
-    since_ns = next((one.start_ns for phase in timeline for one in phase.subscriptions() if one.proration), 0)
+    if span_of(timeline, with_stored_amounts, lambda one: one.legacy_amounts):
+        grants = [with_stored_amounts(grant, context.window_at) for grant in grants]
+    found = {grant.key: grant for grant in grants}
+    prorated = span_of(
+        timeline, prorated_grants, lambda phase: any(one.proration for one in phase.subscriptions())
+    )
+    if not prorated:
+        return found
+    since_ns = next(one.start_ns for one in timeline[prorated.start].subscriptions() if one.proration)
     if not since_ns:
         return found
     paid = [one for one in found.values() if not one.is_trial]
@@ -95,35 +104,83 @@ def prorated_grants(
 # ---------------------------------------------------------------- paid subscriptions
 
 
+class _ProratedSoFar(NamedTuple):
+    """What `_paid_grants` has found after some phases."""
+
+    inputs: object  # all that the result depends on, besides the phases and `defaults`
+    defaults: tuple[tuple[int, Included | None], ...] = ()  # each answer of `ProrationContext.default_at`
+    agreed: _Amounts | None = None  # after all changes
+    active: _Amounts | None = None  # without the changes of a suspension that still lasts
+    # By grant, the prorated steps before the grant's latest step. A later phase may still end that step.
+    steps: Sequence[list[PlanStep]] = ()
+    latest: tuple[PlanStep, _Amounts | None] | None = None  # of the last grant in `steps`
+
+
 def _paid_grants(
     grants: Sequence[PlanGrant], timeline: Timeline, since_ns: int, context: ProrationContext
 ) -> Iterator[PlanGrant]:
     """Yield the paid grants of one window length, prorated from `since_ns` on."""
-    every, done = grants[0].steps[0].included.every, 0
-    agreed: _Amounts | None = None  # after all changes
-    active: _Amounts | None = None  # without the changes of a suspension that still lasts
-    for grant in grants:
-        changes: dict[int, _Amounts] = {}
-        for phase in phases_before(timeline, grant.expires_ns)[done:]:
-            done += 1
-            paid = phase.paid
-            gets = None if paid is None else phase_allowance(paid, context.plans, context.uid)
-            is_active = paid is None or paid is phase
-            if paid is None or gets is None or gets.every != every:
-                agreed = agreed and agreed._replace(ended_ns=agreed.ended_ns or phase.start_ns)
-                active = None if is_active else active
-            elif gets.amount == UNLIMITED:
-                active = None if is_active else active
-            else:
-                had = active if is_active and not plan_prorates(paid, context.plans) else agreed
-                if paid.proration and paid.proration.paused_ns:
-                    had = active and active._replace(ended_ns=paid.proration.paused_ns)
-                agreed = _after_change(had, paid, gets, grant, context)._replace(anchor_ns=paid.anchor_ns)
-                if is_active:
-                    active = agreed
-                if is_active and phase.start_ns >= since_ns:
-                    changes[phase.start_ns] = agreed
-        yield grant._replace(steps=list(_prorated_steps(grant, changes, context)))
+    windows = [one._replace(steps=[], expires_ns=0, lost_ns=0, is_suspended=False) for one in grants]
+    first = _ProratedSoFar((windows, since_ns, context.is_metered, context.calendar))
+
+    def advance(before: _ProratedSoFar, start: int, end: int) -> _ProratedSoFar:
+        return _prorated_after(before, grants, timeline[start:end], since_ns, context)
+
+    def holds(found: _ProratedSoFar) -> bool:
+        return found.inputs == first.inputs and all(
+            context.default_at(at) == one for at, one in found.defaults
+        )
+
+    key, length = (_paid_grants, context.uid, grants[0].every), count_before(timeline, grants[-1].expires_ns)
+    found = resumed(timeline, key, first, advance, length=length, holds=holds)
+    assert found.latest is not None, "a grant has a step"
+    last = [*found.steps[-1], *_prorated_steps(grants[-1], *found.latest, context)]
+    for grant, steps in zip(grants, [*found.steps[:-1], last], strict=True):
+        yield grant._replace(steps=steps)
+
+
+def _prorated_after(
+    before: _ProratedSoFar,
+    grants: Sequence[PlanGrant],
+    phases: Timeline,
+    since_ns: int,
+    context: ProrationContext,
+) -> _ProratedSoFar:
+    """Return the prorated steps after some more phases, which start before the last grant expires."""
+    every, (_, _, agreed, active, _, latest) = grants[0].steps[0].included.every, before
+    steps = [*before.steps[:-1], *([*one] for one in before.steps[-1:])]
+    defaults, default_at, number = [*before.defaults], context.default_at, max(len(steps) - 1, 0)
+
+    def noted_default_at(time_ns: int) -> Included | None:
+        defaults.append((time_ns, default_at(time_ns)))
+        return defaults[-1][1]
+
+    context = context._replace(default_at=noted_default_at)
+    for phase in phases:
+        while grants[number].expires_ns <= phase.start_ns:
+            number += 1
+        grant, paid, amounts = grants[number], phase.paid, None
+        gets = None if paid is None else phase_allowance(paid, context.plans, context.uid)
+        is_active = paid is None or paid is phase
+        if paid is None or gets is None or gets.every != every:
+            agreed = agreed and agreed._replace(ended_ns=agreed.ended_ns or phase.start_ns)
+            active = None if is_active else active
+        elif gets.amount == UNLIMITED:
+            active = None if is_active else active
+        else:
+            had = active if is_active and not plan_prorates(paid, context.plans) else agreed
+            if paid.proration and paid.proration.paused_ns:
+                had = active and active._replace(ended_ns=paid.proration.paused_ns)
+            agreed = _after_change(had, paid, gets, grant, context)._replace(anchor_ns=paid.anchor_ns)
+            if is_active:
+                active, amounts = agreed, agreed if phase.start_ns >= since_ns else None
+        if (step := grant.step_at(phase.start_ns)).start_ns == phase.start_ns:
+            if latest is not None:
+                steps[-1] += _prorated_steps(grants[len(steps) - 1], *latest, context)
+            if len(steps) == number:
+                steps.append([])
+            latest = step, amounts
+    return _ProratedSoFar(before.inputs, tuple(defaults), agreed, active, steps, latest)
 
 
 def _after_change(
@@ -208,20 +265,18 @@ def _part_of(difference: int, every: Every | None, window: Period, paid: PaidTim
 
 
 def _prorated_steps(
-    grant: PlanGrant, changes: dict[int, _Amounts], context: ProrationContext
+    grant: PlanGrant, step: PlanStep, amounts: _Amounts | None, context: ProrationContext
 ) -> Iterator[PlanStep]:
-    """Yield a grant's steps with their amounts, and a further step where a term's end changes an amount."""
-    for step in grant.steps:
-        amounts = changes.get(step.start_ns)
-        if amounts is None or {amounts.first, amounts.last} <= {amounts.whole, None}:
-            yield step if amounts is None else step._replace(first_amount=None)
-            continue
-        instants, end_ns = {step.start_ns}, grant.next_step_ns(step.start_ns) or grant.expires_ns
-        if amounts.until_ns < TIME_END_NS:
-            instants |= {context.window_at(grant, amounts.until_ns - 1).start_ns, amounts.until_ns}
-        for time_ns in sorted(one for one in instants if step.start_ns <= one < end_ns):
-            amount = amounts.at(context.window_at(grant, time_ns), time_ns)
-            yield step._replace(start_ns=time_ns, first_amount=None if amount == amounts.whole else amount)
+    """Yield a step with its amount, and a further step where a term's end changes the amount."""
+    if amounts is None or {amounts.first, amounts.last} <= {amounts.whole, None}:
+        yield step if amounts is None else step._replace(first_amount=None)
+        return
+    instants, end_ns = {step.start_ns}, grant.next_step_ns(step.start_ns) or grant.expires_ns
+    if amounts.until_ns < TIME_END_NS:
+        instants |= {context.window_at(grant, amounts.until_ns - 1).start_ns, amounts.until_ns}
+    for time_ns in sorted(one for one in instants if step.start_ns <= one < end_ns):
+        amount = amounts.at(context.window_at(grant, time_ns), time_ns)
+        yield step._replace(start_ns=time_ns, first_amount=None if amount == amounts.whole else amount)
 
 
 # ---------------------------------------------------------------- trials

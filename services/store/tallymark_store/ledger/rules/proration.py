@@ -6,14 +6,14 @@ The result is stored with the phase. `prorated_grants` turns it into amounts, wh
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import takewhile
+from itertools import chain, takewhile
 
 from tallymark_protocol.messages import FirstMonth
 from tallymark_protocol.periods.anchors import REMAINDER_NS
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
-from tallymark_store.ledger.rules.phases import NO_PLAN, PaidTime, Phase, Proration, Timeline
+from tallymark_store.ledger.rules.phases import NO_PLAN, PaidTime, Phase, Proration, Timeline, count_before
 from tallymark_store.ledger.rules.plan_grants import Plans, plan_prorates
-from tallymark_store.ledger.rules.terms import MONTH, YEAR, Periods
+from tallymark_store.ledger.rules.terms import MONTH, YEAR, Periods, paid_subscription
 
 
 def proration_of(
@@ -86,11 +86,13 @@ def _is_fraction(earlier: Timeline, phase: Phase, period: Period, length: int) -
 
     A short period that began with a whole allowance is prorated over its own length.
     """
-    first = phase
-    for one in reversed(earlier):
-        if one.paid is None or first.start_ns <= period.start_ns:
-            break
-        first = one if one.paid is one else first
+    first, paid = phase, paid_subscription(earlier, phase.start_ns)
+    if paid.months and period.start_ns < phase.start_ns:
+        # Find the active phase with which the subscription entered the period, or else its first one in it.
+        since = count_before(earlier, paid.since_ns)
+        inside = max(count_before(earlier, period.start_ns + 1), since)
+        indexes = chain(reversed(range(since, inside)), range(inside, len(earlier)))
+        first = next((one for one in map(earlier.__getitem__, indexes) if one.paid is one), phase)
     proration = first.proration or Proration()
     was_prorated = first.legacy_amounts or (proration.month if length == MONTH else proration.year)
     return first is phase or (first.start_ns >= period.start_ns and bool(was_prorated))

@@ -6,6 +6,7 @@ restart adds a cycle.
 
 from __future__ import annotations
 
+import copy
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -15,7 +16,8 @@ from tallymark_protocol.periods.account_months import AccountMonths, Billing
 from tallymark_protocol.periods.anchors import REMAINDER_NS, Anchor
 from tallymark_protocol.periods.boundaries import Period, month_of
 from tallymark_protocol.periods.zones import UTC, ZoneTable
-from tallymark_store.ledger.rules.phases import Phase, Timeline, phase_at, phases_before
+from tallymark_store.ledger.rules.bookmarks import resumed
+from tallymark_store.ledger.rules.phases import Phase, Timeline, count_before, phase_at
 
 MONTH: Final = 1  # the lengths of periods, in months
 YEAR: Final = 12
@@ -85,6 +87,13 @@ class Periods:
         self._firsts: list[Period] = []  # the period in which each cycle begins, ignoring later cycles
         for cycle in cycles:
             self.add(cycle)
+
+    def copy(self) -> Periods:
+        """Return the same periods, to which other cycles can be added."""
+        found = copy.copy(self)
+        found.cycles, found._starts = [*self.cycles], [*self._starts]
+        found._rules, found._firsts = [*self._rules], [*self._firsts]
+        return found
 
     def add(self, cycle: Cycle) -> None:
         """Add a cycle that begins after all others."""
@@ -189,29 +198,35 @@ def with_phase_cycle(cycles: Sequence[Cycle], phase: Phase, length: int) -> Sequ
     return cycles if is_same else [*cycles, cycle]
 
 
-def paid_phases(timeline: Timeline, time_ns: int) -> list[Phase]:
-    """Return the phases, up to `time_ns`, of the paid subscription that exists at that instant.
+class PaidSubscription(NamedTuple):
+    """A paid subscription up to an instant, including the time in which it was suspended."""
 
-    Phases in which the subscription was suspended are included.
-    """
-    paid = []
-    for phase in reversed(phases_before(timeline, time_ns + 1)):
-        if phase.paid is None:
-            break
-        paid.append(phase.paid)
-    return paid[::-1]
+    since_ns: int = 0
+    is_yearly: bool = False  # whether its terms are yearly at that instant
+    months: Sequence[Cycle] = ()  # empty: there is no paid subscription
+    years: Sequence[Cycle] = ()  # of its yearly terms
+
+    def periods(self, calendar: Calendar, length: int) -> Periods:
+        """Return the months, or the yearly terms. Without a subscription they are the account's months."""
+        return Periods(calendar, length, (self.months if length == MONTH else self.years) or [Cycle(0, 0)])
 
 
-def periods_of(paid: Sequence[Phase], calendar: Calendar, length: int) -> Periods:
-    """Return the months, or the yearly terms, of a paid subscription.
+def paid_subscription(timeline: Timeline, time_ns: int) -> PaidSubscription:
+    """Return the paid subscription that exists at an instant."""
 
-    Without phases they are the account's months.
-    """
-    cycles: Sequence[Cycle] = ()
-    for phase in paid:
-        if length == MONTH or phase.years_ns:
-            cycles = with_phase_cycle(cycles, phase, length)
-    return Periods(calendar, length, cycles or [Cycle(0, 0)])
+    def advance(found: PaidSubscription, start: int, end: int) -> PaidSubscription:
+        since_ns, is_yearly, months, years = found
+        for phase in timeline[start:end]:
+            if (paid := phase.paid) is None:
+                since_ns, is_yearly, months, years = PaidSubscription()
+                continue
+            since_ns, is_yearly = since_ns if months else paid.start_ns, bool(paid.years_ns)
+            months = with_phase_cycle(months, paid, MONTH)
+            years = with_phase_cycle(years, paid, YEAR) if is_yearly else years
+        return PaidSubscription(since_ns, is_yearly, months, years)
+
+    length = count_before(timeline, time_ns + 1)
+    return resumed(timeline, paid_subscription, PaidSubscription(), advance, length=length)
 
 
 def term_end(timeline: Timeline, calendar: Calendar, time_ns: int, *, of_month: bool = False) -> int:
@@ -222,6 +237,5 @@ def term_end(timeline: Timeline, calendar: Calendar, time_ns: int, *, of_month: 
     current = phase_at(timeline, time_ns)
     if current is not None and current.trial_ends_ns and not of_month:
         return current.trial_ends_ns
-    paid = paid_phases(timeline, time_ns)
-    length = YEAR if paid and paid[-1].years_ns and not of_month else MONTH
-    return periods_of(paid, calendar, length).paid_until(time_ns)
+    paid = paid_subscription(timeline, time_ns)
+    return paid.periods(calendar, YEAR if paid.is_yearly and not of_month else MONTH).paid_until(time_ns)

@@ -10,8 +10,9 @@ The derivation steps through the instants at which something happens. At each in
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import NamedTuple
+import copy
+from collections.abc import Sequence
+from typing import NamedTuple, cast
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -20,6 +21,7 @@ from tallymark_protocol.messages import FirstMonth
 from tallymark_protocol.model import Allowance, Term
 from tallymark_protocol.periods.boundaries import day_of
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger.rules.bookmarks import Bookmark, Bookmarked, with_end
 from tallymark_store.ledger.rules.facts import (
     Anchoring,
     Cancellation,
@@ -39,8 +41,8 @@ from tallymark_store.ledger.rules.phases import (
     Phase,
     Proration,
     Timeline,
+    count_before,
     phase_settings,
-    phases_before,
 )
 from tallymark_store.ledger.rules.plan_grants import Plans, plan_prorates
 from tallymark_store.ledger.rules.proration import proration_of
@@ -80,18 +82,30 @@ class _ScheduledFact(NamedTuple):
 
 
 class Derivation:
-    """Derives a timeline by stepping through its facts. The phases before `from_ns` are copied from `known`.
+    """Derives a timeline by stepping through its facts.
+
+    Args:
+        known: the stored facts. If they have bookmarks, the derivation goes on from one, and leaves another.
+        new: further facts, none of which is announced before `from_ns`.
+        context: the plans and the account's billing months.
+        timeline: the stored phases. Those before `from_ns` are copied.
+        from_ns: the instant from which phases are derived.
 
     Attributes:
         phases: the timeline so far. New phases have no `number` yet.
     """
 
     def __init__(
-        self, facts: Iterable[Fact], context: DerivationContext, known: Timeline, from_ns: int
+        self,
+        known: Sequence[Fact],
+        new: Sequence[Fact],
+        context: DerivationContext,
+        timeline: Timeline,
+        from_ns: int,
     ) -> None:
-        self.phases = list(phases_before(known, from_ns))
+        self.phases: list[Phase] = []
         self._context, self._from_ns = context, from_ns
-        self._unannounced = sorted(facts, key=lambda one: one.order)[::-1]  # a stack: the next fact is last
+        self._unannounced: list[Fact] = []  # a stack: the next fact is last
         self._scheduled: list[_ScheduledFact] = []
         self._migrations: list[Migration] = []  # the migrations that have taken effect
         self._now_ns = -1
@@ -104,6 +118,45 @@ class Derivation:
         # True: a new term begins. A prorating fact at the same instant prorates that new term.
         self._restarts = False
         self._has_ended_contract = False
+        self._add_facts(known[self._resume(known) :])
+        self.run_until(from_ns)
+        if isinstance(known, Bookmarked):
+            saved = copy.copy(self)
+            saved._copy_state(self)
+            known.add_bookmark(Derivation, Bookmark(len(known), saved))
+        self._add_facts(new)
+        self.phases = with_end(timeline, count_before(timeline, from_ns))
+
+    def _resume(self, known: Sequence[Fact]) -> int:
+        """Take the state of the latest bookmark that holds, and return how many facts it has; 0 without one.
+
+        A bookmark is a derivation that has stepped through all instants before its `_from_ns`. It holds
+        unless a later call was dated before that instant, or the billing months have changed.
+        """
+        bookmarks = known.bookmarks.get(Derivation, []) if isinstance(known, Bookmarked) else []
+        calendar, end, earliest_ns = self._context.calendar, len(known), self._from_ns
+        for bookmark in reversed(bookmarks):
+            length, saved = bookmark.length, cast("Derivation", bookmark.state)
+            end, earliest_ns = length, min([earliest_ns, *(one.announced_ns for one in known[length:end])])
+            months, zone = saved._context.calendar
+            if saved._from_ns <= earliest_ns and (months.billings, zone) == (
+                calendar.months.billings,
+                calendar.zone,
+            ):
+                self._copy_state(saved)
+                return length
+        return 0
+
+    def _copy_state(self, other: Derivation) -> None:
+        """Copy all that a derivation carries from one instant to the next."""
+        self._now_ns, self._pause = other._now_ns, other._pause
+        self._unannounced, self._scheduled = [*other._unannounced], [*other._scheduled]
+        self._migrations = [*other._migrations]
+        self._paid, self._trial = copy.copy(other._paid), copy.copy(other._trial)
+        self._periods = {length: one.copy() for length, one in other._periods.items()}
+
+    def _add_facts(self, facts: Sequence[Fact]) -> None:
+        self._unannounced = sorted([*reversed(self._unannounced), *facts], key=lambda one: one.order)[::-1]
 
     def run_until(self, end_ns: int) -> None:
         """Step through all instants before `end_ns`."""

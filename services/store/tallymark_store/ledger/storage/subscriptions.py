@@ -17,8 +17,17 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.records import TimelineChange
 from tallymark_store.ledger.rules.facts import Cancellation, Fact, Overrides, Start
 from tallymark_store.ledger.rules.legacy_timelines import stored_fields
-from tallymark_store.ledger.rules.phases import Phase, PlanVersion, Timeline, Timelines, phases_from
+from tallymark_store.ledger.rules.phases import (
+    Phase,
+    PlanVersion,
+    Timeline,
+    Timelines,
+    count_before,
+    phases_from,
+)
+from tallymark_store.ledger.storage.long_histories import EncodedLists, LongHistories, LongHistory
 
+LONG_HISTORY_BYTES: Final = 1_024  # of an account's encoded facts: about a dozen changes
 _NO_TIMELINES: Final[Timelines] = {}
 _DECODED_ACCOUNTS_MAX: Final = 2_048  # the most accounts whose timelines are cached in decoded form
 _ENTRY_OVERHEAD: Final = 130  # bytes of the Python objects around an account's timelines, or its facts
@@ -27,6 +36,8 @@ _ENDED_ENTRY_BYTES: Final = 80  # the memory use of one entry of `Subscriptions.
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_timelines: Final = msgspec.msgpack.Decoder(dict[str, list[Phase]]).decode
 _decode_facts: Final = msgspec.msgpack.Decoder(dict[str, list[Fact]]).decode
+_PHASES: Final = msgspec.msgpack.Decoder(list[Phase])
+_FACTS: Final = msgspec.msgpack.Decoder(list[Fact])
 
 
 class _StoredSubscriptions(msgspec.Struct, array_like=True):
@@ -43,6 +54,7 @@ class Subscriptions:
         accounts: the accounts that have ever subscribed, in log order.
         capped: the uids of the features for which any plan or override has had caps.
         memory_bytes: the approximate memory use of the timelines and facts. A rollback doesn't lower it.
+        long_histories: the cache that keeps a change from costing more as an account's history grows.
     """
 
     def __init__(self, encoded: bytes = b"") -> None:
@@ -56,6 +68,7 @@ class Subscriptions:
         self.accounts = list(stored.timelines)
         self.capped: set[int] = set()
         self.memory_bytes = 0
+        self.long_histories = LongHistories()
         # By account, an encoded map from each group to its timeline, or to its facts.
         self._timelines: dict[int, bytes] = {}
         self._facts: dict[int, bytes] = {}
@@ -95,6 +108,8 @@ class Subscriptions:
     def of(self, account: int) -> Timelines:
         """Return an account's timelines."""
         if (found := self._decoded.get(account)) is None:
+            if (history := self.long_histories.get(account)) is not None:
+                return history.timelines.lists
             if (encoded := self._timelines.get(account)) is None:
                 return _NO_TIMELINES
             if len(self._decoded) >= _DECODED_ACCOUNTS_MAX:
@@ -120,7 +135,29 @@ class Subscriptions:
 
     def facts_of(self, account: int, group: str) -> Sequence[Fact]:
         """Return the facts of an account's subscriptions in a group of plans, in the order of their calls."""
-        return self._all_facts(account).get(group, ())
+        history = self._long_history(account)
+        return (self._all_facts(account) if history is None else history.facts.lists).get(group, ())
+
+    def _long_history(self, account: int) -> LongHistory | None:
+        """Return an account's history from the cache, which gets it if necessary; None if it is short."""
+        history = self.long_histories.get(account)
+        if history is None and len(self._facts.get(account, b"")) >= LONG_HISTORY_BYTES:
+            timelines = _decode_timelines(self._timelines[account])
+            history = LongHistory(
+                EncodedLists(timelines, _PHASES),
+                EncodedLists(self._all_facts(account), _FACTS),
+                max(map(self._feature_count, timelines.values())),
+            )
+            self.long_histories.keep(account, history)
+            self._decoded.pop(account, None)
+        return history
+
+    def _feature_count(self, phases: Timeline) -> int:
+        """Return the most features that one of some phases may have."""
+        named = {(one.plan, one.version, len(one.overrides)) for one in phases if one.plan}
+        return max(
+            (len(self.plans[plan, version].allowances) + own for plan, version, own in named), default=0
+        )
 
     def _all_facts(self, account: int) -> dict[str, list[Fact]]:
         return _decode_facts(self._facts[account]) if account in self._facts else {}
@@ -147,11 +184,18 @@ class Subscriptions:
 
     def apply_change(self, change: TimelineChange, offset: int) -> None:
         """Apply a change to a timeline, for the record at `offset`."""
-        account, group, former = change.account, change.group, self.of(change.account)
-        if former is _NO_TIMELINES:
+        account = change.account
+        if account not in self._timelines:
             self.accounts.append(account)
         self._track_capped_features(change.phases)
         self._undo_log.append((offset, account, self._timelines.get(account), self._facts.get(account)))
+        history = self._long_history(account)
+        timelines = self._change_short(change) if history is None else self._change_long(change, history)
+        self._update_end_time(account, timelines)
+        self._decoded.pop(account, None)
+
+    def _change_short(self, change: TimelineChange) -> Timelines:
+        account, group, former = change.account, change.group, self.of(change.account)
         if change.facts:
             facts = self._all_facts(account)
             self._store_encoded(
@@ -159,8 +203,18 @@ class Subscriptions:
             )
         timelines = {**former, group: change.applied_to(former.get(group, ()))}
         self._store_encoded(self._timelines, account, timelines)
-        self._update_end_time(account, timelines)
-        self._decoded.pop(account, None)
+        return timelines
+
+    def _change_long(self, change: TimelineChange, history: LongHistory) -> Timelines:
+        account, group, facts, timelines = change.account, change.group, history.facts, history.timelines
+        if change.facts:
+            known = len(facts.lists.get(group, ()))
+            self._store_encoded(self._facts, account, facts.replace_end(group, known, change.facts))
+        kept = count_before(timelines.lists.get(group, ()), change.from_ns)
+        self._store_encoded(self._timelines, account, timelines.replace_end(group, kept, change.phases))
+        history.feature_count = max(history.feature_count, self._feature_count(change.phases))
+        self.long_histories.keep(account, history)
+        return timelines.lists
 
     def plan_cap_codes(self, account: int) -> set[str]:
         """Return the codes of the caps in all plans that an account has had."""
@@ -179,6 +233,7 @@ class Subscriptions:
         if facts := {group: [*map(_erased_fact, own)] for group, own in self._all_facts(account).items()}:
             self._store_encoded(self._facts, account, facts)
         self._decoded.pop(account, None)
+        self.long_histories.drop(account)
 
     def commit(self, end_offset: int) -> None:
         """Trim the undo log below `end_offset`."""
@@ -190,6 +245,7 @@ class Subscriptions:
         self._apply_undo_log(self._timelines, self._facts, folded_offset)
         self._decoded.clear()
         for account in {account for offset, account, _, _ in self._undo_log if offset >= folded_offset}:
+            self.long_histories.drop(account)
             self._update_end_time(account, self.of(account))
         self._undo_log = [one for one in self._undo_log if one[0] < folded_offset]
         del self.accounts[len(self._timelines) :]
