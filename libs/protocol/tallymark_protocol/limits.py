@@ -118,6 +118,7 @@ CLOSE_AFTER_DAYS_MAX = 365
 PAGE_EVENTS_MAX = 10_000
 QUERY_BUCKETS_MAX = 50_000
 QUERY_ROWS_MAX = 100_000
+COMPARED_ACCOUNTS_MAX = 100_000  # with usage in one range of a comparison
 
 SUBSCRIPTION_ACCOUNTS_MAX = 1_000  # in the filter of a subscription or a webhook
 SUBSCRIPTION_METRICS_MAX = 100  # in the filter of a subscription or a webhook

@@ -20,7 +20,6 @@ from tallymark import (
     NotAllowedError,
     Reason,
 )
-from tallymark_api.routes.metering import changes
 from tallymark_protocol import limits
 
 ADMIN = "an administrator's key for tests"
@@ -160,7 +159,7 @@ def test_accounts_are_compared_in_two_ranges(client, api, monkeypatch):
         ("search=rIS", "Rising"),
     ):
         assert [row["account"] for row in asked(more)["rows"]] == names.split()
-    monkeypatch.setattr(changes, "ACCOUNTS_MAX", 2)
+    monkeypatch.setattr(limits, "COMPARED_ACCOUNTS_MAX", 2)
     assert "too many to compare" in asked("limit=1")["detail"]
 
 

@@ -266,14 +266,14 @@ class JoinedReads:
 
     # ------------------------------------------------------------ all accounts
 
-    def _changed(self, question: StoreTotals) -> dict[int, list[int]]:
+    def changed(self, question: StoreTotals) -> dict[int, list[int]]:
         """Return by partition the accounts whose totals in a question joins change, in order."""
         found: dict[int, list[int]] = {}
         for account in self._joins.changed(self._record.uid, question.buckets):
             found.setdefault(partition_of(account, self._partition_count), []).append(account)
         return found
 
-    async def _listed(
+    async def listed(
         self, question: StoreTotals, accounts: Sequence[int]
     ) -> tuple[list[Row], list[TotalsResult]]:
         """Return some accounts' rows with events, each with its account, and the answers without rows."""
@@ -305,8 +305,8 @@ class JoinedReads:
 
     async def ranking(self, questions: Sequence[StoreTotals]) -> list[TotalsResult]:
         """Return answers that have the best accounts of each partition, as `plan.merge_top` takes them."""
-        changed = self._changed(questions[0])
-        rows, answers = await self._listed(questions[0], [one for own in changed.values() for one in own])
+        changed = self.changed(questions[0])
+        rows, answers = await self.listed(questions[0], [one for own in changed.values() for one in own])
 
         async def best(question: StoreTotals) -> TotalsResult:
             own = frozenset(changed.get(question.partition, ()))
@@ -327,8 +327,8 @@ class JoinedReads:
         counts_accounts = len(first.buckets) == 1 and not first.group_by
         if self._aggregation.subtracts and not counts_accounts:
             return questions, []  # no join changes such a sum
-        changed = self._changed(first)
-        rows, answers = await self._listed(first, [one for own in changed.values() for one in own])
+        changed = self.changed(first)
+        rows, answers = await self.listed(first, [one for own in changed.values() for one in own])
         parts = [as_sum(row, self._aggregation, counts_accounts=counts_accounts) for row in rows]
         await in_steps(summed.add(TotalsResult(parts, 0)))
         return [
@@ -341,13 +341,13 @@ class JoinedReads:
         The page is empty only after the last account.
         """
         assert question.after is not None, "accounts are listed"
-        changed = self._changed(question).get(question.partition, [])
+        changed = self.changed(question).get(question.partition, [])
         hidden, after = frozenset(changed), question.after
         others: list[TotalsResult] = []
         while True:
             found = await self._ask(msgspec.structs.replace(question, after=after))
             last = found.rows[-1].account_id if found.rows else limits.ACCOUNT_ID_MAX
-            rows, answers = await self._listed(question, [one for one in changed if after < one <= last])
+            rows, answers = await self.listed(question, [one for one in changed if after < one <= last])
             rows += [row for row in found.rows if row.account_id not in hidden]
             others += answers
             if rows or not found.rows:

@@ -201,16 +201,17 @@ async def merge_sums(
         is_set = record.schema.aggregation.counts_distinct
         found[0, ()] = Row(Stats(unique=0 if is_set else None), accounts=0)
     rows = [row for _, row in await ordered(list(found.items()))]  # no two keys are equal
-    return _merged(rows, asked.buckets, period, record, answers)
+    return merged(rows, asked.buckets, period, record, answers)
 
 
-def _merged(
+def merged(
     rows: list[Row],
     buckets: list[tuple[int, int]],
     period: Period,
     record: MetricRecord,
     answers: Sequence[TotalsResult],
 ) -> QueryResult:
+    """Return the caller's answer with some rows, as of the answers of all partitions."""
     return QueryResult(
         rows=rows,
         start_ns=period.start_ns,
@@ -280,7 +281,9 @@ def top(
     """Return one request for each partition for the accounts with the highest aggregate."""
     _check_limit(request.limit, TOP_LIMIT_MAX)
     check_dimensions(record, [item.key for item in request.filters])
-    period = bounds(request.period, record, now_ns)
+    period, compared = bounds(request.period, record, now_ns), request.compared
+    if compared is not None:
+        compared = msgspec.structs.replace(compared, period=bounds(compared.period, record, now_ns))
     asked = [
         StoreTotals(
             partition=partition,
@@ -290,6 +293,7 @@ def top(
             filters=request.filters,
             top=request.limit,
             consistency=request.consistency,
+            compared=compared,
         )
         for partition in range(partition_count)
     ]
@@ -307,7 +311,7 @@ def merge_top(
         return (value is None, -(value or 0), row.account_id)
 
     rows = sorted((row for answer in answers for row in answer.rows), key=rank)[: request.limit]
-    return _merged(rows, [(period.start_ns, period.end_ns)], period, record, answers)
+    return merged(rows, [(period.start_ns, period.end_ns)], period, record, answers)
 
 
 def encode_cursor(offset: int) -> str:

@@ -62,6 +62,7 @@ from tallymark_query import plan, statements
 from tallymark_query.bills.balances import BalanceCalls
 from tallymark_query.bills.calls import BillCalls
 from tallymark_query.bills.dependencies import Surroundings
+from tallymark_query.comparisons import compare
 from tallymark_query.counters import QueryCounters
 from tallymark_query.joined_reads import JoinedReads
 from tallymark_query.spend import SpendCalls
@@ -379,14 +380,19 @@ class QueryService(HandlerBase):
             record = await self._metric(call.metric_code)
             questions, period = plan.top(call, record, self._clock.now_ns(), self._config.partition_count)
             joined = self._joined(self._joins.joins, record)
-            if joined is None:
+            if call.compared is not None:
+                rows, counts, answers = await compare(self._asking, questions, record, joined)
+            elif joined is None:
                 answers = await asyncio.gather(
                     *(self._asking.ask(q.partition, q, TotalsResult) for q in questions)
                 )
             else:
                 answers = await joined.ranking(questions)
             if await self._is_of_one_state(call, record, answers):
-                return plan.merge_top(call, period, record, answers)
+                if call.compared is None:
+                    return plan.merge_top(call, period, record, answers)
+                result = plan.merged(rows, questions[0].buckets, period, record, answers)
+                return msgspec.structs.replace(result, compared=counts)
             call = _at_leader(call)
 
     @handles

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Literal
 
 from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.arithmetic.quotients import held_of
@@ -86,6 +86,30 @@ class Filter(Message, frozen=True):
     values: list[str]
 
 
+ChangeOrder = Literal["total", "rise", "fall", "change"]  # "change": the largest rises and falls together
+
+
+class Comparison(Message, frozen=True):
+    """Makes a ranking compare each account's total with that of an earlier range.
+
+    An account has up to two rows: bucket 0 for the ranking's range, and bucket 1 for the earlier range.
+    """
+
+    period: PeriodSpec | Period  # a store gets its bounds
+    order: ChangeOrder = "change"
+    search: str = ""  # only accounts whose names contain all of these words
+
+
+class ComparedCounts(Message, frozen=True):
+    """The numbers of accounts in a comparison, regardless of its limit."""
+
+    found: int = 0  # that match the search, and have usage in either range
+    began: int = 0  # of those, without usage in the earlier range
+    stopped: int = 0  # of those, with usage only in the earlier range
+    now: int = 0  # with usage in the ranking's range, regardless of the search
+    before: int = 0  # likewise in the earlier range
+
+
 class StoreTotals(NodeCall, frozen=True, tag="store_totals"):
     """Statistics of one account's events of one metric, exactly the events timed in each bucket.
 
@@ -111,13 +135,15 @@ class StoreTotals(NodeCall, frozen=True, tag="store_totals"):
     # The billing period that the buckets cover. If the account has another one, the answer has only
     # `own_period`.
     named: PeriodSpec | None = None
-    # Accounts that a sum leaves out; only for sums of one total, or of totals that don't add up.
+    # Accounts that a sum leaves out; only for sums of one total, or of totals that don't add up. A comparison
+    # neither ranks nor counts these accounts, and has their rows after the others.
     without: list[int] = []
     with_name: bool = False  # whether the answer has the account's name
     # For one account's amounts over time: the only ranges of time in which they count, as start, end, start,
     # end. None: all.
     spans: list[int] | None = None
     unsealed: bool = False  # for one account's whole totals: with the corrections of sealed periods
+    compared: Comparison | None = None  # with `top`; `TotalsResult.compared` says that it was heeded
 
 
 class TotalsResult(Message, frozen=True):
@@ -151,6 +177,7 @@ class TotalsResult(Message, frozen=True):
     # For the audit log's metric: the account's entries of grants lie at this offset or later. None: it has no
     # grant.
     grants_from: int | None = 0
+    compared: ComparedCounts | None = None  # None: the rows are of no comparison
 
 
 class StoreRealtime(NodeCall, frozen=True, tag="store_realtime"):
@@ -265,6 +292,9 @@ class QueryTop(Call, QueryCall, frozen=True, tag="query_top"):
     limit: int = 10
     filters: list[Filter] = []
     consistency: Consistency = Consistency.LEADER
+    # If the query node or a store runs a release without comparisons, `QueryResult.compared` is None, and the
+    # rows mean nothing.
+    compared: Comparison | None = None
 
     rule = Rule(Right.READ, metrics=Metrics.ONE)
 
@@ -329,6 +359,7 @@ class QueryResult(Message, frozen=True):
     contributions: dict[int, list[tuple[int, int]]] | None = None
     total: Stats | None = None
     sealed_ns: int = 0  # as in TotalsResult
+    compared: ComparedCounts | None = None  # see `QueryTop.compared`
 
 
 def _load_rights(code: str) -> Sequence[Right]:

@@ -31,6 +31,7 @@ from tallymark_protocol.metric_kinds import AUDIT_CODE
 from tallymark_protocol.periods.account_months import base_of, is_monthly
 from tallymark_protocol.periods.boundaries import current_period, period_of
 from tallymark_store.archive.switch import Archiving
+from tallymark_store.calls.comparisons import compared_result
 from tallymark_store.calls.events_by_id import check_event_ids, narrow_by_ids
 from tallymark_store.calls.individual_accounts import merge_account_rows
 from tallymark_store.calls.spilled_reads import alerts_loader, check_spilled_cells
@@ -127,6 +128,10 @@ class PartitionReads:
         return response_with_names(partition.judged, found)
 
     async def _compute_result(self, partition: Partition, call: Read) -> Message:
+        if isinstance(call, StoreTotals) and call.compared is not None:
+            return await compared_result(
+                partition, call, call.compared, partial(self._compute_result, partition)
+            )
         if (wait := self._spilled_data_loader(partition, call)) is not None:
             await self.offload(wait)
             self._store.folding.check_not_discarded(partition)

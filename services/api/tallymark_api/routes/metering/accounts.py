@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -12,12 +12,14 @@ from tallymark_api import limits
 from tallymark_api.requests.cursors import decoded, encoded
 from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Permit, Routes, always
 from tallymark_api.requests.scopes import account_in_body, asked_accounts, named_account, nothing
-from tallymark_api.routes.metering.changes import ACCOUNTS_MAX, Search
+from tallymark_api.routes.metering.changes import Search
 from tallymark_documents import values
 from tallymark_documents.accounts import BillingDocument, billing_document
 from tallymark_documents.usage import Account, Accounts, NamedAccount
 from tallymark_protocol.permissions import Right
 from tallymark_protocol.values.name_search import name_test
+
+_SEARCHED_MAX: Final = 100_000  # names that one request searches
 
 
 class AccountParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -63,7 +65,7 @@ async def list_accounts(context: ApiContext, call: Call) -> Answer:
     is_wanted, size = name_test(params.search), limits.SHORT_PAGE if params.search else params.limit
     accounts: list[NamedAccount] = []
     after = _name_of(params.cursor)
-    for _ in range(ACCOUNTS_MAX // limits.SHORT_PAGE):
+    for _ in range(_SEARCHED_MAX // limits.SHORT_PAGE):
         found = await context.client.accounts.page(prefix=params.prefix, after=after, limit=size)
         accounts += [
             NamedAccount(item.account, str(item.account_id)) for item in found if is_wanted(item.account)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Sequence
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -133,18 +133,17 @@ class Derivation:
         A bookmark is a derivation that has stepped through all instants before its `_from_ns`. It holds
         unless a later call was dated before that instant, or the billing months have changed.
         """
-        bookmarks = known.bookmarks.get(Derivation, []) if isinstance(known, Bookmarked) else []
+        bookmarks: list[Bookmark] = (
+            known.bookmarks.get(Derivation, []) if isinstance(known, Bookmarked) else []
+        )
         calendar, end, earliest_ns = self._context.calendar, len(known), self._from_ns
-        for bookmark in reversed(bookmarks):
-            length, saved = bookmark.length, cast("Derivation", bookmark.state)
+        for length, saved in reversed(bookmarks):
             end, earliest_ns = length, min([earliest_ns, *(one.announced_ns for one in known[length:end])])
             months, zone = saved._context.calendar
-            if saved._from_ns <= earliest_ns and (months.billings, zone) == (
-                calendar.months.billings,
-                calendar.zone,
-            ):
+            has_same_months = months.billings == calendar.months.billings and zone == calendar.zone
+            if saved._from_ns <= earliest_ns and has_same_months:
                 self._copy_state(saved)
-                return length
+                return int(length)
         return 0
 
     def _copy_state(self, other: Derivation) -> None:
