@@ -40,6 +40,7 @@ PLANS = [
     Plan("basic", {"api": Allowance(1_000, rollover=Rollover(months=2))}),
     Plan("yearly", {"api": MONTHLY, "mails": Allowance(9_000, "year")}, term="year", on_upgrade="prorated"),
     Plan("extra", {"api": Allowance(700)}, kind="add_on", on_upgrade="prorated"),
+    Plan("other", {"api": Allowance(40)}, group="other"),
 ]
 RECORDS = {
     (plan.code, version): PlanRecord(
@@ -161,6 +162,26 @@ def test_bookmarks_change_no_result(seed, monkeypatch):
     monkeypatch.setattr(subscriptions, "LONG_HISTORY_BYTES", 1)
     # The results are compared at the end, so that a later change can't alter an earlier result unnoticed.
     assert list(history(seed, 100)) == expected
+
+
+@pytest.mark.parametrize("change", ["billing day", "default allowance"])
+def test_prorated_amounts_follow_a_backdated_change_of_something_else(change, monkeypatch):
+    def grants(long_bytes):
+        monkeypatch.setattr(subscriptions, "LONG_HISTORY_BYTES", long_bytes)
+        shop = Shop()
+        shop.call(Subscribe(1, "pro"), 5 * DAY_NS)
+        for seats in (2, 3, 4):
+            shop.call(SubscriptionUpdate(1, "pro", seats), 9 * DAY_NS)
+        before = [one.steps for one in shop.ledger.plan_grants(1, 0).values()]
+        if change == "billing day":
+            shop.ledger.billings.add(shop.offset, 1, START_NS + 10 * DAY_NS, 11, UTC, 0)
+        else:  # a base plan of another group replaces it
+            shop.call(Subscribe(1, "other", when=START_NS + DAY_NS))
+        after = [one.steps for one in shop.ledger.plan_grants(1, 0).values()]
+        assert after[0] != before[0]
+        return after
+
+    assert grants(1) == grants(2**30)
 
 
 def function_calls(shop, call):

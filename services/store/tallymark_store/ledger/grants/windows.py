@@ -300,8 +300,8 @@ class GrantWindows:
                 known._replace(plan=PlanState(carried, int(grant["overage_max"]), 0, turns_ns)), past
             )
         plan = self._plans.grant(key)
-        rolls_over = plan.rolls_over
         while (end_ns := known.period.end_ns) <= now_ns:
+            rolls_over = plan.rolls_over  # this reads all steps, so a mere change of the step doesn't ask
             has_begun = known.period.start_ns < end_ns
             # Before rules version 13, the short remainder of a trial or a contract didn't join the window
             # before it. Extend a row that was written then.
