@@ -52,6 +52,7 @@ Ints = npt.NDArray[np.uint64]
 PROVIDERS = ("aws", "gcp", "azure")
 REGIONS = ("eu", "us", "ap", "sa")
 _CALLS = MetricSchema(code="api_calls")
+_IDLE_S = 0.15  # of processor time in three seconds
 
 
 async def _measure(
@@ -248,37 +249,74 @@ async def queries(options: Options) -> AsyncIterator[Figure]:
 
 
 async def raw_reads(options: Options) -> AsyncIterator[Figure]:
-    """Measure raw events and unaligned ranges, in a log with many other events."""
-    async with connected(options.fresh(), _CALLS) as (server, client):
-        now = time.time_ns()
-        since = now // DAY_NS * DAY_NS - 10 * DAY_NS
-        pool = _pool(100_000, 64, 50_000)
-        rounds = max(options.events // 50_000, 1)
+    """Measure raw events and unaligned ranges among many other events: in the log, and in the archive.
 
-        async def load(turn: int) -> None:
-            # Event times rise with the load, with some disorder, as in practice.
-            at = since + (now - since) * turn // rounds
-            times = at + np.arange(50_000, dtype=np.int64) * 1_000
-            await client.ingest_columns("api_calls", account_ids=pool[turn % 64], timestamps_ns=times)
+    Each has a server of its own. By default, the figures would depend on the archiver's progress.
+    """
+    for where in ("log", "archive"):
+        settings = {"archive": "on" if where == "archive" else "off", "archive_interval_seconds": 30}
+        async with connected(measured_server.fresh_archiving(**settings), _CALLS, timeout=300) as (
+            server,
+            client,
+        ):
+            calls, count = await _raw_calls(client, options)
+            if where == "archive":
+                await asyncio.to_thread(server.probe().wait_archived)
+            await _wait_idle(server)
+            for name, (call, wanted) in calls.items():
+                began_s = server.processor_seconds()
+                load = await closed_loop(call, callers=1, seconds=options.seconds / 3, warm_seconds=0)
+                each_ms = (server.processor_seconds() - began_s) / load.calls * 1_000
+                yield Figure(
+                    name=f"{name}, {count / 1e6:g} M events in the {where}",
+                    figure=f"{each_ms:.1f} ms of processor time",
+                    wanted=wanted,
+                    p50=f"{load.p50_ms:.2f} ms",
+                    p99=f"{load.p99_ms:.2f} ms",
+                )
 
-        await _fill(map(load, range(rounds)), callers=8)
-        accounts = itertools.count(1)
-        seconds = max(options.seconds / 3, 2.0)
 
-        async def first_page(_: int) -> int:
-            async for _event in client.list_events(next(accounts) % 100_000, since, now, page_size=100):
-                return 1
-            return 0
+async def _wait_idle(server: measured_server.Target) -> None:
+    """Wait until the server has finished its background work, such as merging the archive's files."""
+    while True:
+        used_s = server.processor_seconds()
+        await asyncio.sleep(3)
+        if server.processor_seconds() - used_s < _IDLE_S:
+            return
 
-        hour = since + 5 * DAY_NS + 7 * 3_600 * 10**9 + 1_234_567_890
 
-        async def ragged(_: int) -> int:
-            await client.query(next(accounts) % 100_000, "api_calls", Period(hour, hour + 3_600 * 10**9))
-            return 0
+async def _raw_calls(client: AsyncClient, options: Options) -> tuple[dict[str, tuple[Call, str]], int]:
+    """Store ten days of events. Return the reads with their targets, and the number of events."""
+    now = time.time_ns()
+    since = now // DAY_NS * DAY_NS - 10 * DAY_NS
+    pool = _pool(100_000, 64, 50_000)
+    rounds = max(options.events // 50_000, 1)
 
-        size = f"{rounds * 50_000 / 1e6:g} M events in the log"
-        for name, call in (("list_events, first page", first_page), ("an unaligned hour", ragged)):
-            yield await _measure(server, call, f"{name}, {size}", "<= 100 ms", seconds)
+    async def load(turn: int) -> None:
+        # Event times rise with the load, with some disorder, as in practice.
+        at = since + (now - since) * turn // rounds
+        times = at + np.arange(50_000, dtype=np.int64) * 1_000
+        await client.ingest_columns("api_calls", account_ids=pool[turn % 64], timestamps_ns=times)
+
+    await _fill(map(load, range(rounds)), callers=8)
+    accounts = itertools.count(1)
+
+    async def first_page(size: int, _: int) -> int:
+        await client.page_of_events(next(accounts) % 100_000, since, now, limit=size)
+        return 1
+
+    hour = since + 5 * DAY_NS + 7 * 3_600 * 10**9 + 1_234_567_890
+
+    async def ragged(_: int) -> int:
+        await client.query(next(accounts) % 100_000, "api_calls", Period(hour, hour + 3_600 * 10**9))
+        return 0
+
+    # An account has about 1,000 of 100 million events, so the larger page needs nearly the whole range.
+    return {
+        "list_events, first page of 100": (partial(first_page, 100), "<= 100 ms"),
+        "list_events, first page of 1,000": (partial(first_page, 1_000), ""),
+        "an unaligned hour": (ragged, "<= 100 ms"),
+    }, rounds * 50_000
 
 
 async def restart(options: Options) -> AsyncIterator[Figure]:
@@ -330,6 +368,7 @@ SCENARIOS: dict[str, Callable[[Options], AsyncIterator[Figure]]] = {
     "grants": taking.grants,
     "caps": caps.caps,
     "plans": plans.plans,
+    "seats": plans.seats,
     "what-if": what_if.what_if,
     "customers": customers.customers,
     "voids": voiding.voids,

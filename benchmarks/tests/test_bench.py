@@ -258,6 +258,7 @@ def test_a_benchmark_of_a_cluster_needs_etcd(arguments: list[str], monkeypatch: 
             "anchors",
             "amounts",
             "scaling",
+            "seats",
         ],
         4,
     ),

@@ -10,6 +10,7 @@ import http.client
 import os
 import re
 import socket
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -123,6 +124,12 @@ class Probe:
         figures = self._figures()
         committed = figures.get("tallymark_partition_high_watermark", 0.0)
         return int(committed - figures.get("tallymark_partition_archived", 0.0))
+
+    def wait_archived(self) -> None:
+        """Block until the archive has all events."""
+        # A record that isn't an event is archived with the next events only.
+        while self.archive_lag() > 1_000:
+            time.sleep(0.5)
 
     def ids_on_disk(self) -> int:
         """Return how many remembered ids are in files, and not in memory."""

@@ -23,7 +23,7 @@ from tallymark import (
 )
 from tallymark_bench.harness import measured_server
 from tallymark_bench.harness.figures import Figure, Options
-from tallymark_bench.harness.server_readings import Probe, free_port
+from tallymark_bench.harness.server_readings import free_port
 from tallymark_bench.harness.workloads import connected
 from tallymark_protocol.periods.instants import SECOND_NS
 
@@ -69,7 +69,7 @@ async def backdating(options: Options) -> AsyncIterator[Figure]:
             starts = [_NOW_NS - 60 * SECOND_NS, _MONTH_START_NS + 3_600 * SECOND_NS]
             before = await _fill(client, options.account_events, starts, case)
             if where == "archive":
-                await asyncio.to_thread(_wait_archived, server.probe())
+                await asyncio.to_thread(server.probe().wait_archived)
             times = [await _grant_s(client, server, case, *one) for one in zip(starts, before, strict=True)]
         for how_far, (seconds, cpu_s) in zip(("by a minute", "to the month's first day"), times, strict=True):
             yield Figure(
@@ -111,12 +111,6 @@ async def _fill(client: AsyncClient, count: int, instants: list[int], case: _Cas
         before = [cost + int(costs[times < one].sum()) for cost, one in zip(before, instants, strict=True)]
     await client.entitlement(1, "ai")
     return before
-
-
-def _wait_archived(probe: Probe) -> None:
-    # A record that isn't an event is archived with the next events only.
-    while probe.archive_lag() > 1_000:
-        time.sleep(0.5)
 
 
 async def _grant_s(

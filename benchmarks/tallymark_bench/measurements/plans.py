@@ -1,4 +1,4 @@
-"""Measures the takes of subscribers, and a migration of many subscribers during takes."""
+"""Measures the takes of subscribers, a migration of many subscribers during takes, and changes of seats."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ from tallymark_bench.harness.closed_loop import Call
 from tallymark_bench.harness.figures import Figure, Options
 from tallymark_bench.harness.workloads import connected, during_takes, for_each, store_all
 from tallymark_bench.measurements.taking import time_ratio
+from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import grant_event
 
 _FEATURES: Final = ("tokens", "bytes", "calls")  # each has a metric with the same code
 _AMOUNT: Final = 10**12  # which nobody reaches
 _TAKING_MAX: Final = 1_000  # accounts
+_CHANGES_TIMED: Final = 200
 
 
 async def plans(options: Options) -> AsyncIterator[Figure]:
@@ -43,6 +45,28 @@ async def plans(options: Options) -> AsyncIterator[Figure]:
         assert migration.accounts == count, "all subscribers have moved"
         assert (await client.entitlement(count, "calls")).left == 2 * _AMOUNT - 1, "and keep their usage"
         yield figure
+
+
+async def seats(options: Options) -> AsyncIterator[Figure]:
+    """Measure the server's processor time for a prorated change of seats and a take, as changes add up."""
+    last = max(min(options.accounts // 5, limits.SUBSCRIPTION_CHANGES_MAX - 1), 2 * _CHANGES_TIMED)
+    async with connected(measured_server.fresh(), MetricSchema(code="calls")) as (server, client):
+        await client.features.create(Feature("calls", [Draw("calls")]))
+        allowance = Allowance(1_000_000, per_seat=True)
+        await client.plans.create(Plan("pro", {"calls": allowance}, on_upgrade="prorated"))
+        await client.subscribe(1, "pro")
+        began_s = 0.0
+        for count in range(last):
+            if count in {0, last - _CHANGES_TIMED}:
+                began_s = server.processor_seconds()
+            await client.change_subscription(1, "pro", quantity=count + 2)
+            assert await client.take(1, "calls"), "enough is left"
+            if count + 1 in {_CHANGES_TIMED, last}:
+                each_ms = (server.processor_seconds() - began_s) / _CHANGES_TIMED * 1_000
+                name = (
+                    f"a change of seats and a take, changes {count + 2 - _CHANGES_TIMED:,} to {count + 1:,}"
+                )
+                yield Figure(name=name, figure=f"{each_ms:.1f} ms")
 
 
 def _plan(amount: int) -> Plan:
