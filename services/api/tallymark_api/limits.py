@@ -48,7 +48,7 @@ GATE_SECONDS: Final = 1.0  # for which a proxy's sub-request waits for a silent 
 GATE_BACKUP_WAIT_SECONDS: Final = 3.0  # the same with `backup_wait`, where a take may need several uploads
 # Of an account within a second, from which on the gate asks for a share. For fewer takes, shares cost the
 # server more than they save.
-GATE_SHARE_TAKES_MIN: Final = 5
+GATE_SHARE_TAKES_MIN: Final = 20
 GATE_QUOTA_SECONDS: Final = 60  # for which the quota in `RateLimit-Policy` is believed
 GATE_QUOTA_WAIT_SECONDS: Final = 0.25  # for the cluster to name it
 GATE_REMEMBERED_MAX: Final = 16_384  # quotas

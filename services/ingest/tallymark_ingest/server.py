@@ -19,7 +19,7 @@ from tallymark import AsyncClient, internal
 from tallymark_framing.identity import identity_of
 from tallymark_framing.link import Link
 from tallymark_framing.write_turns import turn_of
-from tallymark_ingest.audit.chunks import CODES_END, OWN_CODE, AuditedChunks
+from tallymark_ingest.audit.chunks import AuditedChunks, may_have_changes
 from tallymark_ingest.billing.bill_schedule import BillSchedule
 from tallymark_ingest.calls import GatewayCalls
 from tallymark_ingest.changing_chunks import ChangingChunks, changed_grants_in
@@ -223,7 +223,7 @@ class GatewayServer(HandlerBase):
                 )
             elif IS_SMALL and len(frame.body) >= BATCH_BYTES_MIN and (error := _memory_refusal(frame)):
                 connection.respond_error(frame.request_id, error)
-            elif frame.body.find(OWN_CODE, 0, CODES_END) < 0 or frame.type == FrameType.LOOK_UP:
+            elif not may_have_changes(frame.body) or frame.type == FrameType.LOOK_UP:
                 ingest(
                     connection,
                     frame.request_id,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import struct
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -17,7 +18,6 @@ import numpy as np
 
 from tallymark_ingest.audit.log import AuditLog, GrantsRecord
 from tallymark_ingest.ingestion.own_chunks import Answer
-from tallymark_protocol import limits
 from tallymark_protocol.chunks import layout
 from tallymark_protocol.chunks.payload import COLUMNS, OK, metric_codes, parse_properties, validate_chunk
 from tallymark_protocol.chunks.single_events import positions_of, read_event
@@ -39,9 +39,8 @@ from tallymark_runtime.server.frame_server import ServerConnection
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.tasks import stop_tasks
 
-OWN_CODE: Final = INTERNAL_PREFIX.encode()
-# A chunk without `OWN_CODE` below this position has no such change.
-CODES_END: Final = layout.CHUNK_HEADER_BYTES + limits.CHUNK_METRICS_MAX * (4 + limits.METRIC_CODE_BYTES_MAX)
+_INTERNAL: Final = INTERNAL_PREFIX.encode()
+_METRIC_TABLE: Final = struct.Struct("<46xHI")  # in a chunk's header: the number of codes, and their bytes
 _AT_ONCE: Final = 500  # entries; the gateway's other callers wait while Python makes them
 _REPEATS: Final = frozenset({Reason.DUPLICATE, Reason.GRANTED_BEFORE})
 _PLACE: Final = PLACE.encode()
@@ -56,6 +55,14 @@ class _Change(NamedTuple):
     id: bytes
     terms: Terms | None  # None: the event is a copy
     properties: dict[str, str]
+
+
+def may_have_changes(body: bytes) -> bool:
+    """Return whether a chunk, which isn't validated yet, may name an internal metric."""
+    if len(body) < layout.CHUNK_HEADER_BYTES:
+        return False
+    count, size = _METRIC_TABLE.unpack_from(body)
+    return body.find(_INTERNAL, 0, layout.CHUNK_HEADER_BYTES + 4 * count + size) >= 0
 
 
 def changes_in(body: bytes) -> Iterator[_Change]:

@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from tallymark_core.layouts import LedgerCounters
 from tallymark_protocol.definitions.caps import has_budget_alerts
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import (
@@ -373,10 +374,11 @@ class EntitlementCalls:
         await self._store.estimates.wait_readable(partition, feature_index, call.account_ids)
         ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
         estimator = self._store.estimates.estimator_of(partition, feature_index)
+        has_stale = bool(ledger.tables.counters.item(LedgerCounters.HAS_STALE))
         return EntitlementResults(
             [
                 None
-                if ledger.is_stale(account, feature_index)
+                if has_stale and ledger.is_stale(account, feature_index)
                 else entitlement_result(partition, account, feature_index, now_ns, estimator)
                 for account in call.account_ids
             ]

@@ -53,14 +53,16 @@ class FeatureBalance(NamedTuple):
 
 def grant_balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> list[Balance]:
     """Return the balance of each of an account's grants at `now_ns`, which is not before the last record."""
-    rows = list(grants)
-    if all(grant["every"] != EVERY_DEFAULT for grant in rows):
-        rows.append(np.zeros(1, WHOLE_GRANT)[0])
-        rows[-1]["every"], rows[-1]["expires_ns"] = EVERY_DEFAULT, TIME_END_NS
+    rows = [(int(grant["every"]), grant) for grant in grants]  # numpy's numbers are slow to read and compare
+    has_default = windows.default.amount != NOTHING
+    if has_default and all(every != EVERY_DEFAULT for every, _ in rows):
+        unused = np.zeros(1, WHOLE_GRANT)[0]
+        unused["every"], unused["expires_ns"] = EVERY_DEFAULT, TIME_END_NS
+        rows.append((EVERY_DEFAULT, unused))
     found = []
-    for grant in rows:
-        is_default = grant["every"] == EVERY_DEFAULT
-        if (is_default and windows.default.amount == NOTHING) or grant["offset"] == UNUSED_OFFSET:
+    for every, grant in rows:
+        is_default = every == EVERY_DEFAULT
+        if (is_default and not has_default) or grant["offset"] == UNUSED_OFFSET:
             continue
         (period, amount, used, beyond, plan), past = windows.latest_windows(grant, now_ns)
         overage_max = int(grant["overage_max"]) if plan is None else plan.overage_max
@@ -76,7 +78,7 @@ def grant_balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int)
                 int(grant["starts_ns"]),
                 int(grant["expires_ns"]),
                 period,
-                int(grant["every"]),
+                every,
                 grant_offset(grant),
                 windows.default.overage_max if is_default else overage_max,
                 past,
