@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -27,13 +26,9 @@ from tallymark_protocol.chunks.payload import (
 from tallymark_protocol.model import Event, OperationType
 
 Ints = npt.NDArray[np.int64]
-_Unpack = Callable[[Any, int], tuple[int, ...]]  # reads numbers at a position of an array of bytes
 
 _NUMBER_TAG: Final = 2  # of a number in the text column
-_NUMBERS: Final[dict[tuple[int, bool], _Unpack]] = {  # by width, and whether the number is signed
-    (struct.calcsize(kind), kind.islower()): struct.Struct(f"<{kind}").unpack_from for kind in "BIQq"
-}
-_BOUNDS: Final[_Unpack] = struct.Struct("<2I").unpack_from
+_U8, _U32, _U64, _I64, _BOUNDS = map(struct.Struct, ("<B", "<I", "<Q", "<q", "<2I"))
 
 
 class SingleEvent(NamedTuple):
@@ -59,14 +54,14 @@ def positions_of(data: Bytes, columns: Columns, metric: int, verdicts: Bytes | N
 
 def read_event(data: Bytes, columns: Columns, event: int) -> SingleEvent:
     """Return an event of a located payload."""
-    properties = _number(data, columns, lay.COLUMN_PROPERTIES, 4, event, absent=0)
+    view, at = data.data, columns.data  # a memoryview is read in half the time of an array
+    properties = _number(view, at, lay.COLUMN_PROPERTIES, _U32, event, 0)
+    has_ids = at[C_ACCOUNT_ENCODING + lay.COLUMN_ID] == lay.PLAIN
     return SingleEvent(
-        _number(data, columns, lay.COLUMN_ACCOUNT, 8, event, absent=0),
-        _number(data, columns, lay.COLUMN_VALUE, 8, event, absent=1, signed=True),
-        _entry(data, columns, C_PROPERTY_ENDS, C_PROPERTY_BYTES, properties - 1) if properties else b"",
-        _entry(data, columns, C_ID_ENDS, C_ID_BYTES, event)
-        if columns.item(C_ACCOUNT_ENCODING + lay.COLUMN_ID) == lay.PLAIN
-        else b"",
+        _number(view, at, lay.COLUMN_ACCOUNT, _U64, event, 0),
+        _number(view, at, lay.COLUMN_VALUE, _I64, event, 1),
+        _entry(view, at, C_PROPERTY_ENDS, C_PROPERTY_BYTES, properties - 1) if properties else b"",
+        _entry(view, at, C_ID_ENDS, C_ID_BYTES, event) if has_ids else b"",
     )
 
 
@@ -75,7 +70,7 @@ def read_whole(data: Bytes, columns: Columns, event: int, metric_code: str, even
     single, time_ns = read_event(data, columns, event), read_time(data, columns, event)
     text = b""
     if columns[C_ACCOUNT_ENCODING + lay.COLUMN_TEXT] == lay.PLAIN:
-        text = _entry(data, columns, C_TEXT_ENDS, C_TEXT_BYTES, event)
+        text = _entry(data.data, columns.data, C_TEXT_ENDS, C_TEXT_BYTES, event)
     value: int | str = single.value
     if text:
         is_number = text[0] == _NUMBER_TAG
@@ -86,15 +81,14 @@ def read_whole(data: Bytes, columns: Columns, event: int, metric_code: str, even
         value,
         None if time_ns == lay.TIME_ABSENT else time_ns,
         parse_properties(single.properties),
-        OperationType(_number(data, columns, lay.COLUMN_OPERATION, 1, event, absent=0)),
+        OperationType(_number(data.data, columns.data, lay.COLUMN_OPERATION, _U8, event, 0)),
         id=event_id,
     )
 
 
 def read_time(data: Bytes, columns: Columns, event: int) -> int:
     """Return the time of an event of a located payload, as it was sent."""
-    absent = lay.TIME_ABSENT
-    return _number(data, columns, lay.COLUMN_TIME, 8, event, absent=absent, signed=True)
+    return _number(data.data, columns.data, lay.COLUMN_TIME, _I64, event, lay.TIME_ABSENT)
 
 
 def metric_numbers(data: Bytes, columns: Columns) -> Ints:
@@ -136,7 +130,7 @@ def property_numbers(data: Bytes, columns: Columns) -> Ints:
 
 def property_set_at(data: Bytes, columns: Columns, number: int) -> bytes:
     """Return the property set that a number of `property_numbers` names."""
-    return _entry(data, columns, C_PROPERTY_ENDS, C_PROPERTY_BYTES, number - 1) if number else b""
+    return _entry(data.data, columns.data, C_PROPERTY_ENDS, C_PROPERTY_BYTES, number - 1) if number else b""
 
 
 def taking_columns(data: Bytes, columns: Columns) -> tuple[list[int], list[int], list[int], list[int]]:
@@ -164,17 +158,20 @@ def _wide(kind: str) -> str:
 
 
 def _number(
-    data: Bytes, columns: Columns, column: int, width: int, event: int, *, absent: int, signed: bool = False
+    data: memoryview, columns: memoryview, column: int, kind: struct.Struct, event: int, absent: int
 ) -> int:
-    encoding = columns.item(C_ACCOUNT_ENCODING + column)
+    encoding = columns[C_ACCOUNT_ENCODING + column]
     if encoding == lay.ABSENT:
         return absent
-    start = columns.item(C_ACCOUNT + column) + (width * event if encoding == lay.PLAIN else 0)
-    return _NUMBERS[width, signed](data, start)[0]
+    start = columns[C_ACCOUNT + column] + (kind.size * event if encoding == lay.PLAIN else 0)
+    number: int = kind.unpack_from(data, start)[0]
+    return number
 
 
-def _entry(data: Bytes, columns: Columns, ends: int, content: int, number: int) -> bytes:
+def _entry(data: memoryview, columns: memoryview, ends: int, content: int, number: int) -> bytes:
     """Return an entry of a table, given the indexes in `columns` of the table's ends and content."""
-    at, base = columns.item(ends), columns.item(content)
-    start, end = _BOUNDS(data, at + 4 * number - 4) if number else (0, *_NUMBERS[4, False](data, at))
+    at, base = columns[ends], columns[content]
+    start, end = (
+        _BOUNDS.unpack_from(data, at + 4 * number - 4) if number else (0, *_U32.unpack_from(data, at))
+    )
     return data[base + start : base + end].tobytes()

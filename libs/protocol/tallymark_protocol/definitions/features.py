@@ -647,7 +647,7 @@ class Hold(NamedTuple):
 def hold_of(properties: Mapping[str, str]) -> Hold | None:
     """Return what an event of a grants metric reserves; None where it reserves nothing."""
     amount, for_ns = properties.get("holds", ""), properties.get("for_ns", "")
-    if not all(text.isascii() and text.isdecimal() for text in (amount, for_ns)):
+    if not (amount.isascii() and amount.isdecimal() and for_ns.isascii() and for_ns.isdecimal()):
         return None
     of_usage = {
         key[len(_OF_USAGE) :]: value
@@ -708,10 +708,10 @@ def _event(
 
 def terms_of(value: int, properties: Mapping[str, str]) -> Terms | None:
     """Return the terms that an event of a grants metric stands for; None where it stands for none."""
-    every = properties.get("every")
-    amount_text, plus, overage_text = properties.get("amount", "").removesuffix(_MARKED).partition("+")
     if "holds" in properties or "ends" in properties:
         return None  # these are of reservations
+    every = properties.get("every")
+    amount_text, plus, overage_text = properties.get("amount", "").removesuffix(_MARKED).partition("+")
     if value < 0 or (every is not None and every not in EVERY):
         return None
     try:

@@ -360,7 +360,7 @@ class Ledger(LedgerState):
             held = reserved = ended.reserved_at(time_ns)
         elif ended.covered and not ended.reserved_at(time_ns):
             held -= ended.covered
-        return FeatureBalance(*found[:4], held, found.draws_on, reserved)
+        return tuple.__new__(FeatureBalance, (*found[:4], held, found.draws_on, reserved))
 
     def current_balances(
         self, accounts: npt.NDArray[np.uint64], feature_indexes: Ints, append_ns: int

@@ -96,7 +96,7 @@ class Reservations:
     def total(self, account: int, feature_index: int, now_ns: int) -> int:
         """Return how much an account has reserved of a feature."""
         held = self._held.get((account, feature_index))
-        return 0 if held is None else sum(one.amount for one in held.values() if one.expires_ns > now_ns)
+        return 0 if held is None else sum([one.amount for one in held.values() if one.expires_ns > now_ns])
 
     def of(self, account: int, feature_index: int) -> dict[bytes, Reservation]:
         """Return an account's reservations of a feature by key, including expired ones."""
