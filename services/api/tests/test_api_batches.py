@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import uvloop
 
 from tallymark import Allowance, Draw, Event, Feature, MetricSchema
 from tallymark.limits import outages, unanswered_takes
@@ -258,6 +259,31 @@ async def test_events_count_though_their_clients_hang_up_at_once(server):
         writer.close()
     await until(lambda: not server.service.connection_count)
     assert await totals(server, [*NEIGHBOURS, "newcomer"]) == [1] * 7
+
+
+def test_a_connection_that_is_reset_before_its_response_fails_no_neighbour(tmp_path):
+    """On uvloop, which raises if a closed socket is written to."""
+
+    async def run():
+        async with running(tmp_path) as server:
+            await server.client.metrics.create(MetricSchema(code="calls"))
+            await server.client.features.create(Feature("api", [Draw("calls")], Allowance(10)))
+            await server.ask(take(1_000))
+            api = server.service._around.client
+            with deaf(api) as lost:
+                reads = await server.start([*map(take, NEIGHBOURS)])
+                await until(lambda: lost)
+            api._gateways.link.on_received(lost)  # the batch is answered first in the next turn
+            for connection in server.service._server.connections:
+                if connection.admitted.get_extra_info("peername") == server.connections[0][1].get_extra_info(
+                    "sockname"
+                ):
+                    connection.admitted.abort()
+            reads.pop(0).cancel()
+            async with asyncio.timeout(20):
+                assert [one.status for one in await asyncio.gather(*reads)] == [200] * 5
+
+    uvloop.run(run())
 
 
 async def test_a_key_stops_with_its_revocation(server):

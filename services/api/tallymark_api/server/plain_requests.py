@@ -107,7 +107,7 @@ class PlainRequests:
                 return None
             self._origins.checked(request)
             permissions, _ = self._executor.admit(request, head.route.route)
-        except (ProblemError, TallymarkError):  # the executor meets the same error, and reports it
+        except Exception:  # the executor meets the same error, and reports it
             return None
         return (
             _RouteAdmission(around, self._counters, permissions, head.route)
