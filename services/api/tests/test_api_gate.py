@@ -20,6 +20,7 @@ from tallymark import (
     Feature,
     MetricSchema,
     UnavailableError,
+    internal,
 )
 from tallymark.limits import outages
 from tallymark_api import limits
@@ -27,6 +28,8 @@ from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.move import switch as switching
 from tallymark_protocol.periods.boundaries import ALL_TIME
+from tallymark_protocol.permissions import Permissions, Right
+from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.cluster import gate_flushes
 from tallymark_runtime.cluster.move_switch import Stage, Switch
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
@@ -176,6 +179,38 @@ async def test_the_headers_count_requests_and_name_the_cap(proxy):
     ]
     assert [one[1]["RateLimit-Policy"] for one in answers] == ['"member";q=1'] * 2 + ['"credits";q=2'] * 2
     assert await proxy.total(2, "jobs") == 2
+
+
+async def test_a_request_that_only_a_share_keeps_out_may_be_repeated_soon(proxy):
+    """As after a kill, while the dead process's shares aren't back yet."""
+    await proxy.client.features.update(replace(API, default=Allowance(100)))
+    share = await internal.reserve_share(proxy.client, "acme", "requests", "of the dead", 50)
+    assert share.granted
+    assert await proxy.client.ingest([Event("acme", "requests") for _ in range(100 - share.granted)])
+    status, headers, _ = await proxy.ask()
+    assert (status, headers["Retry-After"] in {"1", "2"}) == (429, True)
+    await proxy.client.ingest([Event("acme", "requests") for _ in range(share.granted)])
+    await proxy.client.release("acme", "api", "of the dead")
+    found = await proxy.client.entitlement("acme", "api")
+    resets_s = (found.resets_at - found.as_of).total_seconds()
+    assert int((await proxy.ask())[1]["Retry-After"]) == pytest.approx(resets_s, abs=60)
+
+
+@pytest.mark.ci
+async def test_a_key_that_is_bound_to_the_metric_gets_shares(proxy, caplog):
+    proxy.key = (await proxy.client.keys.create("proxy", ["ingest"], metric_codes="requests")).secret
+    count = await proxy.use_a_share()
+    assert await proxy.total(count) == count
+    assert "bound to other metrics" not in caplog.text
+
+
+async def test_a_role_in_this_process_inherits_no_callers_permissions(proxy):
+    """Frames of several callers are delivered together, in the context of whichever caller wrote first."""
+    await proxy.ask()
+    client = proxy.node.http._service._gate._client
+    with on_behalf_of(Permissions(frozenset({Right.READ}), metrics=frozenset({"other"}))):
+        share = await internal.reserve_share(client, "acme", "requests", "share", 50)
+    assert share.granted
 
 
 async def test_the_first_refused_request_raises_the_alert_at_100_percent(proxy):

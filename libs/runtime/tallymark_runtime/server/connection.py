@@ -29,13 +29,14 @@ from tallymark_protocol.errors import (
 )
 from tallymark_protocol.messages import Call, FrameType, Message, Welcome
 from tallymark_protocol.messages.calls import Callers
-from tallymark_protocol.permissions import ONLY_NODES, UNKNOWN_KEY
+from tallymark_protocol.permissions import EVERYTHING, ONLY_NODES, UNKNOWN_KEY
 from tallymark_protocol.wire.codec import decode_call, encode
 from tallymark_protocol.wire.connection import Connection, Role, State
 from tallymark_protocol.wire.frames import Frame
 from tallymark_runtime.admission.callers import NODES, OPEN_CALLERS, CallerId, CallerKind
 from tallymark_runtime.admission.quotas import Quota
 from tallymark_runtime.auth.access import Access, Caller
+from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.cluster.backup_port import BackupPort
 from tallymark_runtime.server.endpoint import PauseReason, ServedEndpoint, Server
 from tallymark_runtime.server.other_protocols import FIRST_BYTES, OtherConnection, OtherFactory
@@ -459,8 +460,10 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         begun = self._loop.time()
         try:
             _deadline.set(deadline)
-            async with asyncio.timeout_at(deadline):
-                result = await self._server.handler.on_call(self, call)
+            # A frame from this process comes with the context of whichever caller of the API wrote first.
+            with on_behalf_of(EVERYTHING):
+                async with asyncio.timeout_at(deadline):
+                    result = await self._server.handler.on_call(self, call)
             body = encode(result)
         except TimeoutError:
             self.respond_error(

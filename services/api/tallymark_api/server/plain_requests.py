@@ -21,7 +21,7 @@ from tallymark_api.server.router import Router
 from tallymark_api.server.validation import CheckedRoute
 from tallymark_documents.problems import ProblemError
 from tallymark_protocol.errors import TallymarkError
-from tallymark_protocol.permissions import Permissions
+from tallymark_protocol.permissions import EVERYTHING, Permissions
 from tallymark_runtime.admission.callers import CallerId, CallerKind
 from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.http.connection import HttpConnection, header_lines
@@ -102,7 +102,7 @@ class PlainRequests:
             if head.route is _GATE:
                 permissions = around.permissions_of_proxy(request)
                 terms = around.gate.known_terms(request, permissions)
-                return None if terms is None else _GateAdmission(around, self._counters, permissions, terms)
+                return None if terms is None else _GateAdmission(around, self._counters, terms)
             if any(map(request.headers.__contains__, _UNUSUAL_HEADERS)):
                 return None
             self._origins.checked(request)
@@ -212,10 +212,9 @@ class _RouteAdmission(_Admission):
 class _GateAdmission(_Admission):
     name = gate.NAME
 
-    def __init__(
-        self, around: Surroundings, counters: ApiCounters, permissions: Permissions, terms: gate.MetricTerms
-    ) -> None:
-        super().__init__(around, counters, permissions)
+    def __init__(self, around: Surroundings, counters: ApiCounters, terms: gate.MetricTerms) -> None:
+        # The gate's client works for all proxies, and its tasks would inherit one key's permissions.
+        super().__init__(around, counters, EVERYTHING)
         self._gate, self._terms = around.gate, terms
 
     def read(self, request: PlainRequest) -> object:

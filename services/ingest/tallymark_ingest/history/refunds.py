@@ -13,10 +13,8 @@ import msgspec
 from tallymark import AsyncClient, Event, internal
 from tallymark_ingest.history.single_changes import SingleChanges
 from tallymark_protocol.messages import EventName, EventVoid, TakeRefund, VoidRequest
-from tallymark_protocol.permissions import EVERYTHING
 from tallymark_protocol.rules.refunds import REASON, refundable_id
 from tallymark_protocol.values.identifiers import encode_event_id
-from tallymark_runtime.auth.delegation import on_behalf_of
 
 _NOT_STORED: Final = "refunded before the take was stored"
 
@@ -28,11 +26,10 @@ async def refund(
     account, code, event_id = call.account_id, call.metric_code, refundable_id(call.secret)
     void = EventVoid(EventName(account, code, [encode_event_id(event_id)]), reason=REASON)
     voided = await changes.void_unaudited(void)
-    with on_behalf_of(EVERYTHING):  # an API in this process passes its caller's rights on
-        if voided is None:  # the take may be on its way, or kept in an outbox: a voided event takes its id
-            await (await connected()).ingest(Event(account, code, 0, id=event_id))
-            void = msgspec.structs.replace(void, reason=_NOT_STORED)
-            voided = await changes.void_unaudited(void)
-        if voided is not None and voided.recounts:  # of metrics that can't subtract, such as a maximum
-            await internal.run_operation((await connected()).operations, VoidRequest(void), None)
+    if voided is None:  # the take may be on its way, or kept in an outbox: a voided event takes its id
+        await (await connected()).ingest(Event(account, code, 0, id=event_id))
+        void = msgspec.structs.replace(void, reason=_NOT_STORED)
+        voided = await changes.void_unaudited(void)
+    if voided is not None and voided.recounts:  # of metrics that can't subtract, such as a maximum
+        await internal.run_operation((await connected()).operations, VoidRequest(void), None)
     return voided is not None and voided.reason != _NOT_STORED

@@ -51,7 +51,7 @@ from tallymark_protocol.periods.instants import SECOND_NS, to_ns
 from tallymark_protocol.permissions import EVERYTHING, check_metrics
 from tallymark_protocol.rules.missing_rates import UNRATED_SCHEMA, MissingRate
 from tallymark_protocol.rules.model_calls import MODEL, REPORTED_COST, check_own_properties, draw_of_kind
-from tallymark_runtime.auth.delegation import on_behalf_of, with_right_to_read
+from tallymark_runtime.auth.delegation import with_right_to_read
 from tallymark_runtime.server.handlers import Origin, handles
 from tallymark_runtime.system.clock import Clock
 
@@ -188,8 +188,7 @@ class ModelCalls:
             settlement = msgspec.structs.replace(settlement, tracked_ns=priced.time_ns)
         await internal.queue_errand(client, settlement, seconds_left())
         if priced.unrated:
-            with on_behalf_of(EVERYTHING):  # an API in this process passes its caller's rights on
-                await self._store_unrated(client, call, priced.unrated)
+            await self._store_unrated(client, call, priced.unrated)
         return ModelCallSettled()
 
     async def _read(self, outline: Outline, read: Callable[[], T]) -> T:

@@ -64,6 +64,7 @@ Remaining = tuple[int, int, int, CapRefusal | None, CapRoom | None, int, TakeRef
 _NOTHING_REMAINS: Final = (0, TIME_END_NS, 0, None, None, -1, None)
 _REPEAT: Final = int(Reason.REPEAT)
 _LIMIT_REACHED: Final = int(Reason.LIMIT_REACHED)
+_SHARES_BACK_NS: Final = 1_000_000_000  # after which a client returns a share that it doesn't use
 
 
 def build_append_response(
@@ -344,8 +345,16 @@ class _Waits:
             self._next_grants[chain] = self._ledger.next_grant_ns(*chain, self._append_ns)
         return balance._replace(resets_ns=min(balance.resets_ns, self._next_grants[chain]))
 
-    def retry_ns(self, account: int, feature_index: int, balance: FeatureBalance, cost: int) -> int:
-        """Return when a balance from `with_next_grant` may cover a cost; TIME_END_NS means never."""
+    def retry_ns(
+        self, account: int, feature_index: int, balance: FeatureBalance, taken: int, cost: int
+    ) -> int:
+        """Return when a balance from `with_next_grant` may cover a cost; TIME_END_NS means never.
+
+        `taken` is what the payload's earlier events have used or reserved.
+        """
+        shared = _held_by_shares(self._ledger, account, feature_index, balance, self._append_ns)
+        if shared and _balance_covers(balance, taken - shared, cost):
+            return min(self._append_ns + _SHARES_BACK_NS, balance.resets_ns)
         if balance.resets_ns >= TIME_END_NS:
             return TIME_END_NS
         if (chain := (account, feature_index)) not in self._retry_times:
@@ -473,7 +482,7 @@ def _judge_takes(
         if not fits and (is_new or verdict == _REPEAT):
             balance = waits.with_next_grant(account, feature_index, balance)
             if only is None:  # a logged refusal gets no response
-                retry_ns = waits.retry_ns(account, feature_index, balance, cost)
+                retry_ns = waits.retry_ns(account, feature_index, balance, used + reserved, cost)
         # The response to a retried chunk names the cap too, in case its first attempt was refused.
         if by_caps is not None and feature_index in capped and cost > 0 and (is_new or verdict == _REPEAT):
             cap = by_caps.refusal(
@@ -556,11 +565,17 @@ def _balance_shortage(
     It can if only shares are in the way, which go back, or if a late event has met an ended window.
     """
     balance = current or ledger.balance(account, feature_index, now_ns, now_ns)
-    held = ledger.reservations.of(account, feature_index).values() if balance.held else ()
-    shared = sum(one.amount for one in held if one.is_share and one.expires_ns > now_ns)
-    if _balance_covers(balance, -min(shared, balance.held), wanted):
+    if _balance_covers(balance, -_held_by_shares(ledger, account, feature_index, balance, now_ns), wanted):
         return None
     return Shortage(account, ledger.features[feature_index].uid)
+
+
+def _held_by_shares(
+    ledger: Ledger, account: int, feature_index: int, balance: FeatureBalance, now_ns: int
+) -> int:
+    """Return how much of a balance is in clients' shares."""
+    held = ledger.reservations.of(account, feature_index).values() if balance.held else ()
+    return min(sum(one.amount for one in held if one.is_share and one.expires_ns > now_ns), balance.held)
 
 
 def _balance_covers(balance: FeatureBalance, taken: int, cost: int) -> bool:
