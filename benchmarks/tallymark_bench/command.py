@@ -20,7 +20,7 @@ from tallymark_bench.harness.figures import Figure, Options
 from tallymark_bench.harness.measured_cluster import LEASE_TTL_S
 from tallymark_bench.measurements import alert_delivery, failover, large_archive
 from tallymark_bench.scenarios import COMPARED, SCENARIOS
-from tallymark_bench.soaking import soak
+from tallymark_bench.soaking import soak, two_builds
 from tallymark_framing.system_calls import IS_LINUX
 from tallymark_node.config import SETTINGS
 
@@ -185,10 +185,12 @@ def _archive(plan: large_archive.Plan, *, as_json: bool) -> None:
     _show(_ARCHIVE_TITLES, [(f.name, f.figure, f.wanted, f.p99, f.memory, f.note) for f in figures])
 
 
-def _soak(plan: soak.Plan, *, as_json: bool) -> None:
+def _soak(plan: soak.Plan, other_build: str | None, *, as_json: bool) -> None:
     click.echo(_machine(), err=as_json)
     _end_all_on_sigterm()
-    verdicts = run_with_uvloop(soak.measure(plan))
+    verdicts = run_with_uvloop(
+        soak.measure(plan) if other_build is None else two_builds.compare(plan, other_build)
+    )
     if as_json:
         click.echo(msgspec.json.encode(verdicts).decode())
     else:
@@ -266,6 +268,20 @@ def _soak(plan: soak.Plan, *, as_json: bool) -> None:
 )
 @click.option("--every", type=float, default=60.0, help="For --soak: seconds between two lines.")
 @click.option(
+    "--month-end",
+    "has_month_end",
+    is_flag=True,
+    help="For --soak: run late events, a closing and what-ifs beside the load, and report the longest turns "
+    "of the server's event loop.",
+)
+@click.option(
+    "--compare-with",
+    "other_build",
+    type=click.Path(exists=True, dir_okay=False, executable=True, resolve_path=True),
+    metavar="TALLYMARK",
+    help="For --soak: load this build and another build's command in turn, and compare their takes.",
+)
+@click.option(
     "--set",
     "settings",
     multiple=True,
@@ -297,6 +313,8 @@ def main(
     accounts: int | None,
     memory_bytes: int,
     every: float,
+    has_month_end: bool,
+    other_build: str | None,
     settings: tuple[str, ...],
     quick: bool,
     as_json: bool,
@@ -306,6 +324,10 @@ def main(
         raise click.ClickException("the benchmarks read /proc, and need Linux")
     if settings and minutes is archive_events is trials is None:
         raise click.UsageError("--set is for --soak, --archive and --failover")
+    if minutes is None and (has_month_end or other_build):
+        raise click.UsageError("--month-end and --compare-with are for --soak")
+    if has_month_end and other_build:
+        raise click.UsageError("--compare-with compares the load alone: leave out --month-end")
     if move_to is not None and archive_events is None:
         raise click.UsageError("--move-to is for --archive")
     options = _QUICK if quick else Options()
@@ -320,8 +342,9 @@ def main(
             memory_bytes=memory_bytes,
             every_s=every,
             settings=_settings_of(settings),
+            has_month_end=has_month_end,
         )
-        _soak(plan, as_json=as_json)
+        _soak(plan, other_build, as_json=as_json)
         return
     if archive_events is not None:
         filled = large_archive.Plan(

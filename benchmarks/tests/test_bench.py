@@ -23,7 +23,7 @@ from tallymark_bench.harness.figures import Options
 from tallymark_bench.harness.server_readings import Probe, Reading
 from tallymark_bench.measurements import large_archive
 from tallymark_bench.scenarios import SCENARIOS
-from tallymark_bench.soaking import soak
+from tallymark_bench.soaking import soak, turn_watch, two_builds
 from tallymark_bench.soaking.soak_load import BATCH, COMBINATIONS, KINDS, Generator, Ints, Ledger
 from tallymark_bench.soaking.soak_probe import ProbeTimes
 from tallymark_bench.years import run as years
@@ -185,7 +185,7 @@ async def test_a_soak_fills_the_memory_for_event_ids_first(monkeypatch: pytest.M
     for memory_bytes, ids_max in ((2**30, 100 * BATCH), (-1, 0)):
         client = _Taking()
         plan = soak.Plan(minutes=1, accounts=1_000, memory_bytes=memory_bytes)
-        run = soak._Soak(plan, cast("AsyncClient", client), cast("Probe", _Filling(client, ids_max)), 0)
+        run = soak.Soak(plan, cast("AsyncClient", client), cast("Probe", _Filling(client, ids_max)), 0)
         await run.fill()
         assert len(client.ids) == run.ledger.events == run.ledger.counts["jobs"]
         assert (len(client.ids) > ids_max) == (memory_bytes > 0)
@@ -199,6 +199,8 @@ async def test_a_soak_fills_the_memory_for_event_ids_first(monkeypatch: pytest.M
         (["--soak", "1", "--rate", "0"], "a number of events a second"),
         (["--soak", "1", "--rate", "fast"], "a number of events a second"),
         (["--soak", "1", "--set", "archiv=on"], "there is no setting 'archiv'"),
+        (["--month-end"], "are for --soak"),
+        (["--soak", "1", "--month-end", "--compare-with", "/bin/sh"], "leave out --month-end"),
         (["--set", "archive=on"], "--set is for"),
         (["--archive", "10"], "--archive"),
         (["--move-to", "8"], "--move-to is for --archive"),
@@ -291,3 +293,21 @@ def test_a_few_months_of_the_business_give_right_bills_and_every_figure() -> Non
     assert all(
         name in result.output for name in ("memory after a restart", "the next backup", "written a day")
     )
+
+
+def test_a_soak_judges_the_turns_of_its_load_and_says_what_ran(tmp_path: Path) -> None:
+    stacks = {"call > bills > line": 9.0, "call > bills": 5.0, "fold > run": 11.0}
+    turns = [
+        turn_watch.LongTurn(ended_ns, ms, stacks) for ended_ns, ms in ((1, 90), (5, 9), (6, 25), (9, 70))
+    ]
+    (notes := tmp_path / "notes").write_bytes(msgspec.json.Encoder().encode_lines(turns))
+    found = turn_watch.read(notes, 2, 9)
+    assert [turn.ms for turn in found] == [25, 9]
+    assert found[0].parts() == "14 ms call > bills > line; 11 ms fold > run"
+    assert [soak._turn_verdict(some).is_met for some in (found, found[1:], [])] == [False, True, True]
+
+
+def test_a_soak_compares_takes_with_another_build() -> None:
+    quick, slow = (ProbeTimes(takes=[seconds] * 100, echoes=[0.001]) for seconds in (0.003, 0.012))
+    assert two_builds.take_verdict(quick, slow).found.startswith("0.25 (3.0 and 12.0 ms;")
+    assert [two_builds.take_verdict(*pair).is_met for pair in ((quick, slow), (slow, quick))] == [True, False]

@@ -10,7 +10,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,7 @@ class Target:
     """A `tallymark dev`, which may be started several times.
 
     For `settings` see `config.Settings`. With a `checkout`, the server runs the code of that folder.
+    `program` stands for the word `tallymark` in the command.
     """
 
     process: subprocess.Popen[str]
@@ -32,11 +33,18 @@ class Target:
     api: str  # the address of the HTTP API
     start_s: float  # from the process's start to its `ready` line
 
-    def __init__(self, data_dir: Path, settings: Mapping[str, object], checkout: Path | None = None) -> None:
+    def __init__(
+        self,
+        data_dir: Path,
+        settings: Mapping[str, object],
+        checkout: Path | None = None,
+        program: Sequence[str] = TALLYMARK,
+    ) -> None:
         self.data_dir = data_dir
         self.settings = dict(settings)
         self.own_memory_bytes_max = 0
         self._checkout = checkout
+        self._program = program
 
     def environment(self) -> dict[str, str]:
         """Return the environment in which `TALLYMARK` runs this server's code, with its settings."""
@@ -54,7 +62,7 @@ class Target:
             RuntimeError: the server ended before it served.
         """
         environment = self.environment()
-        command = [*TALLYMARK, "dev", "--port", str(port), "--data-dir", str(self.data_dir)]
+        command = [*self._program, "dev", "--port", str(port), "--data-dir", str(self.data_dir)]
         begun = time.perf_counter()
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment)
         assert self.process.stdout is not None
@@ -116,10 +124,12 @@ def environment_with(settings: Mapping[str, object]) -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def fresh(checkout: Path | None = None, /, **settings: object) -> Iterator[Target]:
+def fresh(
+    checkout: Path | None = None, program: Sequence[str] = TALLYMARK, /, **settings: object
+) -> Iterator[Target]:
     """Run a server with an empty data directory. Remove the directory afterwards."""
     with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as folder:
-        target = Target(Path(folder), settings, checkout)
+        target = Target(Path(folder), settings, checkout, program)
         target.start()
         try:
             yield target
@@ -127,10 +137,12 @@ def fresh(checkout: Path | None = None, /, **settings: object) -> Iterator[Targe
             target.stop()
 
 
-def fresh_archiving(**settings: object) -> contextlib.AbstractContextManager[Target]:
+def fresh_archiving(
+    program: Sequence[str] = TALLYMARK, /, **settings: object
+) -> contextlib.AbstractContextManager[Target]:
     """Do as `fresh` for a long load: the server archives at once, and has telemetry for a probe."""
     defaults = {"archive": "on", "archive_lag_bytes_max": 0, "telemetry": f"127.0.0.1:{free_port()}"}
-    return fresh(**defaults | settings)
+    return fresh(None, program, **defaults | settings)
 
 
 def sync_time_us(samples: int = 300) -> float:

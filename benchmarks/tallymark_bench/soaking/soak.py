@@ -6,13 +6,18 @@ calls. The command prints one line per minute. At the end it compares every tota
 each metric's total over all accounts, with the sent events, both before and after killing and restarting the
 server. It then reports whether each condition held. Wrong totals make the command fail. Slowness doesn't,
 because the command doesn't know how fast the machine is.
+
+A soak can have the work of a month's end beside its load (`month_end`), and then reports the longest turns of
+the server's event loop (`turn_watch`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +28,8 @@ from tallymark import AsyncClient
 from tallymark_bench.harness import measured_server
 from tallymark_bench.harness.closed_loop import percentile
 from tallymark_bench.harness.server_readings import Probe, Reading
+from tallymark_bench.soaking import turn_watch
+from tallymark_bench.soaking.month_end import MonthEnd
 from tallymark_bench.soaking.soak_load import (
     BATCH,
     DAY_NS,
@@ -37,7 +44,7 @@ from tallymark_bench.soaking.soak_load import (
     Wrong,
     check,
 )
-from tallymark_bench.soaking.soak_probe import ProbeProcess, ProbeTimes, probing
+from tallymark_bench.soaking.soak_probe import ProbeProcess, ProbeTimes, prepare_probe, probing
 from tallymark_bench.soaking.stored_totals import totals_on_disk
 from tallymark_store.memory_budget import limit_bytes_of
 
@@ -60,6 +67,8 @@ _GROWTH: Final = 1.10  # of the last third over the middle one; up to this a fig
 _HANDLES: Final = 8  # so many more handles or files still count as flat
 _RATE_FRACTION: Final = 0.98
 _PROBE_MS_MAX: Final = {0.99: 10.0, 0.999: 50.0}  # by quantile
+_TURN_MS_MAX: Final = 20.0
+_TURNS_SHOWN: Final = 10
 _CHECKED: Final = 200  # accounts in the sample
 
 
@@ -73,6 +82,12 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     every_s: float = 60.0  # between two lines
     seed: int = 1
     settings: dict[str, str] = {}  # further settings of the server
+    has_month_end: bool = False  # whether that work runs beside the load, which lasts until the work is done
+
+    @property
+    def server_settings(self) -> dict[str, object]:
+        """All settings of the server."""
+        return {"memory_bytes": self.memory_bytes, "partition_count": PARTITIONS, **self.settings}
 
 
 class Line(msgspec.Struct, frozen=True, kw_only=True):
@@ -133,14 +148,20 @@ def _show_stalls(before: dict[str, tuple[int, float]], after: dict[str, tuple[in
             click.echo(f"{count - earlier_count:7,} {(seconds - earlier_seconds) * 1e3:8,.0f} ms  {name}")
 
 
-class _Soak:
-    """One run."""
+def earliest_ns() -> int:
+    """Return a time before the first event of a soak that begins now."""
+    return time.time_ns() // DAY_NS * DAY_NS - (LATE_DAYS + 1) * DAY_NS
+
+
+class Soak:
+    """The load on one server."""
 
     def __init__(self, plan: Plan, client: AsyncClient, probe: Probe, since_ns: int) -> None:
         self.lines: list[Line] = []
         self.ledger = Ledger(plan.accounts)
         self.between_ns = since_ns  # a moment during the load
         self.probed = ProbeTimes()
+        self.load_ns = (0, 0)  # when the load began and ended
         self._plan = plan
         self._probe = probe
         self._sender = Sender(client, Generator(plan.accounts, plan.seed), self.ledger)
@@ -172,7 +193,7 @@ class _Soak:
                 is_full = await asyncio.to_thread(self._probe.ids_on_disk) > 0
             self._over = True
         self._over = False
-        self._first = self._number = -(-self._number // KINDS) * KINDS
+        self._number = -(-self._number // KINDS) * KINDS
         self._sender.take_times()
         took = time.perf_counter() - begun
         click.echo(f"{self.ledger.events:,} events with ids, {took:.0f} s: from here on ids go to files")
@@ -193,15 +214,17 @@ class _Soak:
             number, self._number = self._number, self._number + KINDS
             await self._sender.send(number + WITH_IDS)
 
-    async def run(self, calls: ProbeProcess) -> None:
+    async def run(self, calls: ProbeProcess, beside: Coroutine[None, None, None] | None = None) -> None:
         """Send, query and print lines until the time is over and all calls are answered.
+
+        The load goes on until the work `beside` it is done. A further call continues it.
 
         Raises:
             ExceptionGroup: with `Wrong`, or with the errors of failed calls.
         """
-        before = await asyncio.to_thread(self._probe.stalls)
+        self._over, self._first = False, self._number
         await calls.take_times()
-        begun = time.perf_counter()
+        begun, begun_ns = time.perf_counter(), time.time_ns()
         async with asyncio.TaskGroup() as group:
             for _ in range(_CALLERS):
                 group.create_task(self._send(begun))
@@ -210,12 +233,15 @@ class _Soak:
             asking.append(group.create_task(self._look()))
             if self._plan.rate is None:
                 asking.append(group.create_task(self._throttle()))
+            working = None if beside is None else group.create_task(beside)
             await self._watch(begun, calls)
+            if working is not None:
+                await working
+            self.load_ns = begun_ns, time.time_ns()
             self._over = True
             self._flows.set()
             for task in asking:
                 task.cancel()
-        _show_stalls(before, await asyncio.to_thread(self._probe.stalls))
 
     def answered(self) -> Verdict:
         """Return the verdict whether every query was answered."""
@@ -264,7 +290,8 @@ class _Soak:
         events = self.ledger.events
         until = begun + self._plan.minutes * 60
         budget = limit_bytes_of(self._plan.memory_bytes) or 1
-        click.echo(_HEAD)
+        if not self.lines:
+            click.echo(_HEAD)
         while before.at_s < until - _WATCH_S / 10:  # timers may run early
             await asyncio.sleep(max(min(before.at_s + self._plan.every_s, until) - time.perf_counter(), 0))
             if not self.lines:
@@ -382,6 +409,21 @@ def _probe_verdicts(times: ProbeTimes) -> Iterator[Verdict]:
     )
 
 
+def _turn_verdict(turns: Sequence[turn_watch.LongTurn]) -> Verdict:
+    """Print the longest of some turns, which are sorted by length, and return the verdict on them."""
+    click.echo("\nthe longest turns of the server's event loop, in processor time:")
+    for turn in turns[:_TURNS_SHOWN]:
+        click.echo(f"{turn.ms:7.1f} ms: {turn.parts()}")
+    over = sum(turn.ms > _TURN_MS_MAX for turn in turns)
+    longest = f"{turns[0].ms:,.1f}" if turns else f"< {turn_watch.NOTED_MS:g}"
+    return Verdict(
+        what="the longest turn, ms of processor time",
+        wanted=f"<= {_TURN_MS_MAX:g}",
+        found=f"{longest} ({over:,} turns are too long)",
+        is_met=not over,
+    )
+
+
 def _compare_stored(data_dir: Path, ledger: Ledger) -> Verdict:
     """Compare each metric's total over all accounts on the stopped server's disk with the ledger."""
     totals = totals_on_disk(data_dir, PARTITIONS)
@@ -402,24 +444,36 @@ def _compare_stored(data_dir: Path, ledger: Ledger) -> Verdict:
     )
 
 
-async def _run(soak: _Soak, client: AsyncClient, address: str) -> Verdict | None:
-    """Run the load. Return a verdict if an answer was wrong."""
+async def _run(
+    plan: Plan, server: measured_server.Target, since_ns: int, month_end: MonthEnd | None = None
+) -> Soak | Verdict:
+    """Run the load on an empty server. Return a verdict if an answer was wrong."""
     problem = None
-    try:
-        await soak.fill()
-        await soak.settle()
-        async with probing(client, address) as calls:
-            await soak.run(calls)
-    except* Wrong as wrong:
-        problem = "; ".join(str(error) for error in wrong.exceptions[:3])
+    async with AsyncClient([server.address]) as client:
+        if month_end is not None:
+            await month_end.prepare(client)
+        for schema in SCHEMAS:
+            await client.metrics.create(schema)
+        soak = Soak(plan, client, server.probe(), since_ns)
+        try:
+            await soak.fill()
+            await soak.settle()
+            await prepare_probe(client)
+            async with probing(server.address) as calls:
+                before = await asyncio.to_thread(server.probe().stalls)
+                await soak.run(calls, None if month_end is None else month_end.run(client))
+                _show_stalls(before, await asyncio.to_thread(server.probe().stalls))
+        except* Wrong as wrong:
+            problem = "; ".join(str(error) for error in wrong.exceptions[:3])
     if problem is None:
-        return None
+        return soak
     return Verdict(
         what="answers while the load ran", wanted="right", found=problem, is_met=False, is_exact=True
     )
 
 
-async def _checked(address: str, soak: _Soak, since_ns: int, when: str) -> Verdict:
+async def checked(address: str, soak: Soak, since_ns: int, when: str) -> Verdict:
+    """Return the verdict on the totals of a sample of accounts. The load has stopped."""
     async with AsyncClient([address]) as client:
         try:
             compared = await check(client, soak.ledger, since_ns, _CHECKED, soak.between_ns)
@@ -437,28 +491,30 @@ async def measure(plan: Plan) -> list[Verdict]:
         RuntimeError: the server doesn't start, or its data can't be read.
         ExceptionGroup: with the errors of failed calls.
     """
-    settings = {"memory_bytes": plan.memory_bytes, "partition_count": PARTITIONS}
-    with measured_server.fresh_archiving(**settings | plan.settings) as server:
-        since_ns = time.time_ns() // DAY_NS * DAY_NS - (LATE_DAYS + 1) * DAY_NS
-        verdicts: list[Verdict] = []
-        async with AsyncClient([server.address]) as client:
-            for schema in SCHEMAS:
-                await client.metrics.create(schema)
-            soak = _Soak(plan, client, server.probe(), since_ns)
-            problem = await _run(soak, client, server.address)
-            if problem is not None:
-                return [problem]
-        verdicts += _verdicts(plan, soak.lines)
-        verdicts += _probe_verdicts(soak.probed)
+    settings, since_ns = plan.server_settings, earliest_ns()
+    with contextlib.ExitStack() as stack:
+        notes = Path(stack.enter_context(tempfile.NamedTemporaryFile(prefix="tallymark-bench-")).name)
+        month_end = MonthEnd() if plan.has_month_end else None
+        server = stack.enter_context(
+            measured_server.fresh_archiving(**settings)
+            if month_end is None
+            else measured_server.fresh_archiving(turn_watch.command(notes), **settings | month_end.settings)
+        )
+        soak = await _run(plan, server, since_ns, month_end)
+        if isinstance(soak, Verdict):
+            return [soak]
+        verdicts = [*_verdicts(plan, soak.lines), *_probe_verdicts(soak.probed)]
+        if month_end is not None:
+            verdicts.append(_turn_verdict(turn_watch.read(notes, *soak.load_ns)))
         verdicts.append(soak.answered())
-        verdicts.append(await _checked(server.address, soak, since_ns, "at the end"))
+        verdicts.append(await checked(server.address, soak, since_ns, "at the end"))
         server.stop(kill=True)
         server.start()
         took = server.start_s
         verdicts.append(
             Verdict(what="start after kill -9", wanted="<= 10 s", found=f"{took:.1f} s", is_met=took <= 10)
         )
-        verdicts.append(await _checked(server.address, soak, since_ns, "after kill -9 and a start"))
+        verdicts.append(await checked(server.address, soak, since_ns, "after kill -9 and a start"))
         server.stop()
         verdicts.append(_compare_stored(server.data_dir, soak.ledger))
     return verdicts

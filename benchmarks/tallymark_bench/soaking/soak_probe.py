@@ -53,13 +53,17 @@ class ProbeProcess:
         return msgspec.json.decode(await stdout.readline(), type=ProbeTimes)
 
 
-@contextlib.asynccontextmanager
-async def probing(client: AsyncClient, address: str) -> AsyncIterator[ProbeProcess]:
-    """Create the probe's feature and grants, and run the probe against the server at an address."""
+async def prepare_probe(client: AsyncClient) -> None:
+    """Create the probe's feature and grants."""
     await client.metrics.create(MetricSchema(code=_CODE))
     await client.features.create(Feature(code=_CODE, draws=[Draw(_CODE)]))
     takers = range(_FIRST_TAKER, _FIRST_TAKER + _ACCOUNTS)
     await client.ingest([grant_event(account, _CODE, 10**12, id="plan") for account in takers])
+
+
+@contextlib.asynccontextmanager
+async def probing(address: str) -> AsyncIterator[ProbeProcess]:
+    """Run the probe against the prepared server at an address."""
     async with _running(soak_echo.__name__) as echo:
         assert echo.stdout is not None, "it is a pipe"
         echo_port = int(await echo.stdout.readline())
