@@ -1,31 +1,89 @@
-"""Helpers that split long work into steps and yield to the event loop between steps."""
+"""Bounds by time how long all long work together runs in one turn, or iteration, of the event loop (ADR 73).
+
+A **job** is any work that can take more than a few milliseconds. It consists of steps, such as one account
+each, and asks between two steps whether its time is over. The jobs that have yielded divide `TURN_SECONDS`
+equally in the next turn, or more if the loop is busy. Jobs that begin in a turn share one deadline. A job
+makes at least one step in each turn, so a step must be short.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Final, TypeVar
+from weakref import WeakKeyDictionary
 
 T = TypeVar("T")
 
-TURN_SECONDS: Final = 0.004  # how long work runs before it yields to the event loop
+# A take needs about four turns. uvloop counts whole milliseconds, so there this means one to two of them.
+TURN_SECONDS: Final = 0.0015
+# On a busy loop, jobs get half as long as they have waited, up to this many times `TURN_SECONDS`. Otherwise
+# requests would starve them.
+_BUSY_FACTOR: Final = 3
 _SORTED: Final = 5_000  # at once
 _ITEMS: Final = 128  # items between two clock checks
 
 
-class Turns:
-    """Yields to the event loop periodically, because yielding at every step costs more than a short step."""
+class _Budget:
+    """What the jobs of one loop share."""
+
+    __slots__ = ("until_s", "yielded")
 
     def __init__(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._until = self._loop.time() + TURN_SECONDS
+        self.until_s: float | None = None  # the running job's deadline; None: no job has asked in this turn
+        self.yielded = 0  # the jobs that wait to go on
+
+    def end_turn(self) -> None:
+        self.until_s = None
+
+
+_budgets: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _Budget]] = WeakKeyDictionary()
+
+
+def clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
+    """Return the clock that times steps. Tests replace this function, because their steps take no time."""
+    return loop.time
+
+
+class Turns:
+    """The running loop's time for jobs. All instances on one loop share it, so jobs may nest."""
+
+    __slots__ = ("_budget", "_clock", "_loop")
+
+    def __init__(self) -> None:
+        self._loop = loop = asyncio.get_running_loop()
+        self._clock = clock_of(loop)
+        self._budget = _budgets.get(loop) or _budgets.setdefault(loop, _Budget())
+
+    def is_over(self) -> bool:
+        """Return whether the job should stop for this turn. For code that can't await `step`."""
+        until_s = self._budget.until_s
+        return self._clock() >= (self._begin(TURN_SECONDS) if until_s is None else until_s)
 
     async def step(self) -> None:
-        """Call this between steps."""
-        if self._loop.time() >= self._until:
+        """Yield to the event loop if the job's time is over. Call this between steps."""
+        if self.is_over():
+            await self.pause()
+
+    async def pause(self) -> None:
+        """Yield to the event loop in any case: after a step that is sized to fill a turn."""
+        budget, paused_s = self._budget, self._clock()
+        budget.yielded += 1
+        try:
             await asyncio.sleep(0)
-            self._until = self._loop.time() + TURN_SECONDS
+            earned_s = min((self._clock() - paused_s) / 2, _BUSY_FACTOR * TURN_SECONDS)
+            self._begin(max(earned_s, TURN_SECONDS) / budget.yielded)
+        finally:
+            budget.yielded -= 1
+
+    def _begin(self, seconds: float) -> float:
+        """Set and return the running job's deadline."""
+        budget = self._budget
+        if budget.until_s is None:
+            self._loop.call_soon(budget.end_turn)
+        budget.until_s = self._clock() + seconds
+        return budget.until_s
 
 
 async def in_steps(steps: Generator[None, None, T]) -> T:
@@ -38,6 +96,16 @@ async def in_steps(steps: Generator[None, None, T]) -> T:
             found: T = end.value
             return found
         await turns.step()
+
+
+def at_once(steps: Generator[None, None, T]) -> T:
+    """Do as `in_steps`, without yielding to the event loop."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            found: T = end.value
+            return found
 
 
 async def listed(items: Iterable[T]) -> list[T]:

@@ -9,8 +9,9 @@ import random
 import pytest
 
 from tallymark_framing import long_results
+from tallymark_framing import turns as module
 from tallymark_framing.long_results import decode_in_turns
-from tallymark_framing.turns import listed, ordered
+from tallymark_framing.turns import Turns, at_once, in_steps, listed, ordered
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.messages import GroupValue, QueryResult, Row, Stats, TotalsResult
 from tallymark_protocol.wire.codec import encode
@@ -61,3 +62,83 @@ async def test_many_items_are_put_in_order(count):
     """As `sorted` does it."""
     items = random.Random(count).choices(range(9_000), k=count)
     assert await ordered(items) == sorted(items)
+
+
+class Work:
+    """A clock that only steps move, each by one unit. A turn has 12 units."""
+
+    def __init__(self, monkeypatch):
+        self.now = 0
+        self.done = []
+        monkeypatch.setattr(module, "clock_of", lambda _: lambda: self.now)
+        monkeypatch.setattr(module, "TURN_SECONDS", 12)
+
+    async def job(self, name, steps):
+        turns = Turns()
+        for _ in range(steps):
+            self.now += 1
+            self.done.append(name)
+            await turns.step()
+
+    async def turns_of(self, *jobs, others=0):
+        """Run jobs beside other work of some units in each turn. Return the steps of each turn."""
+        found, tasks = [], [asyncio.create_task(job) for job in jobs]
+        while not all(task.done() for task in tasks):
+            self.now += others
+            await asyncio.sleep(0)
+            found.append("".join(self.done))
+            self.done.clear()
+        return found
+
+
+async def test_jobs_share_the_time_of_a_turn_equally(monkeypatch):
+    work = Work(monkeypatch)
+    first, *later = await work.turns_of(*(work.job(name, 100) for name in "abcd"))
+    assert first == "a" * 13 + "bcd"
+    assert set(later[:20]) == {"aaabbbcccddd"}
+
+
+async def test_each_of_very_many_jobs_goes_on(monkeypatch):
+    work = Work(monkeypatch)
+    found = await work.turns_of(*(work.job(chr(number), 30) for number in range(65, 125)))
+    assert all(len(set(steps)) == len(steps) == 60 for steps in found[1:15])
+
+
+async def test_short_jobs_in_a_row_get_no_more_time_than_a_long_one(monkeypatch):
+    work = Work(monkeypatch)
+
+    async def phases():
+        for _ in range(30):
+            await work.job("a", 2)
+
+    assert [len(steps) for steps in await work.turns_of(phases())] == [13, 12, 12, 12, 11]
+
+
+async def test_a_job_that_comes_later_has_time_again(monkeypatch):
+    work = Work(monkeypatch)
+    await work.turns_of(work.job("a", 20))
+    work.now += 1_000
+    await asyncio.sleep(0)
+    assert await work.turns_of(work.job("b", 10)) == ["b" * 10]
+
+
+@pytest.mark.parametrize(("others", "steps"), [(10, 12), (40, 20), (1_000, 36)])
+async def test_a_busy_loop_gives_jobs_more_time_up_to_a_limit(monkeypatch, others, steps):
+    work = Work(monkeypatch)
+    assert (await work.turns_of(work.job("a", 100), others=others))[2] == "a" * steps
+
+
+async def test_a_cancelled_job_leaves_its_time_to_the_others(monkeypatch):
+    work = Work(monkeypatch)
+    cancelled = asyncio.create_task(work.job("a", 100))
+    await asyncio.sleep(0)
+    cancelled.cancel()
+    assert (await work.turns_of(work.job("b", 100)))[2] == "b" * 12
+
+
+async def test_a_generator_gives_its_result_in_steps_and_at_once():
+    def steps():
+        yield
+        return 7
+
+    assert await in_steps(steps()) == at_once(steps()) == 7
