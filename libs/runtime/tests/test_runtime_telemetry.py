@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from tallymark_framing import turns
 from tallymark_framing.system_calls import IS_LINUX
 from tallymark_protocol.errors import ErrorCode, NotFoundError, Reason, UnavailableError
 from tallymark_runtime.coordinator.counted import CountedCoordinator
@@ -171,17 +172,17 @@ def test_the_series_of_a_family_are_bounded():
     assert found["tallymark_test_depth", ()] == 1
 
 
-def test_a_scrape_is_kept_for_a_moment():
+async def test_a_scrape_is_kept_for_a_moment():
     """Another scrape within that time gets the same text."""
     clock, calls = ManualClock(), []
     telemetry = _telemetry(clock)
     telemetry.add("store", lambda scrape: calls.append(1))
-    first = telemetry.text()
+    first = await telemetry.text()
     clock.advance(TEXT_AGE_NS_MAX)
-    assert telemetry.text() is first
+    assert await telemetry.text() is first
     assert len(calls) == 1
     clock.advance(1)
-    telemetry.text()
+    await telemetry.text()
     assert len(calls) == 2
 
 
@@ -300,3 +301,22 @@ def test_a_process_is_ready_when_all_its_parts_are():
     dead[0] = "the log failed"
     assert readiness.failures() == ["store: the log failed"]
     assert readiness.problems() == ["store: the log failed", "the process is stopping"]
+
+
+async def test_a_long_scrape_is_made_in_steps_and_once(monkeypatch):
+    """A family that takes several steps has one head, and scrapes that overlap share their text."""
+    monkeypatch.setattr(turns, "TURN_SECONDS", 0)
+    telemetry, count = _telemetry(), 0
+    telemetry.add("store", lambda scrape: [scrape.add(REQUESTS, one, str(one)) for one in range(1_050)])
+    both = asyncio.gather(telemetry.text(), telemetry.text())
+    while not both.done():
+        await asyncio.sleep(0)
+        count += 1
+    first, second = both.result()
+    assert first is second
+    assert count > 11
+    assert (
+        first.count(b"# TYPE tallymark_test_requests_total") == first.count(b"# HELP tallymark_test_r") == 1
+    )
+    (family,) = (one for one in text_string_to_metric_families(first.decode()) if "test" in one.name)
+    assert [sample.value for sample in family.samples] == list(range(1_050))

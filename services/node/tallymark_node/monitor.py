@@ -81,7 +81,7 @@ class Monitor:
             return await worker_telemetry.read(self._workers_folder, process)
         if process != 1:
             raise NotFoundError(f"the server has no process {process}")
-        return self.telemetry.text()
+        return await self.telemetry.text()
 
     def counted(self, role: str, coordinator: Coordinator) -> Coordinator:
         """Return the coordinator for a role, with its calls counted where there is telemetry."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
@@ -19,12 +19,12 @@ _READ_S: Final = 5.0
 
 
 @contextlib.asynccontextmanager
-async def offered(folder: str, number: int, text: Callable[[], bytes]) -> AsyncIterator[None]:
+async def offered(folder: str, number: int, text: Callable[[], Awaitable[bytes]]) -> AsyncIterator[None]:
     """Offer the telemetry of this worker."""
 
-    def answer(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def answer(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer):
-            writer.write(text())
+            writer.write(await text())
 
     with contextlib.closing(await asyncio.start_unix_server(answer, str(Path(folder, str(number))))):
         yield

@@ -97,20 +97,20 @@ class Endpoint:
 
     async def _handle(self, connection: HttpConnection, request: Request) -> None:
         try:
-            response = self._response_to(request)
+            response = await self._response_to(request)
         except Exception:
             # An error here must not look like a machine that can't be reached.
             _log.exception("a request for %r could not be answered", request.raw_path)
             response = 500, _TEXT, b"internal error\n"
         connection.respond(request, *response)
 
-    def _response_to(self, request: Request) -> tuple[int, bytes, bytes]:
+    async def _response_to(self, request: Request) -> tuple[int, bytes, bytes]:
         """Return the status, the header lines and the body."""
         if request.method not in {"GET", "HEAD"}:
             return 405, *_WRONG_METHOD
         match request.raw_path:
             case "/metrics":
-                return 200, _TELEMETRY, self._telemetry.text()
+                return 200, _TELEMETRY, await self._telemetry.text()
             case "/healthz":
                 return _health(self._readiness.failures(), "alive")
             case "/readyz":

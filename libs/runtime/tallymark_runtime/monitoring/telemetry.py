@@ -19,9 +19,10 @@ in `tallymark_telemetry_failures_total`.
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
 from typing import Final, Literal, NamedTuple
 
 from prometheus_client import CollectorRegistry, GCCollector, ProcessCollector
@@ -29,6 +30,7 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4, generate_late
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from tallymark_framing.turns import at_once, in_steps
 from tallymark_protocol.errors import ErrorCode, Reason
 from tallymark_runtime.monitoring.instruments import Histogram
 from tallymark_runtime.system.clock import Clock
@@ -38,6 +40,7 @@ _log = logging.getLogger(__name__)
 CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
 SERIES_MAX: Final = 4_096  # of one family; a histogram's counts once
 TEXT_AGE_NS_MAX: Final = 100_000_000  # scrapes that come faster get the last scrape's text again
+_SAMPLES_PER_STEP: Final = 100  # lines of the text
 NS: Final = 1e-9  # scale of instruments that count nanoseconds
 
 
@@ -138,7 +141,18 @@ class Scrape:
 Source = Callable[[Scrape], None]
 
 
-class Telemetry(Collector):
+class _Piece(Collector):
+    """Some samples of a family, in the form that `generate_latest` takes."""
+
+    def __init__(self, whole: Metric, first: int) -> None:
+        self._metric = Metric(whole.name, whole.documentation, whole.type)
+        self._metric.samples = whole.samples[first : first + _SAMPLES_PER_STEP]
+
+    def collect(self) -> Iterable[Metric]:
+        return [self._metric]
+
+
+class Telemetry:
     """The telemetry of one process. Use it on one event loop.
 
     Args:
@@ -154,9 +168,9 @@ class Telemetry(Collector):
         self._sources: dict[str, Source] = {}
         self._failures: dict[str, int] = {}
         self._text = b""  # of the last scrape
-        self._text_ns = 0  # when it was rendered
-        self._registry = CollectorRegistry(auto_describe=False)
-        self._registry.register(self)
+        self._text_ns = 0  # when its rendering began
+        self._rendering = asyncio.Lock()
+        self._registry = CollectorRegistry(auto_describe=False)  # of the library's own families
         ProcessCollector(registry=self._registry)
         GCCollector(registry=self._registry)
 
@@ -169,10 +183,13 @@ class Telemetry(Collector):
         """Remove a source whose role is about to end."""
         self._sources.pop(role, None)
 
-    def collect(self) -> Iterable[Metric]:
-        """Read all sources."""
+    def _collect(self) -> Generator[None, None, list[Metric]]:
+        """Read all sources, each in one step, so that its numbers agree."""
         scrape = Scrape()
-        for role, source in self._sources.items():
+        for role in list(self._sources):
+            yield
+            if (source := self._sources.get(role)) is None:
+                continue
             scrape.add(INFO, 1, self._node_id, role, self._version)
             try:
                 source(scrape)
@@ -185,17 +202,28 @@ class Telemetry(Collector):
         scrape.add(DROPPED, scrape.dropped)
         return scrape.metrics()
 
-    def render(self) -> bytes:
-        """Read all sources and return the text of a scrape."""
-        return generate_latest(self._registry)
+    def _render_steps(self) -> Generator[None, None, bytes]:
+        pieces = []
+        for metric in (yield from self._collect()):
+            for first in range(0, len(metric.samples), _SAMPLES_PER_STEP):
+                yield
+                piece = generate_latest(_Piece(metric, first))
+                pieces.append(piece.split(b"\n", 2)[2] if first else piece)  # HELP and TYPE appear once
+        yield
+        return b"".join([*pieces, generate_latest(self._registry)])
 
-    def text(self) -> bytes:
+    def render(self) -> bytes:
+        """Read all sources and return the text of a scrape, without yielding to the event loop."""
+        return at_once(self._render_steps())
+
+    async def text(self) -> bytes:
         """Return the text of a scrape, at most `TEXT_AGE_NS_MAX` old: faster scrapes cost nothing."""
-        now = self._clock.monotonic_ns()
-        if not self._text or now - self._text_ns > TEXT_AGE_NS_MAX:
-            self._text = self.render()
-            self._text_ns = now
-        return self._text
+        asked_ns = self._clock.monotonic_ns()
+        async with self._rendering:
+            if not self._text or asked_ns - self._text_ns > TEXT_AGE_NS_MAX:
+                began_ns = self._clock.monotonic_ns()
+                self._text, self._text_ns = await in_steps(self._render_steps()), began_ns
+            return self._text
 
 
 _CODE_NAMES: Final = {int(code): code.name.lower() for code in ErrorCode}
