@@ -44,6 +44,10 @@ async def _work(plan: WorkerSpec, stop: asyncio.Event) -> int:
         await asyncio.to_thread(sys.stdin.buffer.readline)
 
     settings, loop = plan.settings, asyncio.get_running_loop()
+    if settings.archive == "on":
+        from tallymark_store.archive.lazy_arrow import import_early
+
+        import_early()
     coordinator = RemoteCoordinator(settings.coordinator.removeprefix("tcp://"), rng=new_random())
     async with contextlib.AsyncExitStack() as stack:
         node = await stack.enter_async_context(

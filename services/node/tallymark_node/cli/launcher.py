@@ -56,6 +56,10 @@ def run_server(
         if settings is not None and not settings.is_production:
             _check_port(settings.host, settings.port)
         has_deadline = role is None and _is_single_process(settings)
+        if settings is not None and settings.archive == "on" and (has_deadline or role == "store"):
+            from tallymark_store.archive.lazy_arrow import import_early
+
+            import_early()
         status = run_loop(main, stop_deadline.enforce()) if has_deadline else run_loop(main)
     except CoreMissingError as error:
         raise Failure(str(error), STATUS_REFUSED) from error

@@ -1,7 +1,8 @@
-"""Imports pyarrow on first use.
+"""Imports pyarrow at a server's start (`import_early`), or else on first use.
 
-The first user is a thread that writes or reads an archive file. Without pyarrow, a store starts faster and
-uses some tens of megabytes less memory.
+The first user is a thread that writes or reads an archive file. Its import holds the interpreter's lock for
+tens of milliseconds at a time, which stalls the event loop. Without pyarrow, a store starts a tenth of a
+second faster and uses some tens of megabytes less memory.
 """
 
 from __future__ import annotations
@@ -9,7 +10,17 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-__all__ = ["pa", "pc", "pq"]
+from tallymark_runtime.system.memory import IS_SMALL
+
+__all__ = ["import_early", "pa", "pc", "pq"]
+
+
+def import_early() -> None:
+    """Import pyarrow before a store that archives serves. A small machine saves the memory instead."""
+    if not IS_SMALL:
+        for name in ("pyarrow.compute", "pyarrow.parquet"):
+            importlib.import_module(name)
+
 
 if TYPE_CHECKING:
     import pyarrow as pa
