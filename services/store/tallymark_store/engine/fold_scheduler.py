@@ -130,7 +130,7 @@ class Folding:
         self._eager_commits: dict[int, int] = {}
         self._unfolded = 0  # events that were committed since the last time slice, and wait for the delay
         self._lag_events = 0  # appended events minus folded events, from 0 to LAG_EVENTS_MAX
-        self._catch_up_until_ns = 0  # the deadline of `catch_up` in this loop iteration; 0: none yet
+        self._catch_up_until_ns = 0  # the deadline of reads in this loop iteration; 0: none yet
         self._closed = False
         self._paused = False
         self._columns: Ints = np.zeros(COLUMNS, dtype=np.int64)
@@ -353,11 +353,8 @@ class Folding:
                 self._eager_commits[number] = EAGER_COMMITS
             return True
         self._eager_commits[number] = EAGER_COMMITS
-        if not self._catch_up_until_ns:
-            self._catch_up_until_ns = self._clock.monotonic_ns() + CATCH_UP_NS
-            self._loop.call_soon(self._end_catch_up)
         while partition.applied < partition.high_watermark:
-            if self._clock.monotonic_ns() > self._catch_up_until_ns or partition.fold.state.held:
+            if self._is_catch_up_over() or partition.fold.state.held:
                 return False
             if partition.is_loading or not self.fold_next_run(partition):
                 return False
@@ -368,25 +365,35 @@ class Folding:
         is_paused = partition.fold.state.held or partition.is_loading
         return is_paused and not self._backlogs[partition.partition].may_change(partition, account)
 
+    def _is_catch_up_over(self) -> bool:
+        """Return whether the reads of this loop iteration have spent their time for folding."""
+        now_ns = self._clock.monotonic_ns()
+        if not self._catch_up_until_ns:
+            self._catch_up_until_ns = now_ns + CATCH_UP_NS
+            self._loop.call_soon(self._end_catch_up)
+        return now_ns > self._catch_up_until_ns
+
     def _end_catch_up(self) -> None:
         self._catch_up_until_ns = 0
 
     async def wait_applied(self, partition: Partition) -> None:
-        """Wait until the fold has reached the present high watermark.
+        """Wait until the fold has reached the present high watermark. Folds in the time of `catch_up`.
 
         Raises DamagedError or UnavailableError. DamagedError means that a record or a file of totals is
         damaged. UnavailableError means that the replica was discarded meanwhile, or is being repaired.
         """
-        target = partition.high_watermark
-        deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
+        target, deadline = partition.high_watermark, 0
         while partition.applied < target:
             if partition.fold.state.held or partition.is_loading:
                 await (self._loads[partition][1] if partition.is_loading else partition.totals_lock).wait()
                 self.check_not_discarded(partition)
-                # Continue at once with a new deadline, before another thread can lock the totals.
+                # Continue at once with a deadline of its own, before another thread can lock the totals.
                 deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
                 continue
-            if not self.fold_next_run(partition):
+            if self._is_catch_up_over() and self._clock.monotonic_ns() > deadline:
+                await asyncio.sleep(0)
+                self.check_not_discarded(partition)
+            elif not self.fold_next_run(partition):
                 error = partition.error
                 if error is None:  # the damaged replica has been discarded
                     self.check_not_discarded(partition)
@@ -398,10 +405,6 @@ class Folding:
                 if error.code in {ErrorCode.PARTITION_UNAVAILABLE, ErrorCode.NOT_LEADER}:
                     raise UnavailableError(error.message, code=error.code, retriable=error.retriable)
                 raise DamagedError(error.message, partition=partition.partition)
-            if self._clock.monotonic_ns() > deadline:
-                await asyncio.sleep(0)
-                self.check_not_discarded(partition)
-                deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
 
     @contextlib.asynccontextmanager
     async def lock_totals(

@@ -303,3 +303,28 @@ async def test_records_without_events_lengthen_no_slice():
     await asyncio.sleep(0)
     made.close()
     assert len(order) == fold_scheduler.FOLD_SLICE_NS // MS
+
+
+class Lagging(Pieces):
+    """A partition whose reads wait for its fold."""
+
+    fold = SimpleNamespace(state=SimpleNamespace(held=False))
+
+    @property
+    def applied(self):
+        """Return how far the fold has come."""
+        return self.high_watermark - self.left
+
+
+async def test_waiting_reads_share_their_time_for_folding():
+    """However many reads wait, a turn folds as much for them as for one."""
+    clock, order, spent = Clock(), [], []
+    partitions = [Lagging(name, clock, order) for name in "abc"]
+    made = folding_of(partitions, clock)
+    reads = asyncio.gather(*(made.wait_applied(partition) for partition in partitions * 5))
+    while not reads.done():
+        before = len(order)
+        await asyncio.sleep(0)
+        spent.append(len(order) - before)
+    assert max(spent) == fold_scheduler.CATCH_UP_NS // MS + 1
+    assert sorted(order) == sorted("abc" * 30)
