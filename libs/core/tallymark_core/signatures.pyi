@@ -586,6 +586,31 @@ class Signatures:
         arms: bool,
         /,
     ) -> int: ...
+    def renew_windows(
+        self,
+        ledger: Pointer,
+        accounts: Pointer,
+        first: int,
+        last: int,
+        feature: int,
+        offset: int,
+        append_ns: int,
+        /,
+    ) -> int: ...
+    def list_renewals(
+        self,
+        data: Pointer,
+        columns: Pointer,
+        slots: Pointer,
+        now: int,
+        ledger: Pointer,
+        accounts: Pointer,
+        features: Pointer,
+        /,
+    ) -> int: ...
+    def count_within_renewals(
+        self, ledger: Pointer, accounts: Pointer, count: int, feature: int, now: int, most: int, /
+    ) -> int: ...
     def is_refusal_alert_due(self, ledger: Pointer, account: int, feature: int, now: int, /) -> bool: ...
     def raise_refusal_alert(
         self, ledger: Pointer, account: int, feature: int, offset: int, append_ns: int, /

@@ -6,6 +6,7 @@ Without a test clock, timers run the same work.
 from __future__ import annotations
 
 from tallymark_core.layouts import LedgerCounters
+from tallymark_framing.turns import Turns
 from tallymark_protocol.periods.bill_periods import bill_at
 from tallymark_protocol.periods.boundaries import month_of
 from tallymark_protocol.periods.zones import UTC
@@ -19,7 +20,7 @@ async def catch_up(parts: StoreParts) -> int:
     """
     store, now_ns = parts.store, parts.store.clock.now_ns()
     while store.ledger_keeper.write_all_due_records():
-        pass
+        await Turns().step()
     for partition in store.partitions.values():
         await parts.recounts.catch_up_undamaged(partition, partition.judged.ledger.stale_chains())
         await parts.recounts.shed(partition)

@@ -8,17 +8,18 @@ The methods of `Appends` run in this order:
 
 `committer` then syncs and replicates the record, and sends the response.
 
-An append normally runs through these steps without an `await`. It waits in three cases: the partition doesn't
-know a metric code, which is then read from the coordinator; a take's account needs a recount; or the append
-needs the disk (`parked_appends`).
+An append normally runs through these steps without an `await`. It waits if the partition doesn't know a
+metric code, which is then read from the coordinator, or if a take's account needs a recount. It is parked
+(`parked_appends`) if it needs the disk, or new windows for the grants of many accounts.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import logging
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 
 import google_crc32c
 import msgspec
@@ -27,7 +28,7 @@ import numpy as np
 from tallymark_core.library import core
 from tallymark_framing.endpoint import Answering, AppendRequest
 from tallymark_protocol import limits
-from tallymark_protocol.chunks.layout import PAYLOAD_HEADER_BYTES
+from tallymark_protocol.chunks.layout import PAYLOAD_HEADER, PAYLOAD_HEADER_BYTES
 from tallymark_protocol.chunks.payload import C_EVENTS, COLUMNS, OK, explain, metric_codes
 from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.errors import (
@@ -52,13 +53,15 @@ from tallymark_store.engine.definitions import Definitions
 from tallymark_store.engine.fold_scheduler import Folding
 from tallymark_store.engine.leader_clock import LeaderClock
 from tallymark_store.engine.led_partitions import LedPartitions
-from tallymark_store.engine.ledger_keeper import Chain, LedgerKeeper
+from tallymark_store.engine.ledger_keeper import Chain, LedgerKeeper, RecountProgress
 from tallymark_store.engine.parked_appends import ParkedAppends
 from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.progress import Progress
 from tallymark_store.engine.store_counters import StoreCounters
-from tallymark_store.fold.rules import V4_FEATURES, version_for
+from tallymark_store.fold.rules import V4_FEATURES, V14_RENEWALS, version_for
 from tallymark_store.immutable_files import FileDamagedError
+from tallymark_store.ledger.reads.renewals import RENEWED_PER_RECORD, renewals_before
+from tallymark_store.ledger.records import Renewal
 from tallymark_store.partition import judge
 from tallymark_store.partition.derived_events import add_derived_events
 from tallymark_store.partition.partition import Partition
@@ -85,6 +88,7 @@ _EVENTS = int(FrameType.APPEND)
 _EVENT_RECORD = int(RecordKind.EVENTS)
 _TAKES = int(FrameType.APPEND_TAKES)
 _LOOK_UPS = int(FrameType.APPEND_LOOK_UPS)
+_EVENT_COUNT = 2  # its position in `PAYLOAD_HEADER`
 
 
 class Appends:
@@ -127,7 +131,7 @@ class Appends:
         self._on_damage = on_damage
         self._fitness = committer.replicating.fitness
         self._check_pages = ports.check_pages
-        self._parked = ParkedAppends(ports.offload, self.run)
+        self._parked = ParkedAppends(ports.offload, self.run, self._renew_windows)
         self._loop = asyncio.get_running_loop()
         self._running: set[asyncio.Task[None]] = set()
 
@@ -145,7 +149,9 @@ class Appends:
     def append(self, request: AppendRequest) -> None:
         """Handle a payload whose checksum is verified. It gets one response, now or after its commit."""
         try:
-            if self._parked.by_partition and self._must_follow_parked_append(request):
+            if (self._parked.by_partition and self._must_follow_parked_append(request)) or (
+                self._due_renewals(request) is not None
+            ):
                 self._park_append(request, None)
                 return
             try:
@@ -309,6 +315,7 @@ class Appends:
                 self._on_damage(partition, error)
                 return self._judge_and_log(request, self._led.serving(number), checked, at_ns)
             raise
+        recounts = None
         if item is not None:
             judge.remember(partition, prepared)
             if admission is not None and values is not None:
@@ -321,20 +328,21 @@ class Appends:
             if partition.judged.ledger.features and partition.judged.ledger.has_work and not at_ns:
                 # The response also waits for the records of overage and alerts, so the caller can read them
                 # at once.
-                self._ledger_keeper.write_pending(partition, base)
+                recounts = self._ledger_keeper.write_after_events(partition, base)
                 prepared = msgspec.structs.replace(prepared, commit_offset=index.log_end)
             if prepared.refused and self._ledger_keeper.write_refusal_alerts(partition, prepared.refused):
                 prepared = msgspec.structs.replace(prepared, commit_offset=index.log_end)
         count_judged_payload(self._counters, prepared, n)
         for uid in prepared.answer.features:
             prepared.answer.decimals.append(self._decimals.get(uid))
-        outcomes = prepared.answer.chunks
+        outcomes, usage = prepared.answer.chunks, None
         if checked is not None and outcomes is not None:
             slots = checked.metrics.slots
             usage = find_new_usage(partition, index, checked.data, checked.columns, slots, outcomes)
-            if usage:
-                self.run(self._store_reused_id_events(request, partition, prepared, usage))
-                return True
+        if usage or recounts is not None:
+            generation = self._progress.generation(number)
+            self.run(self._respond_later(request, partition, generation, prepared, usage or [], recounts))
+            return True
         may_answer = header.is_async and not (prepared.relies_on_commit or self._committer.is_behind(number))
         if may_answer or prepared.commit_offset <= partition.high_watermark:
             request.appended(prepared.answer)
@@ -417,19 +425,29 @@ class Appends:
                 raise UnavailableError(refusal.message, code=refusal.code, retriable=found.can_fail_over)
         return found
 
-    async def _store_reused_id_events(
-        self, request: AppendRequest, partition: Partition, prepared: Prepared, usage: list[NewUsage]
+    async def _respond_later(
+        self,
+        request: AppendRequest,
+        partition: Partition,
+        generation: int,
+        prepared: Prepared,
+        usage: list[NewUsage],
+        recounts: RecountProgress | None,
     ) -> None:
-        """Store the events that reuse the ids of voided events (`partition.reused_ids`), then respond.
+        """Write the records that follow a payload's own, then respond.
 
-        If the leadership ends meanwhile, a retry of the payload stores the same events exactly once.
+        They have the events that reuse the ids of voided events (`partition.reused_ids`), and the recounts
+        that didn't fit into the payload's turn. If the leadership ends meanwhile, a retry of the payload
+        stores the same events exactly once.
         """
         try:
-            number, answer = partition.partition, prepared.answer
-            generation = self._progress.generation(number)
+            number, answer, end = partition.partition, prepared.answer, prepared.commit_offset
             for one in usage:
                 answer = merge_verdicts(answer, one, await self.append_own(number, one.payload, request.kind))
-            await self._committer.wait_committed(partition, prepared.commit_offset, generation)
+            if recounts is not None:
+                await self._ledger_keeper.finish_after_events(partition, recounts)
+                end = partition.log_end
+            await self._committer.wait_committed(partition, end, generation)
             request.appended(answer)
         except Exception as error:
             self._respond_with_error(request, error)
@@ -498,6 +516,28 @@ class Appends:
             number, producers_of(request)
         )
 
+    def _due_renewals(self, request: AppendRequest) -> Iterator[Renewal] | None:
+        """Return the records to write before a payload whose own record would renew many windows."""
+        partition, payload = self._partitions.get(request.header.partition), request.payload
+        if partition is None or not partition.judged.ledger.features or len(payload) < PAYLOAD_HEADER_BYTES:
+            return None
+        if (
+            PAYLOAD_HEADER.unpack_from(payload)[_EVENT_COUNT] <= RENEWED_PER_RECORD
+            or request.kind == _LOOK_UPS
+        ):
+            return None
+        if (judged := self._led.leading(partition.partition).judged).rules.version < V14_RENEWALS:
+            return None
+        data, columns, metrics = self._validate_payload(partition, as_array(payload))[:3]
+        now_ns = judged.stamp(self._clock.wall_ns(partition.partition))
+        return renewals_before(judged.ledger, judged.schemas, data, columns, metrics.slots, now_ns)
+
+    async def _renew_windows(self, request: AppendRequest) -> None:
+        """Write a payload's due renewals. They only save the judge time, so the judge reports any error."""
+        with contextlib.suppress(TallymarkError):
+            if (renewals := self._due_renewals(request)) is not None:
+                await self._ledger_keeper.write_renewals(self._partitions[request.header.partition], renewals)
+
     def _park_append(self, request: AppendRequest, wait: Callable[[], None] | None) -> None:
         def resume(has_waited: bool) -> None:
             self._append_without_queueing(request, None if has_waited else self._check_pages)
@@ -550,6 +590,7 @@ class Appends:
                         self._records.append_schema(leading, record)
                         if is_part(code):
                             self._records.append_parent_metric(leading, record)
+            await self._renew_windows(request)
             self._check_and_append(request, is_resolved=True)
         except Exception as error:
             self._respond_with_error(request, error)

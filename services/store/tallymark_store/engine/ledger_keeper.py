@@ -7,6 +7,9 @@ A chain is one account's grants and usage of one feature. A late event can make 
 chain needs a recount. A few short recounts are written at once, a take or a read waits for the recounts that
 it needs (`wait_recounted`), and `corrections.ledger_recounts` does the others in the background.
 
+A record is applied without yielding to the event loop, so the windows that many accounts need renewed are
+spread over several records (`ledger.reads.renewals`).
+
 A timer writes whatever had to wait for disk space, for a metric or for a new leader, and whatever becomes due
 with time alone. The timer runs only while this store leads a partition that tracks a feature's usage.
 """
@@ -16,13 +19,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from itertools import accumulate, islice
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from tallymark_core.layouts import LedgerCounters
+from tallymark_framing.turns import Turns
 from tallymark_protocol.definitions.features import FeatureRecord, alerts_metric, overage_metric
 from tallymark_protocol.errors import BackpressureError, ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.periods.boundaries import Period
@@ -38,12 +42,15 @@ from tallymark_store.fold.rules import V14_BUDGETS
 from tallymark_store.fold.tables.cells import signed
 from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.ledger.decisions.alert_checks import due_alert_check
+from tallymark_store.ledger.reads.renewals import split_alert_check
 from tallymark_store.ledger.records import (
     AccountRecount,
+    AlertCheck,
     DropPendingEvents,
     PaceAlerts,
     Recount,
     RefusalAlerts,
+    Renewal,
 )
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.recount.recounter import UnreadMonthsError, expected_work, recount_account
@@ -82,9 +89,12 @@ class RecountProgress(NamedTuple):
     """The result of `LedgerKeeper.recount`: the work that it did, and the work that remains."""
 
     unmeasured: dict[Chain, Period]  # by chain: the range of event time whose raw events must be read
-    rest: list[Chain]  # the chains that were skipped because the limit of work was reached
+    rest: list[Chain]  # the chains that were skipped because the limit of work or of time was reached
     work: int  # the sum of `Replay.work`
     unread: dict[Chain, range]  # by chain: the UTC months whose month records must be loaded first
+
+
+_NO_PROGRESS: Final = RecountProgress({}, [], 0, {})
 
 
 class LedgerKeeper:
@@ -123,31 +133,61 @@ class LedgerKeeper:
         self._early_work = 0  # the `Replay.work` of early recounts since `_early_since_s`
         self._early_since_s = -math.inf
         self._cooldown_ends: dict[Chain, float] = {}  # on the event loop's clock
+        self._unwritten_checks: dict[int, AlertCheck] = {}  # by partition: the rest of a split alert check
 
-    def write_pending(
-        self, partition: Partition, offset: int | None = None, *, are_all_urgent: bool = False
-    ) -> None:
+    def write_pending(self, partition: Partition, *, are_all_urgent: bool = False) -> None:
         """Write the urgent recounts and the pending events that a partition's last record has caused.
 
-        If that record has events, `offset` is its base offset, and a few chains that it made stale are
-        recounted too. Recounts that would block the event loop for long are left to the background or to
-        `wait_recounted`. Records that can't be written now are left to the timer.
+        Recounts that would block the event loop for long are left to the background or to `wait_recounted`.
+        Records that can't be written now are left to the timer.
         """
-        ledger = partition.judged.ledger
-        urgent, ledger.urgent_recounts = (
-            list(islice(ledger.urgent_recounts, None if are_all_urgent else _URGENT_MAX)),
-            {},
+        self._write_caused(
+            partition, _take_urgent(partition, None if are_all_urgent else _URGENT_MAX), _URGENT_WORK
         )
-        if offset is not None and ledger.tables.counters.item(LedgerCounters.HAS_STALE):
-            urgent += self._early_recounts(partition, offset, urgent)
+
+    def write_after_events(self, partition: Partition, offset: int) -> RecountProgress | None:
+        """Do as `write_pending` after the events at `offset`, and recount a few chains that they made stale.
+
+        If the turn's time is over first, returns what the caller must pass to `finish_after_events`.
+        """
+        chains = _take_urgent(partition, _URGENT_MAX)
+        if partition.judged.ledger.tables.counters.item(LedgerCounters.HAS_STALE):
+            chains += self._early_recounts(partition, offset, chains)
+        progress = self._write_caused(partition, chains, _URGENT_WORK, Turns().is_over if chains else None)
+        return progress if progress.rest and progress.work < _URGENT_WORK else None
+
+    async def finish_after_events(self, partition: Partition, begun: RecountProgress) -> None:
+        """Write the rest of `write_after_events`, in steps. Raises TallymarkError if the leadership ends."""
+        turns, chains, work = Turns(), begun.rest, _URGENT_WORK - begun.work
+        while chains and work > 0:
+            await turns.step()
+            self.check_leading(partition)
+            progress = self._write_caused(partition, chains, work, turns.is_over)
+            chains, work = progress.rest, work - progress.work
+
+    async def write_renewals(self, partition: Partition, renewals: Iterable[Renewal]) -> None:
+        """Write renewals, in steps. The first step is in a later turn. Raises TallymarkError."""
+        turns = Turns()
+        await turns.pause()
+        for renewal in renewals:
+            self.check_leading(partition)
+            self._records.append_ledger_change(partition, renewal)
+            self.write_pending(partition)
+            await turns.step()
+
+    def _write_caused(
+        self, partition: Partition, chains: list[Chain], work: int, is_over: Callable[[], bool] | None = None
+    ) -> RecountProgress:
+        ledger, progress = partition.judged.ledger, _NO_PROGRESS
         try:
-            progress = self.recount(partition, urgent, work=_URGENT_WORK)
-            if urgent:
+            progress = self.recount(partition, chains, work=work, is_over=is_over)
+            if chains:
                 self._unfinished |= self._recounted_s.keys() & {*progress.unmeasured, *progress.unread}
         except TallymarkError as error:  # the log is full or has failed, or the leadership has ended
             _log.info("partition %d: writing overage and alerts is delayed: %s", partition.partition, error)
         if ledger.tables.counters[LedgerCounters.HAS_STALE]:
             self.recounts_due.set()
+        return progress
 
     def write_alerts(self, partition: Partition, alerts: PaceAlerts) -> None:
         """Write a record of pace alerts, and the pending events that it causes. Raises TallymarkError."""
@@ -291,14 +331,16 @@ class LedgerKeeper:
         *,
         skips_measuring: bool = False,
         work: float = math.inf,
+        is_over: Callable[[], bool] | None = None,
         loaded: Container[Chain] = (),
         last_month: int = NO_MONTH,
     ) -> RecountProgress:
         """Recount the stale chains among `chains`, and write all pending events. Raises TallymarkError.
 
-        No further recount begins once the total `Replay.work` has reached `work`. Only the chains in `loaded`
-        may read month records. With `last_month`, chains shed their months up to that month even if they
-        aren't stale. `measured` (usage rows by account) and `skips_measuring` go to `recount_account`.
+        No further recount begins once the total `Replay.work` has reached `work`, or `is_over` returns True.
+        Only the chains in `loaded` may read month records. With `last_month`, chains shed their months up to
+        that month even if they aren't stale.
+        `measured` (usage rows by account) and `skips_measuring` go to `recount_account`.
         """
         ledger, unmeasured = partition.judged.ledger, dict[Chain, Period]()
         ledger.sync_metrics(partition.judged.schemas)
@@ -308,16 +350,17 @@ class LedgerKeeper:
             due = [chain for chain in chains if chain[1] in ledger.versions.recount_starts]
         ended, unread = EndedMonths(ledger, partition.fold.month_records), dict[Chain, range]()
         rest: list[Chain] = []
-        done = 0
+        done, has_begun = 0, False
         damage: FileDamagedError | None = None
         for feature_index in sorted({feature_index for _, feature_index in due}):
             now_ns = partition.judged.stamp(self._leader_clock.wall_ns(partition.partition))
             sealed_ns = self.sealed_ns(partition, ledger.features[feature_index])
             found = []
             for account in (account for account, own in due if own == feature_index):
-                if done >= work:
+                if rest or done >= work or (is_over is not None and is_over() and has_begun):
                     rest.append((account, feature_index))
                     continue
+                has_begun = True
                 rows = measured.get(account, ())
                 try:
                     one = recount_account(
@@ -418,7 +461,8 @@ class LedgerKeeper:
         self._timer = None
         if self.led_partitions():
             self.pace_watch.start_if_due()
-            self.start_timer(_BUSY_POLL_S if self.write_all_due_records() else POLL_S)
+            is_busy = self.write_all_due_records()
+            self.start_timer(POLL_S if not is_busy else 0.0 if self._unwritten_checks else _BUSY_POLL_S)
 
     def led_partitions(self) -> list[Partition]:
         """Return the partitions that this store leads, and that track the monthly usage of some feature."""
@@ -432,24 +476,40 @@ class LedgerKeeper:
 
     def write_all_due_records(self) -> bool:
         """Write each partition's due records. Return True if there was an alert check: more may be due."""
-        # The list keeps `any` from skipping the later partitions.
-        return any([self._write_due_records(partition) for partition in self.led_partitions()])  # noqa: C419
+        has_checked = False
+        for partition in self.led_partitions():
+            has_checked |= self._write_due_records(partition, is_first=not has_checked)
+        return has_checked
 
-    def _write_due_records(self, partition: Partition) -> bool:
+    def _write_due_records(self, partition: Partition, *, is_first: bool) -> bool:
         """Write a partition's due alert check and pending events. Return whether there was an alert check."""
-        ledger = partition.judged.ledger
-        check = due_alert_check(ledger, partition.judged.stamp(self._clock.now_ns()))
+        ledger, now_ns = partition.judged.ledger, partition.judged.stamp(self._clock.now_ns())
+        check = self._unwritten_checks.pop(partition.partition, None) or due_alert_check(ledger, now_ns)
         if self._led.refusal or (check is None and not ledger.has_work):
             return False
         try:
             self._led.leading(partition.partition)
             if check is not None:
-                self._records.append_ledger_change(partition, check)
+                self._write_alert_check(partition, check, now_ns, is_first=is_first)
         except TallymarkError as error:  # the log is full or has failed, or the leadership has ended
             _log.info("partition %d: writing a review is delayed: %s", partition.partition, error)
             return False
         self.write_pending(partition)
         return check is not None
+
+    def _write_alert_check(
+        self, partition: Partition, check: AlertCheck, now_ns: int, *, is_first: bool
+    ) -> None:
+        """Write an alert check until the turn's time is over, and keep its rest for the next poll.
+
+        The first check of a poll writes at least one record.
+        """
+        rest: AlertCheck | None = check
+        while rest is not None and (not Turns().is_over() or (is_first and rest is check)):
+            part, rest = split_alert_check(partition.judged.ledger, rest, now_ns)
+            self._records.append_ledger_change(partition, part)
+        if rest is not None:
+            self._unwritten_checks[partition.partition] = rest
 
     def close(self) -> None:
         """Stop the timer."""
@@ -457,6 +517,13 @@ class LedgerKeeper:
         self.pace_watch.close()
         if self._timer is not None:
             self._timer.cancel()
+
+
+def _take_urgent(partition: Partition, most: int | None) -> list[Chain]:
+    """Return the first of a partition's urgent recounts. All others cease to be urgent."""
+    ledger = partition.judged.ledger
+    urgent, ledger.urgent_recounts = ledger.urgent_recounts, {}
+    return list(islice(urgent, most))
 
 
 def _check_overage_readable(partition: Partition, feature_index: int, recount: AccountRecount) -> None:

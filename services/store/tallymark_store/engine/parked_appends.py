@@ -1,8 +1,8 @@
-"""Queues the appends that need a blocking disk operation, and the later appends of the same producers.
+"""Queues the appends that need the disk or many renewals, and the later appends of the same producers.
 
-While an append is **parked**, a thread reads the file blocks with its event ids, or prepares the log's next
-segment. A parked append isn't judged yet, and has changed nothing. Appends of other producers overtake it,
-because no order is promised between producers.
+While an append is **parked**, a thread reads the file blocks with its event ids or prepares the log's next
+segment, or the leader renews the windows of its accounts. A parked append isn't judged yet, and none of its
+events is stored. Appends of other producers overtake it, because no order is promised between producers.
 
 Each event loop iteration resumes at most one append, because the payloads of a resent batch become ready
 together and take milliseconds each.
@@ -11,10 +11,11 @@ together and take milliseconds each.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Final, NamedTuple
 
 from tallymark_framing.endpoint import AppendRequest
+from tallymark_framing.turns import Turns
 from tallymark_protocol.errors import BackpressureError
 from tallymark_runtime.system.memory import MIB, by_memory
 from tallymark_store.engine.ports import Offload
@@ -37,16 +38,23 @@ class ParkedAppends:
     Args:
         offload: runs a blocking disk operation in a thread.
         run: runs a coroutine until the store stops.
+        renew: renews the windows that an append needs, if they are many.
 
     Attributes:
         by_partition: the parked appends in order of arrival, for each partition that has any. Other classes
             only read it.
     """
 
-    def __init__(self, offload: Offload, run: Callable[[Coroutine[None, None, None]], None]) -> None:
+    def __init__(
+        self,
+        offload: Offload,
+        run: Callable[[Coroutine[None, None, None]], None],
+        renew: Callable[[AppendRequest], Awaitable[None]],
+    ) -> None:
         self.by_partition: dict[int, list[_ParkedAppend]] = {}
         self._offload = offload
         self._run = run
+        self._renew = renew
         self._count = self._bytes = 0
         self._resuming = asyncio.Lock()
 
@@ -95,6 +103,7 @@ class ParkedAppends:
         try:
             for ended in earlier:
                 await ended.wait()
+            await self._renew(request)
             if wait is None:
                 await self._wait_for_own_iteration()
                 try:
@@ -118,4 +127,4 @@ class ParkedAppends:
     async def _wait_for_own_iteration(self) -> None:
         """Wait for an event loop iteration in which no other append is resumed."""
         async with self._resuming:
-            await asyncio.sleep(0)
+            await Turns().pause()

@@ -104,6 +104,7 @@ V14_BACKDATED_RATES: Final = 14
 V14_DEBT: Final = 14
 V14_BALANCE_HISTORIES: Final = 14
 V14_ERASED_TEXTS: Final = 14
+V14_RENEWALS: Final = 14  # records of their own renew the windows that a large payload needs
 V14_MARKUPS: Final = 14  # also `else_by`, and more draws and rates
 VERSION: Final = DATA_FORMAT  # the newest version that this release supports
 NEVER: Final = 2**63 - 1  # an offset that no log reaches

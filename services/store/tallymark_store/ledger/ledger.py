@@ -38,6 +38,7 @@ from tallymark_store.ledger.records import (
     PaceAlerts,
     Recount,
     RefusalAlerts,
+    Renewal,
     SetBilling,
     SetCaps,
     SubscriptionChanges,
@@ -197,6 +198,8 @@ class Ledger(LedgerState):
                 apply_refusal_alerts(self, change.shortages, offset, append_ns)
             case AlertCheck() if (feature_index := self.feature_index_of(change.feature)) >= 0:
                 draws.check_alerts(self, change.accounts, feature_index, offset, append_ns)
+            case Renewal() if (feature_index := self.feature_index_of(change.feature)) >= 0:
+                draws.renew_windows(self, change.accounts, feature_index, offset, append_ns)
             case DropPendingEvents() if self.features:
                 self.pending_events.record_written(offset, change.end)
 

@@ -232,6 +232,13 @@ class RefusalAlerts(msgspec.Struct, frozen=True, tag="refused", forbid_unknown_f
     shortages: list[Shortage]
 
 
+class Renewal(msgspec.Struct, frozen=True, tag="renew", forbid_unknown_fields=True):
+    """Advances some accounts' grants of a feature to their latest windows. From rules version 14 on."""
+
+    feature: int  # the feature's uid
+    accounts: list[Annotated[int, msgspec.Meta(ge=0)]]
+
+
 class BackdatedRates(msgspec.Struct, frozen=True, array_like=True):
     """In the event times `[since_ns, until_ns)`, no event of a feature costs more than by `draws`."""
 
@@ -274,6 +281,7 @@ LedgerChange = (
     PaceAlerts
     | LowerRates
     | RefusalAlerts
+    | Renewal
     | SetBilling
     | AlertCheck
     | DropPendingEvents

@@ -122,11 +122,14 @@ async def test_the_loop_serves_others_between_two_appends_that_are_ready_togethe
     async def offload(_: object) -> None:
         await asyncio.sleep(0)
 
+    async def renew(_: object) -> None:
+        pass
+
     def resume(_: bool) -> None:
         steps.append("resumed")
         loop.call_soon(steps.append, "served")
 
-    parked = parked_appends.ParkedAppends(offload, lambda work: tasks.append(loop.create_task(work)))
+    parked = parked_appends.ParkedAppends(offload, lambda work: tasks.append(loop.create_task(work)), renew)
     for partition in range(4):
         request = SimpleNamespace(header=SimpleNamespace(partition=partition), payload=b"")
         parked.park(request, frozenset({1}), (lambda: None) if partition % 2 else None, resume)

@@ -389,6 +389,18 @@ TM_QUICK void tm_save_usage_row(const tm_ledger *ledger, int64_t offset, int64_t
  * as `tm_draw_events` does. */
 TM_LONG int64_t tm_check_alerts(const tm_ledger *ledger, const uint64_t *accounts, int64_t first,
     int64_t last, int64_t feature, int64_t offset, int64_t append_ns, bool arms);
+/* Advance the grants of `accounts[first:last]` to their latest windows, as an event would. If the feature has
+ * alert thresholds, check them too. Return the index at which to resume, as `tm_draw_events` does. */
+TM_LONG int64_t tm_renew_windows(const tm_ledger *ledger, const uint64_t *accounts, int64_t first,
+    int64_t last, int64_t feature, int64_t offset, int64_t append_ns);
+/* List the account and the feature of each event of a payload for which Python would have to renew a window.
+ * Both arrays have room for all events. A slot may be -1. Return the number of entries. */
+TM_LONG int64_t tm_list_renewals(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
+    int64_t now, const tm_ledger *ledger, uint64_t *accounts, int64_t *features);
+/* Return how many of the first `count` accounts come before Python would renew windows for more than `most`.
+ */
+TM_QUICK int64_t tm_count_within_renewals(const tm_ledger *ledger, const uint64_t *accounts, int64_t count,
+    int64_t feature, int64_t now, int64_t most);
 /* Whether a refusal for lack of balance may raise the alert at 100 %, which the feature must have. */
 TM_QUICK bool tm_is_refusal_alert_due(
     const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now);

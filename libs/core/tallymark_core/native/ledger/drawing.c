@@ -158,6 +158,30 @@ static void renew_default_allowance(const tm_ledger *ledger, const feature_use *
     default_grant->present = (tm_window_usage){0};
 }
 
+/* Whether a grant that isn't a default allowance has to advance to a later window before a draw. */
+static bool is_renewal_due(const tm_ledger *ledger, const tm_grant *grant, int64_t now) {
+    bool is_over = min_i64(now, grant->expires_ns - 1) >= grant_renewal_time(ledger, grant);
+    return is_over && (ledger->features[grant->feature].tracks_usage || is_in_force(grant, now));
+}
+
+/* Whether `find_drawable_grants` would ask Python to renew one of the windows that an account has. */
+static bool needs_renewal(const tm_ledger *ledger, uint64_t account, int64_t feature_index, int64_t now) {
+    const tm_feature *feature = &ledger->features[feature_index];
+    bool is_default_over = false, is_replaced = false;
+    for (int64_t row = tm_first_grant(ledger, account, feature_index); row >= 0;
+        row = next_grant(ledger, row)) {
+        const tm_grant *grant = &ledger->grants[row];
+        if (is_default_allowance(grant)) {
+            is_default_over = !is_default_window_current(grant, feature, now);
+        } else if (now >= grant->starts_ns) {
+            if (is_renewal_due(ledger, grant, now)) return true;
+            is_replaced |= replaces_default(grant) && is_in_force(grant, now);
+        }
+    }
+    return is_default_over && !is_replaced && feature->amount != NOTHING && feature->tracks_usage &&
+           has_billing_day(ledger, account);
+}
+
 /* Find an account's grants, and make sure that each is in its latest window. Return false if Python first has
  * to grow a table or renew a window. */
 static bool find_drawable_grants(const tm_ledger *ledger, const feature_use *event, drawable_grants *found) {
@@ -173,9 +197,7 @@ static bool find_drawable_grants(const tm_ledger *ledger, const feature_use *eve
         if (is_default_allowance(grant) || now < grant->starts_ns) continue;
         was_replaced |= replaces_default(grant) && is_in_force(grant, found->in_force);
         is_replaced |= replaces_default(grant) && is_in_force(grant, now);
-        bool is_over = min_i64(now, grant->expires_ns - 1) >= grant_renewal_time(ledger, grant);
-        if (is_over && (feature->tracks_usage || is_in_force(grant, now)))
-            return request_window_renewal(ledger, row);
+        if (is_renewal_due(ledger, grant, now)) return request_window_renewal(ledger, row);
     }
     if (!has_space_for_draw(ledger, length)) return false;
     bool has_default = feature->amount != NOTHING && !(was_replaced && is_replaced);
@@ -525,6 +547,40 @@ int64_t tm_check_alerts(const tm_ledger *ledger, const uint64_t *accounts, int64
         check_alerts(ledger, &event, grants.first, arms);
     }
     return first;
+}
+
+int64_t tm_renew_windows(const tm_ledger *ledger, const uint64_t *accounts, int64_t first, int64_t last,
+    int64_t feature, int64_t offset, int64_t append_ns) {
+    for (; first < last; first++) {
+        feature_use event = {
+            offset, append_ns, append_ns, accounts[first], feature, 0, {offset}, 0, false, NULL};
+        drawable_grants grants;
+        if (tm_first_grant(ledger, event.account, feature) < 0) continue;
+        if (!find_drawable_grants(ledger, &event, &grants)) break;
+        if (ledger->features[feature].thresholds_hash) check_alerts(ledger, &event, grants.first, true);
+    }
+    return first;
+}
+
+int64_t tm_list_renewals(const uint8_t *data, const tm_columns *columns, const int64_t *slots, int64_t now,
+    const tm_ledger *ledger, uint64_t *accounts, int64_t *features) {
+    int64_t count = 0;
+    for (int64_t i = 0; i < columns->events; i++) {
+        int64_t slot = slots[event_metric_index(data, columns, i)];
+        int64_t feature = slot < 0 ? -1 : ledger->draws[slot].feature;
+        uint64_t account = event_account(data, columns, i);
+        if (feature < 0 || !needs_renewal(ledger, account, feature, now)) continue;
+        accounts[count] = account;
+        features[count++] = feature;
+    }
+    return count;
+}
+
+int64_t tm_count_within_renewals(const tm_ledger *ledger, const uint64_t *accounts, int64_t count,
+    int64_t feature, int64_t now, int64_t most) {
+    for (int64_t i = 0; i < count; i++)
+        if (needs_renewal(ledger, accounts[i], feature, now) && most-- == 0) return i;
+    return count;
 }
 
 /* ---------------------------------------------------------------- the cost of events */

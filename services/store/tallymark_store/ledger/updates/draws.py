@@ -110,6 +110,21 @@ def check_alerts(
         _serve_core_request(ledger, offset, append_ns)
 
 
+def renew_windows(
+    ledger: LedgerState, accounts: list[int], feature_index: int, offset: int, append_ns: int
+) -> None:
+    """Advance some accounts' grants of a feature to their latest windows, and check its alert thresholds."""
+    if ledger.features[feature_index].deleted:
+        return
+    numbers, done = np.array(accounts, np.uint64), 0
+    while (
+        done := core.renew_windows(
+            ledger.tables.native, numbers, done, len(numbers), feature_index, offset, append_ns
+        )
+    ) < len(numbers):
+        _serve_core_request(ledger, offset, append_ns)
+
+
 def _serve_core_request(ledger: LedgerState, offset: int, append_ns: int) -> None:
     """Supply what the core returned early to ask for: capacity, tranches, boundary rules, window or month."""
     tables = ledger.tables
