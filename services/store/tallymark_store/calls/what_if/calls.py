@@ -9,6 +9,7 @@ from typing import Final
 
 import numpy as np
 
+from tallymark_framing.turns import Turns
 from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.messages import GapKind, WhatIfGap, WhatIfPage, WhatIfRow, WhatIfStep
 from tallymark_protocol.periods.boundaries import Period
@@ -25,7 +26,6 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.daily_costs import DailyCosts
 
 _STEP_S: Final = 0.5  # after this long, a step returns with a cursor
-_TURN_S: Final = 0.002  # after this long, the replay yields to the event loop
 _ACCOUNTS_PER_STEP: Final = 2_000
 _ROWS_PER_STEP: Final = 2_000
 _ACCOUNTS_PER_LOAD: Final = 100  # accounts whose spilled data is loaded together
@@ -71,7 +71,7 @@ class _PageReplay:
         loop = asyncio.get_running_loop()
         self._refresh_draft()
         accounts, cursor = await self._candidate_accounts(reads), -1
-        until_s, turn_s = loop.time() + _STEP_S, 0.0
+        until_s, turns = loop.time() + _STEP_S, Turns()
         for done, account in enumerate(accounts):
             if done and (
                 done == _ACCOUNTS_PER_STEP or len(self._rows) >= _ROWS_PER_STEP or loop.time() > until_s
@@ -80,12 +80,12 @@ class _PageReplay:
                 break
             if not done % _ACCOUNTS_PER_LOAD:
                 await self._load_spilled_data(accounts[done : done + _ACCOUNTS_PER_LOAD])
-            if loop.time() > turn_s:
-                await asyncio.sleep(0)
-                turn_s = loop.time() + _TURN_S
+            await turns.step()
             self._refresh_draft()
             for feature_index in self._affected_features(account):
                 await self._compare_account(account, feature_index)
+                await turns.step()
+                self._refresh_draft()
         gaps = [WhatIfGap(*key, count) for key, count in self._gaps.items()]
         return WhatIfPage(records_with_names(self._partition.judged.names, self._rows), gaps, cursor)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Sequence
 from functools import cached_property
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -23,9 +23,17 @@ from tallymark_store.ledger.decisions.subscription_changes import Schedule
 from tallymark_store.ledger.rules.facts import Fact, Migration, Start
 from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timelines, phase_at
 from tallymark_store.ledger.rules.terms import YEAR
-from tallymark_store.ledger.storage.subscriptions import to_plan_version
+from tallymark_store.ledger.storage.subscriptions import Subscriptions, to_plan_version
 
 _VERSION: Final = 2**62  # the draft's version: so high that no migration moves an account off it
+
+
+class _Built(NamedTuple):
+    """The subscriptions in which one account has the draft."""
+
+    real: Timelines  # the account's own; each change of its subscriptions replaces this object
+    basis: tuple[object, ...]  # all else from which they were built
+    subscriptions: Subscriptions
 
 
 class Draft:
@@ -42,6 +50,7 @@ class Draft:
         self._plans = {**ledger.subscriptions.plans, (self._code, _VERSION): self._version}
         self.defaults: dict[int, FeatureRecord] = {}
         self._changed: dict[int, list[int]] = {}  # caches `changed_features` by version
+        self._built: _Built | None = None  # for the last account; all its features use it
         plan, features = (
             record.plan,
             {
@@ -124,8 +133,15 @@ class Draft:
                 *ledger.features[feature_index + 1 :],
             ]
         if (found := self.subscription(account, now_ns)) is not None:
-            timelines = self._draft_timelines(ledger, account, found[0], from_ns, now_ns)
-            ledger.subscriptions = ledger.subscriptions.with_timelines(account, timelines, self._plans)
+            # Only the proration below rules version 14 depends on default allowances.
+            versions = None if ledger.prorates_by_windows else ledger.versions
+            real, built = ledger.subscriptions.of(account), self._built
+            basis = account, found, from_ns, ledger.billings.months_of(account).billings, versions
+            if built is None or built.real is not real or built.basis != basis:
+                timelines = self._draft_timelines(ledger, account, found[0], from_ns, now_ns)
+                subscriptions = ledger.subscriptions.with_timelines(account, timelines, self._plans)
+                built = self._built = _Built(real, basis, subscriptions)
+            ledger.subscriptions = built.subscriptions
         return ledger
 
     def _draft_timelines(
