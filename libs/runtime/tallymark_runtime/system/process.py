@@ -31,7 +31,7 @@ from tallymark_runtime.system import system_calls
 from tallymark_runtime.system.memory import IS_SMALL, MIB, by_memory
 
 SWITCH_INTERVAL_S = 0.0005
-GC_THRESHOLDS = (20_000, 20, 50)  # allocations between collections of the youngest objects, and so on
+GC_THRESHOLDS = (10_000, 20, 100)  # allocations between collections of the youngest objects, and so on
 KEEP_BYTES = by_memory(MIB, 256 * MIB)  # freed memory that is kept for the next batch
 _TOP_PAD_BYTES = by_memory(MIB, 16 * MIB)
 

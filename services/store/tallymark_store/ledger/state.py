@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 import numpy as np
@@ -426,6 +426,19 @@ class LedgerState:
         grants = grants[np.isin(grants["feature"], list(self.versions.recount_starts))]
         self.tables.counters[LedgerCounters.HAS_STALE] = len(grants) > 0
         return list(zip(grants["account"].tolist(), grants["feature"].tolist(), strict=True))
+
+    def stale_chains_of(self, accounts: Sequence[int]) -> list[tuple[int, int]]:
+        """Return those of `stale_chains` that belong to some accounts."""
+        if not self.features or not self.tables.counters[LedgerCounters.HAS_STALE]:
+            return []
+        if len(accounts) == 1:
+            return [
+                (accounts[0], index)
+                for index in range(len(self.features))
+                if self.is_stale(accounts[0], index)
+            ]
+        wanted = set(accounts)
+        return sorted(chain for chain in self.stale_chains() if chain[0] in wanted)
 
     def measured_ns(self, account: int, feature_index: int) -> int:
         """Return the earliest event time for which a chain's usage rows have events older than the feature.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 from collections import defaultdict
 from collections.abc import Iterator
@@ -57,7 +58,7 @@ from tallymark_store.wal import DamagedError
 
 _PAGE_BILLS: Final = 200  # closed bills per log record; the fold applies a record without yielding
 _PAGE_GROUPS: Final = 10_000  # a soft limit on the dimension groups in such a record
-_FLAGS_MAX: Final = 2_000  # review flags per response
+_FLAGS_MAX: Final = 1_000  # review flags per response, which one record clears
 
 
 class BillCalls:
@@ -131,14 +132,7 @@ class BillCalls:
         damaged file.
         """
         ledger = partition.judged.ledger
-        if accounts is None:
-            chains = ledger.stale_chains()
-        else:
-            chains = [
-                (account, feature_index)
-                for account in accounts
-                for feature_index in range(len(ledger.features))
-            ]
+        chains = ledger.stale_chains() if accounts is None else ledger.stale_chains_of(accounts)
         end, generation = partition.log_end, self._store.generation(partition.partition)
         damaged = await self._parts.recounts.catch_up_undamaged(partition, chains)
         records = self._store.control_records
@@ -169,10 +163,13 @@ class BillCalls:
             self._parts.reads.now_ns(partition),
             store.control_records.sealing_ns(partition),
         )
-        layouts.check_kept(read.accounts)
-        horizons = fold.rules.horizons
-        damaged = DamagedAccounts(store, partition, read, unrecounted, self._unreviewed[partition.partition])
-        found = await BillsPage(partition, self._parts.reads, read, subjects[0], layouts, damaged).run(as_of)
+        with contextlib.closing(layouts):
+            layouts.check_kept(read.accounts)
+            horizons, unreviewed = fold.rules.horizons, self._unreviewed[partition.partition]
+            damaged = DamagedAccounts(store, partition, read, unrecounted, unreviewed)
+            found = await BillsPage(partition, self._parts.reads, read, subjects[0], layouts, damaged).run(
+                as_of
+            )
         store.folding.check_not_discarded(partition)
         if fold.rules.horizons != horizons:
             raise UnavailableError("retention deleted months while the bills were being read: try again")

@@ -214,6 +214,7 @@ class Layouts:
         month: the month to which all the bills belong, if the requested period is a month.
         common: the layouts of accounts without a billing day.
         is_long: whether the period has more months than an all-accounts query may span.
+        spec_count: the number of lines that the layouts have computed so far.
     """
 
     def __init__(
@@ -251,6 +252,7 @@ class Layouts:
             self.ends = Period(now_ns - _MONTH_NS_MAX, now_ns + _MONTH_NS_MAX)
         self.month = None if self._line_subject is not None else named_month(self._period, now_ns)
         self._layout_cache: dict[object, list[Layout]] = {}
+        self.spec_count = 0
         self.is_long = len(NO_BILLINGS.named(self._period, now_ns, UTC)) > _MONTHS_MAX
         if self.is_long and self._line_subject is None and read.accounts is None:
             raise _too_many_months_error()
@@ -271,6 +273,10 @@ class Layouts:
         if found is None:
             found = self._layout_cache[key] = self._build_layouts(months)
         return found
+
+    def close(self) -> None:
+        """Free the layouts now. They refer to this object, and the garbage collector would take long."""
+        self._layout_cache, self.common = {}, []
 
     def check_kept(self, accounts: list[int] | None) -> None:
         """Raise InvalidRequestError if retention has deleted a requested bill. None means all accounts."""
@@ -363,6 +369,7 @@ class Layouts:
         return Layout(bill, specs.copy, has_ended=period.end_ns <= self.now_ns, has_adjustments=False)
 
     def _line_spec(self, months: AccountMonths, subject: Subject, period: Period) -> LineSpec:
+        self.spec_count += 1
         if subject.source.is_feature:
             return LineSpec(subject, period.start_ns, period.end_ns, period.end_ns < subject.sealed_ns)
         is_sealed = period.end_ns <= months.open_since(subject.record.schema, subject.zone, self._sealing_ns)

@@ -63,6 +63,7 @@ class PageAccounts:
         self._read = read
         self._layouts = layouts
         self._usage = usage
+        self._turns = Turns()
         self._found: set[int] = set()
         self._last = limits.ACCOUNT_ID_MAX  # `_found` is complete up to this account
 
@@ -89,6 +90,7 @@ class PageAccounts:
                 for spec in layout.usage:
                     accounts, has_more = await self._usage.list_accounts(spec)
                     self._add_accounts(accounts, has_more=has_more)
+                    await self._turns.step()
         if read.view is View.CLOSING and not all(map(self._is_closed_for_all, self._bill_months())):
             await self._add_balance_accounts(subjects)
         await self._add_stored_bill_accounts(has_plans=has_plans)
@@ -120,6 +122,7 @@ class PageAccounts:
         """Return the next accounts that may have used a feature in a month that starts within `starts`."""
         if feature_index < 0:
             return np.zeros(0, np.uint64)
+        await self._turns.step()
         ended, after = EndedMonths(self._partition.judged.ledger, self._fold.month_records), self._read.after
         await ended.load(self._offload, ended.shed_months(starts), after + 1, count=self._fetch_count)
         return np.array(
@@ -132,6 +135,7 @@ class PageAccounts:
         features = [one.number for one in subjects if one.source.is_feature and one.number >= 0]
         has_calendar = all(layout.has_ended for layout in self._layouts.common)
         for feature_index in features:
+            await self._turns.step()
             accounts = accounts_with_grants(ledger, feature_index, range_covering_bills(self._layouts.ends))
             self._add_lowest_accounts(
                 accounts if has_calendar else accounts[np.isin(accounts, self._fold.billings.accounts)]
@@ -220,7 +224,7 @@ class PageAccounts:
         accounts, subscriptions = self._fold.billings.accounts, self._partition.judged.ledger.subscriptions
         first = accounts.searchsorted(np.uint64(self._read.after), "right") if self._read.after >= 0 else 0
         accounts = accounts[first : accounts.searchsorted(np.uint64(self._last), "right")]
-        turns, count = Turns(), 0
+        count = 0
         for start in range(0, len(accounts), _EXAMINED_PER_STEP):
             some = accounts[start : start + _EXAMINED_PER_STEP].tolist()
             found = [one for one in some if one in self._found or subscriptions.has_plan(one, period)]
@@ -230,4 +234,4 @@ class PageAccounts:
                 # Add the last examined account even without a plan: it is the next page's cursor.
                 self._add_accounts(some[-1:], has_more=True)
                 return
-            await turns.step()
+            await self._turns.step()

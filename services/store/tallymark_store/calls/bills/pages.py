@@ -60,10 +60,12 @@ from tallymark_store.ledger.reads.plan_usage import PlanUsage
 from tallymark_store.ledger.recount.ended_months import EndedMonths, Month
 from tallymark_store.partition.partition import Partition
 
-_ACCOUNTS_PER_ITERATION: Final = 50  # this many take a few milliseconds on the event loop
-_BILLS_PER_ITERATION: Final = 3  # when one account has many
+_BILLS_TOGETHER: Final = 3  # an account with more bills takes a step for each
 _PAGE_S: Final = 1.0  # a soft limit per page, checked between accounts
 _PAGE_BYTES: Final = 3 * 1024 * 1024  # a soft limit on a page's usage lines and adjustments
+# A soft limit on the lines of a page's layouts. An account with a billing day may have layouts of its own,
+# and a garbage collection takes half a microsecond for each object.
+_PAGE_SPECS: Final = 8_000
 _ZERO: Final = int128.ZERO
 _UNUSED: Final = Month(0, 0, 0, 0, 0)
 
@@ -119,7 +121,9 @@ class BillsPage:
             (sorted(set(read.accounts)), False) if read.accounts is not None else await self._next_accounts()
         )
         if fold.billings.count and len(self._accounts) > 1 and not self._layouts.is_long:
-            count = await self._usage.prefetch_raw_events(self._accounts, self._specs_needing_raw_events)
+            count = await self._usage.prefetch_raw_events(
+                self._accounts, self._specs_needing_raw_events, lambda: self._layouts.spec_count > _PAGE_SPECS
+            )
             self._accounts, has_more = self._accounts[:count], has_more or count < len(self._accounts)
         self._stored.accounts = self._accounts
         if self._histories is not None and self._accounts and self._feature_indexes:
@@ -137,10 +141,8 @@ class BillsPage:
                 unanswered.append(
                     Unanswered(account, name, error.message, isinstance(error, FileDamagedError))
                 )
-            if self._histories is not None:
+            if done < len(self._accounts):
                 await self._turns.step()
-            if not done % _ACCOUNTS_PER_ITERATION:
-                await asyncio.sleep(0)
             if done < len(self._accounts) and (self._bytes > _PAGE_BYTES or loop.time() > until_s):
                 has_more = True
                 break
@@ -204,7 +206,7 @@ class BillsPage:
         is_kept = bool(own) or read.accounts is not None
         found = []
         for outline in layouts:
-            if len(layouts) > _BILLS_PER_ITERATION:
+            if len(layouts) > _BILLS_TOGETHER:
                 await self._turns.step()
             layout = self._layouts.for_reading(outline)
             bill = await self._read_bill(

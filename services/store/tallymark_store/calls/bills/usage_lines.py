@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from tallymark_framing.turns import Turns
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import BillsRead, Row, StoreTotals, TotalsResult, UsageLine, View
@@ -28,7 +29,6 @@ from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 
 ROWS_MAX: Final = limits.QUERY_ROWS_MAX // 2  # a soft limit per page, checked between accounts
-_ACCOUNTS_PER_ITERATION: Final = 25  # this many take a few milliseconds on the event loop
 _LOADED_MAX: Final = 128  # the most accounts whose spilled cells are loaded together
 _PREPARE_S: Final = 1.0  # a soft limit on the planning in `prefetch_raw_events`
 
@@ -126,25 +126,32 @@ class UsageLines:
     # ------------------------------------------------------------ many accounts with billing days
 
     async def prefetch_raw_events(
-        self, accounts: Sequence[int], specs_of: Callable[[int], Sequence[LineSpec]]
+        self,
+        accounts: Sequence[int],
+        specs_of: Callable[[int], Sequence[LineSpec]],
+        is_full: Callable[[], bool],
     ) -> int:
         """Read the raw events that the accounts' lines need, in one shared scan per metric.
 
-        Returns how many of the accounts were handled: at least one. If a scan fails, `query_line` reads each
-        line separately.
+        Returns how many of the accounts were handled: at least one, and no more once `is_full`. If a scan
+        fails, `query_line` reads each line separately.
         """
-        partition, loop = self._partition, asyncio.get_running_loop()
+        partition, loop, turns = self._partition, asyncio.get_running_loop(), Turns()
         reads, shared = self._reads.of(partition).with_shared_scans()
         count, size, until_s = 0, 0, loop.time() + _PREPARE_S
         for count, account in enumerate(accounts, 1):
             for spec in self.lines_without_queries(specs_of(account), account):
                 if isinstance(spec, LineSpec):
                     size += self._plan_line_queries(reads, spec, account)
-            if not count % _ACCOUNTS_PER_ITERATION:
-                await asyncio.sleep(0)
-                if partition.fold is not self._fold:
-                    return count
-            if size > ROWS_MAX or (self._prepared and loop.time() > until_s) or not shared.is_current:
+            await turns.step()
+            if partition.fold is not self._fold:
+                return count
+            if (
+                size > ROWS_MAX
+                or (self._prepared and loop.time() > until_s)
+                or not shared.is_current
+                or is_full()
+            ):
                 break
         with contextlib.suppress(InvalidRequestError):  # too many groups, or raw events were just deleted
             await self._reads.run(partition, shared.read)
