@@ -11,7 +11,6 @@ from tallymark import AggType, Allowance, Draw, Event, Feature, MetricSchema, Pe
 from tallymark_framing import turns
 from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_store.calls.bills.layouts import Layouts
-from tallymark_store.corrections import ledger_recounts
 from tallymark_store.corrections.event_reader import EventReader
 from tallymark_store.engine import ledger_keeper
 from tallymark_store.ledger.grants.windows import GrantWindows
@@ -85,7 +84,7 @@ async def test_a_take_waits_for_a_recount_that_has_given_way(site, monkeypatch):
 
 async def test_days_of_late_events_read_no_row_twice(site, monkeypatch):
     await site.client.grant("acme", "api", 5, id="daily", every="day", starts_at=LONG_AGO)
-    monkeypatch.setattr(ledger_recounts, "_WORK_PER_ITERATION", 1)
+    monkeypatch.setattr(turns, "TURN_SECONDS", 0)
     rows = counted(monkeypatch, usage_rows, "read_usage_row")
     days = [at(3, 1) - dt.timedelta(days=number) for number in range(1, 301)]
     await site.client.ingest([Event("acme", "calls", 7, day) for day in days])

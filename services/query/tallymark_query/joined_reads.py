@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from tallymark_framing.turns import in_steps
+from tallymark_framing.turns import Turns, in_steps
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
@@ -167,6 +167,7 @@ class JoinedReads:
         if self._aggregation.counts_distinct:
             sets = await self._united(question, {key: own for key, own in cells.items() if len(own) > 1})
         rows: list[Row] = []
+        turns = Turns()
         for key in sorted(cells):
             own = cells[key]
             if key in sets:
@@ -175,8 +176,7 @@ class JoinedReads:
             else:
                 stats = added(own, owner)
             rows.append(Row(stats, key[0], own[0].row.group))
-            if not len(rows) % 1_000:
-                await asyncio.sleep(0)  # other questions have their turn
+            await turns.step()
         return rows
 
     async def _by_part(

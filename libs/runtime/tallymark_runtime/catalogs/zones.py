@@ -20,6 +20,7 @@ from typing import Final
 
 import msgspec
 
+from tallymark_framing.turns import Turns
 from tallymark_protocol.definitions.metrics import MetricRecord, encode_record, update_zone
 from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.periods.boundaries import period_of
@@ -32,7 +33,6 @@ _log = logging.getLogger(__name__)
 
 ZONE_DATA: Final = b"zone_data"
 INTERVAL_S: Final = 1.0  # between two looks for changed metrics; such a look costs nothing
-_AT_ONCE: Final = 256  # metrics that are looked at in one turn of the loop
 _ATTEMPTS_MAX: Final = 8  # to write a record that other nodes keep changing
 _SEALING_AHEAD_NS: Final = 86_400 * 10**9
 
@@ -146,7 +146,7 @@ class ZoneKeeper:
         tables: dict[str, ZoneTable | None] = {}
         for name in sorted({record.schema.time_zone for record in self._catalog.all()}):
             tables[name] = self._read(name)
-            await asyncio.sleep(0)  # a look-up takes a millisecond or two
+            await Turns().step()  # a look-up takes a millisecond or two
         return tables
 
     async def _write_all(
@@ -156,10 +156,9 @@ class ZoneKeeper:
 
         Returns False if another node has changed one of the metrics meanwhile.
         """
-        is_done = True
-        for number, code in enumerate([record.schema.code for record in self._catalog.all()]):
-            if number % _AT_ONCE == 0:
-                await asyncio.sleep(0)
+        is_done, turns = True, Turns()
+        for code in [record.schema.code for record in self._catalog.all()]:
+            await turns.step()
             record, item = self._catalog.get(code), self._catalog.item(metric_key(code))
             if record is None or item is None:
                 continue  # it was deleted meanwhile

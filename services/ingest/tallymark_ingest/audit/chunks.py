@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from tallymark_framing.turns import Turns
 from tallymark_ingest.audit.log import AuditLog, GrantsRecord
 from tallymark_ingest.ingestion.own_chunks import Answer
 from tallymark_protocol.chunks import layout
@@ -155,7 +156,7 @@ class _Receiver:
                     if (partition := partition_of(one.account, receipt.partition_count)) not in failed
                 ]
                 await self._chunks.log.add(filter(None, entries))
-                await asyncio.sleep(0)
+                await Turns().step()
         except TallymarkError as error:
             message = f"the events are stored, but their audit log entries are not: {error.message}"
             self._connection.respond_error(request_id, UnavailableError(message))

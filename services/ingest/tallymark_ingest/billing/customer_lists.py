@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from msgspec.structs import astuple, replace
 
+from tallymark_framing.turns import Turns
 from tallymark_ingest.cluster.node_releases import check_nodes
 from tallymark_ingest.leaders import Leaders
 from tallymark_protocol.errors import InvalidRequestError
@@ -83,7 +84,7 @@ class CustomerLists:
                 rows += answer.rows
                 rows.sort(key=lambda row: astuple(row.position), reverse=is_reversed(call.order))
                 del rows[call.limit + 1 :]
-                await asyncio.sleep(0)
+                await Turns().step()
         return rows, total
 
     def _entitlement(self, row: CustomerRow, feature: str) -> Awaitable[Any]:

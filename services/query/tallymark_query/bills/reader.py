@@ -7,6 +7,7 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
+from tallymark_framing.turns import Turns
 from tallymark_protocol.definitions.features import overage_metric
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, UnavailableError
@@ -115,7 +116,9 @@ class _Completion:
     async def run(self) -> Page:
         """Return the bills."""
         bills, failed = [], {one.account_id: one for one in self._stored.unanswered}
+        turns = Turns()
         for bill in self._stored.bills:
+            await turns.step()
             account, own = bill.account_id, self._adjustments.get(bill.account_id, [])
             if account not in self._joins.accounts:
                 found = self._with_adjustments(bill, own) if own else bill

@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from tallymark_framing.shields import shield
+from tallymark_framing.turns import Turns
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import (
     AdjustmentLine,
@@ -164,7 +165,9 @@ class _Review:
             joins = self._joins = await self._around.final_joins()
         targets: dict[int, dict[int, ReviewFlag]] = {}  # by partition and account
         ends: dict[int, int] = {}  # by account, as in ReviewFlagsResult
+        turns = Turns()
         for account, flag in found.flags.items():
+            await turns.step()
             for payer in (account, *joins.payers(account)):
                 own = targets.setdefault(self._reader.partition_of(payer), {})
                 own[payer] = joint_flag(own[payer], flag) if payer in own else flag
@@ -175,7 +178,7 @@ class _Review:
                 if number == partition
                 else (await self._ask(number, ReviewFlagsGet([]), ReviewFlagsResult)).months
             )
-            for month, accounts in sorted(self._months(flags, ends, closed).items()):
+            for month, accounts in sorted((await self._months(flags, ends, closed)).items()):
                 while accounts:
                     after = await self._compare(
                         number, BillsRead(QueryBills(month_spec(month)), View.REVIEW, accounts), flags
@@ -185,13 +188,15 @@ class _Review:
         if done:
             await self._change(partition, ReviewFlagsClear(found.as_of, done))
 
-    def _months(
+    async def _months(
         self, flags: Mapping[int, ReviewFlag], ends: Mapping[int, int], closed: Sequence[int]
     ) -> dict[int, list[int]]:
         """Return by month the accounts whose bills a review flag may concern."""
         found: dict[int, list[int]] = {}
         next_month = month_number(self._around.clock.now_ns()) + 1
+        turns = Turns()
         for account, flag in sorted(flags.items()):
+            await turns.step()
             first, last = _first_month(flag), month_number(ends[account] + _BILLED_NS)
             for month in (
                 range(first, min(last, next_month) + 1)
@@ -265,17 +270,6 @@ class _Review:
         around, found = self._around, []
         senders = await around.senders() if any(bill.present is not None for bill in bills) else []
         sent = {sender.record.metric_uid for sender in senders}
-        due = [
-            (bill, line)
-            for bill in bills
-            for line in due_adjustments(
-                bill,
-                sources,
-                has_groups=bill.account_id not in erased,
-                sent=sent,
-                terms_ns=page.stored.terms_ns,
-            )
-        ]
         parts = SentParts(
             senders,
             around.asking,
@@ -284,10 +278,14 @@ class _Review:
             now_ns=around.clock.now_ns(),
             terms_ns=page.stored.terms_ns,
         )
-        for bill, line in due:
-            flag = flags if isinstance(flags, ReviewFlag) else flags[bill.account_id]
-            caused = msgspec.structs.replace(line, correction=flag.correction, is_revert=flag.is_revert)
-            found += divided(await parts.settled(caused, flag, bill))
+        turns = Turns()
+        for bill in bills:
+            has_groups, terms_ns = bill.account_id not in erased, page.stored.terms_ns
+            for line in due_adjustments(bill, sources, has_groups=has_groups, sent=sent, terms_ns=terms_ns):
+                flag = flags if isinstance(flags, ReviewFlag) else flags[bill.account_id]
+                caused = msgspec.structs.replace(line, correction=flag.correction, is_revert=flag.is_revert)
+                found += divided(await parts.settled(caused, flag, bill))
+            await turns.step()
         return found
 
     async def _change(self, partition: int, call: BillsChange) -> BillsChanged:

@@ -13,6 +13,7 @@ from typing import Final
 import numpy as np
 
 from tallymark_core.library import core
+from tallymark_framing.turns import Turns
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.messages import StoreCustomers, StoreCustomersResult
 from tallymark_protocol.periods.boundaries import DAY_NS
@@ -104,7 +105,7 @@ class CustomerLists:
 
     async def _yield_loop(self) -> None:
         async with self._slice_lock:
-            await asyncio.sleep(0)
+            await Turns().pause()
 
     def _now_ns(self, partition: Partition, epoch: int) -> int:
         """Return the log's current time. Raises UnavailableError if the leadership of `epoch` has ended."""

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final
 
 import msgspec
 
+from tallymark_framing.turns import Turns
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.messages import Row, StoreTotals
 from tallymark_protocol.totals.account_sums import add_rows
-
-_ACCOUNTS_PER_ITERATION: Final = 16
 
 
 async def merge_account_rows(
@@ -32,16 +29,15 @@ async def merge_account_rows(
         end = others[-1].account_id if others else limits.ACCOUNT_ID_MAX
         accounts = [account for account in accounts if call.after < account <= end]
     rows: list[Row] = []
-    count = 0
-    for number, account in enumerate(accounts, 1):
+    count, turns = 0, Turns()
+    for account in accounts:
         if own := await rows_of(account):
             rows += [_row_with_account(row, account) for row in own]
             count += 1
         if call.after is not None and (count == call.top or len(rows) >= limits.QUERY_ROWS_MAX):
             others = [row for row in others if row.account_id < account]
             break
-        if not number % _ACCOUNTS_PER_ITERATION:
-            await asyncio.sleep(0)
+        await turns.step()
     if call.after is not None:
         rows = sorted(others + rows, key=lambda row: row.account_id)
         last = list(dict.fromkeys(row.account_id for row in rows))[: call.top][-1:]

@@ -5,7 +5,6 @@ A long read runs in steps and yields to the event loop between them. Steps that 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, TypeVar
@@ -13,6 +12,7 @@ from typing import Final, TypeVar
 import msgspec
 import numpy as np
 
+from tallymark_framing.turns import Turns
 from tallymark_protocol.errors import ErrorCode, NotFoundError
 from tallymark_protocol.messages import (
     AlertsResult,
@@ -48,13 +48,13 @@ from tallymark_store.queries.all_accounts import NO_DAYS, AllAccountsRead, IntAr
 from tallymark_store.queries.reads import Reads, plan_and_read_cells
 from tallymark_store.queries.scan.archived_rows import Archived, ArchiveDamagedError, FileNotLocalError
 from tallymark_store.queries.scan.record_source import WalSource
-from tallymark_store.queries.stepped_reads import STEP_EVENTS, SteppedRead, empty_stats
+from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 from tallymark_store.wal.errors import WouldWaitError
 
 Answer = TypeVar("Answer")
 Read = StoreTotals | StoreRealtime | StoreEvents | StoreAlerts
 _DAMAGED_MAX: Final = 3  # damaged archive files that one read may work around
-_FIRST_EVENTS: Final = 20_000  # events in a read's first step, which is shorter than the others
+_LOOP_EVENTS: Final = 20_000  # events in a step on the event loop; a thread's steps are longer
 _LONG_ROWS: Final = 2_000  # a result with more rows is built in a thread
 STALE_FOLD_S: Final = 0.2  # the fold's time to catch up between stale all-accounts reads, which pause it
 
@@ -321,23 +321,21 @@ class PartitionReads:
         return await self._run_in_steps(partition, read)
 
     async def _run_in_steps(self, partition: Partition, read: SteppedRead[Answer]) -> Answer:
-        events_max = _FIRST_EVENTS  # a step that creates thousands of new rows is several times slower
-        while not await self._run_step(partition, read, events_max):
-            events_max = STEP_EVENTS
-            await asyncio.sleep(0)
+        while not await self._run_step(partition, read):
+            await Turns().step()
             self._store.folding.check_not_discarded(partition)
         if read.size > _LONG_ROWS:
             found: Answer = await self._aside(read.result)
             return found
         return read.result()
 
-    async def _run_step(self, partition: Partition, read: SteppedRead[object], events_max: int) -> bool:
+    async def _run_step(self, partition: Partition, read: SteppedRead[object]) -> bool:
         """Do one step; return whether it was the last one."""
         if not read.reads_files:
             if read.size > _LONG_ROWS:
-                is_last: bool = await self._aside(read.step, events_max)
+                is_last: bool = await self._aside(read.step)
                 return is_last
-            return read.step(events_max)
+            return read.step(_LOOP_EVENTS)
         try:
             is_done: bool = await self.offload(read.step)
         except FileNotLocalError as error:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final
 
 import msgspec
 
@@ -30,8 +29,6 @@ from tallymark_store.fold.billing.late_events import earliest_load_event_ns
 from tallymark_store.fold.retention import used_months
 from tallymark_store.fold.rules import V13_RETENTION, AnnounceHorizons, DeleteMonths
 from tallymark_store.partition.partition import Partition
-
-_ACCOUNTS_PER_ITERATION: Final = 2_000
 
 
 class RetentionCalls:
@@ -100,11 +97,10 @@ class RetentionCalls:
         """Return a lower bound on the times of the partition's events and subscriptions."""
         first_ns, turns = self._parts.reads.of(partition).first_event_ns(), Turns()
         subscriptions = partition.judged.ledger.subscriptions
-        for done, account in enumerate(subscriptions.accounts, 1):
+        for account in subscriptions.accounts:
             timelines = subscriptions.of(account).values()
             first_ns = min([first_ns, *(phases[0].start_ns for phases in timelines if phases)])
-            if not done % _ACCOUNTS_PER_ITERATION:
-                await turns.step()
+            await turns.step()
         return first_ns
 
     def _set_horizons(self, partition: Partition, call: HorizonsSet) -> None:

@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from tallymark_framing.turns import Turns
 from tallymark_protocol.definitions.plans import PlanRecord, check_fits, group_of, has_yearly_rollover
 from tallymark_protocol.errors import (
     ErrorCode,
@@ -59,10 +60,9 @@ from tallymark_store.partition.subscription_states import (
     subscriptions_of,
 )
 
-_MIGRATED_PER_ITERATION: Final = 25  # accounts; each of these three batches takes a few milliseconds
+_MIGRATED_PER_RECORD: Final = 25  # the most accounts; a record is applied without yielding
 _LISTED_PER_ITERATION: Final = 500
-_COUNTED_PER_ITERATION: Final = 2_000
-_FEATURES_PER_ITERATION: Final = 200  # summed over the accounts that are migrated together
+_FEATURES_PER_RECORD: Final = 200  # summed over the accounts that are migrated together
 _STEP_S: Final = 0.5  # after this long, a migration step returns with a cursor
 
 
@@ -121,8 +121,8 @@ class SubscriptionCalls:
         An account counts once for each current or scheduled plan, under the version that it has first.
         """
         counts: dict[str, dict[int, int]] = {}
-        now_ns = self._now_ns(partition)
-        for done, account in enumerate(partition.judged.ledger.subscriptions.accounts, 1):
+        now_ns, turns = self._now_ns(partition), Turns()
+        for account in partition.judged.ledger.subscriptions.accounts:
             for timeline in partition.judged.ledger.subscriptions.of(account).values():
                 for plan, version in {
                     one.plan: one.version
@@ -131,8 +131,7 @@ class SubscriptionCalls:
                 }.items():
                     versions = counts.setdefault(plan, {})
                     versions[version] = versions.get(version, 0) + 1
-            if not done % _COUNTED_PER_ITERATION:
-                await asyncio.sleep(0)
+            await turns.step()
         return SubscriberCounts(counts)
 
     # ------------------------------------------------------------ changing
@@ -296,7 +295,7 @@ class SubscriptionCalls:
         loop, generation = asyncio.get_running_loop(), self._store.generation(partition.partition)
         ledger, group, until_s = partition.judged.ledger, group_of(record.plan), loop.time() + _STEP_S
         at_once, scheduled, cursor = Counter[int](), Counter[int](), step.cursor
-        count = min(_MIGRATED_PER_ITERATION, _FEATURES_PER_ITERATION // max(len(record.uids), 1))
+        count, turns = min(_MIGRATED_PER_RECORD, _FEATURES_PER_RECORD // max(len(record.uids), 1)), Turns()
         while accounts := ledger.subscriptions.accounts[cursor : cursor + count]:
             if loop.time() > until_s or self._store.generation(partition.partition) != generation:
                 break
@@ -307,15 +306,17 @@ class SubscriptionCalls:
             )
             at_ns = next_microsecond(now_ns)
             for account in accounts:
+                cursor += 1
                 if found := Schedule(ledger, account, plans, at_ns).migrate(step, group):
                     version, own = found
                     changes += own
                     if own[0].from_ns < TIME_END_NS:  # otherwise the subscription ends before the migration
                         (at_once if own[0].from_ns == at_ns else scheduled)[version] += 1
+                if turns.is_over():
+                    break
             if not step.is_preview:
                 self._append_changes(partition, record, changes, None, now_ns)
-            cursor += len(accounts)
-            await asyncio.sleep(0)
+            await turns.pause()
         size = len(ledger.subscriptions.accounts)
         return MigrationResult(
             step.version, dict(at_once), dict(scheduled), cursor if cursor < size else -1, size

@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from tallymark_core.layouts import Counters
+from tallymark_framing.turns import Turns
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.arithmetic.quotients import Held, held_of
 from tallymark_protocol.definitions.metrics import MetricRecord
@@ -42,7 +43,6 @@ _PAUSE_FACTOR: Final = 10  # the pause is at least this many times as long as th
 LATE_NS: Final = DAY_S * SECOND_NS  # how long after its end a period is still checked
 _FORECAST_NS_MAX: Final = DAY_S * SECOND_NS  # the longest that a check's forecast is valid
 _MONTH_NS_MAX: Final = 35 * DAY_S * SECOND_NS
-_ACCOUNTS_PER_ITERATION: Final = 16
 _TOTALS_MAX: Final = 4_096  # per log record
 
 
@@ -152,7 +152,7 @@ class ThresholdWatch:
             reached = ReachedTotals(record.uid, max(sum(period) // 2, 0), packed(rows))
             self._store.control_records.append_reached(leading, reached)
             state.written.update(some)
-            await asyncio.sleep(0)
+            await Turns().pause()
         state.changes, state.next_ns = changes, began_ns + _FORECAST_NS_MAX
         if began_ns < period[1]:
             state.next_ns = min(state.next_ns, due.next_ns)
@@ -171,14 +171,14 @@ class ThresholdWatch:
             return
         slot, since_ns = partition.fold.schemas.slot_of_uid(record.uid), now_ns - LATE_NS - _MONTH_NS_MAX
         accounts = await self._reads.active_accounts(partition, [slot], since_ns, now_ns + 1)
-        for number, account in enumerate(accounts.tolist(), 1):
+        turns = Turns()
+        for account in accounts.tolist():
             if account not in partition.fold.amounts_end:
                 months = partition.fold.billings.months_of(account)
                 for month in {months.cell_month(time_ns) for time_ns in (now_ns - LATE_NS, now_ns)}:
                     if month is not None:
                         await self._check_own_month(partition, epoch, record, account, month, state)
-            if not number % _ACCOUNTS_PER_ITERATION:
-                await asyncio.sleep(0)
+            await turns.step()
 
     async def _check_own_month(
         self,

@@ -27,6 +27,7 @@ from typing import NamedTuple
 import numpy as np
 
 from tallymark_core.layouts import CellGroup, Cutoff
+from tallymark_framing.turns import Turns
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_runtime.system.clock import Clock
@@ -320,7 +321,7 @@ class Spilling:
 
     async def _yield_to_event_loop(self, partition: Partition, fold: Fold) -> None:
         """Yield to the event loop. Raises UnavailableError if the fold was replaced meanwhile."""
-        await asyncio.sleep(0)
+        await Turns().pause()
         self._writer.check(partition, fold)
 
     async def _evict_batch(self, partition: Partition, fold: Fold, batch: SpillBatch) -> None:
@@ -334,7 +335,7 @@ class Spilling:
                 end = batch.end_of_slice(first, SLICE_RECORDS)
                 self.spilled_groups += cold_groups.evict(fold, batch, first, end)
                 first = end
-                await asyncio.sleep(0)
+                await Turns().pause()
         self._writer.check(partition, fold)
 
     # ------------------------------------------------------------ alert records

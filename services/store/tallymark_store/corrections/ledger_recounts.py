@@ -14,6 +14,7 @@ from collections.abc import Container, Mapping, Sequence
 from typing import Final
 
 from tallymark_framing.shields import shield
+from tallymark_framing.turns import Turns, listed
 from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.periods.bill_periods import FIRST_MONTH
 from tallymark_protocol.periods.boundaries import Period
@@ -35,15 +36,13 @@ from tallymark_store.replicas.damage import refusing_damage
 
 _log = logging.getLogger(__name__)
 
-_ACCOUNTS_PER_ITERATION: Final = 25  # this many take a few milliseconds on the event loop
-_WORK_PER_ITERATION: Final = 300  # in units of `Replay.work`; limits a batch of accounts with long histories
+_BATCH_CHAINS: Final = 25  # the most in one record; a batch ends sooner when its time is over
 # A request needs several iterations of the event loop. After a recount of this much work, a pause lets
 # requests finish before the next recount.
 _LONG_WORK: Final = 1_000
 _PAUSE_S: Final = 0.05
 _SHED_POLL_S: Final = 1.0
 _SHED_INTERVAL_NS: Final = 3_600 * SECOND_NS  # between searches for old months that late events have added
-_SHED_PER_ITERATION: Final = 5  # this many take a few milliseconds on the event loop
 _SHED_PER_COMMIT: Final = 500  # shedding waits for the fold after this many chains
 
 
@@ -140,13 +139,13 @@ class LedgerRecounts:
             ):
                 return
             chains = chains_to_shed(judged.ledger, last_month)
-            for first in range(0, len(chains), _SHED_PER_ITERATION):
+            for first in range(0, len(chains), _BATCH_CHAINS):
                 check_generation(self._store, partition, generation)
                 if await self._recount_in_batches(
-                    partition, chains[first : first + _SHED_PER_ITERATION], last_month=last_month
+                    partition, chains[first : first + _BATCH_CHAINS], last_month=last_month
                 ):
                     store.ledger_keeper.recounts_due.set()
-                if not (first + _SHED_PER_ITERATION) % _SHED_PER_COMMIT:
+                if not (first + _BATCH_CHAINS) % _SHED_PER_COMMIT:
                     await wait_folded(self._store, partition, generation)
             self._last_shedding[number] = generation, last_month, now_ns
 
@@ -156,8 +155,8 @@ class LedgerRecounts:
         The recount continues if the caller is cancelled. Raises TallymarkError.
         """
         ledger = partition.judged.ledger
-        due = [chain for chain in chains if ledger.is_stale(*chain)]
-        if len(due) <= _ACCOUNTS_PER_ITERATION:  # fast path without a task: most reads are for one account
+        due = await listed(chain for chain in chains if ledger.is_stale(*chain))
+        if len(due) <= _BATCH_CHAINS:  # fast path without a task: most reads are for one account
             unmeasured, rest, _, unread = self._recount_batch(partition, due)
             due = [*unmeasured, *rest, *unread]
         if due:
@@ -180,7 +179,7 @@ class LedgerRecounts:
             chains,
             measured,
             skips_measuring=skips_measuring,
-            work=_WORK_PER_ITERATION,
+            is_over=Turns().is_over,
             loaded=loaded,
             last_month=last_month,
         )
@@ -199,8 +198,8 @@ class LedgerRecounts:
         Returns the chains whose usage must be measured first, each with the time range to measure.
         """
         generation, unmeasured = self._store.generation(partition.partition), dict[Chain, Period]()
-        for first in range(0, len(chains), _ACCOUNTS_PER_ITERATION):
-            rest, loaded = chains[first : first + _ACCOUNTS_PER_ITERATION], set[Chain]()
+        for first in range(0, len(chains), _BATCH_CHAINS):
+            rest, loaded = chains[first : first + _BATCH_CHAINS], set[Chain]()
             while rest:
                 check_generation(self._store, partition, generation)
                 found, rest, work, unread = self._recount_batch(
@@ -217,7 +216,7 @@ class LedgerRecounts:
                     await ended.load(self.tools.offload, months, account, account)
                 loaded.update(unread)
                 rest = [*unread, *rest]
-                await asyncio.sleep(_PAUSE_S if work >= _LONG_WORK else 0)
+                await (asyncio.sleep(_PAUSE_S) if work >= _LONG_WORK else Turns().pause())
         return unmeasured
 
     async def _recount_chains(self, partition: Partition, chains: Sequence[Chain]) -> None:

@@ -10,16 +10,15 @@ subtracts the stored rows as they were at that offset.
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter as Sums
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Final
 
 import numpy as np
 
 from tallymark_core.library import core
+from tallymark_framing.turns import Turns
 from tallymark_protocol import limits
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.periods.boundaries import Period
@@ -46,8 +45,6 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.daily_costs import DailyCosts
 from tallymark_store.queries.raw_reads import Window
 from tallymark_store.queries.scan.value_pages import Values
-
-_ACCOUNTS_PER_ITERATION: Final = 50
 
 _GroupedCosts = list[tuple[int, int, Costs]]  # each: an account, a `Charge.source`, and their costs
 
@@ -263,9 +260,9 @@ class Measurement:
 
     async def _add_rows(self, found: _GroupedCosts, field: str) -> None:
         """Sum costs per interval, and add a row for each sum, with the amount in `field`."""
-        for number, (account, source, costs) in enumerate(found, 1):
-            if not number % _ACCOUNTS_PER_ITERATION:
-                await asyncio.sleep(0)
+        turns = Turns()
+        for account, source, costs in found:
+            await turns.step()
             if self._feature_index not in self._partition.judged.ledger.versions.recount_starts:
                 return  # the feature was deleted meanwhile
             for first_ns, last_ns, total in sum_by_interval(

@@ -15,6 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from tallymark_core.layouts import AccountRow
+from tallymark_framing.turns import Turns
 from tallymark_protocol import limits
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.periods.instants import SECOND_NS
@@ -107,7 +108,7 @@ class PaceWatch:
         return partition.judged.stamp(self._clock.now_ns())
 
     async def _raise_feature_alerts(self, partition: Partition, feature_index: int) -> None:
-        cursor, epoch = 0, partition.epoch
+        cursor, epoch, turns = 0, partition.epoch, Turns()
         while cursor >= 0 and partition.epoch == epoch:
             accounts, cursor = next_accounts(partition, feature_index, cursor)
             while len(accounts):
@@ -124,8 +125,8 @@ class PaceWatch:
                     one for one in found if is_pace_alert_due(ledger.notes, feature_index, one, now_ns)
                 ]:
                     self._write(partition, PaceAlerts(ledger.features[feature_index].uid, due))
-                await asyncio.sleep(0)
-            await asyncio.sleep(0)
+                await turns.pause()
+            await turns.pause()
 
 
 def _alert_of(row: list[int]) -> PaceAlert:

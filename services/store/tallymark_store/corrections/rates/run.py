@@ -6,7 +6,6 @@ differences, so the usage rows always equal the events at the rates in force. No
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar
@@ -14,6 +13,7 @@ from typing import Final, TypeVar
 import numpy as np
 from msgspec.structs import replace
 
+from tallymark_framing.turns import Turns
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.definitions.voids import reserved_properties
@@ -50,7 +50,6 @@ from tallymark_store.queries.stepped_reads import SteppedRead
 
 T = TypeVar("T")
 
-_PER_ITERATION: Final = 50  # accounts, or events for caps; this many take a few milliseconds
 _CATCH_UPS: Final = 3  # reads of the records that have arrived meanwhile, before the read that blocks
 
 
@@ -318,14 +317,14 @@ class _Repricing:
 
     async def _in_turns(self, items: Sequence[T]) -> AsyncIterator[T]:
         """Yield items for work on the ledger, and let other tasks run in between."""
-        for first in range(0, len(items), _PER_ITERATION):
+        turns = Turns()
+        for item in items:
             if not self._blocks:
-                await asyncio.sleep(0)
+                await turns.step()
             check_generation(self._tools.store, self._partition, self._generation)
             if not self._ledger.is_recounted(self._feature_index):
                 raise _outdated()
-            for item in items[first : first + _PER_ITERATION]:
-                yield item
+            yield item
             if len(self._usage) + len(self._caps) > limits.BACKDATED_SUMS_MAX:
                 raise _too_large()
 
