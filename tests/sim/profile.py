@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import gc
 import importlib
+import itertools
 import logging
 import os
 import shlex
@@ -20,12 +21,15 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 from weakref import WeakKeyDictionary
 
 import msgspec
 
 from tallymark import hosts
-from tallymark_framing import write_turns
+from tallymark_framing import turns, write_turns
+from tallymark_store.engine import appends
+from tallymark_store.ledger.reads import renewals
 
 from .world.loop import ProcessLoop, SimulationError, World
 
@@ -33,6 +37,7 @@ ROOT = Path(__file__).resolve().parents[2]
 NAMES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/simulation.py"))
 TRACE_LINES = 300  # in the report of a failure
 _COLLECTIONS_MAX = 8  # of the garbage, after a run
+_STEPS_PER_TURN = (2, 1, 20)  # of long work; the seed chooses
 IS_SANITIZED = "TALLYMARK_SANITIZED"  # set in the environment of a process that has the sanitized native core
 
 
@@ -74,7 +79,7 @@ class Profile(NamedTuple):
         Raises:
             Failure: an invariant was violated.
         """
-        with undisturbed():
+        with undisturbed(), _timed_steps(_STEPS_PER_TURN[seed % len(_STEPS_PER_TURN)]):
             try:
                 return self.simulation(seed, options or self.options()).run()
             except Failure as failure:
@@ -126,6 +131,25 @@ def reported(simulation: Any) -> Iterator[None]:
             raise
         where = "".join(traceback.format_exception(cause))
         raise Failure(simulation.seed, str(cause) or repr(cause), where, simulation.trace.text()) from None
+
+
+@contextlib.contextmanager
+def _timed_steps(per_turn: int) -> Iterator[None]:
+    """Have long work yield after so many steps, and a record renew so many accounts.
+
+    Virtual time stands still while a process computes, and a run has few accounts.
+    """
+    times = itertools.count(step=turns.TURN_SECONDS / (per_turn - 0.5))
+
+    def clock_of(_: asyncio.AbstractEventLoop) -> Callable[[], float]:  # a mock would keep every loop
+        return times.__next__
+
+    with (
+        mock.patch.object(turns, "clock_of", clock_of),
+        mock.patch.object(renewals, "RENEWED_PER_RECORD", per_turn),
+        mock.patch.object(appends, "RENEWED_PER_RECORD", per_turn),
+    ):
+        yield
 
 
 @contextlib.contextmanager
