@@ -28,6 +28,7 @@ import msgspec
 
 from tallymark import hosts
 from tallymark_framing import turns, write_turns
+from tallymark_store.corrections import ledger_recounts
 from tallymark_store.engine import appends
 from tallymark_store.ledger.reads import renewals
 
@@ -146,6 +147,7 @@ def _timed_steps(per_turn: int) -> Iterator[None]:
 
     with (
         mock.patch.object(turns, "clock_of", clock_of),
+        mock.patch.object(ledger_recounts, "_STEP_CHAINS", 1),
         mock.patch.object(renewals, "RENEWED_PER_RECORD", per_turn),
         mock.patch.object(appends, "RENEWED_PER_RECORD", per_turn),
     ):

@@ -37,6 +37,10 @@ from tallymark_store.replicas.damage import refusing_damage
 _log = logging.getLogger(__name__)
 
 _BATCH_CHAINS: Final = 25  # the most in one record; a batch ends sooner when its time is over
+# Writing a batch's records costs as much as several short recounts, so a batch's first step has this many
+# chains, unless their histories are so long that they reach `_BATCH_WORK`.
+_STEP_CHAINS: Final = 10
+_BATCH_WORK: Final = 300  # in units of `Replay.work`
 # A request needs several iterations of the event loop. After a recount of this much work, a pause lets
 # requests finish before the next recount.
 _LONG_WORK: Final = 1_000
@@ -179,7 +183,9 @@ class LedgerRecounts:
             chains,
             measured,
             skips_measuring=skips_measuring,
+            work=_BATCH_WORK,
             is_over=Turns().is_over,
+            least=_STEP_CHAINS,
             loaded=loaded,
             last_month=last_month,
         )

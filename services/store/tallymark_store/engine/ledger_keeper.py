@@ -332,15 +332,16 @@ class LedgerKeeper:
         skips_measuring: bool = False,
         work: float = math.inf,
         is_over: Callable[[], bool] | None = None,
+        least: int = 1,
         loaded: Container[Chain] = (),
         last_month: int = NO_MONTH,
     ) -> RecountProgress:
         """Recount the stale chains among `chains`, and write all pending events. Raises TallymarkError.
 
-        No further recount begins once the total `Replay.work` has reached `work`, or `is_over` returns True.
-        Only the chains in `loaded` may read month records. With `last_month`, chains shed their months up to
-        that month even if they aren't stale.
-        `measured` (usage rows by account) and `skips_measuring` go to `recount_account`.
+        No further recount begins once the total `Replay.work` has reached `work`, or once `least` recounts
+        have begun and `is_over` returns True. Only the chains in `loaded` may read month records. With
+        `last_month`, chains shed their months up to that month even if they aren't stale. `measured` (usage
+        rows by account) and `skips_measuring` go to `recount_account`.
         """
         ledger, unmeasured = partition.judged.ledger, dict[Chain, Period]()
         ledger.sync_metrics(partition.judged.schemas)
@@ -350,17 +351,17 @@ class LedgerKeeper:
             due = [chain for chain in chains if chain[1] in ledger.versions.recount_starts]
         ended, unread = EndedMonths(ledger, partition.fold.month_records), dict[Chain, range]()
         rest: list[Chain] = []
-        done, has_begun = 0, False
+        done = begun = 0
         damage: FileDamagedError | None = None
         for feature_index in sorted({feature_index for _, feature_index in due}):
             now_ns = partition.judged.stamp(self._leader_clock.wall_ns(partition.partition))
             sealed_ns = self.sealed_ns(partition, ledger.features[feature_index])
             found = []
             for account in (account for account, own in due if own == feature_index):
-                if rest or done >= work or (is_over is not None and is_over() and has_begun):
+                if rest or done >= work or (is_over is not None and is_over() and begun >= least):
                     rest.append((account, feature_index))
                     continue
-                has_begun = True
+                begun += 1
                 rows = measured.get(account, ())
                 try:
                     one = recount_account(
