@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 from collections import Counter
+from collections.abc import Generator
 from typing import Annotated
 
 import msgspec
@@ -13,6 +14,7 @@ from tallymark import WhatIf
 from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import Interval, Units
 from tallymark_documents.plans import Decimals
+from tallymark_framing.turns import at_once
 from tallymark_protocol.messages import GapKind, WhatIfEffect
 
 BeyondLimit = Annotated[
@@ -107,12 +109,20 @@ class WhatIfDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 def what_if_document(found: WhatIf, decimals: Decimals, limit: int) -> WhatIfDocument:
     """Return a replay for JSON, with the first accounts of each feature."""
+    return at_once(what_if_document_steps(found, decimals, limit))
+
+
+def what_if_document_steps(
+    found: WhatIf, decimals: Decimals, limit: int
+) -> Generator[None, None, WhatIfDocument]:
+    """Do as `what_if_document`, with a step for each account."""
     rows: dict[str, list[WhatIfAccountDocument]] = {one.feature: [] for one in found.features}
     counts = Counter[str]()
     for one in found.accounts:
         counts[one.feature] += 1
         if counts[one.feature] <= limit:
             rows[one.feature].append(convert(WhatIfAccountDocument, one, decimals.get(one.feature)))
+        yield
     features = [
         convert(WhatIfFeatureDocument, one, decimals.get(one.feature), rows=rows[one.feature])
         for one in found.features

@@ -5,7 +5,6 @@ Amounts are scaled integers, as in `grant`.
 
 from __future__ import annotations
 
-import asyncio
 import datetime as dt
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
@@ -13,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from tallymark_framing.turns import Turns
 from tallymark_protocol import messages
 from tallymark_protocol.amounts import HasAmounts, ScaledInt, known_decimals, with_decimals
 from tallymark_protocol.arithmetic import int128
@@ -112,24 +112,29 @@ class WhatIf(HasAmounts, frozen=True, kw_only=True):
 
 
 async def what_if_of(step: messages.WhatIfStep, pages: Sequence[messages.WhatIfPage]) -> WhatIf:
-    """Join the pages of all partitions. Other tasks run after each page."""
+    """Join the pages of all partitions. Other tasks run in between."""
     by_feature: defaultdict[str, list[WhatIfAccount]] = defaultdict(list)
     gaps = Counter[tuple[str, GapKind, str]]()
+    turns = Turns()
     for page in pages:
         for row in page.rows:
             by_feature[row.feature].append(_account_of(row))
+            await turns.step()
         for gap in page.gaps:
             gaps[gap.feature, gap.kind, gap.cap] += gap.accounts
-        await asyncio.sleep(0)
     for feature in by_feature:  # the server forgets refusals, so the lack of one proves nothing
         gaps[feature, "refused", ""] += 0
-    features = sorted(by_feature.items())
+    features, accounts = [], []
+    for code, own in sorted(by_feature.items()):
+        features.append(_summary_of(code, own, step.months))
+        accounts += sorted(own, key=_order_of)
+        await turns.step()
     return WhatIf(
         plan=step.plan.code,
         instead_of=step.instead_of,
         months=step.months,
-        features=[_summary_of(code, accounts, step.months) for code, accounts in features],
-        accounts=[one for _, accounts in features for one in sorted(accounts, key=_order_of)],
+        features=features,
+        accounts=accounts,
         unknown=[_unknown_of(*key, count) for key, count in sorted(gaps.items())],
     )
 

@@ -20,7 +20,8 @@ from tallymark_documents.plans import (
     plan_of,
     with_kept_fields,
 )
-from tallymark_documents.what_if import WhatIfDocument, what_if_document
+from tallymark_documents.what_if import WhatIfDocument, what_if_document_steps
+from tallymark_framing.turns import in_steps
 from tallymark_protocol.permissions import Right
 
 
@@ -169,7 +170,7 @@ async def what_if(context: ApiContext, call: Call) -> Answer:
         plan, instead_of=asked.instead_of, versions=asked.versions, months=asked.months
     )
     decimals = await decimals_by_feature(context, [one.feature for one in found.features])
-    return Answer(200, what_if_document(found, decimals, asked.limit))
+    return Answer(200, await in_steps(what_if_document_steps(found, decimals, asked.limit)))
 
 
 @ROUTES.add("GET", "/v1/subscriber-counts", {200: SubscriberCounts}, Permit((Right.READ, Right.MANAGE)))
