@@ -83,6 +83,7 @@ LOADS: Final = {
     # Last, because the gate returns its shares after a round.
     "gate": Load("/v1/gate/calls", None, "Tallymark-Key: {key}\r\nTallymark-Account: @\r\n"),
 }
+_UNRELEASED: Final = frozenset({"model-call"})  # the other checkout may lack their routes
 
 
 class Server(NamedTuple):
@@ -187,10 +188,11 @@ def main(checkout: Path | None, only: Sequence[str], connections: int, rounds: i
             servers["other"] = _start(stack, checkout)
         click.echo("request      server    µs  range       share")
         for name in only or LOADS:
-            costs: dict[str, list[float]] = {one: [] for one in servers}
-            for _, (title, server) in itertools.product(range(rounds), servers.items()):
+            titles = [one for one in servers if one != "other" or name not in _UNRELEASED]
+            costs: dict[str, list[float]] = {one: [] for one in titles}
+            for _, title in itertools.product(range(rounds), titles):
                 load = BASELINE if title == "empty" else LOADS[name]
-                costs[title].append(cost_us(server, load, connections, requests))
+                costs[title].append(cost_us(servers[title], load, connections, requests))
             for title, own in costs.items():
                 share = statistics.median(base / one for base, one in zip(costs["empty"], own, strict=True))
                 spread = f"{min(own):.0f} to {max(own):.0f}"
