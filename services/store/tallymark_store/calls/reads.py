@@ -101,7 +101,9 @@ class ReadCalls:
         if not self._reads.knows_metric(partition, calls[0].metric_code):
             return [None] * len(calls)
         now_ns = partition.judged.stamp(self._store.clock.now_ns())
-        found = [self._running_total(partition, call, now_ns, is_folded=is_folded) for call in calls]
+        found = []
+        for call in calls:  # a comprehension is one more function for a single total
+            found.append(self._running_total(partition, call, now_ns, is_folded=is_folded))  # noqa: PERF401
         if not self._lease.is_valid:  # there was no `await`, so only the lease can have changed
             self._check_lease()
         return found
