@@ -247,7 +247,7 @@ class AsyncClient(
         self._deferred_names = DeferredNames(self._names)
         self._sender = Sender(loop, self._rng, self._gateways)
         self._outages = OutageWatch(
-            loop, self._gateways.is_overloaded, lambda: 0 if self._tracker is None else self._tracker.finished
+            loop, self._is_overloaded, lambda: 0 if self._tracker is None else self._tracker.finished
         )
         self._last_refusals = LastRefusals()
         self._loop = loop

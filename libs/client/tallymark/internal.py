@@ -69,7 +69,7 @@ def node_client(
     )
     client._awaits_names = awaits_names
     if sibling is not None:
-        client._names = sibling._names
+        client._names, client._sibling = sibling._names, sibling
     return client
 
 

@@ -60,6 +60,7 @@ class AsyncCalls:
     _names: NameCache
     _deferred_names: DeferredNames
     _awaits_names = False  # as in `internal.node_client`
+    _sibling: AsyncCalls | None = None  # likewise; it asks for the numbers of this client's accounts
     _is_application: bool  # False for Tallymark's own programs, which convert amounts themselves
     _units: dict[str, tuple[FeatureUnit, float]]  # for `AmountWarning`, by feature; each with its expiry
     _rng: random.Random
@@ -255,6 +256,11 @@ class AsyncCalls:
 
     async def _call_alerts(self, message: Message, kind: type[Result], timeout: float | None) -> Result:
         return await self._gateways.call(message, kind, self._deadline(timeout), role="alerts")
+
+    def _is_overloaded(self) -> bool:
+        """Return whether a step of storing events may still pause because of overload."""
+        sibling = self._sibling
+        return self._gateways.is_overloaded() or (sibling is not None and sibling._is_overloaded())
 
     async def _call_until(
         self, message: Message, kind: type[Any], deadline: float, earlier: TallymarkError | None

@@ -213,7 +213,7 @@ class AsyncTakeCalls(AsyncTrackCalls):
             nonlocal timer
             if sent:
                 self._sender.park_at_overload(sent[-1])
-            elif self._gateways.is_overloaded():  # the take waits for its account's number
+            elif self._is_overloaded():  # the take waits for its account's number
                 timeout.reschedule(loop.time())
             else:
                 timer = loop.call_later(_OVERLOAD_CHECK_S, check)
