@@ -146,7 +146,7 @@ class ZoneKeeper:
         tables: dict[str, ZoneTable | None] = {}
         for name in sorted({record.schema.time_zone for record in self._catalog.all()}):
             tables[name] = self._read(name)
-            await Turns().step()  # a look-up takes a millisecond or two
+            await Turns().step()  # reading a time zone takes a millisecond or two
         return tables
 
     async def _write_all(

@@ -78,7 +78,7 @@ class LongHistory(msgspec.Struct):
 
 
 class LongHistories:
-    """The long histories of one ledger. Those that have changed least recently make room for others."""
+    """The long histories of one ledger. The least recently changed history is evicted first."""
 
     def __init__(self) -> None:
         self.memory_bytes = 0
