@@ -48,3 +48,10 @@ def test_no_folder_has_too_many_files_to_survey():
     files = [path for root in roots for path in root.rglob("*.*") if path.suffix != ".pyc"]
     counts = Counter(path.parent for path in files if path.is_file())
     assert {folder: count for folder, count in counts.items() if count > FILES_MAX} == {}
+
+
+def test_the_nodes_tests_lie_in_folders_by_subject():
+    tests = ROOT / "services/node/tests"
+    counts = Counter(path.parent for path in tests.rglob("*.py"))
+    assert tests not in counts
+    assert max(counts.values()) <= FILES_MAX

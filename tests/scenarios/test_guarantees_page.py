@@ -17,7 +17,7 @@ def test_every_line_names_a_test() -> None:
         named = re.findall(r"`(test_\w+\.py)::(test_\w+)`", row.split("|")[3])
         assert named, row
         for file, name in named:
-            found = [*ROOT.glob(f"tests/**/{file}"), *ROOT.glob(f"services/*/tests/{file}")]
+            found = [*ROOT.glob(f"tests/**/{file}"), *ROOT.glob(f"services/*/tests/**/{file}")]
             assert len(found) == 1, file
             assert re.search(
                 rf"^(async )?def {name}\(", found[0].read_text(encoding="utf-8"), re.MULTILINE
