@@ -227,7 +227,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     # The time between two comparisons of all customers. 0: as often as 600 reads a month allow, and at least
     # weekly.
     stripe_compare_interval_s: float = 0.0
-    # The address of Stripe's API, or of `tallymark subscriptions stripe-stand-in`.
+    # The address of Stripe's API, or of `tallymark stripe-stand-in`.
     stripe_url: str = "https://api.stripe.com"
 
     # --- Alerts

@@ -113,7 +113,7 @@ def dev(config: Path | None, **given: Any) -> None:
     "Nothing that the file lacks is deleted.",
 )
 def serve(config: Path | None, **given: Any) -> None:
-    """Run a server for production, on one port that requires keys.
+    """Run a production server: one port, which requires keys.
 
     Set TALLYMARK_ADMIN_KEY, unless the data directory already has keys. `openssl rand -hex 32` makes a good
     key. Every setting can be a variable: TALLYMARK_ followed by its name in capitals.

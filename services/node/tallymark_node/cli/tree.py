@@ -1,7 +1,7 @@
 """The command tree: which group each command belongs to, and the sections of `tallymark --help`.
 
-Some commands also have an alias at the top level: a short spelling, or a hidden one that scripts written for
-earlier releases use.
+Some commands also have an alias: a short spelling at the top level, or a hidden spelling that scripts written
+for earlier releases use.
 """
 
 from __future__ import annotations
@@ -28,7 +28,6 @@ from tallymark_node.cli.checking.verify import verify
 from tallymark_node.cli.common import failure
 from tallymark_node.cli.correcting.corrections import corrections, explain, voided
 from tallymark_node.cli.correcting.loads import loads
-from tallymark_node.cli.correcting.outbox import outbox
 from tallymark_node.cli.correcting.voids import amend, void
 from tallymark_node.cli.customers import grants
 from tallymark_node.cli.customers.accounts import accounts
@@ -51,6 +50,7 @@ from tallymark_node.cli.querying.alerts import alerts
 from tallymark_node.cli.querying.events import events
 from tallymark_node.cli.querying.usage import top, usage
 from tallymark_node.cli.recording.ingest import ingest
+from tallymark_node.cli.recording.outbox import outbox
 from tallymark_node.cli.recording.send import level, send
 from tallymark_node.cli.serve import bench, demo, dev, run, serve
 from tallymark_node.cli.servers_for_tests import servers_for_tests
@@ -60,10 +60,10 @@ _GRANTS: Final = click.Group("grants", help="Grant accounts allowances and credi
 _CHECK: Final = click.Group("check", help="Verify stored data, totals, statements and revenue.")
 
 SECTIONS: Final[dict[str, list[click.Command]]] = {
-    "Run": [dev, serve, demo],
+    "Run": [dev, serve, demo, stripe_stand_in],
     "Define": [definitions, metrics, features, plans],
     "Customers": [subscriptions, _GRANTS, accounts],
-    "Record": [send, ingest],
+    "Record": [send, ingest, outbox],
     "Query": [usage, events, entitlement, alerts],
     "Bill": [bills, senders],
     "Correct": [corrections],
@@ -91,8 +91,7 @@ _SUBCOMMANDS: Final[dict[click.Group, dict[str, click.Command]]] = {
         "settle": statement.commands["settle"],
         "statement": statement.commands["create"],
     },
-    corrections: {"void": void, "amend": amend, "voided": voided, "loads": loads, "outbox": outbox},
-    subscriptions: {"stripe-stand-in": stripe_stand_in},
+    corrections: {"void": void, "amend": amend, "voided": voided, "loads": loads},
     _CHECK: {
         "data": verify,
         "total": recount,
@@ -121,15 +120,19 @@ SHORT: Final[dict[click.Command, str]] = {
     caps: "features caps",
     subscribe: "subscriptions create",
     loads: "corrections loads",
-    outbox: "corrections outbox",
     operations: "cluster operations",
     run: "cluster run",
 }
 
-_HIDDEN: Final = (
-    *(amend, backup, bench, bill, compare, explain, export, grants.grant, level, move, recount, restore),
-    *(statement, tls, top, verify, void, voided),
-)
+# Aliases that no help lists, by their group. None is the top level.
+_HIDDEN: Final[dict[click.Group | None, tuple[click.Command, ...]]] = {
+    None: (
+        *(amend, backup, bench, bill, compare, explain, export, grants.grant, level, move, recount, restore),
+        *(statement, tls, top, verify, void, voided),
+    ),
+    corrections: (outbox,),
+    subscriptions: (stripe_stand_in,),
+}
 
 
 class RootCommand(click.Group):
@@ -165,10 +168,11 @@ def assemble(root: click.Group) -> None:
             command.epilog = "\b\nExample:\n" + "\n".join(f"  {line}" for line in examples_of(path, command))
     for command in (*SHORT, servers_for_tests):
         root.add_command(command)
-    for command in _HIDDEN:
-        alias = copy.copy(command)
-        alias.hidden = True
-        root.add_command(alias)
+    for parent, commands in _HIDDEN.items():
+        for command in commands:
+            alias = copy.copy(command)
+            alias.hidden = True
+            (parent or root).add_command(alias)
 
 
 def visible_commands(command: click.Command, path: str = "tallymark") -> Iterator[tuple[str, click.Command]]:

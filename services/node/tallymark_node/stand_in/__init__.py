@@ -1,4 +1,4 @@
-"""A stand-in for Stripe, for `tallymark subscriptions stripe-stand-in` and for tests.
+"""A stand-in for Stripe, for `tallymark stripe-stand-in` and for tests.
 
 The stand-in is written from Stripe's documentation and the types of Stripe's library. It is the measure for
 the product's periods, so it imports none of their code.

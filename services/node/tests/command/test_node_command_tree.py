@@ -23,6 +23,9 @@ EARLIER = {
     "backup": "cluster backup",
     "bill": "bills show",
     "compare": "check file",
+    "corrections outbox reassign": "outbox reassign",
+    "corrections outbox resend": "outbox resend",
+    "corrections outbox show": "outbox show",
     "explain": "bills explain",
     "export": "bills export",
     "grant": "grants create",
@@ -33,6 +36,7 @@ EARLIER = {
     "statement difference": "bills adjustments",
     "statement settle": "bills settle",
     "statement verify": "check statement",
+    "subscriptions stripe-stand-in": "stripe-stand-in",
     "tls init": "cluster certificates",
     "top": "metrics top",
     "verify": "check data",
@@ -52,7 +56,7 @@ def test_help_lists_every_visible_command_in_a_section():
     listed = [command.name for section in SECTIONS.values() for command in section]
     visible = [name for name, command in cli.commands.items() if not command.hidden and command not in SHORT]
     assert sorted(listed) == sorted(visible)
-    assert len(listed) <= 24
+    assert len(listed) <= 26
     shown = CliRunner().invoke(cli, ["--help"]).stdout
     assert all(f"\n  {name} " in shown for name in listed)
 
@@ -67,7 +71,6 @@ def test_help_names_the_short_spellings():
         "caps",
         "subscribe",
         "loads",
-        "outbox",
         "operations",
         "run",
     ]
@@ -98,7 +101,8 @@ def test_examples_are_valid_command_lines(name, tmp_path, monkeypatch):
 @pytest.mark.parametrize("earlier", EARLIER)
 def test_an_earlier_spelling_runs_the_same_code(earlier):
     assert find(earlier).callback is find(EARLIER[earlier]).callback
-    assert find(earlier.split()[0]).hidden
+    assert f"tallymark {earlier}" not in COMMANDS
+    assert f"tallymark {EARLIER[earlier]}" in COMMANDS
 
 
 @pytest.mark.parametrize("shell", ["zsh", "fish"])

@@ -1,6 +1,6 @@
 """`tallymark check stripe`: show what differs from Stripe.
 
-`tallymark subscriptions stripe-stand-in`: try it without a Stripe account.
+`tallymark stripe-stand-in`: try it without a Stripe account.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The commands that correct usage: voids, amendments, loads, and the events that an outbox keeps."""
+"""The commands that correct usage: voids, amendments and loads."""

@@ -47,7 +47,7 @@ _OVERRIDE = click.option(
 _NO_OVERRIDES = click.option("--no-overrides", is_flag=True, help="Remove the account's overrides.")
 
 
-@click.group(short_help="Subscribe accounts to plans; change and cancel subscriptions.")
+@click.group(short_help="Create, change and cancel subscriptions to plans.")
 def subscriptions() -> None:
     """Subscribe accounts to plans, and change or cancel their subscriptions."""
 

@@ -42,7 +42,7 @@ _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 _SIGNS: Final = {"create": "+", "update": "~", "delete": "-", "keep": "="}
 
 
-@click.group(short_help="Keep metrics, features and plans in a file: init, apply, pull.")
+@click.group(short_help="Keep metrics, features and plans in a file.")
 def definitions() -> None:
     """Keep metrics, features, plans, senders and webhooks in the file tallymark.toml."""
 

@@ -1,1 +1,1 @@
-"""The commands that record usage: single events with `send`, and files with `ingest`."""
+"""The commands that record usage: single events, files, and the events that an outbox keeps."""
