@@ -104,6 +104,24 @@ def test_one_account_under_different_caps(server):
         assert outlook(server) == expected
 
 
+def test_a_smaller_daily_allowance_before_a_full_cap(server):
+    client = server.client
+    server.advance(to=march(9))
+    for code, amount, day in (("large", 100, 1), ("small", 50, 12)):
+        client.plans.create(Plan(code, {"api": Allowance(amount, "day")}))
+        client.subscribe("acme", code, when=march(day))
+    use(server, "acme", 1, [100] * 8)
+    assert estimate(server).runs_out_at is None
+    client.caps.set("acme", "api", Cap("own", 1_200, "month"))
+    assert outlook(server) == (march(12, 12), 1_200)
+    assert [row.account for row in client.customers("api", runs_out_before=march(13)).rows] == ["acme"]
+    for day, amount in ((9, 100), (10, 100), (11, 100), (12, 50), (13, 50)):
+        server.advance(to=march(day, 12))
+        assert client.take("acme", "calls", amount)
+    server.advance(to=march(14))
+    assert client.take("acme", "calls").cap == "own"
+
+
 def test_one_pace_alert_in_march(server):
     subscribe(server, "acme", 2_000)
     use_daily(server, 100, 1, 8)

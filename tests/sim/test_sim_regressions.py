@@ -14,6 +14,7 @@ from .calls import simulation as calls
 from .calls.recount_delays import NO_DELAY
 from .corrections import simulation as corrections
 from .erasures import simulation as erasures
+from .estimates import simulation as estimates
 from .joins import simulation as joins
 from .mixed import simulation as mixed
 from .stores import simulation as stores
@@ -210,3 +211,9 @@ def test_sim_moved_credits_pay_the_payers_debt() -> None:
         metrics=("sum",),
     )
     bills.PROFILE.check([872_004, 872_406], options)
+
+
+@pytest.mark.long
+def test_sim_grants_run_out_before_a_cap_is_full() -> None:
+    """The estimate had the cap's date, because the grants ran out beyond their running windows."""
+    estimates.PROFILE.check([92_002, 92_003])

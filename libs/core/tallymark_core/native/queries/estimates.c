@@ -148,14 +148,18 @@ static int64_t cap_lasts_until(const tm_schemas *schemas, const tm_pace *pace, c
 /* ---------------------------------------------------------------- the estimate */
 
 /* Return the range in which grants that run out give a date. Usage is bursty, so a daily allowance that
- * covers a whole day's pace isn't expected to run out before the day ends. */
-static tm_interval grants_search_range(const tm_estimate *found, const balance_sums *all) {
-    tm_interval range = {all->asked->now_ns, min_i64(all->search_ns, found->horizon_ns)};
+ * covers a whole day's pace isn't expected to run out before the day ends.
+ *
+ * The range includes the windows of the caps that may give a date, which end at `caps_end_ns`. Otherwise a
+ * cap's date could hide an earlier date of the grants. */
+static tm_interval grants_search_range(
+    const tm_estimate *found, const balance_sums *all, int64_t caps_end_ns) {
+    int64_t end_ns = max_i64(all->left >= WIDE_UNLIMITED ? 0 : all->search_ns, caps_end_ns);
+    tm_interval range = {all->asked->now_ns, min_i64(end_ns, found->horizon_ns)};
     for (const tm_balance *one = all->first; one < all->end; one++)
         if (one->kind == BALANCE_ALLOWANCE && one->window_days == 1 && one->left > 0 &&
             one->amount >= usage_of_days(&found->pace, 0, 1))
             range.start = min_i64(one->ends_ns, all->asked->grants_change_ns);
-    if (all->left >= WIDE_UNLIMITED) range.end = 0;
     return range;
 }
 
@@ -164,7 +168,17 @@ static void find_run_out_date(
     const tm_estimate_request *asked = all->asked;
     /* Until `free_ns` the account gets all that it asks for. */
     int64_t free_ns = min_i64(lasts_ns, asked->caps_change_ns), date_ns = TIME_END;
-    found->search = grants_search_range(found, all);
+    int64_t caps_bound_ns = TIME_END, caps_end_ns = 0;
+    for (const tm_balance *cap = all->first; cap < all->end; cap++) {
+        if (cap->kind != BALANCE_CAP) continue;
+        int64_t full_ns = min_i64(cap_lasts_until(schemas, &found->pace, cap), asked->caps_change_ns);
+        free_ns = min_i64(free_ns, full_ns);
+        if (cap->window_days == 1 || full_ns >= min_i64(cap->ends_ns, found->horizon_ns)) continue;
+        caps_bound_ns = min_i64(caps_bound_ns, full_ns);
+        caps_end_ns = max_i64(caps_end_ns, cap->ends_ns);
+        if (full_ns < asked->caps_change_ns) date_ns = min_i64(date_ns, full_ns);
+    }
+    found->search = grants_search_range(found, all, caps_end_ns);
     int64_t bound_ns = max_i64(lasts_ns, found->search.start), covered_ns = covered_from(&found->pace, all);
     if (bound_ns < found->search.end && covered_ns <= bound_ns) {
         found->relies_on_amounts = true;
@@ -175,15 +189,8 @@ static void find_run_out_date(
         bound_ns = TIME_END;
         found->search.end = 0;
     }
-    if (bound_ns < all->steady_ns) date_ns = bound_ns;
-    for (const tm_balance *cap = all->first; cap < all->end; cap++) {
-        if (cap->kind != BALANCE_CAP) continue;
-        int64_t full_ns = min_i64(cap_lasts_until(schemas, &found->pace, cap), asked->caps_change_ns);
-        free_ns = min_i64(free_ns, full_ns);
-        if (cap->window_days == 1 || full_ns >= min_i64(cap->ends_ns, found->horizon_ns)) continue;
-        bound_ns = min_i64(bound_ns, full_ns);
-        if (full_ns < asked->caps_change_ns) date_ns = min_i64(date_ns, full_ns);
-    }
+    if (bound_ns < all->steady_ns) date_ns = min_i64(date_ns, bound_ns);
+    bound_ns = min_i64(bound_ns, caps_bound_ns);
     if (bound_ns == TIME_END) return;
     found->runs_out_ns = max_i64(bound_ns, asked->now_ns);
     found->is_date_bound = date_ns > min_i64(bound_ns, free_ns);

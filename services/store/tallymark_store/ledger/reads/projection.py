@@ -117,7 +117,7 @@ class Projection(Replayer):
         runs_out_ns = asked = allowed = steps = draws = 0
         while steps < _STEPS_MAX and draws < _DRAWS_MAX:
             if not self._has_credits and time_ns >= self._windows_end_ns:
-                search = Period(0, 0)
+                search = Period(search.start_ns, min(search.end_ns, caps_end_ns))
             if time_ns >= max(demand.month_end_ns, 0 if runs_out_ns else max(search.end_ns, caps_end_ns)):
                 break
             if self._settled is not None:
