@@ -4,7 +4,7 @@ Each test begins on 10 March 2027 at 14:00 UTC. The plans Free, Small, Large and
 """
 
 import pytest
-from services.node.tests.stripe_site import at, running
+from services.node.tests.stripe.stripe_site import at, running
 
 from tallymark import AggType, Allowance, Draw, Event, Feature, MetricSchema, Plan
 
