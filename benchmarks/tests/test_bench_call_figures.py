@@ -16,7 +16,7 @@ def test_buckets_are_within_two_percent() -> None:
 
 
 def test_percentiles() -> None:
-    """The share of calls that a percentile names is within it, and the longest call bounds all."""
+    """The fraction of calls that a percentile names is within it, and the longest call bounds all."""
     figures = Figures()
     for milliseconds in range(1, 101):
         figures.answered("call", milliseconds / 1000, 0)

@@ -1,7 +1,7 @@
 """`tallymark cluster` moves copies and leaderships while clients write and read, with real processes.
 
 There are four stores for three copies of each partition. Whatever moves, no call with a long timeout fails,
-and no acknowledged event is lost or doubled. A drained store ends empty, and a new one gets its share.
+and no acknowledged event is lost or doubled. A drained store ends empty, and a new one gets its portion.
 """
 
 import asyncio
@@ -118,9 +118,9 @@ def loads(info: ClusterInfo) -> dict[str, tuple[int, int]]:
 
 def assert_even(info: ClusterInfo, count: int) -> None:
     """Check that `count` stores share copies and leaderships evenly, and the others have none."""
-    shares = [share for share in loads(info).values() if share != (0, 0)]
-    assert len(shares) == count
-    held, led = zip(*shares, strict=True)
+    portions = [portion for portion in loads(info).values() if portion != (0, 0)]
+    assert len(portions) == count
+    held, led = zip(*portions, strict=True)
     assert sum(held) == PARTITIONS * COPIES
     assert sum(led) == PARTITIONS
     assert max(held) - min(held) <= 1
@@ -129,7 +129,7 @@ def assert_even(info: ClusterInfo, count: int) -> None:
 
 @pytest.mark.release
 async def test_copies_move_under_load(world):
-    """No call fails while every store gets its share, one is drained and added again, and one is killed and
+    """No call fails while every store gets its portion, one is drained and added again, and one is killed and
     replaced.
     """
     cluster = world.cluster

@@ -42,7 +42,9 @@ def allowance(rng):
 
 
 def allowances(rng):
-    return {code: allowance(rng) for code, share in (("api", 0.95), ("ai", 0.6)) if rng.random() < share}
+    return {
+        code: allowance(rng) for code, fraction in (("api", 0.95), ("ai", 0.6)) if rng.random() < fraction
+    }
 
 
 class History:

@@ -16,18 +16,20 @@ class Receiver:
     Args:
         kind: what it does with the requests that it refuses: "good" refuses none, "500" answers 500, "reset"
             breaks the connection, "hang" doesn't answer, "mixed" does any of these.
-        share: the share of requests that it refuses.
+        fraction: the fraction of requests that it refuses.
         hangs_max: how many requests it leaves unanswered in total, because each costs the sender its timeout.
     """
 
-    def __init__(self, kind: str, secret: str, seed: int, *, share: float = 0.3, hangs_max: int = 3) -> None:
+    def __init__(
+        self, kind: str, secret: str, seed: int, *, fraction: float = 0.3, hangs_max: int = 3
+    ) -> None:
         self.kind = kind
         self.secret = secret
         self.acknowledged: dict[str, dict] = {}  # by the message's id
         self.seen = 0
         self.faults = 0
         self._rng = random.Random(seed)
-        self._share = share
+        self._fraction = fraction
         self._hangs_left = hangs_max
 
     async def handle(self, request: web.Request) -> web.Response:
@@ -37,7 +39,7 @@ class Receiver:
         # This raises if the signature or its time is wrong, and the sender gets a 500.
         standardwebhooks.Webhook(self.secret).verify(body, dict(request.headers))
         kind = self._rng.choice(("500", "reset", "hang")) if self.kind == "mixed" else self.kind
-        if kind != "good" and self._rng.random() < self._share:
+        if kind != "good" and self._rng.random() < self._fraction:
             self.faults += 1
             if kind == "reset":
                 assert request.transport is not None

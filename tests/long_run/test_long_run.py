@@ -74,7 +74,7 @@ def test_the_release_run_has_containers_the_soak_and_each_module_of_its_tier():
 
 
 @pytest.mark.parametrize(("minutes", "seconds"), [(None, 1_800), (60, 3_600)])
-def test_every_profile_gets_its_share_of_the_time_with_new_seeds(minutes, seconds):
+def test_every_profile_gets_its_portion_of_the_time_with_new_seeds(minutes, seconds):
     searches, _ = long_plan(None, minutes).stages
     year, *others = searches.parts
     assert option(year, "customers") == 60

@@ -6,7 +6,7 @@ It shares no code with Tallymark. A request's header `X-Script` is JSON that say
     words      of the answer, each one token; at most the request's maximum
     dense      each byte of the prompt is a token, as in the worst case
     input      the prompt's tokens, whatever its text
-    cached     which share of the input is read from the cache, and `written` which is written to it
+    cached     which fraction of the input is read from the cache, and `written` which is written to it
     statuses   of the first attempts; "cut" hangs up instead, and "silent" never answers
     stall      after so many pieces, a stream waits until its reader hangs up; `cut` hangs up, and `error`
                sends an error

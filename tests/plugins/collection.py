@@ -30,7 +30,7 @@ def pytest_collection(session):
 
 
 def rewrite_for_all(config):
-    """Rewrite a share of the test modules' assertions into the cache, if this is a worker beside others.
+    """Rewrite a portion of the test modules' assertions into the cache, if this is a worker beside others.
 
     Every worker loads every test module. In a fresh clone all of them would rewrite the same module at the
     same time. So the first worker begins with the first module, and the others begin with the last ones,

@@ -12,7 +12,7 @@ import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
 
-SHARE = 4  # the short form tries one in so many examples
+DIVISOR = 4  # the short form tries one in so many examples
 
 # Without a deadline: the time that an example takes depends on the machine.
 hypothesis.settings.register_profile("tallymark", derandomize=True, database=None, deadline=None)
@@ -36,7 +36,7 @@ def pytest_runtest_call(item: pytest.Function):
     changes = {}
     if hasattr(item, "callspec") and item.callspec.params.get("examples") == "some":
         whole = test._hypothesis_internal_use_settings
-        some = hypothesis.settings(whole, max_examples=-(-whole.max_examples // SHARE))
+        some = hypothesis.settings(whole, max_examples=-(-whole.max_examples // DIVISOR))
         changes["_hypothesis_internal_use_settings"] = some
     seed = item.config.getoption("hypothesis_seed")
     if seed is not None and hasattr(test, "_hypothesis_internal_use_seed"):

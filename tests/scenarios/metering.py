@@ -224,9 +224,9 @@ def cut(numbers: Sequence[int], rng: random.Random, sizes: str) -> list[list[int
     return batches
 
 
-def twice(numbers: Sequence[int], rng: random.Random, share: float) -> list[int]:
-    """Repeat a share of the facts, some right after, some at any later place."""
-    repeated = rng.sample(numbers, int(len(numbers) * share))
+def twice(numbers: Sequence[int], rng: random.Random, fraction: float) -> list[int]:
+    """Repeat a fraction of the facts, some right after, some at any later place."""
+    repeated = rng.sample(numbers, int(len(numbers) * fraction))
     later: dict[int, list[int]] = {}
     position = {number: at for at, number in enumerate(numbers)}
     for number in repeated:

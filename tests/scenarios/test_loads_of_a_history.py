@@ -110,16 +110,16 @@ class Books:
 
 
 @pytest.mark.parametrize(
-    ("share", "steps"),
+    ("stride", "steps"),
     # Each of the 124 checks reads a file for every month of the history: five minutes on a slow processor.
     [(80, 16), pytest.param(1, 120, marks=[pytest.mark.release, pytest.mark.timeout(900)])],
     ids=["short", "whole"],
 )
 @pytest.mark.ci
-async def test_loads_of_a_history_count_exactly(tmp_path, share, steps):
+async def test_loads_of_a_history_count_exactly(tmp_path, stride, steps):
     """With checkpoints, spilled totals and restarts in between."""
     rng = random.Random(steps)
-    changes = read_history()[::share]
+    changes = read_history()[::stride]
     settings = Settings(
         port=0,
         data_dir=str(tmp_path),

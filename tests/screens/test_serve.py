@@ -46,7 +46,7 @@ async def tls_proxy(folder, address):
 
 async def test_the_screens_say_that_the_backup_is_behind(tmp_path, monkeypatch):
     def fail(*_):
-        raise OSError("the share is gone")
+        raise OSError("the mount is gone")
 
     given = {"host": "127.0.0.1", "api_port": 0, "data_dir": str(tmp_path / "data"), "admin_key": ADMIN}
     given |= {"backup_url": str(tmp_path / "bucket"), "cluster_secret": ADMIN[::-1]}
@@ -66,7 +66,7 @@ async def test_the_screens_say_that_the_backup_is_behind(tmp_path, monkeypatch):
             await page.click("Yes, revoke")
             await page.text_with("The key report is revoked. The backup lacks this change")
             await page.go(f"{url}/#/cluster")
-            await page.text_with("s behind: the share is gone")
+            await page.text_with("s behind: the mount is gone")
         await page.text_with("Backup: continuous, up to date.")
 
 

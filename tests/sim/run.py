@@ -40,12 +40,12 @@ def outcomes(
     running = {}
     try:
         for number in range(min(workers, len(seeds))):
-            share = seeds[number::workers]
+            portion = seeds[number::workers]
             receiver, sender = context.Pipe(duplex=False)
-            worker = context.Process(target=_work, args=(profile, options, share, deadline, sender))
+            worker = context.Process(target=_work, args=(profile, options, portion, deadline, sender))
             worker.start()
             sender.close()
-            running[receiver] = worker, iter(share)
+            running[receiver] = worker, iter(portion)
         while running:
             for receiver in wait(list(running)):
                 worker, pending = running[receiver]

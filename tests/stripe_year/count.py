@@ -5,7 +5,7 @@ The count knows only Stripe's periods and payments, the price list and the usage
 - Usage is judged by the subscription that Stripe had in its second.
 - Each of Stripe's periods has one allowance. A change of plan or seats inside the period changes its size,
   and keeps its usage.
-- A first period that ends at a chosen anchor has the share of the allowance that its time is of a whole
+- A first period that ends at a chosen anchor has the fraction of the allowance that its time is of a whole
   period. A change inside it adds the difference for the time that is left. Both are rounded down.
 - A subscription that is resumed within its paused period goes on with that period's allowance.
 - Usage beyond the allowance draws on credit packs. The rest is due if the plan has a metered price for it,

@@ -17,7 +17,7 @@ MONTH_S = 30 * DAY_S
 DECISION_S = 2 * MONTH_S  # the mean time between a customer's decisions
 USE_S = 6 * DAY_S  # the mean time between its events of one product
 PERIOD_MIN_S = 6 * DAY_S  # so that no period begins and ends between two visits of the run
-LATE = 0.02  # the share of events that reach the server hours or days late
+LATE = 0.02  # the fraction of events that reach the server hours or days late
 LADDER = ("starter", "pro", "team")
 
 

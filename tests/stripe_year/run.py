@@ -40,7 +40,7 @@ from .product import Product
 
 START_S = 1_830_297_600  # 2028-01-01, so that the months have a leap day and a February without one
 SECOND_NS = 10**9
-LOST = 0.1  # the share of webhooks
+LOST = 0.1  # the fraction of webhooks
 PLAY_S = 4 * DAY_S  # at least, between two plays of a gamer that hasn't asked for a visit
 WATCHED = 10  # decisions and renewals in a month, on average, that have visits just before and after them
 STEP_S = 12 * HOUR_S  # between two regular visits
@@ -85,7 +85,7 @@ class Run:
         self._customers: dict[str, Customer] = {}  # by their ids
         self._counts: dict[str, Count] = {}  # by account
         self._visits: list[Visit] = []  # a heap
-        self._watched = 0.0  # the share of decisions and renewals
+        self._watched = 0.0  # the fraction of decisions and renewals
         self._period_ends: set[tuple[str, int]] = set()  # that have their visit
         self._unsent: list[Use] = []  # a heap
         self._played: dict[Gamer, int] = {}  # when each last played

@@ -78,7 +78,7 @@ def _turn(server: Target) -> Iterator[None]:
 
 
 async def kept_rate(kind: str, load: str, pairs: int) -> str:
-    """Describe the share of its rate that a load keeps with `backup_url`, without `backup_wait`."""
+    """Describe the fraction of its rate that a load keeps with `backup_url`, without `backup_wait`."""
     call, callers = LOADS[load]
     with bucket(kind, delay_s=0) as url, _frozen_server() as plain, _frozen_server(backup_url=url) as copied:
         turns: dict[Target, list[Load]] = {plain: [], copied: []}

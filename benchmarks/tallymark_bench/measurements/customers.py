@@ -18,7 +18,7 @@ _START: Final = dt.datetime(2030, 3, 1, tzinfo=dt.UTC)
 _DAYS: Final = 10
 _SAMPLES: Final = 3_000
 _LISTS: Final[dict[str, dict[str, Any]]] = {
-    "by share used": {},
+    "by fraction used": {},
     "by run-out date": {"order": "runs_out"},
     "by amount": {"order": "-amount"},
     "by plan": {"order": "plan"},

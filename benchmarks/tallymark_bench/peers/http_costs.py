@@ -181,12 +181,12 @@ def _start_empty(stack: contextlib.ExitStack) -> Server:
 @click.option("--rounds", default=7, type=click.IntRange(1), show_default=True)
 @click.option("--requests", default=10_000, type=click.IntRange(1), show_default=True, help="In each round.")
 def main(checkout: Path | None, only: Sequence[str], connections: int, rounds: int, requests: int) -> None:
-    """Print the median and the range of each load's cost, and its rate as a share of the empty handler's."""
+    """Print the median and range of each load's cost, and its rate as a fraction of the empty handler's."""
     with contextlib.ExitStack() as stack:
         servers = {"empty": _start_empty(stack), "this": _start(stack, None)}
         if checkout is not None:
             servers["other"] = _start(stack, checkout)
-        click.echo("request      server    µs  range       share")
+        click.echo("request      server    µs  range    fraction")
         for name in only or LOADS:
             titles = [one for one in servers if one != "other" or name not in _UNRELEASED]
             costs: dict[str, list[float]] = {one: [] for one in titles}
@@ -194,9 +194,11 @@ def main(checkout: Path | None, only: Sequence[str], connections: int, rounds: i
                 load = BASELINE if title == "empty" else LOADS[name]
                 costs[title].append(cost_us(servers[title], load, connections, requests))
             for title, own in costs.items():
-                share = statistics.median(base / one for base, one in zip(costs["empty"], own, strict=True))
+                fraction = statistics.median(
+                    base / one for base, one in zip(costs["empty"], own, strict=True)
+                )
                 spread = f"{min(own):.0f} to {max(own):.0f}"
-                click.echo(f"{name:12} {title:6} {statistics.median(own):5.0f}  {spread:12} {share:4.2f}")
+                click.echo(f"{name:12} {title:6} {statistics.median(own):5.0f}  {spread:12} {fraction:4.2f}")
 
 
 if __name__ == "__main__":

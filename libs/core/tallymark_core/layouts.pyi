@@ -806,7 +806,7 @@ class Cap:
     LENGTH_NS: int
     ZONE: int
     IS_OF_OVERAGE: int
-    SHARES_MISSING: int
+    HAS_COMMON_COUNT: int
     PER: int
     PER_START: int
     PER_END: int

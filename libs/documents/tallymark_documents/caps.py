@@ -28,7 +28,7 @@ class CapDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     # Other amounts for named values of `per`, exactly as they are spelt.
     amounts: dict[str, Annotated[Any, AMOUNT]] = {}
     where: dict[str, str] = {}  # Count only the events with this value of one dimension.
-    # Whether takes without the dimension are refused, or share one count.
+    # Whether takes without the dimension are refused, or use one common count.
     if_missing: Literal["refuse", "share"] = "refuse"
     counts: Literal["usage", "overage"] = "usage"  # `overage` caps only the month's overage.
     alert_at_percent: list[int] = []

@@ -61,7 +61,7 @@ def sync_file(descriptor: int) -> None:
         try:
             fcntl.fcntl(descriptor, _FULL_SYNC)
         except OSError as error:
-            # A network share has only `fsync`. Any other error stands: a second sync could succeed though the
+            # A network mount has only `fsync`. Any other error stands: a second sync could succeed though the
             # bytes are lost.
             if error.errno not in _UNSUPPORTED:
                 raise

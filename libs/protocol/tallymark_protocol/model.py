@@ -227,9 +227,8 @@ class Cap(HasAmounts, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     per: str | None = None  # a property, such as "member", whose values each have their own count
     amounts: dict[str, Amount | None] = {}  # other amounts for named values of `per`
     where: dict[str, str] = {}  # count only the events with this value of one property
-    if_missing: Literal["refuse", "share"] = (
-        "refuse"  # takes without the property are refused, or share one count
-    )
+    # Whether takes without the property are refused, or use one common count.
+    if_missing: Literal["refuse", "share"] = "refuse"
     counts: Literal["usage", "overage"] = "usage"  # "overage" caps only the month's overage: a budget
     alert_at_percent: list[int] = []  # alert when a count reaches these percentages of its amount
     name: str = ""  # for display; without one, a cap shows the name of the cap that it replaces

@@ -21,12 +21,14 @@ def owners(records, uid):
         Joins(records.values()),
     )
     for owner in ACCOUNTS:
-        shares = known.contributions(owner, uid, [(0, END)])
-        assert (shares is not None) == (owner in known.changed(uid, [(0, END)]))
-        for share in [joins.Contribution(owner, [(0, END)], [0])] if shares is None else shares:
-            for start, end in share.pieces:
+        contributions = known.contributions(owner, uid, [(0, END)])
+        assert (contributions is not None) == (owner in known.changed(uid, [(0, END)]))
+        for contribution in (
+            [joins.Contribution(owner, [(0, END)], [0])] if contributions is None else contributions
+        ):
+            for start, end in contribution.pieces:
                 for time in range(start, end):
-                    found[share.account_id, time].append(owner)
+                    found[contribution.account_id, time].append(owner)
     return found
 
 

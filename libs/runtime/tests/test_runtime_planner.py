@@ -222,7 +222,7 @@ def test_no_other_plan_is_more_even_or_moves_fewer_copies(
         assert gap(leads(plan, names)) <= 1
 
 
-def test_a_new_store_gets_its_share_with_the_fewest_moves() -> None:
+def test_a_new_store_gets_its_portion_with_the_fewest_moves() -> None:
     """Three stores have all copies. The fourth gets a quarter of them, and no other store gets any."""
     wish = founded(stores(3), 12, 3)
     plan = rebalanced(stores(4), wish, replication_factor=3)

@@ -21,7 +21,7 @@ from tallymark_protocol.messages import AlertRecord
 
 K = TypeVar("K", int, str)
 
-_CHUNK_SHARE: Final = 8  # one in so many records is dropped at a time
+_CHUNK_DIVISOR: Final = 8  # one in so many records is dropped at a time
 
 
 class Window:
@@ -86,7 +86,7 @@ class Window:
         self._records.extend(records)
         self.end = position
         if len(self._records) > self._records_max:
-            chunk = max(self._records_max // _CHUNK_SHARE, 1)
+            chunk = max(self._records_max // _CHUNK_DIVISOR, 1)
             self._drop(min(len(self._records) - self._records_max + chunk - 1, len(self._records)))
 
     def skip(self, position: int) -> None:

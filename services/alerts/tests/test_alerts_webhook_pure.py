@@ -285,7 +285,7 @@ def test_places_in_keys(partition: int, position: int) -> None:
 
 
 @pytest.mark.parametrize("webhooks", [0, 1, 20, 50, 51, 400, limits.WEBHOOKS_MAX])
-def test_shares_keep_the_coordinator_small(webhooks: int) -> None:
+def test_portions_keep_the_coordinator_small(webhooks: int) -> None:
     """All webhooks' pending deliveries and letters at their bounds fit into half of an embedded
     coordinator.
     """

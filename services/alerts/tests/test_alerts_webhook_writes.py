@@ -256,7 +256,7 @@ def test_a_coordinator_that_refuses_to_tell_its_size_is_reported(caplog: pytest.
 
 
 @pytest.mark.parametrize(
-    ("size", "share"),
+    ("size", "fraction"),
     [
         (Size(0, 2 * GIB), 1.0),
         (Size(int(1.19 * GIB), 2 * GIB, int(1.8 * GIB)), 1.0),
@@ -266,11 +266,11 @@ def test_a_coordinator_that_refuses_to_tell_its_size_is_reported(caplog: pytest.
         (Size(GIB // 4, 2 * GIB, GIB // 2, is_refusing=True), 0.0),
     ],
 )
-def test_less_is_written_the_fuller_the_database_is(size: Size, share: float) -> None:
-    """The share falls with the used bytes, because free space in the file is used again, and with a file near
+def test_less_is_written_the_fuller_the_database_is(size: Size, fraction: float) -> None:
+    """The fraction falls with the used bytes, because the file's free space is reused, and with a file near
     the quota.
     """
-    assert fraction_of(size) == share
+    assert fraction_of(size) == fraction
 
 
 def test_a_record_counts_for_the_space_that_it_takes() -> None:
@@ -282,7 +282,7 @@ def test_a_record_counts_for_the_space_that_it_takes() -> None:
 
 
 def test_bytes_are_paid_by_time() -> None:
-    """An hour pays for a webhook's share of an hour's bytes; unpaid time adds up."""
+    """An hour pays for a webhook's portion of an hour's bytes; unpaid time adds up."""
     part = WRITTEN_BYTES_PER_HOUR // 32
     hour_ns = 3_600 * 10**9
     assert paid_ns(now_ns=5, before_ns=0, size_bytes=part, webhooks=32, fraction=1.0) == 5 + hour_ns

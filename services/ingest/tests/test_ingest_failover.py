@@ -192,7 +192,7 @@ async def test_a_chunk_sent_through_two_gateways_is_stored_once(cluster):
 
 @pytest.mark.ci
 async def test_events_that_wait_for_a_partition_are_bounded(cluster):
-    """Beyond the partition's share of memory, callers are told to come again. The other partitions go on."""
+    """Beyond the partition's portion of memory, callers are told to come again. Other partitions go on."""
     await cluster.start(stores=1)
     (store,) = cluster.stores
     await cluster.lead(store, 1, 2, 3)

@@ -96,10 +96,10 @@ def closed_document(account: int, record: MetricRecord, closed: ClosedLine) -> d
     document = _document(
         account, record, Period(line.start_ns, line.end_ns), line.stats.count, lines
     ) | figures(line.stats)
-    if line.shares:
+    if line.contributions:
         document["accounts"] = {
             str(one.account_id): [[rfc3339(start), rfc3339(end)] for start, end in one.ranges]
-            for one in line.shares
+            for one in line.contributions
         }
     return document | {"closed_at": rfc3339(closed.closed_ns)} if lines else document
 

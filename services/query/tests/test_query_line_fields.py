@@ -10,16 +10,16 @@ from tallymark_protocol import messages
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.messages import (
     BillInfo,
+    FeatureContribution,
     FeatureLine,
-    FeatureShare,
     GroupValue,
     Lines,
     LineSource,
     PlanLine,
     Row,
     Stats,
+    UsageContribution,
     UsageLine,
-    UsageShare,
 )
 from tallymark_protocol.messages.line_fields import Added, Description, FieldMark, LineKey, fields_with
 from tallymark_protocol.model import AggType
@@ -31,13 +31,13 @@ FIRST_FIELDS = {
     "AdjustmentInfo": 7,
     "AdjustmentLine": 14,
     "FeatureLine": 8,
-    "FeatureShare": 6,
+    "FeatureContribution": 6,
     "PlanLine": 11,
     "TotalChange": 9,
     "UsageLine": 8,
-    "UsageShare": 4,
+    "UsageContribution": 4,
 }
-KINDS = sorted({*FIRST_FIELDS, *filter(re.compile(r".(Line|Share)$").search, vars(messages))})
+KINDS = sorted({*FIRST_FIELDS, *filter(re.compile(r".(Line|Contribution)$").search, vars(messages))})
 
 wide = int128.to_bytes
 SOURCES = {
@@ -71,9 +71,9 @@ OTHER = {
     "account": "acme",
     "term": "year",
     (UsageLine, "uid"): 2,
-    (UsageLine, "shares"): [UsageShare(8, "acme", STATS, [(0, 30)])],
+    (UsageLine, "contributions"): [UsageContribution(8, "acme", STATS, [(0, 30)])],
     (FeatureLine, "uid"): 4,
-    (FeatureLine, "shares"): [FeatureShare(8, "acme", 0, 30, wide(100), wide(20))],
+    (FeatureLine, "contributions"): [FeatureContribution(8, "acme", 0, 30, wide(100), wide(20))],
 }
 # By place in a bill: a line, and the lines of a bill that has another line in its place.
 PLACES = {

@@ -54,7 +54,7 @@ class Receivers:
     """A web server for both, at `/alerts` and `/usage`."""
 
     def __init__(self, host: str, seed: int) -> None:
-        self.alerts = Receiver("mixed", "", seed, share=0.1)
+        self.alerts = Receiver("mixed", "", seed, fraction=0.1)
         self.usage = UsageAddress(seed)
         self.url = f"http://{host}:{ALERTS_PORT}"
         self._host = host

@@ -27,7 +27,7 @@ from .scripts import SCRIPTS, Entry, Script
 
 _LENGTH_NS = 3 * SECOND  # of the time with drawn faults
 _KILLS = 12  # before answers, in one run
-_KILLED_SHARE = 0.15  # of the answers to changes
+_KILLED_FRACTION = 0.15  # of the answers to changes
 _TIMEOUT_S = 120.0
 _OF_LEADERS = (
     messages.SubscriptionChange
@@ -119,7 +119,7 @@ class AuditSimulation(CallSimulation):
     async def _may_kill(self) -> None:
         """Kill the running process, and in some cases a store too, which then forgets the call."""
         rng, loop = self.rng, asyncio.get_running_loop()
-        if not self._kills or rng.random() >= _KILLED_SHARE:
+        if not self._kills or rng.random() >= _KILLED_FRACTION:
             return
         self._kills -= 1
         self._counts["lost_answers"] += 1

@@ -438,13 +438,13 @@ class Replay:
         usable = self.usable(account, time)
         pieces = [(source, piece) for source, own in usable.items() for piece in own]
         for source, piece in sorted(pieces, key=lambda one: (one[1].expires, one[1].resets)):
-            share = min(cost, piece.amount)
-            cost -= share
+            portion = min(cost, piece.amount)
+            cost -= portion
             if isinstance(source, str):
-                self._pools[account][source].use(share)
+                self._pools[account][source].use(portion)
             else:
-                self._used[account, source, piece.expires] += share
-            self.drawn.append(Drawn(account, time, source, share))
+                self._used[account, source, piece.expires] += portion
+            self.drawn.append(Drawn(account, time, source, portion))
         if cost:
             self._overs[account].append((time, cost, self._has_only_base_plan(usable)))
             self._note_overage(account, time, cost, list(usable))

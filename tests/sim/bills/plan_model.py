@@ -115,11 +115,11 @@ class Pool:
             own = whole = 0
             if (last := self._paid) and window.starts < payment.paused:
                 own = self._own if last.window is window else last.paid.amount
-                own = max(own + floor(-last.paid.amount * payment.share(payment.paused)), 0)
+                own = max(own + floor(-last.paid.amount * payment.fraction(payment.paused)), 0)
         elif had and had.ended and window.starts < had.ended and had.phase.paid.anchor == terms.anchor:
             # The usage before the gap stays, and so does the amount that was paid for.
-            own = max(had.amount + floor((whole - had.phase.paid.amount) * payment.share(had.ended)), 0)
-        return max(own + floor((terms.amount - whole) * payment.share(phase.starts)), 0)
+            own = max(had.amount + floor((whole - had.phase.paid.amount) * payment.fraction(had.ended)), 0)
+        return max(own + floor((terms.amount - whole) * payment.fraction(phase.starts)), 0)
 
     def _enter(self, phase: Phase, before: Phase) -> None:
         last, window = self._paid, phase.window

@@ -126,7 +126,7 @@ class Payment:
     length: dt.timedelta  # of the time that a whole allowance is for
     paused: dt.datetime | None = None  # since when a pause, which the change ends, is left unpaid
 
-    def share(self, starts: dt.datetime) -> Fraction:
+    def fraction(self, starts: dt.datetime) -> Fraction:
         """Return the part of a whole allowance that belongs to the time from an instant on."""
         return min(Fraction((self.ends - starts) // TICK, self.length // TICK), 1)
 

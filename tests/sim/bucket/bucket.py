@@ -21,7 +21,7 @@ _INCREMENT = re.compile(r"increments/(\d+)/(\d+)/(\d+)")
 
 
 class Trouble(NamedTuple):
-    """The shares of a line's requests that have each fate."""
+    """The fractions of a line's requests that have each fate."""
 
     refused: float = 0  # fails without an effect
     unanswered: float = 0  # has its effect, and fails

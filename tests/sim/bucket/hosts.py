@@ -106,8 +106,8 @@ class Hosts:
     def _pause(self, *seconds_max: float) -> None:
         self._run.wait(self._rng.random() * self._rng.choice(seconds_max or (0.1, 1, 4)))
 
-    def _disturb(self, server: Server, share: float = 1, kind: str = "") -> None:
-        if self._rng.random() < share:
+    def _disturb(self, server: Server, fraction: float = 1, kind: str = "") -> None:
+        if self._rng.random() < fraction:
             kind = kind or self._rng.choice(list(TROUBLES))
             self._run.trace(server.name, "has a line with %s", kind)
             self._run.counts[kind] += 1

@@ -102,8 +102,8 @@ class BucketSimulation:
         self.hosts = Hosts(self)
         self._servers: list[Server] = []
 
-    def _drawn(self, option: bool | None, share: float) -> bool:
-        return self.rng.random() < share if option is None else option
+    def _drawn(self, option: bool | None, fraction: float) -> bool:
+        return self.rng.random() < fraction if option is None else option
 
     # ------------------------------------------------------------ services for the parts
 

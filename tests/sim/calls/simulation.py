@@ -40,9 +40,9 @@ STORE_FAULTS = (
     "sync_error", "etcd_away", "etcd_flaky", "end_lease", "end_lease_at_creation", "kill_at_creation",
     "storm", "checkpoint",
 )  # fmt: skip
-EARLY_SHARE = 0.2  # the share of seeds with faults from the first moment on
-BACKUPS_SHARE = 0.2  # the share of seeds with a backup
-COPIES_SHARE = 0.1  # and with a metric that gets the earlier events of another one
+EARLY_FRACTION = 0.2  # the fraction of seeds with faults from the first moment on
+BACKUPS_FRACTION = 0.2  # the fraction of seeds with a backup
+COPIES_FRACTION = 0.1  # and with a metric that gets the earlier events of another one
 PLANS_EVERY = 5  # one of so many seeds sells plans as well
 REST_NS = 40 * SECOND  # the longest time from healing to rest
 
@@ -155,7 +155,7 @@ class CallSimulation:
         world, rng, options, cluster = self.world, self.rng, self.options, self.cluster
         mean_ns = rng.choice((300, 800)) * MILLISECOND
         cluster.start()
-        if options.faults and (rng.random() < EARLY_SHARE if options.early is None else options.early):
+        if options.faults and (rng.random() < EARLY_FRACTION if options.early is None else options.early):
             self.faults.plan(options.disturbed_ns, mean_ns)
             world.at(options.disturbed_ns, self.faults.mend)
         self._go(cluster.is_serving, "started")
@@ -179,11 +179,11 @@ class CallSimulation:
         if options.faults:
             self.faults.plan(end_ns, mean_ns, start_ns=began_ns)
             self.role_faults.plan(began_ns, end_ns, rng.choice((0, 1, 3, 6)))
-        if rng.random() < BACKUPS_SHARE if options.backup is None else options.backup:
+        if rng.random() < BACKUPS_FRACTION if options.backup is None else options.backup:
             self.operator = cluster.add_role(Operator, "operator")
             world.at(rng.randint(began_ns, end_ns), self.operator.start)
         copying = None
-        if rng.random() < COPIES_SHARE if options.copies is None else options.copies:
+        if rng.random() < COPIES_FRACTION if options.copies is None else options.copies:
             copying = Copying(self, self._new_rng())
             copying.plan(began_ns, end_ns)
         if plans is not None:

@@ -58,10 +58,10 @@ class Customer:
     def _amount(self, days: int) -> int:
         return max(round(sum(self._week) / 7 * days * self._rng.uniform(0.4, 1.4)), 1)
 
-    def _caps(self, share: float) -> list[Cap]:
+    def _caps(self, fraction: float) -> list[Cap]:
         caps = [Cap(every, self._amount(_DAYS[every]) + 3, every) for every in ("day", "week", "month")]
         caps.append(Cap("budget", self._amount(4), "month", counts="overage"))
-        return [cap for cap in caps if self._rng.random() < share * (2 if cap.counts == "overage" else 1)]
+        return [cap for cap in caps if self._rng.random() < fraction * (2 if cap.counts == "overage" else 1)]
 
     async def _new_plan(self, client: AsyncClient, kind: str = "base") -> str:
         rng = self._rng

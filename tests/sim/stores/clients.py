@@ -33,11 +33,11 @@ from .logbook import LIMIT_REACHED, SEATS
 
 METRIC_COUNT = 3
 ACCOUNTS = 12
-SEATS_SHARE = 0.15  # the share of events that add or remove a set's value
+SEATS_FRACTION = 0.15  # the fraction of events that add or remove a set's value
 SEAT_COUNT = 5
-GRANTS_SHARE = 0.08  # the share of events that grant an account something
-OTHERS_SHARE = 0.35  # the share of events for further metrics, if there are any
-TAKES_SHARE = 0.15  # the share of chunks whose events take
+GRANTS_FRACTION = 0.08  # the fraction of events that grant an account something
+OTHERS_FRACTION = 0.35  # the fraction of events for further metrics, if there are any
+TAKES_FRACTION = 0.15  # the fraction of chunks whose events take
 PARTS_MAX = 4  # the most chunks in one payload
 _APPEND = int(FrameType.APPEND)
 _APPEND_TAKES = int(FrameType.APPEND_TAKES)
@@ -203,7 +203,7 @@ class Clients:
     def send(self, client: int) -> Chunk:
         """Make a chunk and send it."""
         rng = self._rng
-        takes = rng.random() < TAKES_SHARE
+        takes = rng.random() < TAKES_FRACTION
         make = self._taking_event if takes else self._event
         events = [make() for _ in range(rng.choice((1, 1, 2, 3, 6)))]
         is_async = not takes and rng.random() < self._async
@@ -256,19 +256,19 @@ class Clients:
     def _event(self) -> SimEvent:
         rng = self._rng
         kind = rng.random()
-        if rng.random() < SEATS_SHARE:
+        if rng.random() < SEATS_FRACTION:
             operation = rng.choice(list(OperationType))
             return SimEvent(rng.randrange(ACCOUNTS), SEATS, rng.randrange(SEAT_COUNT), None, operation)
         if kind < 0.15 and self._with_ids:
             return rng.choice(self._with_ids)  # a duplicate, in whatever chunk it goes
         event = SimEvent(rng.randrange(ACCOUNTS), f"m{rng.randrange(METRIC_COUNT)}", self._next_value, None)
         self._next_value += 1
-        if self.other_codes and self.other_rng.random() < OTHERS_SHARE:
+        if self.other_codes and self.other_rng.random() < OTHERS_FRACTION:
             return event._replace(metric=self.other_rng.choice(self.other_codes))
-        if self._reserved and rng.random() < GRANTS_SHARE:
+        if self._reserved and rng.random() < GRANTS_FRACTION:
             account, number = self._reserved.pop(rng.randrange(len(self._reserved)))
             return SimEvent(account, GRANTS, 0, f"{END}{number}", reservation=-number)
-        if rng.random() < GRANTS_SHARE:
+        if rng.random() < GRANTS_FRACTION:
             return event._replace(metric=GRANTS, id=f"grant-{event.value}", every=every_of(event.value))
         if kind < 0.22 and self._with_ids:
             other = rng.choice(self._with_ids)

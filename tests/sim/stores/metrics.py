@@ -20,7 +20,7 @@ from ..world.loop import MILLISECOND, SimulationError
 from .clients import Part
 from .logbook import UNKNOWN_METRIC
 
-SHARE = 0.3  # the share of seeds with such metrics
+FRACTION = 0.3  # the fraction of seeds with such metrics
 
 
 class Metrics:
@@ -63,7 +63,7 @@ class Metrics:
 
     def plan(self, end_ns: int, *, is_wanted: bool | None) -> None:
         """Draw the times at which metrics are created anew."""
-        if self._rng.random() < SHARE if is_wanted is None else is_wanted:
+        if self._rng.random() < FRACTION if is_wanted is None else is_wanted:
             for _ in range(self._rng.randint(1, 4)):
                 self._s.world.at(self._rng.randint(end_ns // 5, end_ns), self._renew)
 

@@ -36,7 +36,7 @@ from ..world.clock import EPOCH_NS
 from ..world.loop import MILLISECOND, SECOND, SimulationError
 from ..world.process import Process
 
-SHARE: Final = 0.35  # the share of seeds with parts
+FRACTION: Final = 0.35  # the fraction of seeds with parts
 WHOLE: Final = "p"
 CODES: Final = (MetricKind.PART.value + "0", MetricKind.PART.value + "1")  # the second one is subtracted
 ZONE: Final = "Asia/Shanghai"  # where it is midnight as a run begins
@@ -70,7 +70,7 @@ class Parts:
 
     def plan(self, end_ns: int, *, is_wanted: bool | None) -> None:
         """Create the metrics, and draw the times at which parts begin and end to count."""
-        if not (self._rng.random() < SHARE if is_wanted is None else is_wanted):
+        if not (self._rng.random() < FRACTION if is_wanted is None else is_wanted):
             return
         for code in (WHOLE, *CODES):
             schema = MetricSchema(

@@ -52,7 +52,7 @@ LIVE_NS = 8 * SECOND  # the longest time from healing to an answered new write: 
 DAY_NS = SECOND  # the retention of raw events, in runs with one
 RETAINED = ("m0", SEATS)  # metrics with a retention, in some runs
 REST_NS = 40 * SECOND  # the longest time until the cluster is at rest
-DAMAGE_SHARE = 0.6  # the share of seeds that damage files, of those whose stores need files
+DAMAGE_FRACTION = 0.6  # the fraction of seeds that damage files, of those whose stores need files
 
 
 class Options(BaseOptions, kw_only=True):
@@ -174,7 +174,7 @@ class Simulation(Members):
         fault_rng = random.Random(rng.getrandbits(64))
         kinds = draw_kinds(rng) if options.kinds is None else options.kinds
         has_files = does_recycle or does_spill
-        if options.kinds is None and has_files and random.Random(seed ^ 0xF11E).random() < DAMAGE_SHARE:
+        if options.kinds is None and has_files and random.Random(seed ^ 0xF11E).random() < DAMAGE_FRACTION:
             kinds += (DAMAGE_FILE,)
         self.faults = Faults(self, fault_rng, kinds=kinds, is_destructive=options.is_destructive)
         for model in self.checkers.models:

@@ -52,7 +52,7 @@ class Etcd:
         self.network = network
         self.rng = rng
         self.is_away = False
-        self.flaky = 0.0  # the share of calls that get lost, before or after they take effect
+        self.flaky = 0.0  # the fraction of calls that get lost, before or after they take effect
         self.state = CoordinatorState()
         self.leases = Leases(1)
         self.watches: dict[int, Watch] = {}

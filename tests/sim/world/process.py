@@ -135,7 +135,7 @@ class Process:
         self.dropped = 0  # events dropped after their retention
         self.uploaded = 0  # archived bytes that were copied to remote storage
         self.remote = remote or MemoryTarget()  # the archive's remote storage, if the run has one
-        self.failing_remote = 0.0  # the share of calls to remote storage that fail
+        self.failing_remote = 0.0  # the fraction of calls to remote storage that fail
         self.remote_rng = random.Random(0)  # draws the failing calls
         # Draws the leaderships that begin a new history; None: none does.
         self.history_rng: random.Random | None = None

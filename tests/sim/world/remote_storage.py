@@ -22,7 +22,7 @@ class SimTarget:
         remote: the remote storage's objects.
         gate: the process's gate.
         rng: draws the failures.
-        failing: the share of calls that fail.
+        failing: the fraction of calls that fail.
     """
 
     def __init__(self, remote: MemoryTarget, gate: Gate, rng: random.Random, failing: float) -> None:

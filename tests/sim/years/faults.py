@@ -53,9 +53,11 @@ class MonthFaults(Faults):
 
         Deletions are rare and take few steps, so they are chosen more often, and struck at their first step.
         """
-        shares = dict.fromkeys(_STRUCK_WORK, 0.12) | {"deletions": 0.5}
+        fractions = dict.fromkeys(_STRUCK_WORK, 0.12) | {"deletions": 0.5}
         self.strikes = {
-            kind: self._rng.randrange(4) for kind, share in shares.items() if self._rng.random() < share
+            kind: self._rng.randrange(4)
+            for kind, fraction in fractions.items()
+            if self._rng.random() < fraction
         }
         if "deletions" in self.strikes:
             self.strikes["deletions"] = 0

@@ -67,7 +67,7 @@ from .spared_calls import SparedCalls
 
 OCCASIONS: Final = ("erasure", "restore", "move", "retention", "memory_limit")
 _AMPLE_BYTES: Final = 2**30
-_DAMAGE_SHARE: Final = 0.6  # of seeds
+_DAMAGE_FRACTION: Final = 0.6  # of seeds
 _FULL_ROUNDS: Final = 3  # at the memory limit
 _ROUND_NS: Final = 600 * MILLISECOND  # at least, so that the stores notice the date
 
@@ -78,7 +78,7 @@ class Options(CallOptions, kw_only=True):
     count: int = 3  # of customers at the start
     months: int = 0  # 0: drawn
     occasions: tuple[str, ...] | None = None  # of OCCASIONS; None: drawn
-    closings: float | None = None  # the share of rounds that close the ended months; None: drawn
+    closings: float | None = None  # the fraction of rounds that close the ended months; None: drawn
     damages: bool | None = None  # whether damaged files are among the drawn faults; None: drawn
     recycle: bool | None = None  # whether stores drop their log below checkpoints; None: drawn
     # The kind of the files that `spared_calls` damages, and the way. None: drawn, in seeds with damage.
@@ -103,7 +103,7 @@ class YearSimulation(RoundSimulation, Members):
         closings = rng.choice((0.4, 1.0) if "retention" in occasions else (0.0, 0.15, 0.4, 1.0))
         self._closings = closings if options.closings is None else options.closings
         kinds = draw_kinds(rng, has_replicas=len(self.processes) > 1)
-        damages = random.Random(f"damage {seed}").random() < _DAMAGE_SHARE
+        damages = random.Random(f"damage {seed}").random() < _DAMAGE_FRACTION
         if damages if options.damages is None else options.damages:
             kinds += (DAMAGE_FILE,)
         self._kinds = (kinds if options.kinds is None else options.kinds) if options.faults else ()

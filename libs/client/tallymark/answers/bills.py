@@ -112,7 +112,10 @@ def bills_of(page: messages.BillsPage) -> Iterator[Bill]:
 
 
 def name_of(
-    named: messages.BillInfo | messages.UsageShare | messages.FeatureShare | messages.Unanswered,
+    named: messages.BillInfo
+    | messages.UsageContribution
+    | messages.FeatureContribution
+    | messages.Unanswered,
 ) -> str:
     """Return an account's name, or its number as text."""
     return named.account or str(named.account_id)
@@ -154,8 +157,8 @@ def feature_usages_of(page: messages.BillsPage) -> list[FeatureUsage]:
 
 
 def _feature_usage(
-    owner: messages.BillInfo | messages.FeatureShare,
-    month: messages.FeatureLine | messages.FeatureShare,
+    owner: messages.BillInfo | messages.FeatureContribution,
+    month: messages.FeatureLine | messages.FeatureContribution,
     source: LineSource,
 ) -> FeatureUsage:
     """Read a month of an account."""
@@ -189,14 +192,14 @@ def _usage_line(line: messages.UsageLine, source: LineSource) -> UsageLine:
                 value=totals_of(one.stats, source),
                 period=Period(one.ranges[0][0], one.ranges[-1][1]),
             )
-            for one in line.shares or ()
+            for one in line.contributions or ()
         ],
     )
 
 
 def _feature_line(bill: messages.BillInfo, line: messages.FeatureLine, source: LineSource) -> FeatureLine:
     period = Period(line.start_ns, line.end_ns)
-    accounts = [_feature_usage(one, one, source) for one in line.shares or ()]
+    accounts = [_feature_usage(one, one, source) for one in line.contributions or ()]
     return feature_line_of(line, source, bill.account_id, name_of(bill), period, accounts)
 
 

@@ -13,7 +13,7 @@ from tallymark_protocol.amounts import HasAmounts
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
 from tallymark_protocol.messages import CustomerList, CustomerPosition, CustomerRow, CustomersPage
 from tallymark_protocol.periods.instants import from_ns
-from tallymark_protocol.rules.customers import share_of
+from tallymark_protocol.rules.customers import used_fraction
 
 
 class Customer(HasAmounts, frozen=True, kw_only=True):
@@ -23,7 +23,7 @@ class Customer(HasAmounts, frozen=True, kw_only=True):
     account_id: int
     plan: str | None  # the code of the account's base plan, or of the default plan
     plan_name: str  # that plan's name for display, if it has one
-    share: float | None  # `total_used` divided by `amount`; None if the amount is unlimited or 0
+    share: float | None  # the fraction used: `total_used` / `amount`; None if `amount` is unlimited or 0
     refusals: int  # the number of refused takes and reservations in the last 30 days
     last_refused_at: dt.datetime | None  # the last of these refusals
     entitlement: Entitlement  # with `total_used`, `amount`, `overage` and `estimate`
@@ -67,7 +67,7 @@ def _customer_of(row: CustomerRow) -> Customer:
         account_id=row.position.account_id,
         plan=row.plan or None,
         plan_name=row.plan_name,
-        share=share_of(entitlement.total_used, entitlement.amount),
+        share=used_fraction(entitlement.total_used, entitlement.amount),
         refusals=row.refusals,
         last_refused_at=from_ns(row.refused_ns) if row.refusals else None,
         entitlement=entitlement,

@@ -37,7 +37,7 @@ CALLER: Final[ContextVar[tuple[str, int, dict[str, Any]] | None]] = ContextVar("
 
 _KNOWN_S: Final = 60.0  # for which the check believes a feature's unit
 _CHECK_S_MAX: Final = 1.0  # for which the check waits
-_CHECK_SHARE_MAX: Final = 0.25  # the same as a part of the call's timeout
+_CHECK_FRACTION_MAX: Final = 0.25  # the most of the call's timeout for which the check waits
 
 
 class AmountWarning(UserWarning):
@@ -158,7 +158,7 @@ async def note_decimals(client: AsyncCalls, changes: list[TotalChange], timeout:
 
 
 def _quick_s(client: AsyncCalls, timeout: float | None) -> float:
-    return min(_seconds_until(client, client._deadline(timeout)) * _CHECK_SHARE_MAX, _CHECK_S_MAX)
+    return min(_seconds_until(client, client._deadline(timeout)) * _CHECK_FRACTION_MAX, _CHECK_S_MAX)
 
 
 async def _schemas(client: AsyncCalls, timeout: float | None) -> dict[str, MetricSchema]:

@@ -20,7 +20,7 @@ from tallymark_protocol.periods.names import PeriodSpec
 from tallymark_protocol.permissions import Permissions, Right, check_metrics, check_shown
 
 
-class UsageShare(Message, frozen=True):
+class UsageContribution(Message, frozen=True):
     """What one of several joined accounts adds to a line."""
 
     account_id: LineKey[int]
@@ -39,7 +39,7 @@ class UsageLine(Message, frozen=True, gc=False):
     # By the metric's grace time; in a closed bill, whether it was so at the closing.
     is_sealed: Description[bool] = False
     groups: Quantity[list[Row] | None] = None  # by the keys of the `LineSource`; None: they aren't known
-    shares: Description[list[UsageShare] | None] = None  # None: no join concerns the line
+    contributions: Description[list[UsageContribution] | None] = None  # None: no join concerns the line
     # In a review: `stats` may lack corrections of sealed periods within the line.
     is_corrected: Description[bool] = False
 

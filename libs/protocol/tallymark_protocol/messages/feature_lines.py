@@ -7,7 +7,7 @@ from tallymark_protocol.messages.line_fields import Added, Description, LineKey,
 from tallymark_protocol.model import Term
 
 
-class FeatureShare(Message, frozen=True):
+class FeatureContribution(Message, frozen=True):
     """A month of one of several joined accounts."""
 
     account_id: LineKey[int]
@@ -28,7 +28,7 @@ class FeatureLine(Message, frozen=True, gc=False):
     over: Quantity[bytes]
     hard: Quantity[int] = 0  # the part of `over` that came under a hard limit
     is_sealed: Description[bool] = False  # as in UsageLine
-    shares: Description[list[FeatureShare] | None] = None
+    contributions: Description[list[FeatureContribution] | None] = None
     # Debt belongs to no plan, so the parts in plan lines lack these two.
     debt_incurred: Added[Quantity[int | None]] = None  # the part of `hard` that became debt
     debt_paid: Added[Quantity[int | None]] = None  # by one-time grants, less the debt that refunds reopened

@@ -40,6 +40,6 @@ def is_reversed(order: str) -> bool:
     return order == "-account"
 
 
-def share_of(used: int, amount: int | None) -> float | None:
+def used_fraction(used: int, amount: int | None) -> float | None:
     """Return which fraction of an amount is used, with overage; None if the amount is unlimited or 0."""
     return used / amount if amount else None

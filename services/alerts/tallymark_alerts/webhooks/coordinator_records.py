@@ -48,7 +48,7 @@ _RESUME: Final = b"resume"
 PENDING_IN_ALL: Final = 50_000  # pending deliveries of all webhooks: about 30 bytes each
 LETTERS_IN_ALL: Final = 20_000  # dead letters of all webhooks: about 250 bytes each
 WEBHOOKS_BYTES_MAX: Final = 2 * 1024 * 1024  # of all webhooks' records
-_SHARE_MIN: Final = 20
+_PORTION_MIN: Final = 20
 
 
 class Webhook(msgspec.Struct, frozen=True):
@@ -169,7 +169,7 @@ def place_of(key: bytes) -> Place | None:
 
 def _bound_of_one(most: int, in_all: int, webhooks: int) -> int:
     """Return a bound for one webhook: `most`, or its portion of `in_all` if there are many webhooks."""
-    return max(_SHARE_MIN, min(most, in_all // max(webhooks, 1)))
+    return max(_PORTION_MIN, min(most, in_all // max(webhooks, 1)))
 
 
 def pending_max(webhooks: int) -> int:

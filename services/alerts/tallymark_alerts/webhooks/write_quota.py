@@ -33,7 +33,7 @@ PAID_MOST_NS: Final = _HOUR_NS  # from now; a later time comes from a clock that
 _PAGE_BYTES: Final = 4_096
 _RECORD_BYTES: Final = 128  # of a record, besides its key and value
 
-# Shares of the quota at which webhooks write less, or nothing.
+# Fractions of the quota at which webhooks write less, or nothing.
 LESS_FROM: Final = 0.6
 NOTHING_FROM: Final = 0.9
 FILE_NOTHING_FROM: Final = 0.95  # the fraction of the quota for the file, which may have free space inside

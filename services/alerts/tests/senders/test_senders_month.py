@@ -38,7 +38,7 @@ class Month:
         self.usage = MemoryUsage(self.clock.now_ns)
         self.account = StripeAccount(self.clock.now_ns, calls_per_second=4)
         self.account.page_size = 100  # each new instance lists all subscriptions
-        self.faults = 0.0  # the share of requests with a fault
+        self.faults = 0.0  # the fraction of requests with a fault
         self.outlet = MemoryOutlet(self.account, self.fault)
         self.usage.step = self.step
         self.sender = sender_from(START_NS)

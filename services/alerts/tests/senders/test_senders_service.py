@@ -155,11 +155,11 @@ async def test_each_sender_falls_to_one_instance(coordinator: MemoryCoordinator)
         await instance.start()
     names = [f"snd_{number:02}" for number in range(60)]
 
-    def shares() -> list[list[str]]:
+    def portions() -> list[list[str]]:
         return [[name for name in names if one.owners.falls_here(name)] for one in instances]
 
-    await until(lambda: sorted(itertools.chain(*shares())) == names and all(shares()))
+    await until(lambda: sorted(itertools.chain(*portions())) == names and all(portions()))
     await instances.pop().close()
-    await until(lambda: sorted(itertools.chain(*shares())) == names)
+    await until(lambda: sorted(itertools.chain(*portions())) == names)
     for instance in instances:
         await instance.close()

@@ -85,19 +85,19 @@ function adjustmentLines(words, line) {
 }
 
 function billOf(words, { state, period, plans, usage, features, adjustments }) {
-  const portion = (name, { account }) => words.say("billShare", { name, account });
+  const contribution = (name, { account }) => words.say("billShare", { name, account });
   const lines = [
     ...planLines(words, plans),
     ...features.flatMap((line) => {
       const name = words.name("feature", line.feature);
       const cells = (one) => [one.used, one.included, one.over].map((amount) => words.amount(amount, line.unit));
       const note = Number(line.over_hard_limit) > 0 && words.say("billHardLimit", { amount: words.amount(line.over_hard_limit, line.unit) });
-      return [[[name, facts(note)], ...cells(line)], ...line.accounts.map((one) => [portion(name, one), ...cells(one)]), ...debtLines(words, line)];
+      return [[[name, facts(note)], ...cells(line)], ...line.accounts.map((one) => [contribution(name, one), ...cells(one)]), ...debtLines(words, line)];
     }),
     ...usage.flatMap((line) => {
       const name = words.name("metric", line.metric);
       const dates = (line.period.start !== period.start || line.period.end !== period.end) && words.days(line.period);
-      return [[[name, facts(dates)], words.total(line.total)], ...line.accounts.map((one) => [portion(name, one), words.total(one.total)])];
+      return [[[name, facts(dates)], words.total(line.total)], ...line.accounts.map((one) => [contribution(name, one), words.total(one.total)])];
     }),
   ];
   const headings = ["billItem", "billUsed", ...(features.length || adjustments.some((one) => one.feature) ? ["billIncluded", "billOver"] : [])].map((key) => words.say(key));

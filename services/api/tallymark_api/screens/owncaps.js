@@ -51,7 +51,7 @@ function formsOf(words, feature) {
       properties.length > 0 && field("For", choice("per", [["", "The whole account"], ...properties.map((key) => [key, `Each ${words.property(key)}`])])),
       button("save", "Add the limit"),
     ],
-    // A second limit of the same kind replaces the first. Events without the property share a count, so none is refused for lacking it.
+    // A second limit of the same kind replaces the first. Events without the property use a common count, so none is refused for lacking it.
     capOf: ({ most: amount, every, per }) => ({ code: codeOf(every, per), amount, every, ...(per && { per, if_missing: "share" }) }),
   });
   return forms.map((form) => ({ ...form, feature: entitlement.feature }));

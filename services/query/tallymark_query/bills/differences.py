@@ -79,7 +79,7 @@ def due_adjustments(
             continue
         # Only these lines have the corrections of sealed periods, of which other lines have had their
         # adjustments at once.
-        is_unsealed = key in present and (present[key].shares is not None or present[key].is_corrected)
+        is_unsealed = key in present and (present[key].contributions is not None or present[key].is_corrected)
         own = [
             one
             for one in bill.adjustments

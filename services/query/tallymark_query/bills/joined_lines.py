@@ -20,8 +20,8 @@ from tallymark_protocol.messages import (
     BillInfo,
     BillsRead,
     Consistency,
+    FeatureContribution,
     FeatureLine,
-    FeatureShare,
     PlanLine,
     QueryBills,
     Row,
@@ -30,8 +30,8 @@ from tallymark_protocol.messages import (
     StoredBills,
     StoreTotals,
     TotalsResult,
+    UsageContribution,
     UsageLine,
-    UsageShare,
     View,
 )
 from tallymark_protocol.periods.account_months import MARGIN_NS
@@ -117,7 +117,7 @@ class JoinedLines:
             stats=found.total,
             is_sealed=_is_sealed(line, found, record),
             groups=groups if is_kept else None,
-            shares=_shares_of(account, found),
+            contributions=_contributions_of(account, found),
             is_corrected=False,
         )
 
@@ -241,8 +241,8 @@ class JoinedLines:
             int128.to_bytes(sum(int128.from_bytes(getattr(month, name)) for _, month in months))
             for name in ("included", "over")
         )
-        shares = [
-            FeatureShare(
+        contributions = [
+            FeatureContribution(
                 one.account_id, one.account, month.start_ns, month.end_ns, month.included, month.over
             )
             for one, month in months
@@ -253,7 +253,9 @@ class JoinedLines:
             for name in ("hard", "debt_incurred", "debt_paid")
             if getattr(line, name) is not None
         }
-        return msgspec.structs.replace(line, included=included, over=over, shares=shares, **sums)
+        return msgspec.structs.replace(
+            line, included=included, over=over, contributions=contributions, **sums
+        )
 
 
 def _bounds(line: UsageLine | FeatureLine) -> tuple[int, int]:
@@ -277,8 +279,8 @@ def _groups_of(rows: Sequence[Row]) -> list[Row]:
     return [row for row in groups if row.stats.has_usage or any(row.stats.sum)]
 
 
-def _shares_of(account: int, found: Reading) -> list[UsageShare]:
-    shares = []
+def _contributions_of(account: int, found: Reading) -> list[UsageContribution]:
+    contributions = []
     for contribution, answer in zip(found.contributions, found.answers, strict=True):
         rows = [
             row
@@ -286,12 +288,12 @@ def _shares_of(account: int, found: Reading) -> list[UsageShare]:
             if row.account_id == (-1 if contribution.account_id == account else contribution.account_id)
         ]
         if rows:
-            shares.append(
-                UsageShare(
+            contributions.append(
+                UsageContribution(
                     contribution.account_id,
                     answer.account,
                     sum_of_parts(rows, answer.ordered) or Stats(),
                     contribution.pieces,
                 )
             )
-    return shares
+    return contributions

@@ -226,10 +226,11 @@ class _Completion:
         usage, is_pending, is_closed = [], False, bill.state == "closed"
         for line in present.usage:
             source = self._sources[line.uid]
-            if not source.has_grace or (line.shares is None and not line.is_corrected):
+            if not source.has_grace or (line.contributions is None and not line.is_corrected):
                 usage.append(line)
                 continue
-            if line.shares is None and not (is_closed or line.is_sealed):  # the store flags the account then
+            # The store flags the account for a review when the line is closed or sealed.
+            if line.contributions is None and not (is_closed or line.is_sealed):
                 continue
             try:
                 stats = await self._lines.unsealed(bill.account_id, line)
@@ -258,14 +259,14 @@ class _Completion:
 def _with_names(bill: BillInfo, names: Mapping[int, str]) -> BillInfo:
     """Return a bill whose lines name the joined accounts. Closed bills are stored without names."""
 
-    def with_named_shares(line: Line) -> Line:
-        if not line.shares:
+    def with_named_contributions(line: Line) -> Line:
+        if not line.contributions:
             return line
-        shares = [
+        contributions = [
             msgspec.structs.replace(one, account=names.get(one.account_id, one.account))
-            for one in line.shares
+            for one in line.contributions
         ]
-        return msgspec.structs.replace(line, shares=shares)
+        return msgspec.structs.replace(line, contributions=contributions)
 
     def named(lines: list[PlanLine]) -> list[PlanLine]:
         return [
@@ -278,8 +279,8 @@ def _with_names(bill: BillInfo, names: Mapping[int, str]) -> BillInfo:
     adjustments = [msgspec.structs.replace(one, plans=named(one.plans)) for one in bill.adjustments]
     return msgspec.structs.replace(
         bill,
-        usage=[with_named_shares(line) for line in bill.usage],
-        features=[with_named_shares(line) for line in bill.features],
+        usage=[with_named_contributions(line) for line in bill.usage],
+        features=[with_named_contributions(line) for line in bill.features],
         plans=named(bill.plans),
         adjustments=adjustments,
     )

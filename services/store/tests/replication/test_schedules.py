@@ -19,13 +19,13 @@ def pick(world):
     return world.nodes[world.rng.choice(sorted(world.nodes))]
 
 
-def cut_off(world, node, share):
+def cut_off(world, node, fraction):
     """Cut some links of a node, each direction by itself."""
     for other in sorted(world.nodes):
         if other != node.name:
-            if world.rng.random() < share:
+            if world.rng.random() < fraction:
                 world.cut.add((node.name, other))
-            if world.rng.random() < share:
+            if world.rng.random() < fraction:
                 world.cut.add((other, node.name))
 
 

@@ -37,7 +37,7 @@ typedef struct {
     int64_t length_ns;
     int64_t zone; /* position of the feature's time zone in `zones` */
     int64_t is_of_overage;
-    int64_t shares_missing;
+    int64_t has_common_count;
     tm_interval per; /* this and the next two fields are ranges in `rule_texts`; an end of 0: not set */
     tm_interval where_key;
     tm_interval where_value;

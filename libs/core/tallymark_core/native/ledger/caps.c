@@ -345,7 +345,7 @@ static int64_t cap_refusal_reason(const tm_caps *caps, const tm_ledger *ledger, 
     const feature_use *event, cap_match found, tm_tally *tally) {
     int64_t amount = cap_amount_for_value(caps, rule, found.value);
     if (!found.applies || (rule->is_of_overage && event->added_overage == 0)) return 0;
-    if (found.lacks_dimension && !rule->shares_missing) return REFUSED_MISSING;
+    if (found.lacks_dimension && !rule->has_common_count) return REFUSED_MISSING;
     if (amount == UNLIMITED) return 0;
     tm_count *count =
         rule->is_of_overage ? NULL : find_count_for_rule(caps, ledger, rule, event, found.value);

@@ -12,7 +12,7 @@ enum {
 
 /* ---------------------------------------------------------------- the pace */
 
-/* Divide the last week's cost among the weekdays, by their shares of the last two weeks. */
+/* Divide the last week's cost among the weekdays, by their fractions of the last two weeks. */
 static void weigh_weekdays(const int64_t *costs, tm_pace *pace) {
     wide total = 0, so_far = 0;
     for (int64_t day = 0; day < RECENT_DAYS; day++) total += costs[day];

@@ -34,11 +34,15 @@ class CustomerParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
 
     feature: str
     order: Annotated[
-        str, Meta(description=f"One of {', '.join(ORDERS)}. With a `-` before it, the largest comes first.")
+        str,
+        Meta(
+            description=f"One of {', '.join(ORDERS)}. `share` sorts by the fraction used. "
+            "With a `-` before the order, the largest comes first."
+        ),
     ] = "-share"
     search: Search = ""
     plan: str = ""  # Only accounts on this base plan.
-    # The least share used, such as 0.8.
+    # The least fraction used, such as 0.8.
     min_share: Annotated[str, Meta(pattern="^\\d{1,9}(\\.\\d+)?$")] = "0"
     has_overage: Flag = None
     was_refused: Annotated[Flag, Meta(description=f"In the last {REFUSAL_DAYS} days.")] = None
@@ -56,7 +60,7 @@ class CustomerDocument(EntitlementDocument, frozen=True, kw_only=True):
 
     plan: str | None  # The code of the base plan, or of the default plan.
     plan_name: str
-    share: float | None  # `total_used` divided by `amount`; null if that is unlimited or 0.
+    share: float | None  # The fraction used: `total_used` / `amount`. Null if `amount` is unlimited or 0.
     refusals: Annotated[int, Meta(description=f"In the last {REFUSAL_DAYS} days.")]
     last_refused_at: Timestamp | None
 

@@ -8,7 +8,7 @@ import { EVERY } from "./terms.js";
 
 const LIMITS = [["hard", "refuse further usage"], ["soft", "allow overage"]];
 const OPTIONAL = { ...AMOUNT, required: false };
-const MISSING = [["refuse", "are refused"], ["share", "share one count"]];
+const MISSING = [["refuse", "are refused"], ["share", "use one common count"]];
 const COUNTS = [["usage", "all usage"], ["overage", "only overage: a monthly budget"]];
 
 /** The attributes of a field for alert thresholds in percent. */

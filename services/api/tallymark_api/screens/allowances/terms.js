@@ -26,7 +26,7 @@ export function capInWords({ amount, every, from_first_use: isFromUse, per, amou
   const listed = [...named.slice(0, namedMax), named.length > namedMax && `and ${number(named.length - namedMax)} more`].filter(Boolean).join(", ");
   return [
     limitInWords(amount, unit), counts === "overage" && " of overage", ` ${/^\d/.test(every) ? "every" : "each"} ${every}`, isFromUse && " from the first use", per && ` per ${per}`, listed && ` (${listed})`,
-    ...Object.entries(where).map(([key, value]) => ` where ${key} = ${value}`), missing === "share" && ", events without the dimension share one count", percents.length > 0 && `, alerts at ${percents.join(", ")} %`,
+    ...Object.entries(where).map(([key, value]) => ` where ${key} = ${value}`), missing === "share" && ", events without the dimension use one common count", percents.length > 0 && `, alerts at ${percents.join(", ")} %`,
   ].filter(Boolean).join("");
 }
 

@@ -1,4 +1,4 @@
-// A feature's customers with plan, share used, overage, refusals and run-out date. The server sorts, filters and pages them.
+// A feature's customers with plan, percentage used, overage, refusals and run-out date. The server sorts, filters and pages them.
 
 import { ask } from "../common/api.js";
 import { nowMs } from "../common/clock.js";
@@ -10,10 +10,10 @@ import { act } from "../common/parts.js";
 const [ROWS, SAVED_ROWS, DAY_MS, NEAR] = [50, 10_000, 86_400_000, 0.8];
 // Each column's head, its order at the first click, and whether it has numbers.
 const COLUMNS = [
-  ["account", "account", false], ["plan", "plan", false], ["share used", "-share", false], ["used", "-used", true], ["amount", "-amount", true],
+  ["account", "account", false], ["plan", "plan", false], ["percentage used", "-share", false], ["used", "-used", true], ["amount", "-amount", true],
   ["overage", "-overage", true], ["refusals (30 days)", "-refusals", true], ["runs out (estimate)", "runs_out", false],
 ];
-const SHARES = [["", "any"], ["0.5", "50% or more"], ["0.8", "80% or more"], ["1", "100% or more"]];
+const FRACTIONS = [["", "any"], ["0.5", "50% or more"], ["0.8", "80% or more"], ["1", "100% or more"]];
 const WITHIN = [["", "any"], ["0", "has run out"], ["7", "within 7 days"], ["30", "within 30 days"]];
 const SAVED = ["account", "plan", "share", "total_used", "amount", "overage", "refusals", "last_refused_at", "runs_out_at"];
 
@@ -27,20 +27,21 @@ function read({ within, search, ...choice }, limit, cursor) {
   return ask("/v1/customers", { ...choice, search: search.trim(), runs_out_before: before, limit, cursor });
 }
 
-function shareCell({ share, amount }) {
-  if (share === null) return h("span", { class: "soft" }, amount === null ? "no limit" : "nothing included");
-  return h("div", { class: "used-share" }, meter(share, share >= 1 ? "bad" : share >= NEAR ? "warn" : ""), `${number(Math.floor(share * 100 + 1e-9))}%`);
+function percentageCell({ share: fraction, amount }) {
+  if (fraction === null) return h("span", { class: "soft" }, amount === null ? "no limit" : "nothing included");
+  const tone = fraction >= 1 ? "bad" : fraction >= NEAR ? "warn" : "";
+  return h("div", { class: "used-percentage" }, meter(fraction, tone), `${number(Math.floor(fraction * 100 + 1e-9))}%`);
 }
 
-function runOutCell({ estimate, share, used, amount }, zone) {
-  if (share !== null && (used === amount || estimate?.has_run_out)) return badge("has run out", "bad");
+function runOutCell({ estimate, share: fraction, used, amount }, zone) {
+  if (fraction !== null && (used === amount || estimate?.has_run_out)) return badge("has run out", "bad");
   if (estimate?.runs_out_at) return moment(estimate.runs_out_at, day(estimate.runs_out_at, zone));
-  return amount === null || share === null ? "" : h("span", { class: "soft" }, estimate ? "not at this pace" : "too few days to tell");
+  return amount === null || fraction === null ? "" : h("span", { class: "soft" }, estimate ? "not at this pace" : "too few days to tell");
 }
 
 function cells(one, zone) {
   const last = one.refusals > 0 && h("small", {}, "last ", moment(one.last_refused_at, day(one.last_refused_at, zone)));
-  return [link(["accounts", one.account], one.account), one.plan_name || one.plan || "", shareCell(one), amountCell(one.total_used, one.unit),
+  return [link(["accounts", one.account], one.account), one.plan_name || one.plan || "", percentageCell(one), amountCell(one.total_used, one.unit),
     amountCell(one.amount, one.unit) ?? "", one.overage === "0" ? "" : amountCell(one.overage, one.unit), last ? h("span", {}, number(one.refusals), last) : "", runOutCell(one, zone)];
 }
 
@@ -88,6 +89,6 @@ export function customerFields(features, plans, choice) {
   const bases = plans.filter(({ kind = "base" }) => kind === "base").map(({ code }) => code);
   return [select("Feature", "feature", features.map(({ code }) => [code, titleOf("feature", code)])),
     bases.length > 0 && select("Plan", "plan", [["", "any"], ...bases.map((code) => [code, titleOf("plan", code)])]),
-    select("Share used", "min_share", SHARES), select("Runs out", "within", WITHIN), select("Sort by", "order", orders, { class: "phone" }),
+    select("Percentage used", "min_share", FRACTIONS), select("Runs out", "within", WITHIN), select("Sort by", "order", orders, { class: "phone" }),
     check("With overage", "has_overage"), check("Refused", "was_refused")];
 }

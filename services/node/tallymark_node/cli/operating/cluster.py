@@ -102,7 +102,7 @@ async def undrain(options: Options, node: str) -> int | None:
 
     Run `tallymark cluster rebalance` to move replicas to the store.
     """
-    done = f"{node} can receive replicas again; `tallymark cluster rebalance` gives it its share"
+    done = f"{node} can receive replicas again; `tallymark cluster rebalance` gives it its portion"
     return await _change(options, ClusterDrain(node, undo=True), wait=False, within=None, done=done)
 
 

@@ -63,15 +63,17 @@ def encode_page(
     stored = []
     for bill in bills:
         usage, features = bill.usage, bill.features
-        if free or any(line.shares for line in usage):
+        if free or any(line.contributions for line in usage):
             own = texts.setdefault(bill.account_id, [])
             indexes = {text: str(index) for index, text in enumerate(own)}
             usage = [
-                _line_without_texts(line, free.get(line.uid), indexes) if line.groups or line.shares else line
+                _line_without_texts(line, free.get(line.uid), indexes)
+                if line.groups or line.contributions
+                else line
                 for line in usage
             ]
             own[:] = indexes
-        if any(line.shares for line in features):
+        if any(line.contributions for line in features):
             features = [_without_account_names(line) for line in features]
         plans = bill.plans if bill.keeps_plans else []
         if any(line.account for line in plans):
@@ -105,10 +107,10 @@ def _line_without_texts(line: UsageLine, free: list[bool] | None, indexes: dict[
 
 
 def _without_account_names(line: Any) -> Any:
-    if not line.shares:
+    if not line.contributions:
         return line
     return msgspec.structs.replace(
-        line, shares=[msgspec.structs.replace(one, account="") for one in line.shares]
+        line, contributions=[msgspec.structs.replace(one, account="") for one in line.contributions]
     )
 
 

@@ -392,7 +392,7 @@ class ClusterStub(betterproto2_grpclib.ServiceStub):
         metadata: "MetadataLike | None" = None,
     ) -> "ChangeResponse":
         """
-        Spread copies and leaderships evenly; new stores get their share.
+        Spread copies and leaderships evenly; new stores get their portion.
         """
 
         return await self._unary_unary(
@@ -491,7 +491,7 @@ class ClusterBase(betterproto2_grpclib.ServiceBase):
 
     async def rebalance(self, message: "RebalanceRequest") -> "ChangeResponse":
         """
-        Spread copies and leaderships evenly; new stores get their share.
+        Spread copies and leaderships evenly; new stores get their portion.
         """
 
         raise grpclib.GRPCError(grpclib.const.Status.UNIMPLEMENTED)
