@@ -1,8 +1,8 @@
 """Converts the amounts in results and definitions between scaled integers and Decimals in units. Pure.
 
 A type derives from `HasAmounts`, and marks its amounts as `ScaledInt`, or as `Amount` if callers write them.
-The code that reads an answer calls `with_decimals`. The decimals are no field, so they change neither
-equality nor any encoding.
+The code that reads an answer calls `with_decimals`. The decimals aren't stored in a field, so they affect
+neither equality nor any encoding.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ import msgspec
 
 T = TypeVar("T")
 
-DECIMALS_KEY: Final = "_decimals"  # in `__dict__`. Takes set it themselves: `with_decimals` is too slow
+# The key of the decimals in an object's `__dict__`. Takes set it directly: `with_decimals` is too slow.
+DECIMALS_KEY: Final = "_decimals"
 _SCALED: Final = "scaled"
 ScaledInt = Annotated[int, _SCALED]  # units times 10^decimals; JSON documents have the units
 ScaledFloat = Annotated[float, _SCALED]  # an average of scaled integers
@@ -29,7 +30,8 @@ if TYPE_CHECKING:
 else:
     Amount = ScaledInt
 
-# None: unknown. A mapping has them by feature, for a dictionary whose keys are the codes of features.
+# The decimals of an object's amounts; None if they are unknown. For a dictionary whose keys are the codes of
+# features, a mapping gives the decimals of each feature.
 Decimals = int | Mapping[str, int] | None
 
 
@@ -63,7 +65,7 @@ def in_units(v: int, decimals: int) -> Decimal:
 
 
 def with_decimals(result: T, decimals: Decimals) -> T:
-    """Note the decimals in a new result and in all its parts, and return the result."""
+    """Record the decimals in a new result and in all objects nested in it, and return the result."""
     if isinstance(result, HasAmounts):
         result.__dict__[DECIMALS_KEY] = decimals
         for name in _parts(type(result)):
@@ -79,7 +81,7 @@ def with_decimals(result: T, decimals: Decimals) -> T:
 
 
 def known_decimals(result: HasAmounts) -> Decimals:
-    """Return the decimals that `with_decimals` has noted, or else those in the field `decimals`."""
+    """Return the decimals that `with_decimals` has recorded, or else the result's field `decimals`."""
     decimals: Decimals = result.__dict__.get(DECIMALS_KEY, getattr(result, "decimals", None))
     return decimals
 

@@ -298,7 +298,8 @@ def error_from_wire(
 def is_overload(error: TallymarkError) -> bool:
     """Return whether an error comes from too much load, and not from an outage (ADR 62).
 
-    A server also answers OVERLOADED to make clients back off in an outage, with the detail `is_outage`.
+    In an outage, a server also answers OVERLOADED, to make clients back off. Such an error has the detail
+    `is_outage`.
     """
     return error.code == ErrorCode.OVERLOADED and not error.details.get("is_outage")
 

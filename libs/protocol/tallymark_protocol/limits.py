@@ -23,7 +23,7 @@ FEATURE_RATE_MAX = 10**9
 MARKUP_PERCENT_MAX = 100_000
 UNIT_NAME_CHARACTERS_MAX = 24
 DISPLAY_NAME_CHARACTERS_MAX = 100  # of a metric, a feature or a cap
-FEATURE_PRICES_MAX = 2_500  # rates by the value of a dimension, of all draws of a feature
+FEATURE_PRICES_MAX = 2_500  # rates by dimension value, in all draws of a feature together
 PRICED_VALUE_BYTES_MAX = 256  # of a value that has a rate
 FEATURE_THRESHOLDS_MAX = 8  # of each kind, at which a feature raises alerts
 FEATURE_PERCENT_MAX = 100_000  # of an alert threshold
@@ -41,7 +41,7 @@ PLAN_FEATURES_MAX = 50  # of a plan, and overrides of a subscription
 PLAN_PRICES_MAX = 100  # Stripe prices of a plan
 PLAN_DAYS_MAX = 3_650  # of a trial, and for which a pack is valid
 ROLLOVER_MONTHS_MAX = 120  # after which a carried amount expires, if it does
-DAYS_AHEAD_MAX = 3_650  # for which an estimate looks for the date of running out
+DAYS_AHEAD_MAX = 3_650  # how far ahead an estimate looks for the date of running out
 WHAT_IF_MONTHS_MAX = 12  # that a replay covers before the current month
 SUBSCRIPTIONS_MAX = 50  # groups of plans and add-ons to which one account has ever subscribed
 SUBSCRIPTION_CHANGES_MAX = 5_000  # of an account in one group
@@ -52,7 +52,8 @@ CAPS_MAX = 8
 CAP_DAYS_MAX = 31  # of a window that the first use opens
 CAP_AMOUNTS_MAX = 1_000  # named values of a cap
 CAP_VALUES_MAX = 100_000  # that one cap counts of one account in a window
-CAP_SHORT_VALUE_BYTES = 128  # a store that is short of memory rations the counts of longer values
+# When a store is short of memory, a cap's count for a longer value uses the account's ration.
+CAP_SHORT_VALUE_BYTES = 128
 CAP_VALUES_LISTED_MAX = 1_000  # of a cap in one response
 # The caps of one account's customer, for all features together (ADR 44).
 CUSTOMER_CAPS_BYTES_MAX = 512 * 1024  # encoded
@@ -68,14 +69,15 @@ RESERVED_SECONDS_MAX = 86_400  # for which an account may reserve something
 SHARE_DIVISOR = 8  # a share is at most what the account has left, divided by this
 SHARE_MIN = 8  # where a share couldn't be as large as this, the server decides each take
 SHARE_USABLE_SECONDS = 10  # for which a client answers takes from a share
-RESERVING_EVENTS_MAX = 64  # that make or end reservations, in a chunk of a key without `credit`
-BATCHED_CALLS_MAX = RESERVING_EVENTS_MAX  # of single HTTP requests, that the API sends as one call
+# The most events that make or end reservations in one chunk, if the chunk's key lacks the right `credit`.
+RESERVING_EVENTS_MAX = 64
+BATCHED_CALLS_MAX = RESERVING_EVENTS_MAX  # plain HTTP requests that the API merges into one call
 SHARES_CHECKED_MAX = 1_000  # in one call
 SHARE_RESERVED_SECONDS = 900  # for which a share stays reserved unless its client releases it
 
 OUTLINE_PATHS_MAX = 1_000  # of a model call's request or response
-REQUEST_MODELS_MAX = 16  # that a model call may name
-OUTLINE_NAMES_MAX = 64  # at one path
+REQUEST_MODELS_MAX = 16  # models that one model call may name
+OUTLINE_NAMES_MAX = 64  # names at one path of an outline
 OUTLINE_CHARACTERS_MAX = 256  # of a path or a name
 OUTLINE_NUMBER_MAX = 2**53 - 1
 
@@ -135,7 +137,7 @@ SENDER_TEXT_BYTES_MAX = 100  # of a sender's name, and of its event name
 SENDER_SECRET_BYTES_MAX = 1_024
 SENDER_ACCOUNTS_MAX = 1_000  # that a sender names
 SENDER_AGE_DAYS_MAX = 34  # of usage that is sent: Stripe takes 35 days
-SENDER_DEFERRED_DAYS_MAX = 365  # the age of usage that a sender puts on the next invoice
+SENDER_DEFERRED_DAYS_MAX = 365  # the oldest usage that a sender defers to the next invoice, in days
 # For which a report is sent again: Stripe knows identifiers for 24 hours.
 SENDER_RESEND_NS = 23 * 3_600 * 10**9
 SENDER_INTERVAL_S = 60.0  # between two looks for usage to send: the default of `sender_interval_s`

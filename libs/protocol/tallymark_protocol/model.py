@@ -283,9 +283,9 @@ class Plan(HasAmounts, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     stripe_prices: list[str] = []  # the ids or lookup keys of the Stripe prices that stand for the plan
     valid_days: int | None = None  # packs only: the credits expire after this many days; None means never
     version: int = 0  # set by the server, counting from 1
-    term: Term = "month"  # that one payment covers; cancellations and downgrades wait for its end
-    # What an upgrade to the plan, or an added seat, brings for the rest of the term, unless the call has a
-    # `first_month`. None means "whole", with a warning.
+    term: Term = "month"  # the time that one payment covers; cancellations and downgrades wait for its end
+    # How much allowance an upgrade to the plan, or an added seat, gives for the rest of the term. A call's
+    # `first_month` overrides it. None means "whole", with a warning.
     on_upgrade: OnUpgrade | None = None
 
 
@@ -296,7 +296,8 @@ class Unit(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
     """
 
     name: str  # a currency's code, such as "USD", or a word, such as "credits"
-    decimals: int = 0  # of the rates. The feature's amounts have these besides those of its metrics
+    # The decimals of the rates; the feature's amounts have these plus the metrics' decimals.
+    decimals: int = 0
 
 
 class Feature(HasAmounts, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -312,15 +313,17 @@ class Feature(HasAmounts, frozen=True, forbid_unknown_fields=True, omit_defaults
     ] = []  # alert when an account has used these percentages of its recurring grants
     alert_below: list[Amount] = []  # alert when an account's balance falls below these amounts
     caps: list[Cap] = []  # for every account
-    unit: Unit | None = None  # what its amounts are shown in
+    unit: Unit | None = None  # the unit in which its amounts are shown
     name: str = ""  # for display, such as "AI credits"
     alert_on_pace: bool = False  # raise one alert per window when an account is on course to run out
-    # Whether excess over a hard limit is a debt, which the next one-time grants pay. None: not stated, so no.
+    # Whether excess over a hard limit becomes a debt, which the next one-time grants pay. None acts as False,
+    # with a warning.
     carry_debt: bool | None = None
-    # In percent. A model call whose provider reports its cost draws that cost with this markup. None: every
-    # call draws by the rates.
+    # In percent. If a provider reports the cost of a model call, the call draws that cost plus this markup.
+    # None: the rates price every call.
     markup: float | None = None
-    markup_in_rates: float | None = None  # the markup that the rates include; another `markup` is refused
+    # The markup that the rates include. A feature whose `markup` differs from it is refused.
+    markup_in_rates: float | None = None
 
     @property
     def has_marks(self) -> bool:

@@ -111,7 +111,7 @@ def rights_to_store(codes: Iterable[str]) -> set[Right]:
 def right_to_store(code: str) -> Right:
     """Return the right to store a metric's events. Raises NotAllowedError for the audit log's metric.
 
-    The right to send usage doesn't allow granting any, voiding any, or recording that it was reported.
+    The right to send usage doesn't allow making grants, voiding usage, or writing to a sender's report log.
     """
     if code == AUDIT_CODE:
         raise NotAllowedError(ONLY_THE_CLUSTER)

@@ -66,7 +66,7 @@ def read_event(data: Bytes, columns: Columns, event: int) -> SingleEvent:
 
 
 def read_whole(data: Bytes, columns: Columns, event: int, metric_code: str, event_id: str) -> Event:
-    """Return an event of a located payload as it was sent, but for its id."""
+    """Return an event of a located payload as it was sent, with `event_id` in place of its own id."""
     single, time_ns = read_event(data, columns, event), read_time(data, columns, event)
     text = b""
     if columns[C_ACCOUNT_ENCODING + lay.COLUMN_TEXT] == lay.PLAIN:
@@ -107,12 +107,12 @@ def sent_times(data: Bytes, columns: Columns) -> Ints:
 
 
 def sent_values(data: Bytes, columns: Columns) -> Ints:
-    """Return by event its value."""
+    """Return the value of each event."""
     return _array(data, columns, lay.COLUMN_VALUE, "<i8", 1)
 
 
 def ids_starting_with(data: Bytes, columns: Columns, prefix: bytes) -> npt.NDArray[np.bool_]:
-    """Return by event whether its id, in its typed form, begins with `prefix`."""
+    """Return for each event whether its id, in its typed form, begins with `prefix`."""
     found = np.zeros(int(columns[C_EVENTS]), np.bool_)
     if columns[C_ACCOUNT_ENCODING + lay.COLUMN_ID] == lay.PLAIN:
         ends = data[columns[C_ID_ENDS] : columns[C_ID_BYTES]].view("<u4").astype(np.int64)
@@ -129,7 +129,7 @@ def property_numbers(data: Bytes, columns: Columns) -> Ints:
 
 
 def property_set_at(data: Bytes, columns: Columns, number: int) -> bytes:
-    """Return the property set that a number of `property_numbers` names."""
+    """Return the property set for a number that `property_numbers` has returned."""
     return _entry(data.data, columns.data, C_PROPERTY_ENDS, C_PROPERTY_BYTES, number - 1) if number else b""
 
 

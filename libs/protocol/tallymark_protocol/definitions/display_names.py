@@ -41,6 +41,6 @@ def fit_for_display(text: str) -> str:
 
 
 def caps_named_as(caps: Sequence[Cap], others: Sequence[Cap]) -> list[Cap]:
-    """Return caps with the names that other caps have under the same codes, and with no other names."""
+    """Return `caps`, each with the name of the cap in `others` that has its code, or else without a name."""
     names = {cap.code: cap.name for cap in others}
     return [replace(cap, name=names.get(cap.code, "")) for cap in caps]

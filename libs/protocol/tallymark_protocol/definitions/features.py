@@ -60,12 +60,14 @@ EVERY_PLAN: Final = 8  # added to 0 to 3: the grant follows from a subscription
 EVERY_ADD_ON: Final = 16  # added to that: the grant adds to the default allowance
 
 JOIN_PREFIX: Final = "join/"  # of the ids of the events that move credits
-FORWARD_PREFIX: Final = "forward/"  # of the ids of the events that repeat a change where the credits are
+# Starts the id of an event that forwards a change of a moved grant to the grant that has received its
+# credits.
+FORWARD_PREFIX: Final = "forward/"
 _MOVE: Final = re.compile(rf"(?:{FORWARD_PREFIX})?{JOIN_PREFIX}\d+/\d+/\d+".encode())
-SHARE_PROPERTIES: Final = {"tallymark.share": "true"}  # of the reservation of a share
+SHARE_PROPERTIES: Final = {"tallymark.share": "true"}  # the properties of a share's reservation
 _OF_USAGE: Final = "usage."  # begins the keys of a reservation's properties that are those of its usage
-# Ends the property `amount` of an event with `paid` or `label`. Older releases refuse such an amount, and
-# would ignore the new properties.
+# Ends the property `amount` of an event that has `paid` or `label`. Older releases would silently ignore
+# these two properties; the suffix makes them refuse the event instead.
 _MARKED: Final = ";marked"
 _FIRST_DRAWS_MAX: Final = 16  # the limits of release 0.1.0
 _FIRST_PRICES_MAX: Final = 1_000
@@ -111,17 +113,20 @@ def replaces_default(every: int) -> bool:
 class Terms(NamedTuple):
     """The terms of a grant, or of a change to one."""
 
-    amount: int | None  # UNLIMITED: as much as the account likes; None, in a change: the amount stays
+    amount: int | None  # UNLIMITED: no limit; None, in a change: the amount stays
     every: Every | None
-    starts_ns: int | None  # None: with the event that makes the grant
+    starts_ns: int | None  # None: the grant starts with the event that makes it
     expires_ns: int | None  # None: never; in a change: the expiry stays
     # The id of the grant that the event changes, in its typed form; empty: the event makes a grant.
     changes: bytes = b""
     overage_max: int | None = None  # as `overage_max_of` returns it; None: the event names no limit
-    revised: int = 0  # of a change: by how much an earlier amount grows, for the time in which it applied
-    revises: int = -1  # the offset of the forwarded change that set that amount; -1: the grant's first amount
-    is_paid: bool | None = None  # None: the event doesn't say
-    label: str | None = None  # likewise
+    # In a revision: the difference that is added to an earlier amount of the grant, for the whole time in
+    # which that amount applied.
+    revised: int = 0
+    # The offset of the forwarded change whose amount is revised; -1: the grant's first amount is revised.
+    revises: int = -1
+    is_paid: bool | None = None  # None: the event doesn't set it
+    label: str | None = None  # None: the event doesn't set it
 
     @property
     def is_marked(self) -> bool:
@@ -297,7 +302,7 @@ def _check_thresholds(name: str, thresholds: list[int], most: int) -> None:
 
 
 def _check_types_of_rates(feature: Feature) -> None:
-    """Name the entry of `rates` that has a wrong type, which msgspec's errors don't."""
+    """Check the types in `rates`. Unlike msgspec's errors, these errors name the wrong entry."""
     if not isinstance(feature.draws, list | tuple):
         return
     for draw in feature.draws:
@@ -357,7 +362,7 @@ def has_newer_rates(feature: Feature) -> bool:
 
 
 def with_else_by_of(draws: Iterable[Draw], others: Iterable[Draw]) -> list[Draw]:
-    """Return draws with the `else_by` of the other draws that have the same metric and dimension."""
+    """Return `draws`, each with the `else_by` of the draw in `others` that has the same metric and `by`."""
     else_by = {(draw.metric, draw.by): draw.else_by for draw in others}
     return [msgspec.structs.replace(draw, else_by=else_by.get((draw.metric, draw.by))) for draw in draws]
 
@@ -378,7 +383,8 @@ def check_draws(feature: Feature, metrics: list[MetricSchema]) -> int | None:
     """Check that the metrics of a feature can draw on it, and return the decimals of its amounts.
 
     Raises:
-        InvalidRequestError: their values don't add up to one quantity.
+        InvalidRequestError: the metrics' values can't be added up, or a metric lacks a dimension that its
+            rate depends on.
     """
     for draw, metric in zip(feature.draws, metrics, strict=True):
         for key in draw.dimensions:
@@ -508,7 +514,7 @@ def change_event(
     label: str | None = None,
     id: EventId,  # noqa: A002 - as in `Event`
 ) -> Event:
-    """Return the event that changes a grant: what isn't given stays. Raises as `grant_event`."""
+    """Return the event that changes a grant. Omitted terms stay as they are. Raises as `grant_event`."""
     properties = {"changes": encode_event_id(grant).hex()}
     if not isinstance(amount, msgspec.UnsetType):
         check_amount(amount)
@@ -554,7 +560,10 @@ def _add_overage(properties: dict[str, str], overage_max: int) -> None:
 
 
 def _add_marks(properties: dict[str, str], paid: bool | None, label: str | None) -> None:
-    """Add the marks that aren't None, after all other terms. Raises InvalidRequestError."""
+    """Add the marks that aren't None. Raises InvalidRequestError.
+
+    Call it after all other terms are added, because it appends to the property `amount`.
+    """
     if paid is not None:
         if not isinstance(paid, bool):
             raise InvalidRequestError(f"paid must be True or False, not {paid!r:.40}")
@@ -589,7 +598,8 @@ def reserve_event(
 ) -> Event:
     """Return the event that reserves an amount for some time, for usage with some properties.
 
-    The attempt is part of the event's content. So a retry is a duplicate, and another attempt is a conflict.
+    `attempt` is part of the event's content. A retry is therefore a duplicate, and another attempt with the
+    same id is a conflict.
 
     Raises InvalidRequestError.
     """
@@ -645,7 +655,7 @@ class Hold(NamedTuple):
 
 
 def hold_of(properties: Mapping[str, str]) -> Hold | None:
-    """Return what an event of a grants metric reserves; None where it reserves nothing."""
+    """Return the reservation that an event of a grants metric makes; None if the event makes none."""
     amount, for_ns = properties.get("holds", ""), properties.get("for_ns", "")
     if not (amount.isascii() and amount.isdecimal() and for_ns.isascii() and for_ns.isdecimal()):
         return None
@@ -668,17 +678,18 @@ def is_of_join(event_id: bytes) -> bool:
 
 
 def is_forwarded(event_id: bytes) -> bool:
-    """Return whether an event repeats a change of a moved grant for the grant that has received its credits.
+    """Return whether an event forwards a change of a moved grant to the grant that has its credits.
 
-    Its id is in the typed form.
+    `event_id` is in the typed form.
     """
     return event_id.startswith(encode_event_id(FORWARD_PREFIX))
 
 
 def moves_credits(event_id: bytes, properties: Mapping[str, str]) -> bool:
-    """Return whether an event of a grants metric has an id by which credits are moved or followed.
+    """Return whether an event of a grants metric moves credits for a join, or forwards a change to them.
 
-    Its id is in the typed form. An application's own grant may have an id such as `join/bonus`.
+    `event_id` is in the typed form. The prefix of the id isn't enough to tell, because an application's own
+    grant may have an id such as `join/bonus`.
     """
     if not is_of_join(event_id) and not is_forwarded(event_id):
         return False
@@ -707,9 +718,9 @@ def _event(
 
 
 def terms_of(value: int, properties: Mapping[str, str]) -> Terms | None:
-    """Return the terms that an event of a grants metric stands for; None where it stands for none."""
+    """Return the terms in an event of a grants metric; None if it is no valid grant or change of a grant."""
     if "holds" in properties or "ends" in properties:
-        return None  # these are of reservations
+        return None  # the event makes or ends a reservation, or moves debt
     every = properties.get("every")
     amount_text, plus, overage_text = properties.get("amount", "").removesuffix(_MARKED).partition("+")
     if value < 0 or (every is not None and every not in EVERY):

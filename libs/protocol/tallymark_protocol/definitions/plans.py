@@ -151,7 +151,7 @@ def _check_allowance(allowance: Allowance) -> None:
 
 
 def has_yearly_rollover(allowances: Iterable[Allowance]) -> bool:
-    """Return whether a yearly allowance rolls over, which release 0.1.0 would age as if it were monthly."""
+    """Return whether any yearly allowance has rollover. Release 0.1.0 would treat it as monthly rollover."""
     return any(one.every == "year" and one.rollover is not None for one in allowances)
 
 

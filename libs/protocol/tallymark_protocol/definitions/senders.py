@@ -54,10 +54,11 @@ def oldest_reportable(now_ns: int, zone: ZoneTable) -> int:
 
 
 def oldest_billable(now_ns: int, zone: ZoneTable, *, next_invoice_ns: int) -> int:
-    """Return the start of the oldest day whose usage a sender reports, with its own time or a later one.
+    """Return the start of the oldest day whose usage a sender still reports, in time or deferred.
 
-    `next_invoice_ns` is since when the sender has `late="next_invoice"`, or 0. The days that were too old at
-    that time stay too old, because somebody may have invoiced their usage by hand.
+    `next_invoice_ns` is when the sender got `late="next_invoice"`; 0 if it lacks that setting. A day that was
+    already too old to report at that time is never reported, because somebody may have invoiced its usage by
+    hand.
     """
     if not next_invoice_ns:
         return oldest_reportable(now_ns, zone)

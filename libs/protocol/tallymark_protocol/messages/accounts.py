@@ -14,17 +14,17 @@ class StoreNames(NodeCall, frozen=True, tag="store_names"):
     partition: int
     names: list[str]
     registers: bool = False  # register the names that have no number yet
-    # With `registers`: the names are for takes, so the leader may leave them unregistered. The caller then
-    # registers those whose takes are allowed.
+    # Only with `registers`. The names are for takes, so the leader may leave them unregistered. The caller
+    # then registers the names whose takes are allowed.
     may_defer: bool = False
 
 
 class NamesResult(Message, frozen=True):
     """The answer to StoreNames."""
 
-    numbers: list[int]  # by name, in order; of a name that isn't registered: the number that it would get
-    refused: dict[int, int] = {}  # by a name's position the `Reason` why it isn't registered
-    unregistered: list[int] = []  # positions of names that aren't registered or refused
+    numbers: list[int]  # in the order of the names; an unregistered name has the number that it would get
+    refused: dict[int, int] = {}  # by a name's position, the `Reason` why the leader refused it
+    unregistered: list[int] = []  # positions of the names that are neither registered nor refused
 
 
 class StoreNameList(NodeCall, frozen=True, tag="store_name_list"):
@@ -57,7 +57,7 @@ class AccountNumbers(Call, frozen=True, tag="account_numbers"):
 
     names: list[str]
     registers: bool = False  # as in StoreNames
-    may_defer: bool = False  # likewise
+    may_defer: bool = False  # as in StoreNames
 
     rule = Rule(*Right, metrics=Metrics.UNCHECKED, for_customers=True)
 

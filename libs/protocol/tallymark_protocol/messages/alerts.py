@@ -52,13 +52,14 @@ class AlertRecord(Message, frozen=True):
     partition: int
     position: int  # rises by 1 per alert record, and by more where an earlier log was restored
     account: str = ""  # the account's name, if it has one
-    # Of a feature's alert, whose `value_at_cross` is what was used: what recurring grants include (-1: no
-    # limit), and what is left.
+    # Only in a feature's alert: the amount that recurring grants include (-1: unlimited), and the amount that
+    # is left. `value_at_cross` is then the amount used.
     balance: tuple[int, int] | None = None
-    # Of a cap's alert, whose `balance` is that of the count: the cap's code, and the value of its dimension.
+    # Only in a cap's alert: the cap's code, and the value of its dimension. `balance` then describes the
+    # cap's count.
     cap: str = ""
     cap_value: str | None = None
-    cap_label: int = 0  # stands for these two within a store
+    cap_label: int = 0  # within a store, a number that stands for `cap` and `cap_value`
     runs_out_ns: int = 0  # of an alert on the pace: when the grants will be used up
     decimals: int | None = None  # of the amounts; None: unknown, as for a deleted metric
     unit: str = ""  # the name of the feature's unit

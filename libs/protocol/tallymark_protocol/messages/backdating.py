@@ -23,7 +23,8 @@ class BackdateRequest(Message, frozen=True, tag="backdate_rates"):
 class BackdatingStep(Call, frozen=True, tag="backdating_step"):
     """Date a feature's lower rates back in one partition.
 
-    The answer is a BackdatingResult. Until that is done, the caller repeats the call with the same token.
+    The answer is a BackdatingResult. The caller repeats the call with the same token until the answer has
+    `is_done`.
     """
 
     partition: int
@@ -50,8 +51,8 @@ class RateCut(Message, frozen=True):
     """A rate that a backdating lowers."""
 
     metric: str
-    value: str  # or `otherwise`, or `all`
-    former: int  # the highest one
+    value: str  # the dimension's value, or `otherwise`, or `all` for a flat rate
+    former: int  # the highest of the earlier rates that `rate` replaces
     rate: int
 
 
@@ -62,9 +63,10 @@ class BackdatingResult(Message, frozen=True):
     amount: bytes = bytes(16)  # by how much the usage gets cheaper
     closed_bills: int = 0
     erased_accounts: int = 0
-    raised: list[str] = []  # the metrics with a higher rate, which isn't dated back
+    raised: list[str] = []  # the metrics whose rates rise; a higher rate isn't dated back
     decimals: int | None = None  # of the amount
-    is_new: bool = False  # whether a rate changes, be it only for events that arrive later
-    lowered: list[RateCut] = []  # the first ones; of the steps, only a preview has them
+    is_new: bool = False  # whether a rate changes, even if only for events that arrive later
+    # The lowered rates, up to `BACKDATED_RATES_LISTED_MAX`. A step lists them only in a preview.
+    lowered: list[RateCut] = []
     lowered_count: int = 0
     is_done: bool = True

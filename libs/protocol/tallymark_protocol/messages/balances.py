@@ -69,12 +69,13 @@ class BalanceRow(Message, frozen=True, gc=False):
     start_ns: int
     end_ns: int
     state: BillState
-    figures: BalanceFigures | None = None  # None: `unknown` says why
+    figures: BalanceFigures | None = None  # None: the figures aren't known, and `unknown` says why
     unknown: str = ""
     is_unlimited: bool = False
     entries: list[BalanceEntryRow] = []
     sources: list[BalanceSourceRow] = []
-    # In a page of all accounts: the paid credits at `BalancesPage.month_end_ns`. None: they aren't known.
+    # Only in a page of all accounts: the paid credits that are left at `BalancesPage.month_end_ns`; None if
+    # they aren't known.
     outstanding: bytes | None = None
 
 
@@ -111,13 +112,13 @@ class QueryPaidCredits(Call, QueryCall, frozen=True, tag="query_paid_credits"):
 
 
 class PaidCreditsResult(Message, frozen=True):
-    """The answer to QueryPaidCredits, or the part of some accounts."""
+    """The answer to QueryPaidCredits. A store answers for one page of its accounts."""
 
     time_ns: int
     outstanding: bytes
     accounts: int
     is_final: bool
-    after: int | None = None  # as in BalancesPage, as is `cursor`
+    after: int | None = None  # `after` and `cursor` are as in BalancesPage
     cursor: str = ""
     decimals: int | None = None
 

@@ -26,7 +26,7 @@ class UsageContribution(Message, frozen=True):
     account_id: LineKey[int]
     account: Description[str]  # its name, if it has one
     stats: Quantity[Stats]
-    ranges: Description[list[tuple[int, int]]]  # in which its events count
+    ranges: Description[list[tuple[int, int]]]  # the ranges of time in which the account's events count
 
 
 class UsageLine(Message, frozen=True, gc=False):
@@ -36,11 +36,11 @@ class UsageLine(Message, frozen=True, gc=False):
     start_ns: LineKey[int]
     end_ns: LineKey[int]
     stats: Quantity[Stats]
-    # By the metric's grace time; in a closed bill, whether it was so at the closing.
+    # Whether the metric's grace period for the line is over. A closed bill keeps the value from its closing.
     is_sealed: Description[bool] = False
     groups: Quantity[list[Row] | None] = None  # by the keys of the `LineSource`; None: they aren't known
     contributions: Description[list[UsageContribution] | None] = None  # None: no join concerns the line
-    # In a review: `stats` may lack corrections of sealed periods within the line.
+    # Only in a review: whether `stats` may lack corrections of sealed periods that lie within the line.
     is_corrected: Description[bool] = False
 
 
@@ -56,7 +56,7 @@ class BillInfo(Message, frozen=True, gc=False):
     """An account's bill for one of its periods."""
 
     account_id: int
-    month: int  # in which the period ends; -1: the lines are of a range that no bill has
+    month: int  # the month in which the period ends; -1: the lines cover a range that is no bill's period
     start_ns: int
     end_ns: int
     state: BillState
@@ -66,15 +66,17 @@ class BillInfo(Message, frozen=True, gc=False):
     closed_ns: int = 0
     adjustments: list[AdjustmentLine] = []
     is_changing: bool = False  # an operation or a recount is under way
-    # Only from a store:
-    open_ns: int = 0  # the end of the account's last closed bill, where the account has adjustments or joins
-    present: Lines | None = None  # see `View`
+    # The next two fields come only from a store.
+    # The end of the account's last closed bill. It is set only for an account with joins or with open
+    # adjustments.
+    open_ns: int = 0
+    present: Lines | None = None  # the lines as they would be now; see `View`
     plans: list[PlanLine] = []  # only where a caller asks for whole bills
-    keeps_plans: bool = False  # whether closing stores `plans`, or has stored them
+    keeps_plans: bool = False  # whether a closing stores `plans` with the bill, or has stored them
     # Only in a closing and in a stored bill: the histories of the account's balances, as its store encodes
     # them (ADR 70). None: the bill was closed without them.
     balances: bytes | None = None
-    has_only_balances: bool = False  # whether the bill is stored for `balances` alone
+    has_only_balances: bool = False  # whether the bill is empty, and is stored only to keep `balances`
 
 
 class Unanswered(Message, frozen=True):

@@ -110,15 +110,18 @@ class CallOrder(Message, frozen=True):
 class Change(NamedTuple):
     """What a call changes, for its entry in the audit log."""
 
-    # The entry is stored with the call's first write to these keys. None: a leader makes the change.
+    # The coordinator's keys that the call changes. The entry is stored with the call's first write to them.
+    # None: a partition's leader makes the change.
     prefix: KeyPrefix | None = None
     subject: str = ""
     metrics: Sequence[str] = ()
     accounts: Sequence[int] = ()
     kind: str = ""  # "": the call's tag
     reason: str = ""
-    order: CallOrder | None = None  # gives the entries of all attempts at the call one name
-    identity: object = None  # names the entry in place of `order`; for a leader's change, also besides it
+    order: CallOrder | None = None  # makes the entry's name the same for all retries of the call
+    # A value from which the entry's name is derived if there is no `order`. If a leader makes the change, the
+    # name is derived from both.
+    identity: object = None
 
 
 class Call(Message, frozen=True):

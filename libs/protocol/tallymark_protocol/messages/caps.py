@@ -71,7 +71,7 @@ class CapInfo(Message, frozen=True):
     expires_ns: int
     count: CapCount
     values: list[CapCount] = []
-    value_count: int = 0  # with usage in their running windows
+    value_count: int = 0  # the number of values with usage in their running windows
     decimals: int | None = None  # of the feature's amounts; None: unknown
 
 

@@ -22,13 +22,13 @@ class PartitionStatus(Message, frozen=True):
     error: str = ""  # why the partition is not served
     digest: str = ""  # logical digest of the applied state; only in the answer to StoreDigest
     role: str = ""  # "follower", "candidate", "starting", "leader" or "damaged"
-    leader: str = ""  # node id of the leader that this copy follows; "" if it knows none
-    members: list[tuple[str, str]] = []  # the quorum's members by this copy's log: (node id, copy id)
-    # Only from the leader: the offsets that each copy lacks, by node id; learners too.
+    leader: str = ""  # node id of the leader that this replica follows; "" if it knows none
+    members: list[tuple[str, str]] = []  # the quorum's members by this replica's log: (node id, replica id)
+    # Only from the leader: how many offsets each replica lacks, by node id. Learners are included.
     lags: dict[str, int] = {}
     copy_id: str = ""
-    # The log time by which periods are sealed until a restore is ended; -1: they are sealed by each event's
-    # log time.
+    # Until a restore is ended: the log time that decides which periods are sealed. -1: each event's own log
+    # time decides.
     restored_ns: int = -1
     data_format: int = 0  # the version of the log's rules; 0 from a store of 0.1.0
 
@@ -83,15 +83,15 @@ class StoreDigest(NodeCall, frozen=True, tag="store_digest"):
 
 
 class StoreBackup(NodeCall, frozen=True, tag="store_backup"):
-    """Ask a partition's leader to keep the files of a backup as of now, until StoreBackupRead reads them."""
+    """Ask a partition's leader to pin the files of a backup as of now, until StoreBackupRead reads them."""
 
     partition: int
     digest: bool = False  # also return the state's digest, which stops the store for a moment
-    # A new name for what is kept: then the answer comes at once, and lists no file of the checkpoint. With
-    # "", and at an older store, the store chooses the name, and lists all files.
+    # A new name for the pin set. With a name, the store answers at once, and doesn't list the checkpoint's
+    # files. With "", the store chooses the name and lists all files. An older store always does the latter.
     token: str = ""
-    is_kept: bool = False  # the token names what is kept already: list its checkpoint's files
-    # For a move: keep only the log, from this offset on; -1: all of a backup.
+    is_kept: bool = False  # whether `token` names an existing pin set, whose checkpoint's files to list
+    # For a move: pin only the log, from this offset on. -1: pin all that a backup needs.
     log_from: int = -1
     # For a move: refuse unless the cluster is closed, so that the log has every answered call.
     is_last: bool = False
@@ -222,7 +222,7 @@ class PartitionInfo(Message, frozen=True):
     """A partition, as its leader reports it, or else the most advanced reachable replica."""
 
     partition: int
-    wished: list[str]  # node ids, the preferred leader first
+    wished: list[str]  # ids of the stores that should host the partition, the preferred leader first
     members: list[str]
     leader: str  # "" while nobody leads it
     epoch: int = 0
@@ -258,7 +258,7 @@ class BackupInfo(Message, frozen=True):
     kind: str  # "continuous", "waiting" (with `backup_wait`) or "scheduled"
     # The age of the oldest change that the bucket lacks, or of the last scheduled backup.
     behind_s: float | None  # None before the first scheduled backup
-    overdue_s: float  # the part of `behind_s` that the interval doesn't explain
+    overdue_s: float  # by how much `behind_s` exceeds the delay that the backup's interval causes
     full_backup_ns: int  # when the last full backup began; 0: none is known
     summary: str
     warning: str  # "" unless the backup needs attention

@@ -171,8 +171,9 @@ class AdjustmentInfo(Message, frozen=True):
 
     id: LineKey[str]
     change: Quantity[TotalChange]
-    correction: Description[str]  # its name; "": the cause is late usage, a load, or several changes
-    is_revert: Description[bool]  # whether the end of the correction is the cause
+    # The name of the correction that caused it; "": the cause is late usage, a load, or several changes.
+    correction: Description[str]
+    is_revert: Description[bool]  # whether the cause is the revert of that correction
     created_ns: Description[int]
     settlement: Description[Settlement | None] = None
     settled_ns: Description[int] = 0
@@ -201,27 +202,29 @@ class GroupChange(Message, frozen=True):
 
 
 class AdjustmentDetails(Message, frozen=True):
-    """What an adjustment has that a review has made."""
+    """The further fields of an adjustment that a review has made."""
 
     source: LineSource
     groups: list[GroupChange] | None = None  # None: they aren't known
-    included: bytes = bytes(16)  # the difference, for a feature
-    hard: int = 0  # that of `FeatureLine.hard`
-    debt_incurred: Added[int | None] = None  # likewise; None: no difference
+    included: bytes = bytes(16)  # for a feature: the difference in included usage
+    hard: int = 0  # the difference in `FeatureLine.hard`
+    debt_incurred: Added[int | None] = None  # the difference in that field of FeatureLine; None: none
     debt_paid: Added[int | None] = None
 
 
 class AdjustmentLine(AdjustmentInfo, frozen=True):
-    """An adjustment, as answers have it."""
+    """An adjustment, with the further fields that answers to callers have."""
 
     uid: Description[int] = 0  # of the metric
-    # None: a correction has made it, for a sealed period of one account.
+    # None if a correction has made the adjustment directly, for a sealed period of one account.
     details: Quantity[AdjustmentDetails | None] = None
-    due_ns: Description[int] = 0  # while it is open, it stands on the first open bill that ends later
+    # An open adjustment appears on the first open bill that ends after this time.
+    due_ns: Description[int] = 0
     # The account and the end of the bill that has settled it.
     bill: Description[tuple[int, int] | None] = None
-    payer: Description[tuple[int, str] | None] = None  # the account that has the adjusted line, if another
-    # The differences of the bill's plan lines: of quantities, or of one feature.
+    # The number and the name of the account that has the adjusted line, if that is another account.
+    payer: Description[tuple[int, str] | None] = None
+    # The differences in the bill's plan lines: either in their quantities, or in the usage of one feature.
     plans: Quantity[list[PlanLine]] = []
     is_after_terms: Description[bool] = False  # whether the period ends after `LogRules.terms_ns`
 

@@ -54,22 +54,22 @@ class CapRefusal(Message, frozen=True):
     code: str
     reason: CapRefusalReason
     retry_ns: int  # when the event would be allowed; 2^63-1: never
-    dimensions: list[str] = []  # that the cap goes by
+    dimensions: list[str] = []  # the dimensions that the cap depends on
     left: int | None = None  # of the cap, in its running window; only for "full" and "too_large"
     name: str = ""  # for display
 
 
 class CapRoom(Message, frozen=True):
-    """The cap that limits an account's further equal takes more than its balance and its other caps do."""
+    """The cap that would refuse an account's further equal takes first, before the balance or other caps."""
 
     code: str
     amount: int  # -1: unlimited
     left: int  # after the take
-    resets_ns: int  # when there is more room; 2^63-1: never
+    resets_ns: int  # when more is left of the cap; 2^63-1: never
 
 
 class TakeRefusal(Message, frozen=True):
-    """What a customer is told about a taking event for which the balance or a cap has no room."""
+    """The facts that a customer is told when the balance or a cap refuses a take."""
 
     title: str  # the feature's display name, or its code
     unit: str  # the name of the feature's unit
@@ -82,8 +82,8 @@ class TakeBalance(Message, frozen=True):
     """What an account has left of a feature after a taking event."""
 
     index: int  # of the event in the chunk
-    left: int  # -1: as much as the account likes
-    resets_ns: int  # when some amount is there anew; 2^63-1: never
+    left: int  # -1: unlimited
+    resets_ns: int  # when some of the balance resets; 2^63-1: never
     over: int = 0  # the overage in the present window
     cap: CapRefusal | None = None
     nearest_cap: CapRoom | None = None
@@ -126,17 +126,18 @@ class ChunkOutcome(Message, frozen=True):
 class Appended(Message, frozen=True):
     """The answer to an APPEND."""
 
-    # None: all chunks new and all events stored, from base_offset on.
+    # None: all chunks are new, and all their events are stored, from `base_offset` on.
     chunks: list[ChunkOutcome] | None = None
     base_offset: int = -1
     # For each event of APPEND_TAKES, as in TakeBalance: what is left, and when it resets.
     balances: list[tuple[int, int]] = []
-    overs: dict[int, int] = {}  # by the position of such an event its overage, unless that is 0
-    caps: dict[int, CapRefusal] = {}  # by the position of such an event, where a cap has refused it
-    nearest_caps: dict[int, CapRoom] = {}  # by the position of such an event, as in TakeBalance
-    refusals: dict[int, TakeRefusal] = {}  # by the position of such an event, if it lacks room
-    features: list[int] = []  # for each such event, the uid of its feature, or -1
-    decimals: list[int | None] = []  # of these features; added after the judge, which doesn't know them
+    overs: dict[int, int] = {}  # by event position: the overage, unless it is 0
+    caps: dict[int, CapRefusal] = {}  # by event position, for the events that a cap has refused
+    nearest_caps: dict[int, CapRoom] = {}  # by event position, as in TakeBalance
+    refusals: dict[int, TakeRefusal] = {}  # by event position, if the balance or a cap has too little left
+    features: list[int] = []  # for each event, the uid of its feature, or -1
+    # For each event, the decimals of its feature. They are added after judging: the judge doesn't know them.
+    decimals: list[int | None] = []
 
 
 class StoreEvents(NodeCall, frozen=True, tag="store_events"):

@@ -8,7 +8,7 @@ from tallymark_protocol.model import Term
 
 
 class FeatureContribution(Message, frozen=True):
-    """A month of one of several joined accounts."""
+    """What one month of one of several joined accounts adds to a feature's line."""
 
     account_id: LineKey[int]
     account: Description[str]
@@ -29,13 +29,14 @@ class FeatureLine(Message, frozen=True, gc=False):
     hard: Quantity[int] = 0  # the part of `over` that came under a hard limit
     is_sealed: Description[bool] = False  # as in UsageLine
     contributions: Description[list[FeatureContribution] | None] = None
-    # Debt belongs to no plan, so the parts in plan lines lack these two.
+    # Debt belongs to no plan, so the lines in `PlanLine.features` lack the next two fields.
     debt_incurred: Added[Quantity[int | None]] = None  # the part of `hard` that became debt
-    debt_paid: Added[Quantity[int | None]] = None  # by one-time grants, less the debt that refunds reopened
+    # The debt that one-time grants have paid, less the debt that refunds have reopened.
+    debt_paid: Added[Quantity[int | None]] = None
 
 
 class PlanLine(Message, frozen=True, gc=False):
-    """A time in which an account was on a plan."""
+    """A part of a bill's period in which an account was on one plan."""
 
     plan: LineKey[str]
     version: LineKey[int]
@@ -44,7 +45,8 @@ class PlanLine(Message, frozen=True, gc=False):
     quantity: Quantity[int] = 1
     is_trial: LineKey[bool] = False
     is_default: LineKey[bool] = False  # the account had no subscription
-    # Each has the range of the bill's line that it is a part of. None: the bill was closed without them.
+    # The features' usage under this plan. Each of these lines has the time range of the bill's line that it
+    # is a part of. None: the bill was closed without these lines.
     features: Quantity[list[FeatureLine] | None] = None
     # The joined account that had the plan; None: the bill's own account.
     account_id: LineKey[int | None] = None

@@ -127,12 +127,16 @@ class UnpaidList(Call, frozen=True, tag="unpaid_list"):
 
 
 class UnpaidRow(Message, frozen=True, gc=False):
-    """An account's unpaid usage. Each amount has 16 bytes, and no unit is in two of the first three."""
+    """An account's unpaid usage.
+
+    Each amount has 16 bytes. No usage counts in more than one of `trial_overage`, `over_hard_limit` and
+    `open_debt`.
+    """
 
     account_id: int
     trial_overage: bytes
-    over_hard_limit: bytes  # without what has become debt
-    open_debt: bytes  # now, whatever the period
+    over_hard_limit: bytes  # excluding the excess that has become debt
+    open_debt: bytes  # as of now, regardless of the period
     unchecked: bytes  # the cost of the takes that were served unchecked
     unchecked_takes: int
     account: str = ""  # the account's name, if it has one
@@ -187,7 +191,7 @@ class RefusalDayRow(Message, frozen=True):
 class RefusalsResult(Message, frozen=True):
     """An account's refusals of a feature."""
 
-    feature: str = ""  # "": the metric draws on none
+    feature: str = ""  # "": the metric draws on no feature
     count: int = 0
     since_ns: int = 0  # earlier refusals aren't known
     last: list[RefusalRow] = []  # the newest first

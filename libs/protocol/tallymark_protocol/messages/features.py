@@ -23,20 +23,21 @@ class StoreEntitlement(NodeCall, frozen=True, tag="store_entitlement"):
 class GrantBalance(Message, frozen=True):
     """What an account has of a grant, or of a feature's default allowance."""
 
-    amount: int  # for each window; -1: as much as the account likes
+    amount: int  # for each window; -1: unlimited
     used: bytes  # 16 bytes; in the window
     beyond: bytes  # 16 bytes; usage in the window for which no grant had anything left
     starts_ns: int
     expires_ns: int
     window_start_ns: int
     window_end_ns: int
-    every: int  # 0: once; 1 to 3: anew each day, month, year; 4: the default allowance
+    every: int  # 0: one-time; 1, 2, 3: resets each day, month, year; 4: the default allowance
     offset: int  # of the event that made the grant; -1 of a default allowance
-    overage_max: int = 0  # 0: the limit is hard; -1: it is soft, without a highest overage
+    overage_max: int = 0  # 0: the limit is hard; -1: the limit is soft, and overage is unlimited
     is_of_plan: bool = False  # whether a subscription has made the grant; its offset is then below -1
-    carried: int = 0  # the part of the amount that earlier months have left
+    carried: int = 0  # the part of `amount` that has rolled over from earlier windows
     is_moved: bool = False  # whether the ledger knows that a join has moved the grant's credits
-    # The offsets `[start, end)` of the changes since that move, which a gateway forwards to the credits.
+    # The offsets `[start, end)` of the grant's changes since that move. A gateway forwards these changes to
+    # the grant that has received the credits.
     to_forward: tuple[int, int] = (0, 0)
     is_paid: bool = False
     label: str = ""
@@ -59,15 +60,15 @@ class EntitlementResult(Message, frozen=True):
     grants: list[GrantBalance]
     now_ns: int
     partition: int
-    held: int = 0  # of the grants in force, by reservations
+    held: int = 0  # the amount that reservations hold of the grants in force
     full_caps: list[str] = []  # `Cap.counts` of the caps on the whole account that are used up
-    outlasting: int = 0  # what reservations hold besides, of amounts that have ended
+    outlasting: int = 0  # the further amount that reservations hold of windows or grants that have ended
     estimate: PaceEstimate | None = None
     name: str = ""  # of the feature
     is_switch: bool = False  # whether no metric draws on the feature
     debt: int = 0  # the account's open debt
-    # By the name of each move of debt to or from the account, its revision and its amount (`DebtStep`).
-    # None: the feature has never carried debt.
+    # The revision and the amount of each move of debt to or from the account, by the move's name (see
+    # `DebtStep`). None: the feature has never carried debt.
     debt_moves: dict[str, tuple[int, int]] | None = None
     decimals: int | None = None  # of the feature's amounts; None: unknown
 
@@ -147,12 +148,12 @@ class FeatureUnitsGet(Call, frozen=True, tag="feature_units_get"):
     """Ask how the amounts of some features are scaled. The answer is a FeatureUnits."""
 
     features: list[str]
-    with_names: bool = False  # of the units
+    with_names: bool = False  # whether the answer includes the units' names
 
     rule = Rule(*Right, accounts=Accounts.UNCHECKED, for_customers=True)
 
     def _check_further(self, permissions: Permissions) -> None:
-        if permissions.is_customer:  # its caps are the only amounts that a customer writes
+        if permissions.is_customer:  # a customer writes amounts only when it sets its own caps
             check_sets_caps(permissions)
 
     def _check_metrics(self, permissions: Permissions) -> None:
@@ -162,7 +163,7 @@ class FeatureUnitsGet(Call, frozen=True, tag="feature_units_get"):
 class FeatureUnit(Message, frozen=True):
     """How a feature's amounts are scaled and shown."""
 
-    decimals: int  # those of its metrics plus those of its unit
+    decimals: int  # the decimals of its metrics plus the decimals of its unit
     name: str = ""
 
 
@@ -199,7 +200,8 @@ class StoreEntitlementEach(NodeCall, frozen=True, tag="store_entitlement_each"):
 class EntitlementResults(Message, frozen=True):
     """The answer to EntitlementEach."""
 
-    results: list[EntitlementResult | None]  # None: the account needs an Entitlement, which may wait
+    # None for an account whose answer would have to wait: ask for it with a single Entitlement.
+    results: list[EntitlementResult | None]
 
 
 class ShareGet(Call, frozen=True, tag="share_get"):
@@ -220,12 +222,12 @@ class ShareGet(Call, frozen=True, tag="share_get"):
 class Share(Message, frozen=True):
     """The answer to ShareGet."""
 
-    granted: int  # as `wanted`; 0: nothing is reserved, and the server decides each take
-    feature: str  # "": the metric draws on none
+    granted: int  # in the unit of `wanted`; 0: nothing is reserved, and the server decides each take
+    feature: str  # "": the metric draws on no feature
     left: int | None  # of the feature, besides the share; None: unlimited
     over: int
     resets_ns: int | None
-    usable_ns: int  # from when the call was sent
+    usable_ns: int  # for how long the share is usable, counted from when the call was sent
     now_ns: int
     count_only: bool  # whether each event takes 1 of `granted`, whatever its value
     rate: int = 1  # how much of the feature is reserved for each 1 of `granted`
@@ -263,6 +265,6 @@ class StoreShares(NodeCall, frozen=True, tag="store_shares"):
 
 
 class SharesEnded(Message, frozen=True):
-    """The answer to SharesCheck. Shares whose leader doesn't answer in time haven't ended."""
+    """The answer to SharesCheck. A share isn't listed if its leader doesn't answer in time."""
 
     positions: list[int]  # in the call's list

@@ -8,7 +8,7 @@ from tallymark_protocol.permissions import Permissions, Right, check_right
 
 
 class JoinCredit(Message, frozen=True):
-    """A grant of the joined account whose rest moves to the account that stays."""
+    """A grant of the joined account, whose remainder moves to the account that it is joined into."""
 
     feature: str
     offset: int  # of the event that made the grant; DEBT_OFFSET: the account's debt

@@ -9,13 +9,13 @@ from tallymark_protocol.permissions import OTHER_ACCOUNTS, Permissions, Right, c
 
 
 class KeyCreate(Call, frozen=True, tag="key_create"):
-    """Create a key. The caller makes it, and sends its digest only."""
+    """Create a key. The caller generates the secret, and sends only its digest."""
 
     name: str
     digest: bytes  # as `keys.digest_of` makes it
     rights: list[str]
-    accounts: list[str] = []  # the only accounts, by name or number; empty: all
-    metrics: list[str] = []  # the only metrics; empty: all
+    accounts: list[str] = []  # the accounts that the key is restricted to, by name or number; empty: all
+    metrics: list[str] = []  # the metrics that the key is restricted to; empty: all
     expires_ns: int = 0  # 0: never
 
     rule = Rule(Right.ADMIN)

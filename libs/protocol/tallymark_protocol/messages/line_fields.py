@@ -1,15 +1,15 @@
 """The roles of the fields of a bill's lines, and the key that follows from them.
 
-Closed bills keep their lines for years, and reviews compare them with the lines of a later release. The
-equality of two structs therefore says nothing about two lines. Each field's annotation has one of three
-roles:
+Closed bills keep their lines for years, and reviews compare them with the lines of a later release. Two
+structs may therefore differ although they describe the same line, so don't compare them with `==`. Each
+field's annotation has one of three roles:
 
     LineKey[T]      tells the line from the others of its kind in a bill
     Quantity[T]     is billed: a difference is an adjustment
     Description[T]  says more about the line: a difference is no adjustment
 
 A new field is declared as `note: Added[Description[str | None]] = None`. None then means only that the line
-was stored without the field, and no comparison may take None for a value.
+was stored without the field, and no comparison may treat None as a value.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def key_of(line: Message, without: Container[str] = ()) -> tuple[Any, ...]:
 
 
 def missing_key_fields(lines: Iterable[Message]) -> set[str]:
-    """Return the key fields without which one of the lines was stored. A comparison leaves them out."""
+    """Return the key fields that any of the lines was stored without. A comparison ignores these fields."""
     return {
         name
         for line in lines
@@ -66,10 +66,10 @@ def missing_key_fields(lines: Iterable[Message]) -> set[str]:
 
 
 def stored_form(value: object) -> Any:
-    """Return lines as arrays to encode, without the added fields at their ends that they lack.
+    """Return lines as arrays to encode, without the trailing `Added` fields that are None.
 
-    A line from the log of an earlier release then keeps its bytes, and all replicas have the same digest,
-    whichever release folded the record.
+    A line that an earlier release wrote to the log then keeps its bytes. All replicas therefore have the same
+    digest, whichever release folded the record.
     """
     if isinstance(value, list):
         return [stored_form(one) for one in value]

@@ -22,7 +22,8 @@ class OutlineField(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=Tru
 
     count: _Number = 0
     size: _Number = 0  # The bytes of the texts, and of the JSON of objects whose fields aren't listed.
-    sum: _Number = 0  # Of the numbers of a setting, such as `max_tokens`. True counts 1.
+    # The sum of a setting's numbers, such as `max_tokens`. True counts as 1.
+    sum: _Number = 0
     # The distinct texts of a setting, such as `model`, with the latest one last.
     names: Annotated[list[_Name], Meta(max_length=limits.OUTLINE_NAMES_MAX)] = []
 
@@ -62,7 +63,8 @@ class ModelCallReserve(_ModelCallStep, frozen=True, tag="model_call_reserve"):
     unmeasured_tokens: _Number  # as in `meter`
     output_tokens: _Number
     seconds: float
-    covered: list[str] | None = None  # the only metrics of the key for which a node asks; None: all
+    # If a node calls on behalf of a key: the metrics that the key is restricted to. None: all metrics.
+    covered: list[str] | None = None
 
 
 class ModelCallReserved(Message, frozen=True):
@@ -71,7 +73,7 @@ class ModelCallReserved(Message, frozen=True):
     left: int | None
     expires_ns: int
     terms: str  # the facts of the request that its settlement needs; only gateways read them
-    # The options that make the provider send its count, by the request's field that they are added to.
+    # The options that make the provider report its usage, by the request's field to add them to.
     additions: dict[str, dict[str, bool]]
     choices: int  # the number of answers
 
@@ -83,7 +85,7 @@ class ModelCallReserveEach(NodeCall, frozen=True, tag="model_call_reserve_each")
 
 
 class ModelCallsReserved(Message, frozen=True):
-    """The answer to ModelCallReserveEach. A call without a result or an error has to be made by itself."""
+    """The answer to ModelCallReserveEach. A call with neither a result nor an error must be made singly."""
 
     results: dict[int, ModelCallReserved]  # by position
     errors: dict[int, WireError]
@@ -95,7 +97,7 @@ class ModelCallSettle(_ModelCallStep, frozen=True, tag="model_call_settle"):
     terms: str
     response: Outline
     is_whole: bool  # whether the response was read to its end
-    ended_ns: int | None = None  # of a settlement that has waited in a queue
+    ended_ns: int | None = None  # when the call ended; only for a settlement that has waited in a queue
     covered: list[str] | None = None  # as in ModelCallReserve
 
 
@@ -109,7 +111,7 @@ class ModelQuoteGet(Call, frozen=True, tag="model_quote_get"):
     feature: str
     model: str
     most: dict[str, int]  # by kind of usage, the most that the call can use; `input_tokens` is all its input
-    tier: str = ""  # of service, such as "priority"; "": the standard one
+    tier: str = ""  # the service tier, such as "priority"; "": the standard tier
     properties: dict[str, str] = {}  # of the usage, on which rates may depend
 
     rule = Rule(Right.INGEST, accounts=Accounts.UNCHECKED, metrics=Metrics.FEATURE)
@@ -118,9 +120,9 @@ class ModelQuoteGet(Call, frozen=True, tag="model_quote_get"):
 class ModelVariant(Message, frozen=True):
     """The calls of a model that have the same rates."""
 
-    name: str  # their property `priced_as`
+    name: str  # the value of the calls' property `priced_as`
     tier: str
-    above: int  # they have more input tokens than this; -1: any number
+    above: int  # the calls have more input tokens than this; -1: any number
 
 
 class ModelQuote(Message, frozen=True):

@@ -105,27 +105,29 @@ class SubscriberCounts(Message, frozen=True):
 class Subscribe(Call, frozen=True, tag="subscribe"):
     """Put an account on a plan.
 
-    The answer is a SubscriptionsResult, as for the calls up to SubscriberList.
+    The answer is a SubscriptionsResult, as for the following calls up to SubscriberList.
     """
 
     account_id: int
     plan: str
     version: int | None = None  # None: the account's version if it is on the plan, else the current version
-    quantity: int | None = None  # None: it stays
-    overrides: dict[str, Allowance] | None = None  # None: they stay if the plan does
+    quantity: int | None = None  # None: the quantity stays
+    overrides: dict[str, Allowance] | None = None  # None: the overrides stay, unless the plan changes
     when: When = None
     first_month: FirstMonth = "whole"
     trial_days: int | None = None
     trial_ends_ns: int | None = None
     after_trial: AfterTrial = "end"
     ends_ns: int | None = None
-    zone: str | None = None  # for an account without a billing day
-    source: str | None = None  # None: it stays if the plan does
-    billing_day: int | None = None  # where the call sets one; None: the day on which it takes effect
+    zone: str | None = None  # the time zone, for an account without a billing day
+    source: str | None = None  # None: the source stays, unless the plan changes
+    # Used if the call sets a billing day. None: the day on which the call takes effect.
+    billing_day: int | None = None
     order: CallOrder = CallOrder()
-    anchor_ns: int | None = None  # None: it stays
-    term: Term | None = None  # None: an earlier "year" stays, and otherwise the plan's holds
-    # Whether the caller has chosen "whole". Otherwise that `first_month` means the plan's `on_upgrade`.
+    anchor_ns: int | None = None  # None: the anchor stays
+    term: Term | None = None  # None: a yearly subscription stays yearly; any other gets the plan's term
+    # Whether the caller has explicitly chosen `first_month="whole"`. If not, "whole" is only the default, and
+    # the plan's `on_upgrade` decides.
     states_whole: bool = False
 
     rule = Rule(Right.CREDIT, accounts=Accounts.ONE)
@@ -243,7 +245,7 @@ class SubscriptionInfo(Message, frozen=True):
     quantity: int = 1
     overrides: dict[str, Allowance] = {}
     trial_ends_ns: int = 0  # 0: it is no trial
-    ends_ns: int = 0  # when the account leaves the plan; 0: that isn't scheduled
+    ends_ns: int = 0  # when the account leaves the plan; 0: no end is scheduled
     source: str = ""
     following: ScheduledChange | None = None
     anchor_ns: int = 0  # 0: the terms follow the account's billing months

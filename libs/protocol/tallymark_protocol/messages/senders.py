@@ -15,14 +15,17 @@ class SenderCreate(Call, frozen=True, tag="sender_create"):
     url: str = ""  # "": Stripe's address
     secret: str = ""  # Stripe's key; for other addresses a bearer token, or ""
     event_name: str = ""  # of Stripe's meter; the type of CloudEvents
-    name: str = ""  # another name makes another sender, with a ledger of its own
+    name: str = ""  # a different name creates a separate sender, with its own report log
     account_ids: list[int] = []  # empty: all
     accounts: list[str] = []  # the accounts as the caller named them
     start_ns: int = 0  # 0: from now on
     as_of: int = 0
-    report_time: str = ""  # which second of an hour reports carry: "start" or "end"; "": as before, or "end"
+    # Which second of an hour reports carry: "start" or "end". "": an existing sender keeps its setting, and a
+    # new sender gets "end".
+    report_time: str = ""
     in_units: bool = False  # whether Stripe gets decimal values, rather than scaled integers
-    late: str | None = None  # "list" or "next_invoice"; None: as before, or not stated
+    # "list" or "next_invoice". None: an existing sender keeps its setting, and a new sender has none.
+    late: str | None = None
 
     rule = Rule(Right.MANAGE)
 
@@ -146,26 +149,28 @@ class SenderInfo(Message, frozen=True):
     accounts: list[str]
     start_ns: int
     created_at_ns: int
-    ledger_code: str  # the metric that has what was reported
+    ledger_code: str  # the code of the metric that holds the sender's report log
     decimals: int | None = None  # of the amounts below
-    paused: str = ""  # why nothing is sent; "" while it is
-    last_error: str = ""  # "" if the last report was taken
+    paused: str = ""  # why the sender is paused; "" if it isn't
+    last_error: str = ""  # "" if the endpoint accepted the last report
     owner: str = ""  # the alerts instance that sends
     checked_ns: int = 0  # 0: not yet
-    behind: SenderBacklog = SenderBacklog()  # all that is still to be sent, with the next two and `shared`
+    # All usage that is still to be sent, including `unknown`, `refused` and `shared`.
+    behind: SenderBacklog = SenderBacklog()
     unknown: SenderBacklog = SenderBacklog()  # of accounts without a customer
     refused: SenderBacklog = SenderBacklog()  # of accounts that the endpoint refuses
     expired: SenderBacklog = SenderBacklog()  # too old to be sent
-    unclear: list[UnclearReport] = []  # some of them
+    unclear: list[UnclearReport] = []  # some of the reports whose outcome is unknown
     unclear_count: int = 0
-    notes: list[str] = []  # what people should know, though reports go on
+    notes: list[str] = []  # warnings that don't stop the reports
     report_time: str = "end"  # which second of an hour its reports carry: "start" or "end"
     in_units: bool = False
     shared: SenderBacklog = SenderBacklog()  # a part of `behind`: of accounts that share their customer
     withheld: SenderBacklog = SenderBacklog()  # overage that isn't payable
     uninvoiced: SenderBacklog = SenderBacklog()  # reported, and on no invoice
-    late: str | None = None  # "list" or "next_invoice"; None: not stated, which lists
-    waiting_credit: SenderBacklog = SenderBacklog()  # negative; it exceeds its period's usage so far
+    late: str | None = None  # "list" or "next_invoice"; None: not stated, which acts as "list"
+    # Credits that wait, because they exceed their period's usage so far. The amount is negative.
+    waiting_credit: SenderBacklog = SenderBacklog()
     unreported: SenderBacklog = (
         SenderBacklog()
     )  # `expired`, `unknown`, `refused` and `shared`, each unit once

@@ -22,7 +22,7 @@ class QuerySpend(Call, QueryCall, frozen=True, tag="query_spend"):
     limit: int | None = None  # of rows
     is_billed: bool = False  # the period names bills
     covered: list[str] | None = None  # as in QueryBills
-    # Only the paying accounts count whose numbers leave the remainder `part` when divided by `parts`.
+    # Count only the paying accounts for which `account_id % parts == part`.
     part: int = 0
     parts: int = 1
     compared: PeriodSpec | None = None  # a second period; `limit` then keeps the largest changes too
@@ -34,7 +34,7 @@ class SpendPayer(Message, frozen=True):
     """An account that pays for joined accounts."""
 
     account_id: int
-    bounds: list[int]  # of the feature's lines on the bills that were asked for, ascending
+    bounds: list[int]  # the bounds of the feature's lines on the requested bills, ascending
     account: str = ""  # its name, if it has one
 
 
@@ -43,7 +43,7 @@ class StoreSpend(NodeCall, frozen=True, tag="store_spend"):
 
     partition: int
     asked: QuerySpend
-    now_ns: int  # by which the period is resolved
+    now_ns: int  # the present time, for resolving the period
     accounts: list[int] = []  # empty: all
     joins: dict[int, list[tuple[int, int, int]]] = {}  # by joined account: start, end and payer of each term
     payers: list[SpendPayer] = []
@@ -55,9 +55,9 @@ class SpendInfo(Message, frozen=True, gc=False):
     """A row of spend."""
 
     used: bytes  # 16 bytes
-    period: tuple[int, int]  # zeros: the row has none
+    period: tuple[int, int]  # (0, 0): the row has no period
     account_id: int  # 0 unless the rows are split by account
-    group: tuple[str, ...]  # in the order of `group_by`; the account's value is empty
+    group: tuple[str, ...]  # the values of the keys in `group_by`, in order; "" for the key `account`
     account: str = ""  # its name, if it has one
     compared: bytes = b""  # 16 bytes if the query has a second period: the usage in that period
 

@@ -95,7 +95,7 @@ class Comparison(Message, frozen=True):
     An account has up to two rows: bucket 0 for the ranking's range, and bucket 1 for the earlier range.
     """
 
-    period: PeriodSpec | Period  # a store gets its bounds
+    period: PeriodSpec | Period  # the earlier range; a store always gets a Period
     order: ChangeOrder = "change"
     search: str = ""  # only accounts whose names contain all of these words
 
@@ -103,11 +103,11 @@ class Comparison(Message, frozen=True):
 class ComparedCounts(Message, frozen=True):
     """The numbers of accounts in a comparison, regardless of its limit."""
 
-    found: int = 0  # that match the search, and have usage in either range
-    began: int = 0  # of those, without usage in the earlier range
-    stopped: int = 0  # of those, with usage only in the earlier range
-    now: int = 0  # with usage in the ranking's range, regardless of the search
-    before: int = 0  # likewise in the earlier range
+    found: int = 0  # accounts that match the search, and have usage in either range
+    began: int = 0  # found accounts without usage in the earlier range
+    stopped: int = 0  # found accounts with usage only in the earlier range
+    now: int = 0  # accounts with usage in the ranking's range, regardless of the search
+    before: int = 0  # accounts with usage in the earlier range, regardless of the search
 
 
 class StoreTotals(NodeCall, frozen=True, tag="store_totals"):
@@ -126,28 +126,28 @@ class StoreTotals(NodeCall, frozen=True, tag="store_totals"):
     group_by: list[str] = []
     top: int = 0
     consistency: Consistency = Consistency.LEADER
-    # With `top`: instead of a ranking, so many accounts by their numbers, from the first one above `after` on
-    # (-1: from the lowest one on), with all their groups. Older stores don't know it, so
-    # `TotalsResult.is_listed` says that it was heeded.
+    # With `top`: list accounts instead of ranking them. The answer has the first `top` accounts whose numbers
+    # are above `after` (-1: from the lowest number on), with all their groups. An older store ignores the
+    # field; `TotalsResult.is_listed` tells whether the store has applied it.
     after: int | None = None
-    # rows of their own for the metric's own events, each load and the voided events; needs an account
+    # Whether the metric's own events, each load and the voided events get separate rows. Needs an account.
     by_part: bool = False
-    # The billing period that the buckets cover. If the account has another one, the answer has only
-    # `own_period`.
+    # The billing period that the buckets cover. If the account's own period has other bounds, the answer has
+    # only `own_period`.
     named: PeriodSpec | None = None
-    # Accounts that a sum leaves out; only for sums of one total, or of totals that don't add up. A comparison
-    # neither ranks nor counts these accounts, and has their rows after the others.
+    # Accounts to leave out of a sum. This applies only to a sum with a single total, or to totals that don't
+    # add up. A comparison neither ranks nor counts these accounts, and lists their rows last.
     without: list[int] = []
     with_name: bool = False  # whether the answer has the account's name
-    # For one account's amounts over time: the only ranges of time in which they count, as start, end, start,
-    # end. None: all.
+    # For one account and a time-weighted metric: count only these ranges of time, given as start, end, start,
+    # end. None: count all time.
     spans: list[int] | None = None
-    unsealed: bool = False  # for one account's whole totals: with the corrections of sealed periods
-    compared: Comparison | None = None  # with `top`; `TotalsResult.compared` says that it was heeded
+    unsealed: bool = False  # for one account's whole totals: include the corrections of sealed periods
+    compared: Comparison | None = None  # with `top`; an older store ignores it: see `TotalsResult.compared`
 
 
 class TotalsResult(Message, frozen=True):
-    """Rows with at least one event or operation, or with an amount that has held.
+    """The rows that have an event, an operation, or a level other than 0.
 
     Ungrouped totals have a row for every bucket.
     """
@@ -158,15 +158,15 @@ class TotalsResult(Message, frozen=True):
     metric_uid: int = 0
     lag: int = 0
     silence_ms: int = 0
-    # The offset from which on an event counts as timed at its append time at the latest, and the append time
-    # that bounds the times of earlier events.
+    # An offset and an append time. From that offset on, an event's order time is at most its own append time.
+    # For earlier events, the order time is at most the given append time.
     ordered: tuple[int, int] | None = None  # None: there is no such offset
     is_listed: bool = False  # whether the rows are those that `StoreTotals.after` asks for
     loads: list[str] = []  # the names of the loads that count in the answer
     # With `by_part`: the append time of the last record that the answer has; 0 from an older store.
     log_ns: int = 0
-    # For all accounts: stands for the loads that count, and differs where others do. 0: the partition has no
-    # event, or doesn't say it.
+    # For all accounts: a number that identifies the set of loads that count. 0: the partition has no events,
+    # or its store doesn't report the number.
     counting: int = 0
     # Start, end, and time zone ("": the metric's); see `StoreTotals.named`.
     own_period: tuple[int, int, str] | None = None
@@ -174,10 +174,10 @@ class TotalsResult(Message, frozen=True):
     # With `by_part`, for an account with a billing day: the value of `log_ns` after which the buckets are
     # sealed.
     sealed_ns: int = 0
-    # For the audit log's metric: the account's entries of grants lie at this offset or later. None: it has no
-    # grant.
+    # For the audit log's metric: the account's entries about grants lie at this offset or later. None: the
+    # account has no grant.
     grants_from: int | None = 0
-    compared: ComparedCounts | None = None  # None: the rows are of no comparison
+    compared: ComparedCounts | None = None  # None: the store hasn't made a comparison
 
 
 class StoreRealtime(NodeCall, frozen=True, tag="store_realtime"):
@@ -215,7 +215,7 @@ class StoreRealtimeEach(NodeCall, frozen=True, tag="store_realtime_each"):
 class RealtimeResults(Message, frozen=True):
     """The answer to StoreRealtimeEach."""
 
-    results: list[RealtimeResult | None]  # None: the account's total isn't at hand
+    results: list[RealtimeResult | None]  # None: the store can't return the account's total at once
 
 
 class QueryTotals(Call, QueryCall, frozen=True, tag="query_totals"):
@@ -281,7 +281,7 @@ class QueryRealtimeEach(NodeCall, QueryCall, frozen=True, tag="query_realtime_ea
 class QueryResults(Message, frozen=True):
     """The answer to QueryRealtimeEach."""
 
-    results: list[QueryResult | None]  # None: the account needs a QueryRealtime
+    results: list[QueryResult | None]  # None: ask for the account with a single QueryRealtime
 
 
 class QueryTop(Call, QueryCall, frozen=True, tag="query_top"):
@@ -351,11 +351,14 @@ class QueryResult(Message, frozen=True):
     loads: list[str] = []  # as in TotalsResult
     log_ns: int = 0  # as in TotalsResult
     metric_uid: int = 0  # set for one account's totals
-    zone: str = ""  # that of the question, if it has cut the series
+    zone: str = ""  # the query's time zone, if the series was divided by it
     counting: int = 0  # as in TotalsResult, for QueryAccounts
-    joins: int = 0  # for QueryAccounts: differs after each join and separation; 0: no account was ever joined
-    # Set with `by_part` where joins change the answer: by account the ranges in which its events count, and
-    # the total of all rows. Rows of other accounts than that of the question have their `account_id`.
+    # For QueryAccounts: the version of the joins, which changes with each join and separation. 0: no account
+    # was ever joined.
+    joins: int = 0
+    # Set only with `by_part`, and only if joins change the answer: the ranges of time in which each account's
+    # events count, and the total of all rows. A row of any account but the queried account has its
+    # `account_id`.
     contributions: dict[int, list[tuple[int, int]]] | None = None
     total: Stats | None = None
     sealed_ns: int = 0  # as in TotalsResult

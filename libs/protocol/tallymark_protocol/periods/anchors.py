@@ -13,7 +13,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
 
 _EPOCH: Final = dt.date(1970, 1, 1)
 
-# A period's remainder that is shorter than this gets no allowance of its own.
+# If a period's remainder is shorter than this, the remainder gets no allowance of its own.
 REMAINDER_NS: Final = 3 * DAY_NS
 
 

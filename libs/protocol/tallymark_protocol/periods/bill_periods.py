@@ -22,7 +22,8 @@ from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
 FIRST_MONTH: Final = 1970 * 12
 LAST_MONTH: Final = 2261 * 12 + 10
 _FIRST_DAY: Final = dt.date(1970, 1, 1)
-ZONE_AHEAD_MAX_NS: Final = 14 * 3_600 * SECOND_NS  # a month begins at most so much earlier than in UTC
+# A month begins at most this much earlier in any time zone than in UTC.
+ZONE_AHEAD_MAX_NS: Final = 14 * 3_600 * SECOND_NS
 _CALENDAR: Final[Base] = partial(month_of, zone=UTC)
 
 

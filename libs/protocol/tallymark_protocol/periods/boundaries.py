@@ -165,8 +165,8 @@ def _day_period(seconds: int, zone: ZoneTable) -> Period:
     return _period(_day_start_s(day, zone), _day_start_s(day + 1, zone))
 
 
-# Recent months, which all accounts ask for. The key has the zone's `id`, the cycle day and a UTC day.
-# A value holds its zone, so that no other zone can get that `id`.
+# A cache of the recent months, which all accounts ask for. The key is the zone's `id`, the cycle day and a
+# UTC day. Each value keeps a reference to its zone, so that Python can't reuse the `id` for another zone.
 _recent_months: Final[dict[tuple[int, int, int], tuple[Period, ZoneTable]]] = {}
 _RECENT_MONTHS_MAX: Final = 256
 

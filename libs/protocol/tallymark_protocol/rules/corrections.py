@@ -156,10 +156,12 @@ def amended_properties(
 ) -> dict[str, str]:
     """Return the properties that replace an event's properties.
 
-    By the rates of the event's `draw`, a new `model` brings a new `priced_as`, unless the amendment has one.
+    If the amendment changes `model`, `priced_as` changes to a variant of the new model that has a rate in
+    `draw`. An amendment that sets `priced_as` itself overrides this.
 
     Raises:
-        InvalidRequestError: the new model has no rate, so the event would cost a guess, or keep its price.
+        InvalidRequestError: the new model has no rate, so the event would get a guessed price or keep its old
+            price.
     """
     model = amendment.properties.get(MODEL)
     if draw and draw.else_by == MODEL and properties.get(PRICED_AS) != REPORTED:

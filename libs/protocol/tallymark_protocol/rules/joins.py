@@ -174,8 +174,8 @@ class Joins:
     """All joins at one moment.
 
     Attributes:
-        version: differs after each join and separation; 0: no account was ever joined.
-        accounts: the accounts that some term names.
+        version: changes with each join and separation; 0: no account was ever joined.
+        accounts: the accounts that are or were on either side of a join.
     """
 
     def __init__(self, records: Iterable[JoinRecord] = (), version: int = 0) -> None:

@@ -24,12 +24,12 @@ class Leak(msgspec.Struct, frozen=True, kw_only=True):
     feature: str | None = None  # For a setting of a plan's allowance, the allowance's feature.
     line: str  # The line of the definitions file that closes the leak.
     detail: str  # What is given away.
-    # The command that closes the leak, where the line alone doesn't.
+    # The command that closes the leak, if adding the line isn't enough.
     command: str | None = None
 
     @property
     def text(self) -> str:
-        """The leak and its cure in one line."""
+        """The leak and how to close it, in one line."""
         where = f" inside its `features.{self.feature}`" if self.feature else ""
         cure = f"run `{self.command}`" if self.command else f"add `{self.line}`{where}"
         return f"{self.kind} {self.code}: {self.detail}; {cure}"
@@ -72,7 +72,7 @@ def plan_leaks(plan: Plan, features: Iterable[Feature]) -> Iterator[Leak]:
 
 
 def version_leaks(earlier: Plan, current: Plan, features: Collection[Feature]) -> Iterator[Leak]:
-    """Yield the leaks that a plan has closed, and that the subscribers of an earlier version still have."""
+    """Yield the leaks that a plan's current version has closed, and that an earlier version still has."""
     still_open = list(plan_leaks(current, features))
     for leak in plan_leaks(earlier, features):
         if leak not in still_open and not _is_chosen(leak, current):
@@ -93,7 +93,7 @@ def _is_chosen(leak: Leak, plan: Plan) -> bool:
 def missing_senders(
     features: Iterable[Feature], plans: Iterable[Plan], sent_metrics: Collection[str]
 ) -> Iterator[Leak]:
-    """Yield the features whose overage a plan at Stripe allows, and no sender reports."""
+    """Yield a leak for each feature whose overage a plan at Stripe allows, but no sender reports."""
     sold = {
         code
         for plan in plans

@@ -1,4 +1,7 @@
-"""A rate that a model call needs and a feature lacks: its cure, and the metric of such usage. Pure."""
+"""Describes a rate that a model call needs and a feature lacks. Pure.
+
+It also has the advice for adding the rate, and the metric that counts usage without a rate.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from tallymark_protocol.rules.model_calls import (
 )
 
 CALLS: Final = "calls"  # the kind for a model or a tier that has no rates at all
-UNMEASURED: Final = "unmeasured_inputs"  # the kind of the images and files that an estimate lacks
+UNMEASURED: Final = "unmeasured_inputs"  # the kind for images and files that an estimate leaves out
 USUAL_PROVIDER: Final = "(usual)"
 
 
@@ -36,8 +39,8 @@ class MissingRate(NamedTuple):
     kind: str
     model: str
     tier: str = ""
-    billed_as: str = ""  # the variant or the kind whose rate it has got instead; "": it was free
-    provider: str = ""  # whose prices `tallymark rates` would add; "": the command can't add the rate
+    billed_as: str = ""  # the variant or the kind whose rate was used instead; "": the usage was free
+    provider: str = ""  # the provider whose prices `tallymark rates` would add; "": it can't add the rate
 
     @classmethod
     def of_group(cls, group: Mapping[str, object]) -> MissingRate:
@@ -50,7 +53,7 @@ class MissingRate(NamedTuple):
         return variant_name(self.model, self.tier)
 
     def cure(self, feature: Feature) -> str | None:
-        """Return what to do so that later calls have the rate; None if they have it."""
+        """Return advice on how to add the rate; None if the feature already has the rate."""
         kinds = (INPUT, OUTPUT, CACHE_READ, CACHE_WRITE) if self.kind == CALLS else (self.kind,)
         draws = draws_by_kind(feature, kinds).values()
         priced_as = self.model if self.kind in FEE_KINDS else self.variant

@@ -1,8 +1,8 @@
 """The kinds of usage of language models, the metrics that count them, and the names of their rates (ADR 54).
 
-Pure. A metric counts a **kind** of usage if its code is the kind, or the feature's code, `_` and the kind. A
-rate may depend on the property `priced_as`, which names a **variant**: the model, then any tier of service,
-then any threshold of long input, as in `gpt-5.4 priority >272000`.
+Pure. A metric counts a **kind** of usage if its code is `KIND` or `FEATURE_KIND`, such as `input_tokens` or
+`ai_input_tokens`. A rate may depend on the property `priced_as`, which names a **variant**: the model, then
+any tier of service, then any threshold of long input, as in `gpt-5.4 priority >272000`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ WEB_SEARCHES: Final = "web_searches"
 FILE_SEARCHES: Final = "file_searches"
 KINDS: Final = (INPUT, OUTPUT, CACHE_READ, CACHE_WRITE, LONG_CACHE_WRITE, WEB_SEARCHES, FILE_SEARCHES)
 
-# A feature has metrics for these kinds only if one of its models has a price of its own for them.
+# A feature has a metric for one of these kinds only if one of its models has a separate price for it.
 PREVIEW_SEARCHES: Final = "preview_searches"  # by OpenAI's tool `web_search_preview`
 AUDIO_INPUT: Final = "audio_input_tokens"
 IMAGE_INPUT: Final = "image_input_tokens"
@@ -45,7 +45,8 @@ REASONING: Final = "reasoning_tokens"
 CITATION: Final = "citation_tokens"
 REQUEST_FEES: Final = "request_fees"  # 1 for each call
 
-# As what a kind counts where it has no rate. That kind may in turn count as an earlier one.
+# The fallback for each kind that has no rate. A fallback may have a fallback itself: `LONG_CACHE_WRITE`
+# counts as `CACHE_WRITE`, which counts as `INPUT`.
 COUNTS_AS: Final = {
     CACHE_READ: INPUT,
     CACHE_WRITE: INPUT,
@@ -65,13 +66,14 @@ COUNTS_AS: Final = {
 ALL_KINDS: Final = tuple(dict.fromkeys((*KINDS, *COUNTS_AS, REQUEST_FEES)))
 FEE_KINDS: Final = (WEB_SEARCHES, FILE_SEARCHES, PREVIEW_SEARCHES, REQUEST_FEES)  # one rate for each model
 
-REPORTED_COST: Final = "reported_cost"  # the provider's own cost with the markup, in the feature's amounts
-REPORTED: Final = "(reported)"  # the `priced_as` of the other usage of such a call, whose rate is 0
+# The cost that the provider reports, plus the markup, as an amount of the feature.
+REPORTED_COST: Final = "reported_cost"
+REPORTED: Final = "(reported)"  # the `priced_as` of the tokens of a call with a reported cost; its rate is 0
 
 # The last word of a tier, after the service tier and the speed.
 US_ONLY: Final = "us"  # Anthropic's `inference_geo`
 REGIONAL: Final = "regional"  # Vertex's non-global endpoints, and OpenAI's regional hosts
-VERTEX: Final = "vertex"  # all its endpoints, for the models that cost more there than at the Gemini API
+VERTEX: Final = "vertex"  # all of Vertex's endpoints, for models that cost more there than at the Gemini API
 
 _VARIANT: Final = re.compile(r"(?: ([^>]+?))?(?: >([0-9]{1,18}))?")  # behind the model
 
@@ -88,7 +90,7 @@ def variant_of(name: str, model: str) -> ModelVariant | None:
 
 
 def base_kind(kind: str) -> str:
-    """Return the most general kind as which a kind counts, such as `input_tokens` for cached audio."""
+    """Return the last fallback of a kind in `COUNTS_AS`, such as `input_tokens` for cached audio."""
     return base_kind(COUNTS_AS[kind]) if kind in COUNTS_AS else kind
 
 
@@ -98,7 +100,10 @@ def metric_of_kind(feature: str, kind: str) -> str:
 
 
 def draws_by_kind(feature: Feature, kinds: Iterable[str] = KINDS) -> dict[str, Draw]:
-    """Return the draws whose metrics count some kinds. Only those of `KINDS` may lack the feature's code."""
+    """Return by kind the draw whose metric counts that kind.
+
+    A metric's code is `FEATURE_KIND`. For the kinds in `KINDS`, the code may also be the bare kind.
+    """
     by_metric = {draw.metric: draw for draw in feature.draws}
     found = {
         kind: by_metric.get(metric_of_kind(feature.code, kind))
@@ -114,7 +119,7 @@ def draw_of_kind(feature: Feature, kind: str) -> Draw | None:
 
 
 def is_listed(draw: Draw, properties: Mapping[str, str]) -> bool:
-    """Return whether a draw has a rate for exactly a call's model or variant, or doesn't depend on them."""
+    """Return whether a draw lists a call's exact model or variant; True if the draw depends on neither."""
     return draw.by not in {MODEL, PRICED_AS} or properties.get(draw.by or "") in draw.rates
 
 

@@ -17,9 +17,9 @@ from tallymark_protocol.rules.model_calls import (
 
 
 def check_markup(feature: Feature, metrics: Sequence[MetricSchema]) -> None:
-    """Check that a feature with a markup can draw a reported cost, and nothing besides for the same call.
+    """Check that a feature with a markup can draw a reported cost without charging for the tokens too.
 
-    `metrics` are those of its draws. Raises InvalidRequestError.
+    `metrics` are the metrics of the feature's draws. Raises InvalidRequestError.
     """
     if feature.markup is not None and (problem := _markup_problem(feature, metrics)):
         raise InvalidRequestError(
@@ -51,14 +51,15 @@ def _markup_problem(feature: Feature, metrics: Sequence[MetricSchema]) -> str:
 def corrected_variant(properties: Mapping[str, str], model: str, draw: Draw) -> str | None:
     """Return the `priced_as` of an event that is corrected to another model; None if it stays.
 
-    The event keeps as many words of its tier as the new model has, and then the highest threshold that its
-    input is known to pass: `large priority us >272000` may become `small priority >200000`.
+    The new variant keeps as many words of the event's tier as the new model has rates for. It gets the
+    highest threshold that the event's input is known to exceed. For example,
+    `large priority us >272000` may become `small priority >200000`.
     """
     name, former = properties.get(PRICED_AS), properties.get(MODEL)
     if draw.by != PRICED_AS or name is None or name == REPORTED or model == former:
         return None
     old = variant_of(name, former) if former else None
-    if old is None and draw.else_by == MODEL:  # the call was priced as another model than it named
+    if old is None and draw.else_by == MODEL:  # `priced_as` names another model than `model` does
         old = variant_of(name, name.partition(" ")[0])
     if old is None:
         return None

@@ -22,7 +22,10 @@ class RateNames:
         self._values = {value for draw in feature.draws for value in draw.rates}
 
     def label(self, metric: str, value: str | None) -> str:
-        """Return the value, or else `otherwise` or `all`, in parentheses if a value has that name."""
+        """Return a rate's name within its draw: the dimension's value, `otherwise`, or `all` for a flat rate.
+
+        If a dimension has a value `otherwise` or `all`, that word gets parentheses, as in `(all)`.
+        """
         if value is not None:
             return value
         word = "all" if self._draws[metric].by is None else "otherwise"

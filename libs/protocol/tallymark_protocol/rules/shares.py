@@ -47,7 +47,7 @@ def usable_until_ns(
     """Return the instant before which a share is usable.
 
     The account's balance may shrink at a reset, an expiry or a change of plan. When a temporary cap ends,
-    the cap that it has lifted holds again.
+    the cap that it has replaced applies again.
     """
     changes = [made_ns + limits.SHARE_USABLE_SECONDS * SECOND_NS, *(cap.expires_ns for cap in caps)]
     for grant in grants:

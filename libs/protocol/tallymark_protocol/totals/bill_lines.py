@@ -65,12 +65,12 @@ def has_usage(line: UsageLine) -> bool:
 
 
 def is_used(line: FeatureLine) -> bool:
-    """Return whether a bill has a feature's line."""
+    """Return whether a feature's line has usage or paid debt, and therefore appears on a bill."""
     return any(line.included) or any(line.over) or bool(line.debt_paid)
 
 
 def continues(line: PlanLine, earlier: PlanLine, without: Container[str] = ()) -> bool:
-    """Return whether a plan line starts where another ends, and has its quantity and the rest of its key.
+    """Return whether `line` starts where `earlier` ends, with the same quantity and other key fields.
 
     The two are then one line of a bill. `without` is as in `key_of`.
     """
@@ -110,7 +110,7 @@ def joint_flag(one: ReviewFlag, other: ReviewFlag) -> ReviewFlag:
 
 
 def sum_of_paid_credits(parts: Sequence[PaidCreditsResult]) -> PaidCreditsResult:
-    """Return the paid credits of the accounts of several pages."""
+    """Return the sum of the paid credits of several pages of accounts."""
     return PaidCreditsResult(
         max(one.time_ns for one in parts),
         int128.to_bytes(sum(int128.from_bytes(one.outstanding) for one in parts)),

@@ -26,7 +26,7 @@ _ACCOUNTS_PER_STEP: Final = 256
 
 
 def score(order: ChangeOrder, now: Total, before: Total) -> Total:
-    """Return the number by which an account ranks. The highest comes first, and equal ones by name."""
+    """Return the score by which an account ranks. The highest score comes first; names break ties."""
     if order == "total":
         return now
     return now - before if order == "rise" else before - now if order == "fall" else abs(now - before)
@@ -42,7 +42,7 @@ def check_comparable(account_count: int) -> None:
 
 
 def lists_of(question: StoreTotals) -> list[StoreTotals]:
-    """Return the questions that list the accounts of both compared ranges. Raises InvalidRequestError."""
+    """Return two queries that list accounts, one for each compared range. Raises InvalidRequestError."""
     earlier = question.compared and question.compared.period
     if not isinstance(earlier, Period):
         raise InvalidRequestError("a comparison needs the bounds of the earlier range")

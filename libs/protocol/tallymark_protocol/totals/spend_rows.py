@@ -25,7 +25,7 @@ def dimension_of(key: str) -> str | None:
 
 
 def needs_metrics(asked: QuerySpend) -> bool:
-    """Return whether a query tells something about single metrics or their dimensions."""
+    """Return whether a query filters or groups by metric or dimension."""
     return bool(asked.filters or set(asked.group_by) - {ACCOUNT})
 
 
@@ -44,7 +44,7 @@ class SpendSums(NamedTuple):
         return key[0], -self.used.get(key, 0), key
 
     def first(self, keys: set[RowKey], limit: int | None) -> set[RowKey]:
-        """Return the first `limit` of some rows, and in a comparison as many with the largest changes."""
+        """Return the first `limit` keys. A comparison adds the `limit` keys with the largest changes."""
         if limit is None or len(keys) <= limit:
             return keys
         found, (used, compared) = set(heapq.nsmallest(limit, keys, self.order)), self
@@ -54,6 +54,6 @@ class SpendSums(NamedTuple):
         return found
 
     def row(self, key: RowKey, account: str = "") -> SpendInfo:
-        """Return a row as messages have it."""
+        """Return the row of a key as a SpendInfo."""
         compared = b"" if self.compared is None else int128.to_bytes(self.compared.get(key, 0))
         return SpendInfo(int128.to_bytes(self.used.get(key, 0)), *key, account, compared)

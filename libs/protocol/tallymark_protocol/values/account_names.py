@@ -32,13 +32,14 @@ _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 def account_of(text: str) -> int | str:
     """Return the account that a text stands for: a number, or the text itself where that is a name.
 
-    A usual decimal from 2^63 on stays a text: only the registry knows whether the number belongs to a name.
+    A number of 2^63 or more is returned as text, because only the registry knows whether it belongs to a
+    name.
 
     Raises:
         InvalidRequestError: the text is neither a number nor a name.
     """
     if text.isascii() and text >= ":" and text.isprintable() and len(text) <= limits.ACCOUNT_NAME_BYTES_MAX:
-        return text  # most names: no digit and no sign sorts after ":"
+        return text  # the fast path for most names: digits and signs sort before ":"
     if _NUMERAL.fullmatch(text):
         if not text.isdigit() or (text[0] == "0" and text != "0"):
             advice = "" if (usual := account_to_read(text)) == text else f"write {usual}, or add a prefix: "
@@ -55,7 +56,7 @@ def account_of(text: str) -> int | str:
 
 
 def account_to_read(account: int | str) -> int | str:
-    """Return the account of a call that only reads: "42" for "042" or "+42", and any other as it is."""
+    """Return the account for a call that only reads: "042" and "+42" become "42"; others are unchanged."""
     return found[1] if isinstance(account, str) and (found := _PADDED.fullmatch(account)) else account
 
 

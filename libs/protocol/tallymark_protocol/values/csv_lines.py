@@ -1,8 +1,8 @@
 """Writes the lines of every CSV file, so that a spreadsheet runs no customer's text as a formula.
 
 A formula gets an apostrophe wherever a cell may begin. A spreadsheet that splits at semicolons or tabs
-ignores the quotes in the middle of a line, so `a;=3+3` becomes `a;'=3+3`. A formula that has an apostrophe
-gets another, so that two texts never become one.
+ignores the quotes in the middle of a line, so `a;=3+3` becomes `a;'=3+3`. A formula that already has an
+apostrophe gets a second apostrophe, so that different texts stay different.
 
 The screens' `field` follows the same rule in the browser.
 """
@@ -13,7 +13,8 @@ import re
 from collections.abc import Container, Sequence
 from typing import Final
 
-_FORMULA: Final = r"""[' "]*[=+\-@＝＋－＠]"""  # East Asian spreadsheets run the wide signs
+# East Asian spreadsheets also treat the full-width signs as the start of a formula.
+_FORMULA: Final = r"""[' "]*[=+\-@＝＋－＠]"""
 _GUARDED: Final = re.compile(rf"^(?='*[\t\r]|{_FORMULA})|(?<=[;\t\r\n])(?={_FORMULA})")
 _GUARD: Final = re.compile(rf"(?:{_GUARDED.pattern})'")
 _QUOTED: Final = re.compile(r'[",;\t\r\n]')

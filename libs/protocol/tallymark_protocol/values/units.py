@@ -32,7 +32,7 @@ def amount_in_words(amount: int, decimals: int | None, unit: str = "") -> str:
 
 
 def exact_amount_in_words(amount: int, decimals: int | None, unit: str = "") -> str:
-    """Return a stored amount with all its digits, in the unit of that name."""
+    """Return a stored amount for people, with all its digits and the unit's name or symbol."""
     number = in_units(abs(amount), decimals or 0)
     sign = "-" if amount < 0 else ""
     if unit not in _CURRENCIES:

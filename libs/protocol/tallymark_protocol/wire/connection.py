@@ -133,7 +133,7 @@ def _actions(role: Role, state: State) -> bytes:
     peer = _SERVER if role is _CLIENT else _CLIENT
     allowed = set(_MAY_SEND.get((peer, state), _NOTHING))
     if role is _SERVER and state is State.DRAINING:
-        allowed |= _REQUESTS | _ONE_WAY  # such frames crossed the server's GOAWAY
+        allowed |= _REQUESTS | _ONE_WAY  # the client sent such frames before it got the GOAWAY
     if role is _CLIENT and state is State.GREETING:
         allowed |= {FrameType.WELCOME, FrameType.ERROR}
     established = state in (State.OPEN, State.DRAINING)
@@ -197,12 +197,12 @@ class Connection:
         role: this side.
         state: the connection's state.
         hello: on a server, the client's introduction; None before it comes.
-        welcome: the server's answer, with the version and the features that both sides have; None before.
+        welcome: the server's answer, with the version and the features that both sides have; None until then.
         refusal: the error that closed the connection, sent or received.
         buffer: the bytes of the one frame that is incomplete; begins with its header.
         output: the connection's own answers that `data_to_send` has not returned yet.
-        strange: on a server, what a client sent that began with something else than HELLO: it may speak
-            another protocol.
+        strange: on a server, the client's first bytes if they aren't a HELLO. The client may speak another
+            protocol.
         is_relayed: on a server, whether RELAYED came before HELLO: the client has come through the HTTP port.
     """
 
@@ -232,8 +232,8 @@ class Connection:
         self.strange = b""
         self.is_relayed = False
         self.buffer = bytearray()
-        self._needed = HEADER_BYTES  # size of _buffer at which its frame may be complete
-        self._skipped_bytes = 0  # of a skipped frame, that have yet to arrive
+        self._needed = HEADER_BYTES  # the size of `buffer` at which its frame may be complete
+        self._skipped_bytes = 0  # the bytes of a skipped frame that have yet to arrive
         self.output: list[bytes] = []
         self._limits = _HANDSHAKE_LIMITS
         self._actions = _ACTIONS[role, State.START]
@@ -289,7 +289,7 @@ class Connection:
         while end - position >= HEADER_BYTES:
             length, kind, flags, reserved, request_id, timeout_ms = unpack(data, position)
             action = actions[kind]
-            # The header alone decides, so that a bad frame is refused before its body has come.
+            # The header alone is checked, so that a bad frame is refused before its body arrives.
             if length > sizes[kind] or reserved or not action:
                 if self.state is State.START and not self.is_relayed:
                     self.strange = data
@@ -351,7 +351,8 @@ class Connection:
     def _bad_header(self, length: int, kind: int, reserved: int) -> RemoteProtocolError:
         name = type_name(kind)
         if self.role is _CLIENT and self.state is State.GREETING:
-            # Users mix up ports. `length` holds the first bytes.
+            # The user has probably given the wrong port. `length` holds the first bytes of the server's
+            # answer.
             answer = "in HTTP" if length == _HTTP_LENGTH else "in another protocol"
             advice = "give the address of Tallymark's gateway, or a URL with http:// or https://"
             return self._poison(f"the server answers {answer}; {advice}")
@@ -367,7 +368,7 @@ class Connection:
         return "server" if self.role is _CLIENT else "client"
 
     def _take(self, action: int, frame: Frame) -> bool:
-        """Handle a frame of the connection itself; return whether the caller gets the frame as well."""
+        """Handle a control frame, such as PING. Return whether the caller gets the frame as well."""
         if action == _PING:
             self.output.append(HEADER.pack(0, FrameType.PONG, 0, 0, frame.request_id, 0))
             return False

@@ -43,8 +43,8 @@ class Frame(NamedTuple):
     body: bytes
 
 
-# The largest size of a frame's body, by type. Types of later versions get the limit of requests: their bodies
-# are read over, not kept.
+# The largest size of a frame's body, by type. The types of later versions get the limit for requests; their
+# bodies are skipped.
 BODY_BYTES_MAX: Final[tuple[int, ...]] = tuple(
     {
         FrameType.HELLO: limits.HANDSHAKE_BYTES_MAX,
