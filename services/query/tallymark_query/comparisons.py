@@ -1,4 +1,4 @@
-"""Executes a `QueryTop` that compares two ranges: ranks the stores' best accounts and the joined ones."""
+"""Executes a `QueryTop` that compares two ranges: ranks the stores' best accounts and joined accounts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ async def compare(
 ) -> tuple[list[Row], ComparedCounts | None, list[TotalsResult]]:
     """Return the rows of the best accounts, their counts, and the stores' answers.
 
-    `questions` ask each partition for a comparison. The counts are None if a store knows no comparisons.
+    `questions` ask each partition for a comparison. The counts are None if a store's release doesn't support
+    comparisons.
 
     Raises:
         InvalidRequestError: too many accounts have usage.

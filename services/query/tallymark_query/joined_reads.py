@@ -267,7 +267,7 @@ class JoinedReads:
     # ------------------------------------------------------------ all accounts
 
     def changed(self, question: StoreTotals) -> dict[int, list[int]]:
-        """Return by partition the accounts whose totals in a question joins change, in order."""
+        """Return by partition, in order, the accounts whose totals in `question` are changed by joins."""
         found: dict[int, list[int]] = {}
         for account in self._joins.changed(self._record.uid, question.buckets):
             found.setdefault(partition_of(account, self._partition_count), []).append(account)
@@ -276,7 +276,10 @@ class JoinedReads:
     async def listed(
         self, question: StoreTotals, accounts: Sequence[int]
     ) -> tuple[list[Row], list[TotalsResult]]:
-        """Return some accounts' rows with events, each with its account, and the answers without rows."""
+        """Return the rows with usage of some accounts, each with its account, and the stores' answers.
+
+        The answers' own rows are removed.
+        """
 
         async def one(account: int) -> tuple[list[Row], list[TotalsResult]]:
             found = await self.account(question, account)
@@ -295,7 +298,7 @@ class JoinedReads:
 
         rows: list[Row] = []
         answers: list[TotalsResult] = []
-        # The sets of an account take much memory while they are united.
+        # The union of an account's sets takes much memory, so such accounts are read one at a time.
         step = 1 if self._aggregation.counts_distinct else _AT_ONCE
         for first in range(0, len(accounts), step):
             for own_rows, own_answers in await asyncio.gather(*map(one, accounts[first : first + step])):
@@ -319,14 +322,14 @@ class JoinedReads:
     async def sums(
         self, questions: list[StoreTotals], summed: plan.SummedRows
     ) -> tuple[list[StoreTotals], list[TotalsResult]]:
-        """Add the accounts that joins change to a sum.
+        """Add the totals of the accounts that joins change to `summed`.
 
-        Return the questions for all other accounts, and the stores' answers.
+        Return the questions that ask for all other accounts, and the stores' answers so far.
         """
         first = questions[0]
         counts_accounts = len(first.buckets) == 1 and not first.group_by
         if self._aggregation.subtracts and not counts_accounts:
-            return questions, []  # no join changes such a sum
+            return questions, []  # a join only moves usage between accounts, so this sum stays the same
         changed = self.changed(first)
         rows, answers = await self.listed(first, [one for own in changed.values() for one in own])
         parts = [as_sum(row, self._aggregation, counts_accounts=counts_accounts) for row in rows]
@@ -336,7 +339,7 @@ class JoinedReads:
         ], answers
 
     async def page(self, question: StoreTotals) -> list[TotalsResult]:
-        """Return a page of a partition's accounts, and the further answers of stores.
+        """Return a page of a partition's accounts, followed by the other answers that were read for it.
 
         The page is empty only after the last account.
         """

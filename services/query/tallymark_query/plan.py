@@ -192,15 +192,16 @@ async def merge_sums(
 
     Args:
         asked: the question to a partition.
-        period: the bounds that it covers.
+        period: the bounds that the question covers.
         record: the metric.
         found: the rows of all answers.
-        answers: of all partitions; their rows aren't looked at.
+        answers: the answers of all partitions; their rows are ignored.
     """
     if not found and len(asked.buckets) == 1 and not asked.group_by:
         is_set = record.schema.aggregation.counts_distinct
         found[0, ()] = Row(Stats(unique=0 if is_set else None), accounts=0)
-    rows = [row for _, row in await ordered(list(found.items()))]  # no two keys are equal
+    # The keys are distinct, so the sort never compares rows.
+    rows = [row for _, row in await ordered(list(found.items()))]
     return merged(rows, asked.buckets, period, record, answers)
 
 
@@ -211,7 +212,7 @@ def merged(
     record: MetricRecord,
     answers: Sequence[TotalsResult],
 ) -> QueryResult:
-    """Return the caller's answer with some rows, as of the answers of all partitions."""
+    """Return the result for the caller: `rows`, with the offsets, lags and loads of all `answers`."""
     return QueryResult(
         rows=rows,
         start_ns=period.start_ns,

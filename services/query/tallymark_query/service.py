@@ -126,7 +126,7 @@ class QueryService(HandlerBase):
         self._bills = BillCalls(around, config.partition_count, self._metric)
         readers = (kind(around, config.partition_count, self._metric) for kind in (SpendCalls, BalanceCalls))
         self._handlers = Handlers(self, self._bills, *readers)
-        self._passed_on = 0  # questions under way without a task
+        self._passed_on = 0  # the number of queries in progress that were passed on without a task
 
     async def start(self) -> None:
         """Learn the cluster's state, then listen."""
@@ -323,7 +323,7 @@ class QueryService(HandlerBase):
 
     @handles
     async def _realtime_of_each(self, call: QueryRealtimeEach) -> QueryResults:
-        """Return the running totals that a leader has at hand. It is asked once."""
+        """Return the running totals that a leader can give at once. The call to the leader isn't retried."""
         record, joined = await self._metric(call.metric_code), self._joins.joins.accounts
         partition = partition_of_all(call.account_ids, self.partition_count)
         asked = StoreRealtimeEach(partition, call.metric_code, call.account_ids)

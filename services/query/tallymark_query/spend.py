@@ -1,4 +1,4 @@
-"""Answers queries of spend: asks the leaders, with the joins of their accounts, and adds up their rows."""
+"""Answers queries of spend: sends each leader the joins of its accounts, and adds up the leaders' rows."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query.bills.dependencies import Surroundings
 from tallymark_runtime.server.handlers import Origin, handles
 
-_BILLED_MONTHS_MAX: Final = 12  # of all accounts, as in a list of bills
+_BILLED_MONTHS_MAX: Final = 12  # in a query of all accounts' bills, as in a list of bills
 _PARTS_MAX: Final = 1 << 20
 _ROWS_PER_STEP: Final = 200
 
 
 class SpendCalls:
-    """Answers `QuerySpend`. `metric` returns a metric with its units."""
+    """Answers `QuerySpend`. The function `metric` returns a metric's record, including its units."""
 
     def __init__(
         self, around: Surroundings, partition_count: int, metric: Callable[[str], Awaitable[MetricRecord]]
@@ -50,7 +50,8 @@ class SpendCalls:
                 await self._metric(code(call.feature)) for code in (grants_metric, overage_metric)
             ]
         except NotFoundError:
-            await self._ask(replace(question, wants_payers=True))  # a store tells what the feature lacks
+            # The store's error is more precise: it says what the feature lacks.
+            await self._ask(replace(question, wants_payers=True))
             raise
         questions = await self._questions(question, overage.uid)
         answers = await asyncio.gather(*map(self._ask, questions))
@@ -82,12 +83,13 @@ class SpendCalls:
         return found
 
     async def _questions(self, question: StoreSpend, uid: int) -> list[StoreSpend]:
-        """Return a question for each partition with accounts of the query. `uid` is the overage's."""
+        """Return a question for each partition with accounts of the query. `uid` is the overage metric's."""
         joins, call = self._around.joins.joins, question.asked
         account = call.account_id
         if account is None:
             wanted: dict[int, list[int]] = {partition: [] for partition in range(self._count)}
-            # Joins change no sum of all accounts in a calendar range.
+            # Joins only move spend between accounts, so they don't affect the sum of all accounts in a
+            # calendar range.
             depends_on_payers = call.is_billed or ACCOUNT in call.group_by or call.parts > 1
             concerned = sorted(joins.accounts) if depends_on_payers else []
         else:
@@ -112,7 +114,7 @@ class SpendCalls:
 
 
 def _add_up(answers: Iterable[SpendResult], names: dict[int, str]) -> Generator[None, None, SpendSums]:
-    """Return the sums of the partitions' rows, and add their accounts to `names`."""
+    """Return the sums of the partitions' rows, and add the names of their accounts to `names`."""
     used, compared = defaultdict[RowKey, int](int), defaultdict[RowKey, int](int)
     for number, row in enumerate(row for answer in answers for row in answer.rows):
         key = row.period, row.account_id, row.group

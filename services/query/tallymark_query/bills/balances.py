@@ -1,4 +1,4 @@
-"""Handles a query node's calls about balances. A balance belongs to one account, even if joined."""
+"""Handles a query node's calls about balances. Joined accounts keep separate balances."""
 
 from __future__ import annotations
 
@@ -26,13 +26,16 @@ from tallymark_query.bills.cursors import next_cursor, position_of
 from tallymark_query.bills.dependencies import Surroundings
 from tallymark_runtime.server.handlers import Origin, handles
 
-_PAGE_S: Final = 1.0  # a soft limit; the caller asks again for the remaining accounts
+_PAGE_S: Final = 1.0  # after this time a page reads no further; the caller asks again for the rest
 
 Labelled = TypeVar("Labelled", BalanceEntryRow, BalanceSourceRow)
 
 
 class BalanceCalls:
-    """Asks the stores, and adds decimals and the names of plans. `metric` returns a metric with its units."""
+    """Reads balances from the stores, and adds the decimals and the names of plans.
+
+    The argument `metric` is a function that returns a metric's record, including its units.
+    """
 
     def __init__(
         self, around: Surroundings, partition_count: int, metric: Callable[[str], Awaitable[MetricRecord]]

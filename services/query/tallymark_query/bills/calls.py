@@ -38,7 +38,7 @@ from tallymark_runtime.server.handlers import Origin, handles
 
 
 class BillCalls:
-    """Answers each `BillsCall`. `metric` returns a metric with its units."""
+    """Answers each `BillsCall`. The function `metric` returns a metric's record, including its units."""
 
     def __init__(
         self, around: Surroundings, partition_count: int, metric: Callable[[str], Awaitable[MetricRecord]]
@@ -80,12 +80,13 @@ class BillCalls:
             damage = ""
             for partition in range(self._count) if call.partition < 0 else [call.partition]:
                 damage = await self._reviews.of_partition(partition, call.operation) or damage
-        # An operation goes on without such accounts. Other callers rely on all adjustments being made.
+        # An operation skips the accounts that need a damaged file. Other callers get an error, because they
+        # rely on all adjustments being made.
         if damage and not call.operation:
             raise UnavailableError(damage, code=ErrorCode.PARTITION_DAMAGED, retriable=False)
 
     async def bills(self, call: QueryBills, permissions: Permissions) -> BillsPage:
-        """Return the bills of an account, or a page."""
+        """Return the bills of one account, or a page of all accounts' bills."""
         if len(set(call.group_by)) < len(call.group_by):
             raise InvalidRequestError("a dimension is given twice")
         joins = self._around.joins.joins

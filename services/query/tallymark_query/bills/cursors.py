@@ -9,8 +9,8 @@ from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.rules.joins import Joins
 from tallymark_runtime.cluster.late_changes import changed
 
-# The number of partitions, the version of the joins, the partition, and the account after which its page
-# begins.
+# A cursor has four numbers: the number of partitions, the version of the joins, the page's partition, and the
+# account after which the page begins.
 _CURSOR: Final = re.compile(r"(\d{1,6})\.(\d{1,19})\.(\d{1,6})\.(-1|\d{1,20})")
 
 

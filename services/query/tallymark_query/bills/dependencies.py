@@ -22,13 +22,13 @@ _PAUSE_S: Final = 0.02
 
 
 class Surroundings:
-    """The cluster around a query node's bills.
+    """The parts of the cluster that a query node needs to make bills.
 
-    Methods raise UnavailableError where the coordinator can't be reached.
+    Methods raise UnavailableError if the coordinator can't be reached.
 
     Attributes:
         asking: asks the stores.
-        clock: tells the present.
+        clock: the time.
         joins: follows the joins.
     """
 
@@ -46,8 +46,8 @@ class Surroundings:
         self._coordinator = coordinator
         self._metrics = metrics
         self._operations = OperationCatalog(coordinator, lambda: None)
-        self._is_following = False  # a node that makes no bills follows no operations
-        self._plans: PlanCatalog | None = None  # likewise
+        self._is_following = False  # the operations are followed only once a bill needs them
+        self._plans: PlanCatalog | None = None  # created when a plan's name is first needed
 
     async def close(self) -> None:
         """Stop following the operations and the plans."""

@@ -222,7 +222,10 @@ def _of_feature(
 def _debt_difference(
     name: str, lines: tuple[FeatureLine | None, FeatureLine | None], earlier: Sequence[AdjustmentLine]
 ) -> int | None:
-    """Return the due difference of a field about debt; None if there is none, or a line lacks the field."""
+    """Return how much of a debt field's change isn't adjusted yet.
+
+    Return None if the result is 0, or if either line was made without the field.
+    """
     closed, present = (0 if line is None else getattr(line, name) for line in lines)
     if closed is None or present is None:
         return None

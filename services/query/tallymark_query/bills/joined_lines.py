@@ -57,12 +57,12 @@ class Others(NamedTuple):
 
 
 class JoinedLines:
-    """Reads lines by one state of the joins. Methods raise as `JoinedReads` does.
+    """Reads a bill's lines under one state of the joins. Methods raise as `JoinedReads` does.
 
     Args:
         asking: asks the stores.
         partition_count: of the cluster.
-        joins: the state.
+        joins: the state of the joins.
         records: the metrics of the lines, by uid.
         consistency: of all reads.
     """
@@ -84,9 +84,9 @@ class JoinedLines:
     # ------------------------------------------------------------ usage
 
     async def usage(self, account: int, line: UsageLine, keys: Sequence[str], view: View) -> UsageLine:
-        """Return a line with the events that count for an account.
+        """Return a line that has the events of all accounts that count for `account`.
 
-        It has no groups where these can't be read.
+        The line has no groups if the groups can't be read.
         """
         record = self._records[line.uid]
         if (
@@ -96,7 +96,7 @@ class JoinedLines:
             return line
         question = msgspec.structs.replace(self._question(account, line), group_by=list(keys))
         groups = None
-        # One answer has the groups and their total.
+        # A single read returns both the groups and their total.
         if keys and not record.schema.aggregation.counts_distinct:
             try:
                 found = await self._read(account, msgspec.structs.replace(question, by_part=True), record)
@@ -221,7 +221,10 @@ class JoinedLines:
     def feature(
         self, bill: BillInfo, line: FeatureLine, others: Sequence[tuple[BillInfo, FeatureLine]]
     ) -> FeatureLine:
-        """Return a feature's line with the months that count for a bill's account at their last instants."""
+        """Return a feature's line as the sum of the months for which the bill's account pays.
+
+        A month belongs as a whole to the account that pays for it at the month's last instant.
+        """
         own = (
             [(bill, line)]
             if self._joins.payer(bill.account_id, line.uid, line.end_ns - 1) == bill.account_id

@@ -38,7 +38,7 @@ _PAGE_ACCOUNTS: Final = 2_000
 
 
 class Closing:
-    """Makes the steps. Methods raise TallymarkError."""
+    """Runs the steps of a closing. Methods raise TallymarkError."""
 
     def __init__(self, around: Surroundings, reader: BillReader) -> None:
         self._around = around
@@ -85,7 +85,8 @@ class Closing:
         page = await self._reader.read(partition, read, joins)
         if account is not None and (await self._around.busy_since(revision, joins, call.operation))(account):
             raise UnavailableError("an operation is changing an account that is joined into this one")
-        # An empty bill is stored where nothing else would say that it is closed, or whose lines it had.
+        # An empty bill is stored only if nothing else would record that it is closed (a closing of one
+        # account), or whose lines it had (a joined account), or if it has balance histories.
         bills = []
         for bill in (one for one in page.bills if one.state == "ended"):
             if account is not None or bill.account_id in joins.accounts or not is_empty(bill):

@@ -1,7 +1,8 @@
-"""Computes by how much the plan lines of a bill differ from those that it has with its adjustments. Pure.
+"""Computes how a bill's present plan lines differ from its closed plan lines plus adjustments. Pure.
 
-Differences are plan lines, too, so that a caller prices them as it prices a bill. A line that no longer holds
-is reversed as a whole, and the lines in its place are added: a price need not be linear in the quantity.
+Differences are plan lines too, so that a caller prices them as it prices a bill. A changed line is reversed
+as a whole, and the new lines are added, because a price need not be linear in the quantity. If 5 seats were
+billed and 7 are right, the difference is a line with -5 seats and a line with 7.
 
 Lines are matched by their keys. A reversal has the descriptions of the line that was billed.
 """
@@ -34,7 +35,7 @@ _Key = tuple[Any, ...]
 
 
 class _Term(NamedTuple):
-    """A plan line in a sum."""
+    """A plan line with the sign by which it enters a sum."""
 
     key: _Key
     line: PlanLine
@@ -44,7 +45,7 @@ class _Term(NamedTuple):
 class _Sum(NamedTuple):
     """The usage of a feature in the plan lines of one key."""
 
-    line: PlanLine  # the first of them
+    line: PlanLine  # the first plan line with that key
     figures: list[int]  # included, over, and the overage under a hard limit
 
 
@@ -84,13 +85,13 @@ def quantity_adjustment(bill: BillInfo) -> AdjustmentLine | None:
 def feature_differences(
     bill: BillInfo, uid: int, period: tuple[int, int], earlier: Sequence[AdjustmentLine], *, was_used: bool
 ) -> list[PlanLine]:
-    """Return how the plan lines' parts of a feature's line differ; nothing if the closed bill has none.
+    """Return the differences in a feature's usage by plan line; none if the closed bill lacks that split.
 
     Args:
-        bill: with its present lines.
+        bill: the closed bill, with its present lines.
         uid: of the feature's line.
-        period: of that line.
-        earlier: its adjustments.
+        period: of the feature's line.
+        earlier: the earlier adjustments of the feature's line.
         was_used: whether the bill's line has usage.
     """
     if bill.present is None or bill.present.plans is None:
@@ -108,8 +109,8 @@ def feature_differences(
 def divided(parts: list[AdjustmentLine]) -> list[AdjustmentLine]:
     """Divide the plan lines among the parts into which a sender has split a feature's adjustment.
 
-    Each part arrives with all the plan lines. The later parts get their overage from the latest lines, and
-    the first part keeps the rest.
+    Each part arrives with all the plan lines. Each part after the first takes its overage from the plan
+    lines, starting with the last line. The first part keeps the rest.
     """
     if len(parts) < 2 or not parts[0].plans:
         return parts
@@ -141,7 +142,7 @@ def _terms(
 ) -> list[_Term]:
     """Return the terms of the present lines minus the closed lines minus the lines of earlier adjustments.
 
-    If one of the lines was stored without a key field, no key has that field.
+    If any line was stored without a key field, all keys leave that field out.
     """
     if missing := missing_key_fields((*present, *closed, *adjusted)):
         present = _merged(present, missing)
@@ -153,7 +154,7 @@ def _terms(
 
 
 def _merged(lines: Iterable[PlanLine], without: Container[str]) -> list[PlanLine]:
-    """Return lines as a release without some key fields made them: not cut where only those fields change."""
+    """Merge consecutive lines that differ only in the key fields `without`, as an older release made them."""
     found: list[PlanLine] = []
     for line in lines:
         at = next((at for at, earlier in enumerate(found) if continues(line, earlier, without)), None)
@@ -187,7 +188,7 @@ def _lines(sums: Iterable[_Sum], uid: int, period: tuple[int, int]) -> list[Plan
 
 
 def _difference(line: PlanLine, quantity: int, features: list[FeatureLine] | None) -> PlanLine:
-    """Return a line of an adjustment. It is stored, so it has no account's name."""
+    """Return a line of an adjustment. It lacks the account's name, because stored lines have no names."""
     return replace(line, quantity=quantity, features=features, account="")
 
 

@@ -100,7 +100,7 @@ class BillReader:
 
 
 class _Completion:
-    """Adds to the bills of one answer what their store can't know."""
+    """Completes the bills of one store's answer with data that the store lacks, such as joined accounts."""
 
     def __init__(self, read: BillsRead, stored: StoredBills, joins: Joins, lines: JoinedLines) -> None:
         self._read = read
@@ -216,12 +216,12 @@ class _Completion:
         return Lines(usage, [self._lines.feature(bill, line, months) for line in own.features], plans)
 
     async def _with_sealed_corrections(self, bill: BillInfo, present: Lines) -> BillInfo:
-        """Return a bill whose present lines have the corrections that a grace time has kept out of the cells.
+        """Return a bill whose present lines include the corrections of sealed periods, which cells lack.
 
-        That concerns joined lines, and lines that span sealed periods.
+        Only joined lines, and lines that span sealed periods, need this.
 
-        The bill loses the lines that can't be compared. It `is_changing` if one of these has to be compared
-        later.
+        A line that can't be compared is left out of the bill. If such a line has to be compared later, the
+        bill has `is_changing`.
         """
         usage, is_pending, is_closed = [], False, bill.state == "closed"
         for line in present.usage:
@@ -235,15 +235,16 @@ class _Completion:
             try:
                 stats = await self._lines.unsealed(bill.account_id, line)
             except InvalidRequestError:
-                # Without its raw events, no correction has changed the line since its last review.
+                # The line's raw events are gone, so no correction can have changed it since its last review.
                 continue
             if total_of(source, stats) == total_of(source, line.stats):
                 usage.append(line)
             elif is_closed or line.is_sealed:
                 usage.append(msgspec.structs.replace(line, stats=stats, groups=None))
-            else:  # events may have come between the two reads
+            else:  # events may have arrived between the two reads
                 is_pending = True
-        # A closed line without a present line stays: it shows that a deleted metric's usage was billed.
+        # A closed line stays even if it has no present line: it shows that a deleted metric's usage was
+        # billed.
         omitted = {(line.uid, line.start_ns) for line in present.usage}
         omitted -= {(line.uid, line.start_ns) for line in usage}
         shown = [

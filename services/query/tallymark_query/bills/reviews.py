@@ -64,8 +64,8 @@ _READ_S: Final = 30.0  # for each page of a review that no caller's time bounds
 class Reviews:
     """Reviews accounts. Methods raise TallymarkError.
 
-    An account that needs a damaged file keeps its review flag. Methods then return that error's message, and
-    otherwise "".
+    If an account's review needs a damaged file, the account keeps its review flag, and the method returns the
+    error's message. Otherwise methods return "".
     """
 
     def __init__(self, around: Surroundings, reader: BillReader) -> None:
@@ -78,7 +78,7 @@ class Reviews:
         await stop_tasks(*self._running.values())
 
     async def of_accounts(self, accounts: Iterable[int], operation: str = "") -> str:
-        """Make the adjustments of some accounts, and of those that are joined into them."""
+        """Make the adjustments of some accounts, and of the accounts that are joined into them."""
         joins = await self._around.final_joins()
         by_partition: dict[int, list[int]] = {}
         for account in sorted({one for payer in accounts for one in (payer, *joins.joined_into(payer))}):
@@ -93,10 +93,11 @@ class Reviews:
     async def of_partition(self, partition: int, operation: str = "") -> str:
         """Make the adjustments that a partition's review flags call for.
 
-        The work goes on if the caller gives up.
+        The review continues even if the caller is cancelled.
         """
         key = partition, operation
-        # A review that runs has begun before this call, and may have passed a later review flag.
+        # A review that is already running may have missed a flag that was set after it began. Wait for that
+        # review, and then for a second review.
         for is_last in (key not in self._running, True):
             if key not in self._running:
                 task = asyncio.get_running_loop().create_task(
@@ -133,16 +134,16 @@ class Reviews:
 
 
 class _Review:
-    """The review of the review flags that one answer of a store has.
+    """Reviews the flagged accounts that one answer of a store lists.
 
     Args:
         around: the cluster.
         reader: of bills.
         operation: as in `BillsReview`.
-        seconds: for each step; None: the time of the present call.
+        seconds: the timeout of each step; None: the deadline of the present call applies.
 
     Attributes:
-        damage: why an account's review needs a damaged file, or "".
+        damage: the error's message if an account's review needs a damaged file; else "".
     """
 
     def __init__(
@@ -158,7 +159,7 @@ class _Review:
         self._recorded: set[int] = set()  # joined accounts that this review has named in a `BillsAdjust`
 
     async def of_flags(self, partition: int, found: ReviewFlagsResult) -> None:
-        """Review the bills in which some flagged accounts count."""
+        """Review the bills of the flagged accounts, and the bills of the accounts that pay for them."""
         if not found.flags:
             return
         with with_deadline(self._seconds):
@@ -247,7 +248,7 @@ class _Review:
     async def _read(
         self, partition: int, read: BillsRead, flags: ReviewFlag | Mapping[int, ReviewFlag]
     ) -> tuple[Page, list[AdjustmentLine]]:
-        """Return bills, and the adjustments that they lack."""
+        """Return a page of bills, and the adjustments that are due for them."""
         with with_deadline(self._seconds):
             revision = await self._around.operations_revision()
             page = await self._reader.read(partition, read, self._joins)

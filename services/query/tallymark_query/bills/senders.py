@@ -38,7 +38,7 @@ from tallymark_runtime.stores.requests import Asking
 
 
 class SenderRecord(msgspec.Struct, frozen=True):
-    """What a review needs of a sender's record."""
+    """The fields of a sender's record that a review needs."""
 
     metric_code: str
     metric_uid: int
@@ -66,7 +66,7 @@ def _payable(line: AdjustmentLine) -> int:
 
 
 class SentParts:
-    """Settles adjustments by the senders of one moment. Methods raise as `Asking.ask`."""
+    """Settles adjustments by the senders that existed when it was made. Methods raise as `Asking.ask`."""
 
     def __init__(
         self,
@@ -225,15 +225,16 @@ class SentParts:
         return total - (await self._sum(code, account, span) if code else 0)
 
     async def _reported_from(self, sender: Sender, account: int, start_ns: int) -> tuple[int, int]:
-        """Return the instant from which reports cover the rest of an hour, and the sum of these reports.
+        """Return where the reports that cover an hour from `start_ns` on begin, and their sum.
 
-        A sender cuts an hour where a month starts. An hour stays whole if it was reported before the billing
-        day was set.
+        A sender splits an hour at the start of a billing month, so these reports usually begin at `start_ns`.
+        They begin with the hour if the sender reported the whole hour before the billing day was set.
         """
         hour = hour_of(start_ns, sender.metric.zone)
         head = hour.start_ns, start_ns
         entries = self._events(ledger_code(sender.id), account, head)
-        steps = [one async for one in entries if one.value or REPORT_END in one.properties]  # no pointers
+        # Leave out the report log's pointers to deferred reports.
+        steps = [one async for one in entries if one.value or REPORT_END in one.properties]
         later = [one for one in steps if int(one.properties.get(REPORT_END, 0)) * SECOND_NS > start_ns]
         first_ns = min((one.append_time_ns for one in steps), default=0)
         earlier = [one async for one in self._events(sender.record.metric_code, account, head)]
