@@ -1,7 +1,7 @@
 """Makes the answers to closings, settlements, erasures and revocations wait for the continuous backup.
 
 Callers act on these answers: they make an invoice, or tell a customer that the data is gone. A restore that
-lacks such a change would contradict them. The change is in force whether or not the bucket gets it.
+lacks such a change would contradict the answer. The change is in force whether or not the bucket gets it.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ WAIT_S_MAX: Final = 5.0
 
 
 def waits_for_backup(call: Call) -> bool:
-    """Return whether a call waits. The answer to such a call has the field `lacks_backup`."""
+    """Return whether a call's answer waits for the backup. Such an answer has the field `lacks_backup`."""
     if isinstance(call, OperationSubmit):
         return isinstance(call.request, CloseRequest | SettleRequest)
     return isinstance(call, AccountErase | AccountForget | KeyRevoke | KeyRenewTokens)
 
 
 async def backed_up(backup: BackupPort, call: Call, answering: Awaitable[Message | None]) -> Message | None:
-    """Return a call's answer once the bucket has its change, or else with `lacks_backup`."""
+    """Return a call's answer once the bucket has its change. If the wait times out, set `lacks_backup`."""
     try:
         answer = await answering
     except NotFoundError as error:

@@ -75,14 +75,14 @@ from tallymark_runtime.system.clock import Clock, TestClock
 class GatewayCalls:
     """Answers calls.
 
-    The arguments are those of `GatewayServer`, with its connections to stores, its core, a function that
-    stores events, and one that makes a client for the steps of operations.
+    The first arguments are those of `GatewayServer`. `stores` are its connections to the stores, and `core`
+    is its core. `new_client` makes a client for the steps of operations.
 
     Attributes:
         cluster: administration of the cluster's stores.
         runner: runs operations.
-        audit_log: stores and lists its entries.
-        retention: moves its horizons.
+        audit_log: stores and lists the audit log's entries.
+        retention: advances the horizons of retention.
         test_clock: moves the test clock; None without one.
     """
 
@@ -195,8 +195,9 @@ class GatewayCalls:
         )
 
     async def answer(self, connection: ServerConnection, call: Call) -> Message | None:
-        """Answer a call; return None if a gateway has no answer to it."""
-        if isinstance(call, ClusterRecover):  # the remedy for what the next lines refuse
+        """Answer a call; return None if gateways don't handle this type of call."""
+        # A recovery must pass: it repairs the lost cluster that `check_not_lost` refuses.
+        if isinstance(call, ClusterRecover):
             return await self.cluster.recover(call)
         self.cluster.check_not_lost()
         origin = Origin(self._access, connection)

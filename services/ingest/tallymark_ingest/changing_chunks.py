@@ -1,6 +1,6 @@
-"""Holds back the receipt of a chunk that changes grants, until the changes have reached moved credits.
+"""Delays the receipt of a chunk that changes grants, until the changes are forwarded to moved credits.
 
-Every client sends a change of a grant as an event, so every change passes here.
+Every client sends a change of a grant as an event, so this module sees every change.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tallymark_runtime.system.tasks import stop_tasks
 
 
 def changed_grants_in(body: bytes) -> list[ChangedGrant]:
-    """Return the events of a chunk that give a grant a new amount or expiry."""
+    """Return the events of a chunk that give a grant a new amount, expiry or mark."""
     found = []
     for one in changes_in(body) if b"changes" in body else ():
         if one.terms is not None and one.terms.changes_credits and one.id:
@@ -46,8 +46,9 @@ class ChangingChunks:
         changes: list[ChangedGrant],
         ingest: Callable[[Answer], None],
     ) -> None:
-        """Take a chunk with these changes. `ingest` hands it to the core, or raises TallymarkError."""
-        # The steps have the gateway's own rights: the caller's key needn't cover the paying account.
+        """Begin to handle a chunk with `changes`. `ingest` hands it to the core, or raises TallymarkError."""
+        # The empty context gives the task the gateway's own rights, because the caller's key needn't cover
+        # the paying account.
         task = asyncio.get_running_loop().create_task(
             self._answer(connection, request_id, changes, ingest), context=contextvars.Context()
         )
@@ -55,7 +56,7 @@ class ChangingChunks:
         task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
-        """Give up the chunks that have no answer. The polls forward the changes that are stored."""
+        """Abandon the unanswered chunks. The polls of `MovedCredits` forward any changes that are stored."""
         await stop_tasks(*self._tasks)
 
     async def _answer(

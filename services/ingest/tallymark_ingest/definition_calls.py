@@ -68,13 +68,13 @@ T = TypeVar("T")
 
 
 class DefinitionCalls:
-    """Answers the calls, with the definitions that the caller's key covers.
+    """Answers the calls about definitions. An answer has only those that the caller's key covers.
 
     Args:
         coordinator: has the definitions.
         leaders: asks the stores.
-        core: of the gateway; its appends name the revision of the metrics.
-        loads: follow the changes of their metrics.
+        core: the gateway's core, whose appends carry the revision of the metrics.
+        loads: updates a metric's loads when the metric changes.
         subscribers: returns by plan and version how many accounts are on it.
         connected: returns a client of this cluster.
     """
@@ -115,8 +115,9 @@ class DefinitionCalls:
         await self._loads.follow(call.schema.code)
         self._core.metrics_revision = max(self._core.metrics_revision, self._loads.revision)
         result = await self._announce_metrics(known, [record], origin)
-        # A new grace period seals totals, which events through other gateways must not change after the
-        # answer. A call that changes nothing may repeat the call that set the grace period.
+        # A new grace period seals totals. The leaders must know it before the answer, or events through other
+        # gateways could still change these totals. A call that changes nothing does the same, because it may
+        # be a retry of the call that set the grace period.
         if old is not None and (old.schema.grace_seconds is None or old.version == record.version):
             await self._leaders.commit_metrics(self.metrics.revision)
         return result

@@ -72,7 +72,7 @@ A = TypeVar("A", bound=Message)
 
 
 class LoadCalls:
-    """Answers the calls about loads. `coordinator` has the audit log entries of earlier attempts."""
+    """Answers the calls about loads. The audit log entries of earlier attempts are in `coordinator`."""
 
     def __init__(
         self,

@@ -84,7 +84,7 @@ _APPENDS: Final = {
 
 
 class GatewayServer(HandlerBase):
-    """A gateway that serves. Made by `serve`.
+    """A running gateway. Made by `serve`.
 
     Attributes:
         address: "host:port" it listens on.
@@ -143,17 +143,17 @@ class GatewayServer(HandlerBase):
         )
         if isinstance(clock, SteadyClock):  # a test clock announces its moves
             self._server.shared_clock = clock.now_ns
-        self._leader_links: dict[int, Link] = {}  # by partition, the link to its leader while that stands
+        self._leader_links: dict[int, Link] = {}  # by partition, the link to its leader, while connected
         self._stores_ahead_ns: dict[str, int] = {}  # by address, a store's time minus our monotonic clock
         self._loop = asyncio.get_running_loop()
         self._turn = turn_of(self._loop)
         self._is_scheduled = False
-        self._turn_ns = 0  # the time as this turn knows it; 0 outside of one
+        self._turn_ns = 0  # the time, read once for this turn of the loop; 0 between turns
         self._is_paused = False
-        # Keys that aren't read from, because they have too much in flight; each with the rest of its last
-        # read.
+        # The callers whose requests aren't read, because they have too many bytes in flight. Each has its
+        # connection, and the unprocessed frames of its last read.
         self._suspended: dict[CallerId, tuple[ServerConnection, list[Frame]]] = {}
-        # The bytes in flight from which on the core is asked whether it is full.
+        # From this many bytes in flight on, the gateway asks the core whether it is full.
         self._much_bytes = config.core.pending_bytes_max // 2
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ns = NEVER  # when the timer goes off, on the clock's monotonic time
@@ -173,7 +173,7 @@ class GatewayServer(HandlerBase):
         self.moved_credits.start()
 
     async def close(self, *, deadline_s: float = 10.0) -> None:
-        """Take nothing new, answer everything in flight (up to the deadline), then stop. Call it once."""
+        """Refuse new requests, answer those in flight until the deadline, then stop. Call it once."""
         if self.test_clock is not None:
             await self.test_clock.close()
         await self.bills.close()
@@ -204,7 +204,7 @@ class GatewayServer(HandlerBase):
     # ------------------------------------------------------------ requests
 
     def on_frames(self, connection: ServerConnection, frames: list[Frame]) -> None:
-        """Take chunks. `_run` sends the answers."""
+        """Pass chunks to the core. `_run` sends the answers."""
         if self._moving.is_draining:
             for frame in frames:
                 connection.respond_error(frame.request_id, self._moving.refusal())
@@ -252,7 +252,7 @@ class GatewayServer(HandlerBase):
     def _ingest_audited(
         self, connection: ServerConnection, frame: Frame, now_ns: int, caller: CallerId | None
     ) -> None:
-        """Take a chunk that may have grants, or other changes that the audit log lists."""
+        """Pass on a chunk that may have grants, or other changes that the audit log lists."""
 
         def ingest(answer: ServerConnection | Answer) -> None:
             receiver = self._audited.receiver_for(answer, frame.body, actor)
@@ -586,7 +586,7 @@ def _memory_refusal(frame: Frame) -> BackpressureError | None:
     try:
         GUARD.check_batch(len(frame.body))
     except BackpressureError as error:
-        return error.with_traceback(None)  # the traceback would keep the chunk
+        return error.with_traceback(None)  # the traceback would keep the chunk in memory
     return None
 
 

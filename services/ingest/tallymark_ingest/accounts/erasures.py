@@ -68,7 +68,8 @@ from tallymark_runtime.system.clock import Clock
 AskStore = Callable[[str, StoreLeft], Awaitable[LeftResult]]  # asks the store at an address once
 # Waits for an account's operations, and returns the changes that submit the operation of its erasure.
 OperationFor = Callable[[Actor, int], Awaitable[list[Put]]]
-_BACKUP_NOTED_S: Final = 1.0  # longer than a usual upload
+# An erasure's status mentions the backup once it is this far behind, which is longer than a usual upload.
+_BACKUP_NOTED_S: Final = 1.0
 _OLDER: Final = "can't erase accounts"
 
 
@@ -83,7 +84,8 @@ class ErasureAdmin:
         ask_store: asks any store.
         operation_for: submits the operation that finishes an erasure.
         list_url: the folder or bucket that has the list of erased accounts; "": no list is kept.
-        backup: keeps the part of the log that its bucket lacks.
+        backup: the continuous backup. It pins the part of the log that its bucket lacks, which delays
+            erasures.
     """
 
     def __init__(
@@ -162,8 +164,11 @@ class ErasureAdmin:
             await self._check_joined_are_erased(number, known)
             operation = await self._operation_for(actor, number)
         async with contextlib.nullcontext() if number in known else flushed_gates(self._coordinator, number):
-            await self._write_list([*known, number])  # first, so that the list lacks no erasure
-            await self._clear_keys(number)  # before the request, so that no key outlasts a gateway's death
+            # The list is written first, so that it never lacks an erasure that has begun.
+            await self._write_list([*known, number])
+            # The keys are cleared before the erasure is stored, so that no key remains if the gateway dies in
+            # between.
+            await self._clear_keys(number)
             key, erasure = erasure_key(number), Erasure(self._clock.now_ns())
             await self._coordinator.txn(
                 [absent(key)], [Put(key, msgspec.msgpack.encode(erasure)), *operation]
@@ -227,8 +232,8 @@ class ErasureAdmin:
         if not erasure.is_cleared and any([(await self._coordinator.range(one)).items for one in OF_ALERTS]):
             left.append("webhooks and senders: an alerts instance has yet to clear them")
         if not left:
-            # An embedded coordinator keeps its last state but one in a second file. This change replaces that
-            # state, too.
+            # An embedded coordinator keeps its previous state in a second file. This further change
+            # overwrites that state too, which may still have the account's data.
             erasure = await advance(self._coordinator, number, finished_ns=self._clock.now_ns())
         return _info(number, erasure, left)
 

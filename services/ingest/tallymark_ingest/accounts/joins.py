@@ -79,7 +79,7 @@ class JoinAdmin:
 
     Args:
         coordinator: has the records.
-        clock: tells when a change is made.
+        clock: gives the time of each change.
         rng: for the jitter of connecting.
         partition_count: of the cluster.
         ask_leader: asks a partition's leader once.
@@ -327,13 +327,14 @@ class JoinAdmin:
         return self._known
 
     async def with_credits(self) -> list[JoinRecord]:
-        """Return the joins whose credits have moved or are moving, earlier ones included, the oldest first.
+        """Return all joins, past and present, whose credits have moved or are moving, the oldest first.
 
         Raises UnavailableError.
         """
         version = await self._coordinator.get(JOINS_VERSION)
         revision, known = self._with_credits
-        # The end of a move doesn't change the version.
+        # Finishing a move of credits doesn't change the version, so read the joins again while any move is
+        # unfinished.
         if version is not None and (
             version.mod_revision != revision or any(one.moved is None for one in known)
         ):

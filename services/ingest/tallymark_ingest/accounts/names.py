@@ -74,7 +74,7 @@ class AccountNames:
         """Return the numbers of names, each from the leader of its partition.
 
         Raises:
-            InvalidRequestError: there are too many names, or a text can't be one.
+            InvalidRequestError: there are too many names, or a text isn't a valid name.
         """
         if len(call.names) > limits.ACCOUNT_NAMES_CALL_MAX:
             raise InvalidRequestError(

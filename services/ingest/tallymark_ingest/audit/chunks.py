@@ -67,7 +67,7 @@ def may_have_changes(body: bytes) -> bool:
 
 
 def changes_in(body: bytes) -> Iterator[_Change]:
-    """Yield the events of a chunk that need an entry; none if the chunk is malformed."""
+    """Yield the events of a chunk that need an entry in the audit log; none if the chunk is malformed."""
     data, columns = np.frombuffer(body, np.uint8), np.zeros(COLUMNS, np.int64)
     if validate_chunk(data, 0, len(data), columns) != OK:
         return
@@ -83,7 +83,7 @@ def changes_in(body: bytes) -> Iterator[_Change]:
 
 
 class AuditedChunks:
-    """Holds the receipts of such chunks back until their entries are stored. Close it at the end."""
+    """Delays the receipts of audited chunks until their audit log entries are stored. Close it at the end."""
 
     def __init__(self, log: AuditLog, coordinator: Coordinator, clock: Clock) -> None:
         self.log = log
@@ -94,7 +94,7 @@ class AuditedChunks:
     def receiver_for(
         self, connection: ServerConnection | Answer, body: bytes, actor: Actor
     ) -> ServerConnection | Answer | _Receiver:
-        """Return what takes the answer to a chunk: its connection, unless the chunk needs entries."""
+        """Return the receiver of a chunk's answer: its connection, or a `_Receiver` if it needs entries."""
         if actor.is_operation or not self.log.is_known():
             return connection
         changes = changes_in(body)
@@ -109,7 +109,7 @@ class AuditedChunks:
 
 
 class _Receiver:
-    """Takes the place of the caller's connection for one chunk."""
+    """Stands in for the caller's connection: stores a chunk's audit log entries, then sends the receipt."""
 
     def __init__(
         self,
@@ -124,9 +124,9 @@ class _Receiver:
         self._producer, self._sequence = layout.CHUNK_HEADER.unpack_from(body)[4:6]
         self._actor = actor
         self._changes = changes
-        # By the code of a metric of grants, its uid and decimals.
+        # The uid and the decimals of each grants metric, by its code.
         self._metrics: dict[str, tuple[int, int]] = {}
-        self._owners: dict[str, list[str]] = {}  # by the part for copies its metric
+        self._owners: dict[str, list[str]] = {}  # by a part's code, the metrics that the part may belong to
         self._records: dict[tuple[int, str, int], GrantsRecord] = {}  # by partition, metric and offset
 
     def respond_all(self, answers: Sequence[tuple[int, int, bytes]]) -> None:

@@ -39,13 +39,13 @@ _CALL_S: Final = 120.0
 
 
 class BillSchedule:
-    """`start` it, `close` it.
+    """Closes the due bills once a day. Call `start` first, and `close` at the end.
 
     Args:
-        clock: tells the day.
-        coordinator: keeps how far the closing has come.
+        clock: the time.
+        coordinator: stores the month from which the next closing goes on.
         connected: returns a client of this cluster.
-        close_after_days: 0: bills are closed by hand only.
+        close_after_days: how long after its end a bill is closed; 0: bills are closed by hand only.
     """
 
     def __init__(
@@ -84,7 +84,9 @@ class BillSchedule:
             client, month = await self._connected(), month_number((day - self._days) * DAY_NS - 1)
             record = await self._coordinator.get(CLOSING_MONTH)
             saved = int(record.value) if record is not None and record.value.isdigit() else None
-            is_complete = True  # the saved month stays at the first month that needs a damaged file
+            # The saved month doesn't advance past a month whose bills need a damaged file, so that month is
+            # tried again.
+            is_complete = True
             for one in range(month - 1 if saved is None else min(saved, month - 1), month + 1):
                 if is_complete and one < month and (saved is None or saved < one):
                     await self._coordinator.put(CLOSING_MONTH, str(one).encode())

@@ -25,7 +25,7 @@ from tallymark_runtime.server.handlers import Origin, handles
 
 
 class EntitlementCalls:
-    """Answers the calls, with the features that the caller's key covers."""
+    """Answers the calls about entitlements. An answer has only the features that the caller's key covers."""
 
     def __init__(self, leaders: Leaders, passed: PassedChanges) -> None:
         self._leaders = leaders

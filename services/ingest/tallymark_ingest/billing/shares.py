@@ -148,7 +148,8 @@ class ShareCalls:
         size = share_size(wanted=call.wanted, left=entitlement.left, rate=rate, caps=caps.caps)
         amount, made_ns, left = size * rate, found.now_ns, entitlement.left
         has_reservations = found.held or found.outlasting
-        with with_right_to_read():  # an API in this process passes its caller's rights on
+        # An API in this process passes on its caller's rights, which may lack the right to read.
+        with with_right_to_read():
             earlier = (
                 await _earlier(client, account, feature, name, found.now_ns) if has_reservations else None
             )
@@ -170,14 +171,17 @@ class ShareCalls:
                     timeout=seconds_left(),
                 )
                 left = held.left
-            except LimitReachedError as error:  # others have taken it meanwhile
+            except LimitReachedError as error:  # other callers have taken the amount meanwhile
                 amount, left = 0, error.left
             except InvalidRequestError as error:
                 if error.details.get("reason") != Reason.MEMORY_FULL:
                     raise
-                amount = 0  # the leader has to see each take's values before the take is served
+                # Memory is nearly full, so the leader has to check each take's values before the take is
+                # served.
+                amount = 0
         until_ns = usable_until_ns(made_ns, found.grants, plans.subscriptions, caps.caps)
-        if earlier and not allows_shares(one.cap for one in caps.caps):  # a cap has come back since then
+        # A cap that forbids shares has come into force since the earlier call reserved the share.
+        if earlier and not allows_shares(one.cap for one in caps.caps):
             until_ns = found.now_ns
         return Share(
             granted=amount // rate,

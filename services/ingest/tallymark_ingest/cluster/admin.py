@@ -113,7 +113,8 @@ class _Change(msgspec.Struct, frozen=True):
 class ClusterAdmin:
     """Answers the Cluster calls.
 
-    Close it at the end. `lasting_id` is that of the gateway's cluster, if it is known.
+    Close it at the end. `lasting_id` is the cluster's id that outlasts moves and restores; "" if it is
+    unknown.
     """
 
     def __init__(
@@ -169,7 +170,7 @@ class ClusterAdmin:
 
     @handles
     async def status(self, _: ClusterStatus) -> ClusterInfo:
-        """Return the stores and partitions, as they are and as they are wished.
+        """Return the stores and partitions, with their actual state and their assignment.
 
         Raises:
             UnavailableError: the coordinator can't be reached, or the cluster has not been placed yet.
@@ -451,7 +452,7 @@ def _check_known(picture: _Picture, node_id: str) -> None:
 
 
 def _partition(number: int, wish: Assignment, answers: dict[str, StatusResult]) -> PartitionInfo:
-    """Return a partition as its leader reports it; without a leader, as the most advanced copy does."""
+    """Return a partition as its leader reports it; without a leader, as the most advanced replica does."""
     told: list[tuple[str, PartitionStatus]] = [
         (name, status)
         for name, answer in sorted(answers.items())
@@ -472,8 +473,8 @@ def _partition(number: int, wish: Assignment, answers: dict[str, StatusResult]) 
     errors = [
         f"{other}: {item.error}"
         for other, item in told
-        # The outcome of a candidacy changes with every try, and a missing majority is the reason for all of
-        # them.
+        # Without a majority, leave out the errors of failed elections: they change with every attempt, and
+        # the missing majority causes all of them.
         if item.error and not (lacks_majority and item.error.startswith(NO_LEADER))
     ]
     if lacks_majority:

@@ -64,11 +64,11 @@ class KeyAdmin:
 
     Args:
         coordinator: keeps the keys.
-        clock: stamps them.
+        clock: the time.
         numbers_of: returns the numbers of accounts.
-        check_accounts: refuses accounts that no key may be bound to; None: there are none.
+        check_accounts: raises an error for accounts that no key may be bound to; None: no check.
         cluster_mark: returns the marks of this node; see `Node.mark`.
-        has_admin_key: returns whether a key is left that may do everything.
+        has_admin_key: returns whether a key with all rights remains.
         is_always_required: whether the server refuses to make keys optional.
     """
 
@@ -93,7 +93,7 @@ class KeyAdmin:
 
     @handles
     async def _create(self, call: KeyCreate, origin: Origin) -> KeysResult:
-        caller = origin.permissions  # nobody passes on more than these
+        caller = origin.permissions  # a caller that is bound to accounts or metrics can't create keys
         if (
             not call.name
             or len(call.name.encode()) > limits.KEY_NAME_BYTES_MAX

@@ -16,11 +16,15 @@ _FEATURES_AT_ONCE: Final = 50  # etcd allows 128 operations in a transaction
 async def feature_units(
     coordinator: Coordinator, features: Iterable[str], *, with_names: bool
 ) -> dict[str, FeatureUnit]:
-    """Return the units of the features that exist. Only names need a feature's record, which can be large."""
+    """Return the units of the features that exist.
+
+    A feature's record can be large, so it is read only `with_names`.
+    """
     codes, found = sorted(set(features)), {}
     for start in range(0, len(codes), _FEATURES_AT_ONCE):
         batch = codes[start : start + _FEATURES_AT_ONCE]
-        # One transaction has created a feature, its grants' metric, and that metric's units.
+        # A feature, its grants metric and that metric's units are created in one transaction, so the metric
+        # exists exactly if the feature does.
         keys = [feature_key(code) if with_names else metric_key(grants_metric(code)) for code in batch]
         keys += [units_key(grants_metric(code)) for code in batch]
         results = (await coordinator.txn([], [Get(key) for key in keys])).results

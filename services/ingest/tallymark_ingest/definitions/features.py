@@ -154,11 +154,11 @@ class FeatureAdmin:
     async def update(self, call: FeatureUpdate) -> Feature:
         """Change a feature.
 
-        Events from then on use it up by the new rates, and the default allowance changes at once. A feature
-        without usage tracking gets it, even if nothing else changes.
+        Later events draw at the new rates, and the default allowance changes at once. A feature that lacks
+        usage tracking gets usage tracking, even if nothing else changes.
 
-        Raises as `create`, NotFoundError where there is no feature with this code, and UnavailableError
-        (CHANGED) where it has another version than the call's `found`.
+        Raises as `create`. Also raises NotFoundError if there is no feature with this code, and
+        UnavailableError (CHANGED) if the feature's version differs from the call's `found`.
         """
         feature = call.feature
         check_feature(feature)

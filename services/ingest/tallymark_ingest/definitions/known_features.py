@@ -18,7 +18,7 @@ class KnownFeatures:
     Attributes:
         features: by code.
         metrics: by code.
-        draws: by the code of a metric, the code of its feature and its draw.
+        draws: for each metric's code, the code of the feature that it draws on, and the draw.
     """
 
     def __init__(self, metrics: MetricsAdmin, features: FeatureAdmin) -> None:
@@ -27,8 +27,8 @@ class KnownFeatures:
         self.features: dict[str, Feature] = {}
         self.metrics: dict[str, MetricSchema] = {}
         self.draws: dict[str, tuple[str, Draw]] = {}
-        self._known_until = 0.0  # on the loop's clock
-        self._known_revision = 0  # of this gateway's last change of a feature, when the definitions were read
+        self._known_until = 0.0  # when the cache expires, on the loop's clock
+        self._known_revision = 0  # `FeatureAdmin.revision` when the definitions were last read
 
     @property
     def is_fresh(self) -> bool:

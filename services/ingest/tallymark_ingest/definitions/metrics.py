@@ -142,7 +142,7 @@ class SourceMetric(NamedTuple):
 
 
 class MetricsAdmin:
-    """Changes and lists metrics. `covered` are the only metrics that the caller's key covers; None: all."""
+    """Changes and lists metrics. `covered` are the metrics that the caller's key covers; None: all."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator

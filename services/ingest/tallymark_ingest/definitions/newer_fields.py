@@ -1,8 +1,8 @@
-"""Keeps the newer fields of definitions from the releases that can't read them.
+"""Hides the newer fields of definitions from the releases that can't read them.
 
-A client says in its HELLO which sets of fields it knows. An older client gets answers without the others, and
-its changes keep their stored values. Changes of metrics, features and plans name the version that they
-replace, so a concurrent change of such a field is never undone.
+A client says in its HELLO which sets of fields it knows. An older client gets answers without the fields that
+it doesn't know. When it changes a definition, these fields keep their stored values. Changes of metrics,
+features and plans name the version that they replace, so a concurrent change of such a field is never undone.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _BARE_ALLOWANCE: Final = Allowance(None)
 
 
 class _Fields(NamedTuple):
-    """Some sets of fields. Each method returns a definition with these fields copied from `other`."""
+    """A choice of sets of newer fields. Each method returns a definition with them copied from `other`."""
 
     names: bool = False  # see DISPLAY_NAMES
     settings: bool = False  # see REVENUE_SETTINGS
@@ -74,10 +74,10 @@ _SETTINGS: Final = _Fields(settings=True)
 async def answer_with_known_fields(
     call: m.Call, hello: m.Hello | None, coordinator: Coordinator, answer: Answer
 ) -> m.Message | None:
-    """Answer a call as its client's release can read it.
+    """Answer a call, with only the fields that the client's release can read.
 
     Raises:
-        UnavailableError: the call has one of the fields, and some node couldn't read it.
+        UnavailableError: the call sets a newer field, and some node's release can't read that field.
     """
     if _has_fields(call, _NAMES):
         lacks = "doesn't support display names or alerts on pace"
@@ -133,9 +133,9 @@ def _allowances_in(call: m.Call) -> list[Allowance]:
 
 
 async def _with_stored_fields(call: m.Call, fields: _Fields, answer: Answer) -> m.Call:
-    """Return an older client's call with the fields of what it replaces.
+    """Return an older client's call, with the newer fields copied from the definition that it replaces.
 
-    An account's cap keeps its name anyway.
+    A call that sets an account's cap needs no copy: the cap keeps its name anyway.
     """
     match call:
         case m.MetricCreate() | m.MetricUpdate() if fields.names:

@@ -22,14 +22,20 @@ _NOT_STORED: Final = "refunded before the take was stored"
 async def refund(
     call: TakeRefund, changes: SingleChanges, connected: Callable[[], Awaitable[AsyncClient]]
 ) -> bool:
-    """Make a take not count, now or later. Return whether it was stored. Raises as a void does."""
+    """Void a take, and keep it from counting if it arrives later.
+
+    Return whether the take had been stored. Raises as a void does.
+    """
     account, code, event_id = call.account_id, call.metric_code, refundable_id(call.secret)
     void = EventVoid(EventName(account, code, [encode_event_id(event_id)]), reason=REASON)
     voided = await changes.void_unaudited(void)
-    if voided is None:  # the take may be on its way, or kept in an outbox: a voided event takes its id
+    # The take may still be in transit, or in an outbox. Store a placeholder with the take's id and void it,
+    # so that the take can't be stored later.
+    if voided is None:
         await (await connected()).ingest(Event(account, code, 0, id=event_id))
         void = msgspec.structs.replace(void, reason=_NOT_STORED)
         voided = await changes.void_unaudited(void)
-    if voided is not None and voided.recounts:  # of metrics that can't subtract, such as a maximum
+    # A metric that can't subtract, such as a maximum, needs a recount.
+    if voided is not None and voided.recounts:
         await internal.run_operation((await connected()).operations, VoidRequest(void), None)
     return voided is not None and voided.reason != _NOT_STORED

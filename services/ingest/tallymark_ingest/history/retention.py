@@ -125,16 +125,16 @@ class _Survey(NamedTuple):
 
 
 class RetentionKeeper:
-    """`start` it, `close` it. Methods raise TallymarkError.
+    """Advances the horizons. Call `start` first, and `close` at the end. Methods raise TallymarkError.
 
     Args:
         coordinator: has the stores' settings.
-        clock: this gateway's.
+        clock: the time.
         partition_count: of the cluster.
         ask_leader: asks a partition's leader.
         connected: returns a client of this cluster.
-        operations: the unfinished ones.
-        loads: of the metrics.
+        operations: lists the unfinished operations.
+        loads: administers the metrics' loads.
     """
 
     def __init__(
@@ -258,7 +258,7 @@ class RetentionKeeper:
         )
 
     async def _holds(self, survey: _Survey, wanted: Horizons) -> list[Hold]:
-        """Return what keeps the cluster from some horizons."""
+        """Return the holds that keep the cluster from advancing to the horizons `wanted`."""
         holds = [hold for one in survey.partitions for hold in one.holds]
         down = {store for one in survey.partitions for store in one.stores} - survey.stores.keys()
         holds += [
@@ -282,8 +282,8 @@ class RetentionKeeper:
         holds = [hold for hold in holds if hold.since_ns < until_ns]
         held_ns = min([until_ns, *(hold.since_ns for hold in holds)])
         finished = set.intersection(*(set(one.finished) for one in survey.partitions))
-        # A deletion may have reached only some partitions. Its months were checked before it began, and their
-        # bills can't be read any more.
+        # Start at the latest horizon of any partition. A deletion may have reached only some partitions: its
+        # months were checked before it began, and their bills can't be read any more.
         first = survey.latest_horizons.daily_month or month_number(survey.first_ns - MARGIN_NS)
         for month in range(first, month_number(held_ns - 1) + 1):
             if month not in finished and (account := await _with_open_bill(client, month)) is not None:
@@ -334,7 +334,7 @@ def _setting_problems(survey: _Survey) -> Iterator[str]:
 
 
 def _hold_of(sender: SenderInfo) -> Hold | None:
-    """Return what a sender needs old data for."""
+    """Return a sender's hold: the time from which it needs old data, and why."""
     advice = f"see `tallymark senders show {sender.id}`"
     if sender.expired.accounts or sender.unclear_count:
         advice += ", invoice that usage by hand, and resume the sender with a later --start"
@@ -348,9 +348,10 @@ def _hold_of(sender: SenderInfo) -> Hold | None:
 
 
 async def _adjustment_holds(client: AsyncClient, sender: SenderInfo, wanted: Horizons) -> list[Hold]:
-    """Return a hold if a sender of adjustments would take a deleted adjustment for a credit.
+    """Return a hold if retention would delete an adjustment that a sender still compares with its reports.
 
-    Retention goes by the month of an adjustment's creation, and the sender by the time of its settlement.
+    The sender would report the missing adjustment as a credit. This can happen because retention deletes an
+    adjustment by the month of its creation, while the sender reads it by the time of its settlement.
     """
     code = reported_metric(sender.metric_code)
     if code == sender.metric_code:

@@ -21,10 +21,10 @@ _ATTEMPTS_MAX: Final = 4  # at events some of whose metrics can't have voided ev
 
 
 async def withdraw(call: TakeWithdraw, leaders: Leaders, loads: LoadAdmin) -> Withdrawn:
-    """Void the stored events of a chunk. `loads` lets a metric have voided events.
+    """Void the stored events of a chunk. `loads` creates a metric's part for voided events if needed.
 
     Raises:
-        TallymarkError: why the events aren't taken back yet, or can't be.
+        TallymarkError: the events can't be voided, or can't be voided yet.
     """
     question = _for_leader(call, leaders.partition_count)
     for _ in range(_ATTEMPTS_MAX):

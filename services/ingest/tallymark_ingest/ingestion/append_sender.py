@@ -302,7 +302,7 @@ class AppendSender:
         return 4 * (self._queued_bytes + self._failing_bytes) > self.config.pending_bytes_max
 
     def _give_up(self, append: Append) -> None:
-        """Answer the requests of an append for which there is no capacity."""
+        """Fail the requests of an append for which the partition's queue has no room."""
         error = WireError(
             int(ErrorCode.OVERLOADED),
             True,

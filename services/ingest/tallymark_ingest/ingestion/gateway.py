@@ -431,7 +431,8 @@ class Gateway(AppendSender):
         count = append.counts[number]
         error = outcome.error
         if error is not None:
-            # The leader has other content under this identity, or has found the chunk new and refused it.
+            # With these two errors, the chunk is certainly not stored: either the leader has other content
+            # under its producer and sequence number, or the leader has found the chunk new and refused it.
             not_stored = error.code in {ErrorCode.SEQUENCE_REUSED, ErrorCode.PARTITION_DAMAGED}
             request.failures.append(PartitionFailure(partition, count, error, not_stored))
             return
@@ -452,11 +453,12 @@ class Gateway(AppendSender):
             )
 
     def _take_balances(self, append: Append, appended: Appended) -> None:
-        """Add what each event has left to the receipts of its request."""
+        """Add the balance after each take to the receipt of the take's request."""
         start = 0
         for number, (request, count) in enumerate(zip(append.requests, append.counts, strict=True)):
             if append.partition in request.left:
-                # Finding positions costs more than the rest, and most chunks lie in one partition.
+                # Looking up positions is the slowest step. Most chunks lie in one partition, and need no
+                # lookup.
                 indexes = range(count) if request.events == count else append.positions(number).tolist()
                 found = enumerate(zip(indexes, appended.balances[start : start + count], strict=False), start)
                 request.balances += [

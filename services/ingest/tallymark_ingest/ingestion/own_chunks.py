@@ -28,7 +28,7 @@ _EXPECTED: Final = frozenset({Reason.DUPLICATE, Reason.CONFLICT, Reason.ACCOUNT_
 
 
 class Answer:
-    """Takes the place of a caller's connection for one chunk."""
+    """Stands in for a caller's connection, and receives the answer to one chunk."""
 
     def __init__(self) -> None:
         self.future: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
@@ -39,7 +39,7 @@ class Answer:
             self.future.set_result((kind, body))
 
     def respond_error(self, request_id: int, error: TallymarkError) -> None:
-        """Take an error as the answer."""
+        """Receive an error as the answer."""
         self.respond(request_id, FrameType.ERROR, encode(to_wire(error)))
 
     def respond_all(self, answers: Sequence[tuple[int, int, bytes]]) -> None:

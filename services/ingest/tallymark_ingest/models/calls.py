@@ -63,15 +63,16 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-_LISTINGS_MAX: Final = 4_096  # that a process remembers
-_USUAL_FIELDS: Final = 250  # of an outline; each takes up to 25 µs
-_USUAL_COUNTS: Final = 40  # each may name a model, whose search in the price table takes 4 ms
-_CHECK_S: Final = 10.0  # after which a reservation expires that only checks a cap
+_LISTINGS_MAX: Final = 4_096  # price listings that a process caches
+_USUAL_FIELDS: Final = 250  # an outline with more fields is read in a thread; each takes up to 25 µs
+# The same for counts. Each count may name a model, whose search in the price table takes 4 ms.
+_USUAL_COUNTS: Final = 40
+_CHECK_S: Final = 10.0  # the duration of a reservation that only checks a cap
 _DAY_S: Final = 86_400
 
 
 class ModelCalls:
-    """Answers the calls. `connected` returns a client of this cluster."""
+    """Answers the calls that quote, reserve and settle. `connected` returns a client of this cluster."""
 
     def __init__(
         self, clock: Clock, known: KnownFeatures, connected: Callable[[], Awaitable[AsyncClient]]
@@ -107,11 +108,11 @@ class ModelCalls:
 
     @handles
     async def reserve_each(self, batch: ModelCallReserveEach, origin: Origin) -> ModelCallsReserved:
-        """Do as `reserve` does for each call that needs one reservation, all in one chunk."""
+        """Reserve several calls in one chunk. A call with several models is skipped: it needs `reserve`."""
         priced, events, turns = [], [], Turns()
         for position, call in enumerate(batch.calls):
             await turns.step()
-            # A call that is made by itself meets the same error.
+            # A call that fails here gets no result. The caller then makes it singly, and gets the error.
             with contextlib.suppress(TallymarkError):
                 call.check_unnamed()
                 request, amount, by_model, terms = await self._reservation(call, origin, is_batched=True)
@@ -172,7 +173,8 @@ class ModelCalls:
         try:
             rates, _ = await self._priced(call, terms.host, lambda rates: rates.check(terms.models[0]))
         except InvalidRequestError as error:
-            raise NotFoundError(error.message) from None  # so an outbox keeps the settlement
+            # An outbox keeps a settlement that fails with NotFoundError, and sends it again later.
+            raise NotFoundError(error.message) from None
         priced = await self._read(
             call.response,
             lambda: PricedCall(
@@ -184,7 +186,8 @@ class ModelCalls:
         settlement = internal.settlement_of(
             client, call.account, call.feature, call.id, priced.used, priced.time_ns
         )
-        if priced.time_ns is not None:  # the usage then counts on arrival if that time is refused
+        # If the server refuses that time, `tracked_ns` makes the usage count at its arrival.
+        if priced.time_ns is not None:
             settlement = msgspec.structs.replace(settlement, tracked_ns=priced.time_ns)
         await internal.queue_errand(client, settlement, seconds_left())
         if priced.unrated:
@@ -192,7 +195,7 @@ class ModelCalls:
         return ModelCallSettled()
 
     async def _read(self, outline: Outline, read: Callable[[], T]) -> T:
-        """Return the result of `read`. Large outlines take turns in a thread, so the loop goes on."""
+        """Return the result of `read`. Large outlines are read in a thread, one at a time."""
         if len(outline.fields) <= _USUAL_FIELDS and len(outline.counts) <= _USUAL_COUNTS:
             return read()
         async with self._reading_large:
@@ -206,7 +209,10 @@ class ModelCalls:
         *,
         tries_again: bool = True,
     ) -> tuple[Rates, T]:
-        """Return a feature's rates, and the result of `price`. Only present definitions refuse a call."""
+        """Return a feature's rates, and the result of `price`.
+
+        If the cached definitions refuse the call, read them again and retry, unless `tries_again` is False.
+        """
         known, table = self._known, self._loading_table()
         today = dt.datetime.fromtimestamp(self._clock.now_ns() // SECOND_NS // _DAY_S * _DAY_S, dt.UTC)
 
@@ -226,12 +232,17 @@ class ModelCalls:
         except (InvalidRequestError, NotFoundError):
             if not tries_again:
                 raise
-        await shield(table)  # for snapshots, and for the advice
+        # The price table is needed to recognize a model's snapshots, and for the advice in errors.
+        await shield(table)
         await known.read()
         return attempt()
 
     def _loading_table(self) -> asyncio.Future[_Table]:
-        """Load the price table, which takes a second and 40 MB, while the first model is answering."""
+        """Start to load the price table in a thread, if that hasn't begun, and return its future.
+
+        The table takes a second and 40 MB. The first call starts the load, which runs while the model
+        answers.
+        """
         if self._table is None:
             self._table = asyncio.get_running_loop().run_in_executor(None, _load_table)
         return self._table
@@ -239,7 +250,10 @@ class ModelCalls:
     async def _store_unrated(
         self, client: AsyncClient, call: ModelCallSettle, unrated: Mapping[MissingRate, int]
     ) -> None:
-        """Store the counts without a rate, apart from the settlement: their refusal mustn't lose usage."""
+        """Store the counts that had no rate.
+
+        They are stored apart from the settlement, so that a refusal of these events can't lose the usage.
+        """
         events = [
             Event(
                 call.account,
@@ -265,7 +279,8 @@ class ModelCalls:
 
 def _reserved(call: ModelCallReserve, request: ModelRequest, terms: Terms, held: Taken) -> ModelCallReserved:
     expires_ns = to_ns(held.resets_at or 0)
-    reserved_ns = max(expires_ns - round(call.seconds * SECOND_NS), 0)  # the same for a retry
+    # Derived from the expiry, so that a retry gets the same terms.
+    reserved_ns = max(expires_ns - round(call.seconds * SECOND_NS), 0)
     text = msgspec.json.encode(msgspec.structs.replace(terms, reserved_ns=reserved_ns)).decode()
     return ModelCallReserved(held.left, expires_ns, text, request.additions, terms.choices)
 
@@ -284,7 +299,10 @@ async def _hold(client: AsyncClient, call: ModelCallReserve, model: str, amount:
 
 
 async def _check_caps(client: AsyncClient, call: ModelCallReserve, amounts: Mapping[str, int]) -> None:
-    """Check the caps of a request's other models: a reservation names one. Raises LimitReachedError."""
+    """Check the caps for a request's other models. Raises LimitReachedError.
+
+    A reservation names only one model, so each other model with a cap is reserved and released at once.
+    """
     with with_right_to_read():
         caps = [
             one.cap
@@ -293,7 +311,7 @@ async def _check_caps(client: AsyncClient, call: ModelCallReserve, amounts: Mapp
     for number, (model, amount) in enumerate(amounts.items()):
         if any(cap.per == MODEL or cap.where.get(MODEL) == model for cap in caps):
             check = msgspec.structs.replace(call, id=f"{call.id}/model/{number}", seconds=_CHECK_S)
-            with contextlib.suppress(AlreadyExistsError):  # an earlier attempt has checked it
+            with contextlib.suppress(AlreadyExistsError):  # an earlier attempt has checked this model
                 await _hold(client, check, model, amount)
             await client.release(call.account, call.feature, check.id, timeout=seconds_left())
 

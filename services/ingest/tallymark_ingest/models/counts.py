@@ -1,8 +1,8 @@
-"""Reads a provider's usage object: its tokens by kind, its cost, and the counts that nothing knows. Pure.
+"""Reads a provider's usage object: its tokens by kind, its cost, and any unknown counts. Pure.
 
-The fields decide how they are read, and not the provider's address, because any server may be behind a base
-URL. OpenAI's and Google's input includes the cached tokens, and Anthropic's and Bedrock's excludes them. Here
-each token is of one kind.
+The names of the fields decide how the object is read. The provider's address doesn't, because any server may
+be behind a base URL. OpenAI's and Google's input includes the cached tokens, and Anthropic's and Bedrock's
+excludes them. In the result, each token counts in exactly one kind.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from tallymark_protocol.rules.model_calls import (
 
 _DETAILS: Final = "(prompt|input)_tokens?_details"
 _OUTPUT_DETAILS: Final = "(completion|output)_tokens?_details"
-_WHOLE_INPUT: Final = "prompt_tokens|prompt_token_count|total_input_tokens"  # with the cached tokens
+# The names for an input count that includes the cached tokens.
+_WHOLE_INPUT: Final = "prompt_tokens|prompt_token_count|total_input_tokens"
 _MODALITIES: Final = {"audio": "audio", "image": "image", "document": "image", "video": "video"}
 # The numbers that cost nothing, or that other counts include.
 _WITHOUT_PRICE: Final = re.compile(
@@ -36,11 +37,11 @@ _WITHOUT_PRICE: Final = re.compile(
     r"cache_creation/ephemeral_5m_input_tokens|.*/(text|(accepted|rejected)_prediction|ttl_\d+m)_tokens|"
     r"num_server_side_tools_used|.*/(tool_calls_(executed|requested)|mcp_calls|(web_fetch|tool_search)_requests)"
 )
-_TICKS: Final = 10**10  # of xAI, in a dollar
+_TICKS: Final = 10**10  # xAI's ticks in a dollar
 
 
 class Counts:
-    """A usage object. It remembers the fields that were read, so that the others can be shown.
+    """A usage object. It remembers which fields were read, so that `unknown` can list the others.
 
     Args:
         values: by their paths within the object, in snake case.
@@ -52,19 +53,19 @@ class Counts:
         self._of_items = Counter[str]()
 
     def has(self, pattern: str) -> bool:
-        """Return whether a field is there."""
+        """Return whether any field matches a pattern."""
         return any(map(re.compile(pattern).fullmatch, self._values))
 
     def number(self, pattern: str) -> int:
-        """Return the highest of some fields, which are names for the same count."""
+        """Return the highest value of the matching fields, which are alternative names for one count."""
         return max(map(whole, self._read(pattern).values()), default=0)
 
     def names(self, pattern: str) -> list[str]:
-        """Return the texts of some fields."""
+        """Return the texts of the matching fields."""
         return [one for one in self._read(pattern).values() if isinstance(one, str)]
 
     def items(self, pattern: str) -> list[Counts]:
-        """Return the objects in some arrays."""
+        """Return the objects in the matching arrays."""
         found = defaultdict[str, dict[str, float | str]](dict)
         for path, value in self._read(rf"({pattern})/\d+/.+").items():
             array, index, rest = re.split(r"/(\d+)/", path, maxsplit=1)
@@ -72,7 +73,10 @@ class Counts:
         return [Counts(one) for one in found.values()]
 
     def add_unknown(self, item: Counts) -> None:
-        """Note the counts of an item that weren't read. The object's own field of that name is their sum."""
+        """Add the unread counts of an item.
+
+        A count is skipped if this object has a field of the same name, because that field is the items' sum.
+        """
         self._of_items.update(
             {path: count for path, count in item.unknown().items() if path not in self._values}
         )
@@ -98,7 +102,8 @@ class Counts:
     def _exact(self, pattern: str) -> Fraction | None:
         for value in self._read(pattern).values():
             if not isinstance(value, str) or re.fullmatch(r"[0-9]{1,15}(\.[0-9]+)?", value):
-                # Further digits are errors of the provider's floating point, and mustn't be rounded up.
+                # Keep 15 digits. Further digits are the provider's floating-point errors, which would round
+                # the cost up.
                 return Fraction(f"{float(value):.15g}") if 0 <= float(value) <= OUTLINE_NUMBER_MAX else None
         return None
 
@@ -128,7 +133,7 @@ class Counts:
         citations = self.number("citation_tokens")
         if self.has("citation_tokens|num_search_queries"):  # Perplexity counts these beside the output
             output += reasoning + citations
-        # Some servers leave reasoning out of the output, but not out of the sum.
+        # Some servers leave reasoning out of the output count, but include it in the total.
         found[OUTPUT] = max(output, total - found.total())
         cached = self._by_modality("cache_tokens_details|cached_tokens_by_modality")
         inputs = self._by_modality(
@@ -137,14 +142,17 @@ class Counts:
         outputs = self._by_modality(f"{_OUTPUT_DETAILS}|candidates_tokens_details|output_tokens_by_modality")
         for kind, parts in ((INPUT, inputs - cached), (CACHE_READ, cached), (OUTPUT, outputs)):
             for modality, count in parts.items():
-                if (modality, kind) != ("video", CACHE_READ):  # no model has a price for it
+                if (modality, kind) != ("video", CACHE_READ):  # no model has a price for cached video
                     _split(found, kind, f"{modality}_{kind}", count)
         _split(found, OUTPUT, REASONING, reasoning)
         _split(found, OUTPUT, CITATION, citations)
         return +found
 
     def _input(self, prompt: int, by_total: int) -> Counter[str]:
-        """Return the input by its use of the cache. `by_total` is the total without the output."""
+        """Return the input tokens by kind: uncached, cache reads and cache writes.
+
+        `by_total` is the provider's total minus the output.
+        """
         read = self.number(
             f"{_DETAILS}/(cached|cache_read_input)_tokens|(num_|total_)?cached_tokens|prompt_cache_hit_tokens|"
             "cached_content_token_count"
@@ -153,7 +161,8 @@ class Counts:
         beside_read = self.number("cache_read_input_token(s|_count)")
         beside_written = self.number("cache_(creation|write)_input_token(s|_count)")
         beside = beside_read + beside_written
-        # Databricks has Anthropic's fields within OpenAI's input, and some proxies have them beside it.
+        # Anthropic's cache counts are usually additional to the input. Databricks includes them in OpenAI's
+        # input count, while some proxies send that count without them.
         if not self.has(f"{_WHOLE_INPUT}|{_DETAILS}/.*") or beside > prompt or by_total == prompt + beside:
             prompt += beside
         for_long = self.number(r"(.*/)?(ephemeral_\d+h_input|ttl_\d+h)_tokens") + sum(
@@ -178,7 +187,7 @@ class Counts:
 
 
 def _split(tokens: Counter[str], kind: str, part: str, count: int) -> None:
-    """Give some tokens of a kind a more special kind."""
+    """Move up to `count` tokens from `kind` to the more specific kind `part`."""
     count = min(count, tokens[kind])
     tokens[kind] -= count
     tokens[part] += count

@@ -22,7 +22,7 @@ _HUMP: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
 class Entry(NamedTuple):
     """A path of an outline."""
 
-    path: str  # with the types of its objects
+    path: str  # includes the types of its objects, in brackets
     field: OutlineField
 
     @property
@@ -45,7 +45,7 @@ class Fields:
             self._entries[_TYPE.sub("", path)[1:].replace("_", "").lower()].append(Entry(path, field))
 
     def at(self, pattern: str, within: str = "") -> list[Entry]:
-        """Return the entries that match. `within` is a pattern that must occur in the path with its types."""
+        """Return the entries that match. The pattern `within` must also occur in the path with its types."""
         if not (paths := [*filter(_folded(pattern).fullmatch, self._entries)]):
             return []
         found = [entry for path in paths for entry in self._entries[path]]
@@ -64,7 +64,7 @@ class Fields:
         return [name for one in self.at(pattern) for name in one.field.names]
 
     def number(self, pattern: str, within: str = "") -> int:
-        """Return the sum of a setting's numbers, also of those that are written as text."""
+        """Return the sum of a setting's numbers, including numbers that are written as text."""
         fields = [one.field for one in self.at(pattern, within)]
         return sum(one.sum + one.count * max(map(whole, one.names), default=0) for one in fields)
 
@@ -75,7 +75,7 @@ def _folded(pattern: str) -> re.Pattern[str]:
 
 
 def whole(value: float | str) -> int:
-    """Return a number or its text as a count, rounded up; 0 if it is none."""
+    """Return a number, or its text, as a count, rounded up. Return 0 for a text that is no number."""
     try:
         return math.ceil(min(max(float(value), 0), OUTLINE_NUMBER_MAX))
     except ValueError:

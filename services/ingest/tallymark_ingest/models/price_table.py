@@ -20,10 +20,10 @@ from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.rules import model_calls as kinds
 from tallymark_protocol.rules.model_calls import variant_name
 
-# The price of one token or use, by kind and by the variant's name without the model: "", " us >200000".
+# The price of one token or use, by kind and by the suffix of the variant's name, such as "" or " us >200000".
 Dollars = dict[str, dict[str, Fraction]]
 
-# By kind, the table's prices of which the first one that a model has holds.
+# For each kind, the keys of its price in the table. The first key that a model has applies.
 _TOKEN_PRICES: Final = {
     kinds.INPUT: ("input_mtok",),
     kinds.OUTPUT: ("output_mtok",),
@@ -62,7 +62,7 @@ class Listing(NamedTuple):
 class Entry(NamedTuple):
     """A model in the table."""
 
-    name: str  # by which it was found
+    name: str  # the name under which the model was found
     seller: Provider
     model: ModelInfo
 
@@ -112,19 +112,19 @@ def is_model_name(name: str) -> bool:
 
 
 def price_table(url: str | None) -> tuple[DataSnapshot, str]:
-    """Return the installed table, or else the one at a URL, with words for it. Raises UnavailableError."""
+    """Return the table at `url`, or the installed table for None, and its name. Raises UnavailableError."""
     if url is None:
         return get_snapshot(), f"genai-prices {genai_prices.__version__}"
     try:
         found = genai_prices.UpdatePrices(url=url).fetch()
-    except Exception as error:  # the library passes on those of its HTTP client and of its parser
+    except Exception as error:  # the library passes on the errors of its HTTP client and its parser
         raise UnavailableError(f"can't read the price table at {url}: {error!s:.200}") from error
     assert found is not None, "a first fetch returns a table"
     return found, url
 
 
 def tier_words(table: DataSnapshot) -> set[str]:
-    """Return the words that the tiers of a table's prices have."""
+    """Return all words that occur in the tiers of a table's prices."""
     variants = (
         one for seller in table.providers for model in seller.models for one in model.price_variants or ()
     )
@@ -133,7 +133,7 @@ def tier_words(table: DataSnapshot) -> set[str]:
 
 
 def find(table: DataSnapshot, name: str, provider: str | None) -> Entry:
-    """Return a provider's model, or else its maker's. Raises InvalidRequestError."""
+    """Return a model's entry at `provider`, or at the model's maker for None. Raises InvalidRequestError."""
     if provider is None:
         entry = _by_name(table, name)
     elif chosen := find_provider_by_id(table.providers, provider):
@@ -165,13 +165,14 @@ def _by_name(table: DataSnapshot, name: str) -> Entry | None:
         found := _first(table, name, [one for one in table.providers if one.id == "aws"])
     ):
         return found
-    # The table knows the makers of most models by their names, but not that of OpenAI's embeddings.
+    # The table finds the maker of most models by the model's name. It fails for OpenAI's embeddings, so
+    # OpenAI is tried last.
     makers = [one for one in table.providers if one.model_match and one.model_match.is_match(name.lower())]
     return _first(table, name, [*makers[:1], *(one for one in table.providers if one.id == "openai")])
 
 
 def _first(table: DataSnapshot, name: str, sellers: list[Provider]) -> Entry | None:
-    # The table's own lookups remember every name without a bound, and customers can choose the names.
+    # Avoid the table's own lookup: it caches every name without a bound, and customers can choose the names.
     for seller in sellers:
         if model := seller.find_model(name, all_providers=table.providers):
             return Entry(name, seller, model)
@@ -191,7 +192,8 @@ def _dollars(entry: Entry, moment: dt.datetime) -> Dollars:
         raise InvalidRequestError(
             f"the table has no price for {name!r:.100}: write its rates into the file by hand"
         )
-    # A price by the hour of audio is that of transcriptions, which metered clients refuse.
+    # Prices for audio and video by duration are ignored. They apply to transcriptions, which metered clients
+    # refuse.
     others = [key for key in priced if key not in _KNOWN and "audio" not in key and "video" not in key]
     if others or "input_mtok" not in priced:
         raise InvalidRequestError(f"{name!r:.100} isn't priced by its tokens alone: {standard!s:.300}")
@@ -221,7 +223,7 @@ def _dollars(entry: Entry, moment: dt.datetime) -> Dollars:
 
 
 def _by_threshold(prices: ModelPrice, kind: str) -> dict[int, Fraction]:
-    """Return the price of one token for each threshold of long input, and for -1."""
+    """Return the price of one token for each threshold of long input. The key -1 has the base price."""
     found, tiered = {}, [one for one in vars(prices).values() if isinstance(one, TieredPrices)]
     for above in sorted({-1, *(step.start for one in tiered for step in one.tiers)}):
         listed = [one for key in _TOKEN_PRICES[kind] if (one := _price(prices, key, above)) is not None]
@@ -231,7 +233,7 @@ def _by_threshold(prices: ModelPrice, kind: str) -> dict[int, Fraction]:
 
 
 def _price(prices: ModelPrice, key: str, above: int) -> Decimal | None:
-    """Return a price for the calls that have more than some input tokens."""
+    """Return the price `key` for calls with more than `above` input tokens."""
     price: Decimal | TieredPrices | None = vars(prices).get(key)
     if not isinstance(price, TieredPrices):
         return price

@@ -36,7 +36,7 @@ class Reservation(NamedTuple):
     """The most that a request can cost."""
 
     amount: int
-    by_model: dict[str, int]  # the part that each of its models can cost
+    by_model: dict[str, int]  # the most that each of the request's models can cost
     terms: Terms
 
 
@@ -52,7 +52,7 @@ def reservation_for(rates: Rates, request: ModelRequest) -> Reservation:
     service, speed, region = terms.tier
     regions = ENDPOINT_REGIONS.get(region, [region])
     tiers = {str(Tier(*words)) for words in itertools.product([service, ""], [speed, ""], [*regions, ""])}
-    # A reported cost covers the tiers and tools that have no rate.
+    # If the provider reports the cost, the request's tiers and tools need no rate.
     is_reported = request.may_report_cost and rates.feature.markup is not None
     required = str(terms.tier._replace(region="") if region in ENDPOINT_REGIONS else terms.tier)
 
@@ -74,7 +74,7 @@ def reservation_for(rates: Rates, request: ModelRequest) -> Reservation:
     own = {
         name: cost(name, most, is_strict=not is_reported) for name in [*request.alternatives, *deployments]
     }
-    # A further model reads the first one's output too.
+    # A further model also reads the output of the first model.
     longer = {**most, INPUT: most[INPUT] + most.get(OUTPUT, 0)}
     further = {
         name: times * cost(name, longer, is_strict=False) for name, times in request.further_models.items()
@@ -117,7 +117,10 @@ def quote(rates: Rates, call: ModelQuoteGet) -> ModelQuote:
 
 
 def _check_rates(rates: Rates, model: str, tier: str, kinds: Collection[str]) -> None:
-    """Refuse a call that asks for something without a rate. A provider may use its cache unasked."""
+    """Refuse a call that needs a missing rate.
+
+    The cache's rates are always needed, because a provider may use its cache without being asked.
+    """
     variant = variant_name(model, tier)
     if not rates.own(INPUT, model, variant) or (rates.has_variants and not rates.lists(model)):
         raise rates.refusal(rates.missing(CALLS, model, tier if rates.lists(model) else ""))
@@ -130,7 +133,7 @@ def _check_rates(rates: Rates, model: str, tier: str, kinds: Collection[str]) ->
 def _most(
     rates: Rates, model: str, tiers: Collection[str], most: Mapping[str, int], *, has_media: bool
 ) -> int:
-    """Return the cost of all input at the highest rate that input can have, and the same for the rest."""
+    """Return the most that a call can cost in any variant: input and output at their highest rates."""
     possible = [
         one.name for one in rates.variants(model) if one.tier in tiers and one.above < most.get(INPUT, 0)
     ]
@@ -138,7 +141,7 @@ def _most(
         kind
         for kind in ALL_KINDS
         if kind in rates.draws
-        # A provider keeps a cache's entry for long only on request.
+        # A provider writes a long-lived cache entry only if the request asks for it.
         and (kind != LONG_CACHE_WRITE or most.get(kind))
         and (has_media or kind in KINDS or base_kind(kind) != INPUT)
     ]

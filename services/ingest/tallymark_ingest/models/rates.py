@@ -43,13 +43,13 @@ _WRAPPING: Final = re.compile(r"^.*/|(?:^|(?<=/))([a-z-]+\.){1,2}(?=[a-z])|-v\d+
 class Rate(NamedTuple):
     """How an event of some usage draws on the feature."""
 
-    kind: str  # as which it counts
+    kind: str  # the kind as which the usage counts
     draw: Draw
-    properties: dict[str, str]  # on which the rate depends
+    properties: dict[str, str]  # the event's properties, on which the rate depends
 
     @property
     def amount(self) -> int:
-        """For one token or use."""
+        """The amount of the feature for one token or use."""
         return self.draw.rate_of(self.properties)
 
 
@@ -57,13 +57,13 @@ class Rates:
     """A feature's rates for the usage of one call.
 
     Args:
-        feature: that the call draws on.
+        feature: the feature that the call draws on.
         metrics: by code.
-        properties: the caller's, on which rates may depend too.
+        properties: the caller's properties, on which rates may depend too.
         listing: returns a model's prices in the price table, if it has any.
 
     Attributes:
-        draws: by kind, of the kinds that Tallymark knows.
+        draws: the feature's draws by kind, for the kinds that Tallymark knows.
         has_variants: whether rates depend on `priced_as`, as those of `tallymark rates` do.
     """
 
@@ -83,12 +83,12 @@ class Rates:
 
     @property
     def decimals(self) -> int:
-        """Of the feature's amounts."""
+        """The decimals of the feature's amounts."""
         return amount_decimals([self.metrics[self.draws[INPUT].metric]], self.feature.unit) or 0
 
     @property
     def listed(self) -> int:
-        """A checksum of the metrics and the names that have rates, without the rates themselves."""
+        """A checksum of the draws' metrics and of the names of their rates. It ignores the rates' amounts."""
         names = (name for draw in self.feature.draws for name in (draw.metric, *sorted(draw.rates)))
         return zlib.crc32("\n".join(names).encode())
 
@@ -123,7 +123,7 @@ class Rates:
 
     def lists(self, model: str) -> bool:
         """Return whether a model has rates of its own, or no rate depends on the model."""
-        if model == REPORTED or (self.has_variants and " " in model):  # "gpt-5.4 flex" is no model
+        if model == REPORTED or (self.has_variants and " " in model):  # "gpt-5.4 flex" names a variant
             return False
         by_model = [
             draw
@@ -133,7 +133,11 @@ class Rates:
         return not by_model or any(model in draw.rates for draw in by_model)
 
     def model_for(self, name: str) -> str | None:
-        """Return the model whose rates a name has: its own, or its model's if it is a snapshot."""
+        """Return the model whose rates apply to a name; None if there is no such model.
+
+        That is the name itself if it has rates. A snapshot, whose name ends in a date or a version, gets the
+        rates of its model if the price table has the same prices for both.
+        """
         plain = name.removeprefix("models/")
         if own := next(filter(self.lists, (name, plain)), None):
             return own
@@ -148,7 +152,7 @@ class Rates:
         return name if self.own(INPUT, name, name) else self.model_for(name) or name
 
     def is_alias(self, name: str, model: str) -> bool:
-        """Return whether a name that the price table lacks has the rates of one of the table's models."""
+        """Return whether the price table lacks `name`, and the rates of `name` are the prices of `model`."""
         listing, markup = self._listing(model), self.feature.markup_in_rates or 0
         if listing is None or self._listing(name) is not None:
             return False
@@ -186,17 +190,18 @@ class Rates:
     # ------------------------------------------------------------ rates
 
     def own(self, kind: str, model: str, variant: str) -> Rate | None:
-        """Return the rate that the feature has for exactly this kind."""
+        """Return the feature's rate for exactly this kind, without a fallback; None if it has none."""
         found = self.unchecked(kind, model, variant)
         if found is None or is_listed(found.draw, found.properties):
             return found
-        # Among the prices of `tallymark rates`, `otherwise` is a guess. Elsewhere it is the user's choice,
-        # but 0 mustn't make a model free unseen.
+        # The draw doesn't list the model, so its `otherwise` would apply. If `tallymark rates` wrote the
+        # rates, `otherwise` is only a guess, and doesn't count. If the user wrote them, it counts unless it
+        # is 0, which would silently make the model free.
         is_guess = self.has_variants and kind in ALL_KINDS
         return found if found.draw.otherwise and not is_guess else None
 
     def nearest(self, kind: str, model: str, variant: str) -> Rate | None:
-        """Return a kind's own rate, or else that of the kind as which it counts."""
+        """Return a kind's own rate, or else the rate of its nearest fallback in `COUNTS_AS`."""
         found = self.own(kind, model, variant)
         return found or (self.nearest(COUNTS_AS[kind], model, variant) if kind in COUNTS_AS else None)
 
@@ -216,7 +221,7 @@ class Rates:
     # ------------------------------------------------------------ missing rates
 
     def missing(self, kind: str, model: str, tier: str = "", billed_as: str = "") -> MissingRate:
-        """Return a missing rate, with the provider by whose prices `tallymark rates` would add it."""
+        """Describe a missing rate, and name the provider from whose prices `tallymark rates` can add it."""
         if kind in FEE_KINDS or kind not in (*ALL_KINDS, CALLS):
             tier = ""
         is_writable = self.has_variants and self.feature.unit == DOLLARS
@@ -250,7 +255,7 @@ def draw_checksum(draw: Draw, models: Collection[str]) -> int:
 
 
 def applies_to(draw: Draw, name: str, models: Collection[str]) -> bool:
-    """Return whether the name of a rate belongs to one of some models, or to all models."""
+    """Return whether the rate `name` of a draw applies to one of `models`, or to all models."""
     if draw.by == PRICED_AS:
         return name == REPORTED or name.partition(" ")[0] in models
     return draw.by != MODEL or name in models

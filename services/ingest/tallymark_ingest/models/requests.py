@@ -1,8 +1,8 @@
 """Reads the outline of a request: which models it allows, and the most that it can use. Pure.
 
 No tokenizer makes more tokens of a text than it has bytes, and the JSON around a message has more bytes than
-the tokens that frame it. So the size of the body bounds the input, except for binary data, and for the input
-that the body only refers to.
+the tokens that frame it. The size of the body therefore bounds the input tokens. The exceptions are binary
+data, and input that the body only refers to, such as a file's id.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from tallymark_protocol.rules.model_calls import (
 )
 
 ANY_MODEL: Final = ""  # stands for a model that the provider chooses
-_FRAME_TOKENS: Final = 100  # that a provider may add to any prompt
+_FRAME_TOKENS: Final = 100  # tokens that a provider may add to any prompt
 _TOOL_FRAME_TOKENS: Final = 1_000  # the same for a prompt with tools or a schema
-_SEARCHES: Final = 5  # that are reserved for a tool without a maximum
+_SEARCHES: Final = 5  # searches that are reserved for a tool without a maximum
 _PATH_CHARACTERS_MAX: Final = 1_024
 
 _Count = Annotated[int, Meta(ge=0, le=limits.OUTLINE_NUMBER_MAX)]
@@ -44,7 +44,7 @@ _Name = Annotated[str, Meta(max_length=limits.OUTLINE_CHARACTERS_MAX)]
 class _Api(NamedTuple):
     """An API that calls a model. All fields are patterns."""
 
-    path: str  # its end; a group is the model
+    path: str  # matches the end of the URL's path; a group captures the model
     maxima: tuple[str, ...]  # the fields that bound the output; none if there is no output
     binary: tuple[str, str] | None = None  # where its schema has binary data: the arguments of `Fields.at`
 
@@ -81,7 +81,8 @@ _APIS: Final = (
     _Api("/embeddings", ()),
     _Api("/v1/messages", ("max_tokens",), _BASE64_SOURCE),
     _Api("/publishers/anthropic/models/([^/]+):(?:streamR|r)awPredict", ("max_tokens",), _BASE64_SOURCE),
-    _Api("/model/([^/]*titan-embed-text[^/]*)/invoke", ()),  # other embeddings have no count in the body
+    # Bedrock's other embedding models report no token count in the body.
+    _Api("/model/([^/]*titan-embed-text[^/]*)/invoke", ()),
     _Api(
         "/model/([^/]*claude[^/]*|arn:.+)/invoke(?:-with-response-stream)?", ("max_tokens",), _BASE64_SOURCE
     ),
@@ -126,20 +127,21 @@ _REPORTING_MODEL: Final = re.compile(r"grok|sonar|~?(openai|anthropic|google|x-a
 class Terms(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The facts of a request that its settlement needs. Outboxes keep them, so fields are only added."""
 
-    # That the request names. The first one is the property `model`, unless another one answers.
+    # The models that the request names. The first model is the property `model`, unless another model
+    # answers.
     models: Annotated[list[_Name], Meta(min_length=1, max_length=limits.REQUEST_MODELS_MAX)]
-    deployment: _Name = ""  # of Azure, which ignores the body's model
+    deployment: _Name = ""  # Azure's deployment; Azure ignores the model in the body
     host: _Name = ""
     tier: Tier = Tier()
     choices: _Count = 1  # the number of answers
     estimated_input: _Count = 0  # tokens
-    unmeasured: _Count = 0  # the inputs and the provider's tools that this estimate lacks
+    unmeasured: _Count = 0  # the number of inputs and provider's tools that `estimated_input` leaves out
     output_max: _Count | None = None  # tokens of all answers; None: the request sets no bound
     caches_long: bool = False
-    always_searches: bool = False  # once, and the response doesn't say so
+    always_searches: bool = False  # whether each call makes one web search that the response doesn't report
     has_preview_search: bool = False
-    grounding: _Name = ""  # a tool of Gemini with a fee, whose name the response lacks
-    # The feature at the time of the reservation.
+    grounding: _Name = ""  # a Gemini tool that has a fee, and that the response doesn't name
+    # The remaining fields describe the feature at the time of the reservation.
     reserved_ns: Annotated[int, Meta(ge=0, le=limits.VALUE_MAX)] = 0
     listed: int = 0  # `Rates.listed`
     draws: tuple[int, ...] = ()  # `draw_checksum` of each draw, for the models and the deployment
@@ -150,20 +152,20 @@ class ModelRequest(NamedTuple):
     """A request that a model answers."""
 
     terms: Terms
-    most: dict[str, int]  # by kind, of one model; `input_tokens` is all its input
-    alternatives: list[str]  # the models of which one answers
-    further_models: dict[str, int]  # that may work as well, with the number of times
-    may_report_cost: bool  # whether the provider is known to
+    most: dict[str, int]  # the most that one model can use, by kind; `input_tokens` is all its input
+    alternatives: list[str]  # the models that may answer; only one of them does
+    further_models: dict[str, int]  # the models that may run in addition, and how often each may run
+    may_report_cost: bool  # whether the provider is known to report its cost
     additions: dict[str, dict[str, bool]]  # as in `ModelCallReserved`
 
 
 def read_request(
     host: str, path: str, outline: Outline, unmeasured_tokens: int, output_tokens: int
 ) -> ModelRequest:
-    """Return what a request can use. The last two arguments are those of `meter`.
+    """Return a request's models and the most it can use. The last two arguments are those of `meter`.
 
     Raises:
-        InvalidRequestError: it names no model, or may cost something that can't be counted.
+        InvalidRequestError: the request names no model, or may cost something that can't be counted.
     """
     path, fields = unquote(path), Fields(outline)
     api, in_path = _api_of(path)
@@ -192,7 +194,8 @@ def read_request(
         + always_searches,
         FILE_SEARCHES: _uses(fields, "file_search"),
     }
-    # These run the model several times, or leave reasoning out of the maximum.
+    # The output maximum doesn't bound these requests: the mode "pro" runs the model several times, and Grok
+    # leaves reasoning out of the maximum.
     is_unbounded = "pro" in map(str.lower, fields.names("reasoning/mode")) or any(
         "grok" in name and "non-reasoning" not in name for name in map(str.lower, models)
     )
@@ -272,7 +275,7 @@ def _check_countable(outline: Outline, fields: Fields) -> None:
         ):
             raise _unsupported(f"a request whose {one.key} is no name or number")
     for setting in ("model", "service_tier", "speed", "inference_geo"):
-        if len(fields.at(setting)) > 1:  # each server believes another one
+        if len(fields.at(setting)) > 1:  # servers differ in which spelling they use
             raise InvalidRequestError(
                 f"the request has its {setting} twice, in different spellings: send one"
             )
@@ -287,7 +290,10 @@ def _check_countable(outline: Outline, fields: Fields) -> None:
 
 
 def _text_of(outline: Outline, fields: Fields, api: _Api) -> tuple[int, int]:
-    """Return the bytes that may be text, and an estimate of their tokens. A text file is text, in base64."""
+    """Return how many bytes of a request may be text, and an estimate of their tokens.
+
+    A text file counts as text, although it is encoded in base64.
+    """
     data = fields.at(*api.binary) if api.binary else []
     files = sum(one.field.size for one in data if _TEXT_MEDIA.match(one.type))
     size = max(outline.size - sum(one.field.size for one in data) + files, 0)
@@ -295,7 +301,10 @@ def _text_of(outline: Outline, fields: Fields, api: _Api) -> tuple[int, int]:
 
 
 def _maximum(fields: Fields, api: _Api) -> tuple[int, bool]:
-    """Return the highest maximum of output, and whether one has a spelling that the provider must obey."""
+    """Return the request's highest output maximum, and whether the provider must obey any maximum.
+
+    A provider may ignore a maximum whose field isn't spelled as in its API.
+    """
     # Only the APIs that have the field in a nested object use camel case.
     spellings = (
         re.sub("_(.)", lambda one: f"(_{one[1]}|{one[1].upper()})", path) if "/" in path else path
@@ -306,12 +315,17 @@ def _maximum(fields: Fields, api: _Api) -> tuple[int, bool]:
 
 
 def _further_models(fields: Fields) -> dict[str, int]:
-    """Return the advisors, and the fallbacks that go on when a model declines in the middle of its answer."""
+    """Return how often each further model may run.
+
+    Further models are advisors, and fallbacks that continue when a model declines in the middle of its
+    answer.
+    """
     found = Counter(fields.names(r"fallbacks/model|tools(/parameters)?/\w*models?"))
     advisors = fields.at("tools", r"\[(openrouter:)?advisor")
     if advisors and not fields.names("tools(/parameters)?/model"):
         found[ANY_MODEL] += 1
-    if fields.count("fallbacks") > fields.count("fallbacks/model"):  # such as "default"
+    # A fallback without a model, such as "default", lets the provider choose.
+    if fields.count("fallbacks") > fields.count("fallbacks/model"):
         found[ANY_MODEL] += 1
     uses = max(fields.number("tools/max_uses", r"\[advisor"), 1)
     return {name: count * uses for name, count in found.items()}

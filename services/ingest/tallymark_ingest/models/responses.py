@@ -1,4 +1,4 @@
-"""Reads the outline of a response: which model has used what, with estimates of the missing counts. Pure."""
+"""Reads the outline of a response: each model's usage, with estimates for missing counts. Pure."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ _SEARCH_TOOLS: Final = {
     "google_search": WEB_SEARCHES,
     "file_search": FILE_SEARCHES,
 }
-# Anthropic bills a request that it declines before any output only in these categories.
+# If Anthropic declines a request before any output, it bills the request only in these categories.
 _BILLED_REFUSALS: Final = frozenset({"bio", "frontier_llm", "reasoning_extraction"})
 _OLDER_GEMINI: Final = re.compile(
     r"gemini-[12]\b"
-)  # pays for a prompt with searches, and not for each search
+)  # these models have one fee for a prompt with searches, not a fee for each search
 _UNKNOWN_KINDS_MAX: Final = 32
 _STEPS_MAX: Final = 128
 
@@ -56,7 +56,7 @@ _STEPS_MAX: Final = 128
 class Step(NamedTuple):
     """The usage of one run of a model, or of several runs that the provider has added up."""
 
-    model: str  # that the response names; "": none
+    model: str  # the model that the response names; "": none
     counts: Counter[str]  # by kind
     prompt_tokens: int  # of the longest prompt
 
@@ -64,17 +64,19 @@ class Step(NamedTuple):
 class ModelResponse(NamedTuple):
     """The usage of a call."""
 
-    steps: list[Step]  # none if the call costs nothing; the last one has answered, and has the tools
+    # Empty if the call costs nothing. The last step gave the answer, and has the counts of the tools.
+    steps: list[Step]
     tier: Tier = Tier()
     estimated: frozenset[str] = frozenset()  # the kinds whose amounts aren't the provider's count
     cost: Fraction | None = None  # in dollars, as the provider reports it
 
 
 def read_response(terms: Terms, outline: Outline, *, is_whole: bool) -> ModelResponse:
-    """Return the usage of a response, or of the part that has come."""
+    """Return the usage of a response, or of the part of it that has arrived."""
     fields, counts = Fields(outline), _counts_of(outline)
     tokens, cost = counts.tokens(), counts.cost()
-    if not tokens:  # of embeddings on Vertex and Bedrock
+    # Embeddings on Vertex and Bedrock have their count outside a usage object.
+    if not tokens:
         tokens += Counter(
             {INPUT: fields.number("predictions/embeddings/statistics/token_count|input_text_token_count")}
         )
@@ -103,8 +105,8 @@ def read_response(terms: Terms, outline: Outline, *, is_whole: bool) -> ModelRes
     last, estimated = steps[-1].counts, set()
     if not is_final and not cost:
         cost = None
-    # A count of 0 is true of an answer from a router's cache, or of a step in which only a tool has run.
-    # But servers of chat completions that count nothing send it too.
+    # A count of 0 is correct for an answer from a router's cache, or for a step in which only a tool has run.
+    # But some servers of chat completions send 0 because they don't count at all.
     is_zero_true = cost is not None or (
         counts.has("output_tokens") and (is_final or (is_whole and not texts))
     )
@@ -112,15 +114,17 @@ def read_response(terms: Terms, outline: Outline, *, is_whole: bool) -> ModelRes
         last.update({INPUT: terms.estimated_input, UNMEASURED: terms.unmeasured})
         estimated.add(INPUT)
     if not (is_final and (is_zero_true or _sum_of(OUTPUT, tokens))):
-        pieces = sum(one.count for one in texts)  # each has at least one token
+        pieces = sum(one.count for one in texts)  # each piece has at least one token
         seen = max(pieces, tokens_in(sum(one.size for one in texts)))
-        if terms.output_max is not None and pieces <= terms.output_max:  # or the server ignores the maximum
+        # More pieces than the maximum show that the server ignores the maximum.
+        if terms.output_max is not None and pieces <= terms.output_max:
             seen = min(seen, terms.output_max)
         last[OUTPUT] += max(seen - (_sum_of(OUTPUT, tokens) - counts.thoughts()), 0)
-        # A stream has the tokens of the provider's tools, such as an advisor, only at its end.
+        # A stream reports the tokens of the provider's tools, such as an advisor, only at its end.
         last[UNMEASURED] += fields.count("content_block", r"\[(server|mcp)_tool_use\]$")
         estimated.add(OUTPUT)
-    if terms.caches_long and not counts.has(r".*(ephemeral_|ttl).*"):  # the response doesn't tell them apart
+    # The request asks for a long-lived cache, and the response doesn't split its cache writes by duration.
+    if terms.caches_long and not counts.has(r".*(ephemeral_|ttl).*"):
         last[LONG_CACHE_WRITE] += last.pop(CACHE_WRITE, 0)
     tier = _tier_of(fields, counts)
     others = tools | Counter({_kind_of(path): count for path, count in counts.unknown().items()})
@@ -131,7 +135,10 @@ def read_response(terms: Terms, outline: Outline, *, is_whole: bool) -> ModelRes
 
 
 def _counts_of(outline: Outline) -> Counts:
-    """Return the usage objects of all events as one. Those with other names than `usage` are its fields."""
+    """Return the usage objects of all of a stream's events, merged into one object.
+
+    An object with another name than `usage`, such as `tool_usage`, becomes a field of the result.
+    """
     values: dict[str, float | str] = {}
     for path, value in outline.counts.items():
         found = re.search(r"/(?:usage(?:_metadata)?/|(?=\w*usage))(.+)", snake_case(path))
@@ -142,7 +149,7 @@ def _counts_of(outline: Outline) -> Counts:
 
 
 def _is_final(terms: Terms, outline: Outline, fields: Fields, is_whole: bool) -> bool:
-    """Return whether the counts have all the output. Some servers send a running count with each piece."""
+    """Return whether the counts cover the whole output. Some servers send a running count with each piece."""
     paths = [path for path in outline.counts if not path.startswith("[message_start]")]
     if not paths or (terms.choices > 1 and all(path.startswith("/choices") for path in paths)):
         return False
@@ -165,7 +172,7 @@ def _sum_of(base: str, tokens: Counter[str]) -> int:
 def _prompt_tokens(
     terms: Terms, outline: Outline, fields: Fields, counts: Counts, tokens: Counter[str]
 ) -> int:
-    """Return the length of the longest prompt, or else the least that it can be.
+    """Return the tokens of the longest prompt, or a lower bound if the response doesn't state them.
 
     Each of the provider's tools can run the model again, and the usage is the sum. So 400,000 tokens with ten
     searches may be 11 prompts of 36,364. No prompt is shorter than the request's own.
@@ -183,17 +190,18 @@ def _prompt_tokens(
         Outline(counts={path: one for path, one in outline.counts.items() if path.startswith(start)})
     )
     own = (uses and _sum_of(INPUT, first.tokens())) or terms.estimated_input
-    if uses and 4 * own < 3 * total:  # the sum has that prompt at least twice, whatever the estimate says
+    # The total includes the request's own prompt at least twice, so that prompt is at most half of the total.
+    if uses and 4 * own < 3 * total:
         own = min(own, total // 2)
     return max(-(-total // (uses + 1)), min(own, total or own))
 
 
 def _steps(fields: Fields, counts: Counts, whole: Step) -> list[Step]:
-    """Return the runs that the provider bills. Anthropic's totals lack compactions, advisors and refusals."""
+    """Return the runs that the provider bills. Anthropic's totals omit compactions, advisors and refusals."""
     is_free = _BILLED_REFUSALS.isdisjoint(fields.names(".*(stop_details|trigger)/category"))
     listed = counts.items("usage_breakdown/models")[:_STEPS_MAX]
     if sum(one.tokens().total() for one in listed) != whole.counts.total() or not listed:
-        # A stream of Groq repeats the whole count for each of its models.
+        # The breakdown by model is missing or doesn't add up: Groq's streams repeat the total for each model.
         listed = counts.items("iterations")[:_STEPS_MAX]
     kinds = ["".join(one.names("type")) or "message" for one in listed]
     answering = "fallback_message" if "fallback_message" in kinds else "message"
@@ -211,7 +219,7 @@ def _steps(fields: Fields, counts: Counts, whole: Step) -> list[Step]:
         return beside
     if not within:
         return [*beside, whole]
-    if sum(one.counts.total() for one in within) < whole.counts.total():  # the list isn't whole
+    if sum(one.counts.total() for one in within) < whole.counts.total():  # the list of runs is incomplete
         within = [Step(within[-1].model, whole.counts, max(one.prompt_tokens for one in within))]
     return beside + within
 
@@ -254,7 +262,8 @@ def _tools(terms: Terms, fields: Fields, counts: Counts, model: str, *, is_final
         for one in counts.items("grounding_tool_count")
         if one.names("type") == ["google_search"]
     )
-    if stated or (is_final and counts.has("server_tool_use/web_search_requests")):  # a failed search is free
+    # The provider's count replaces the count of items, because a failed search is free.
+    if stated or (is_final and counts.has("server_tool_use/web_search_requests")):
         found[WEB_SEARCHES] = stated
     found[FILE_SEARCHES] = counts.number(".*/file_search_calls") or found[FILE_SEARCHES]
     found[WEB_SEARCHES] = max(found[WEB_SEARCHES], terms.always_searches)
@@ -272,7 +281,7 @@ def _tools(terms: Terms, fields: Fields, counts: Counts, model: str, *, is_final
 
 
 def _kind_of(path: str) -> str:
-    """Return the kind of a count that Tallymark doesn't know. It can be a part of a metric's code."""
+    """Return a name for the kind of an unknown count. The name is valid as a part of a metric's code."""
     name = re.sub(r"^(server_(side_)?)?tool_us\w*/|_tokens_details(?=/)", "", path)
     kind = re.sub(r"[^a-z0-9]+", "_", name)[-40:].strip("_") or "unnamed"
     return f"other_{kind}" if base_kind(kind) in {INPUT, OUTPUT, REPORTED_COST, CALLS} else kind

@@ -1,7 +1,7 @@
 """Turns the usage of a model call into events, by the model, the tier and the cost that its response names.
 
 Pure. No usage is refused here, because the provider has done its work: usage without a rate gets the nearest
-one, and is listed.
+rate, and is listed as unrated.
 """
 
 from __future__ import annotations
@@ -32,14 +32,15 @@ from tallymark_protocol.rules.model_calls import (
     variant_name,
 )
 
-_BEDROCK_PREFIX = re.compile(r"([a-z-]+\.)?anthropic\.")  # says in which regions the model runs
+_BEDROCK_PREFIX = re.compile(r"([a-z-]+\.)?anthropic\.")  # the prefix says in which regions the model runs
 
 
 class PricedCall:
-    """The events of a call. `ended_ns` is the time of a settlement that has waited in a queue.
+    """The events of a call. `ended_ns` is when the call ended, if its settlement has waited in a queue.
 
-    The ledger prices an event by the rates of the event's time, and a gateway knows only today's. So a call
-    keeps its earlier time, and that time's markup, only if the names in its events had rates then.
+    The ledger prices an event by the rates of the event's time, but a gateway knows only the present rates. A
+    queued call therefore keeps its earlier time and markup only if all rates that it uses existed at its
+    reservation. Otherwise its events get the present time.
 
     Attributes:
         time_ns: of the events; None: now.
@@ -63,13 +64,13 @@ class PricedCall:
                 self._add_step(step)
 
     def _existed(self, rate: Rate) -> bool:
-        """Return whether the terms prove that the feature had a rate's name at the reservation."""
+        """Return whether the terms prove that a rate of this name existed at the time of the reservation."""
         draw, models = rate.draw, {*self._terms.models, self._terms.deployment}
         name = rate.properties.get(draw.by or "", "")
         return applies_to(draw, name, models) and draw_checksum(draw, models) in self._terms.draws
 
     def _add_reported_cost(self) -> bool:
-        """Draw the reported cost, and count the tokens for nothing. Return False if the rates decide."""
+        """Add the reported cost, and the tokens at the rate 0. Return False if rates price the call."""
         rates, (steps, _, _, cost) = self._rates, self._response
         markup = rates.feature.markup if self.time_ns is None else self._terms.markup
         if cost is None or markup is None:
@@ -91,7 +92,8 @@ class PricedCall:
         name, model, unlisted = self._model_of(step)
         variant, tier = self._variant_of(model, step.prompt_tokens)
         is_withdrawn = rates.own(INPUT, model, model) is None
-        if is_withdrawn:  # during the call, so the rates of its beginning hold
+        # The model's rates were removed during the call, so the events get the time of the reservation.
+        if is_withdrawn:
             self.time_ns = self._terms.reserved_ns or None
         if unlisted or is_withdrawn:
             self.unrated[rates.missing(CALLS, unlisted or model, "", variant.name)] = 1
@@ -102,7 +104,7 @@ class PricedCall:
             if rate is None and is_withdrawn:
                 rate = rates.unchecked(kind, model, model) if kind in KINDS else None
                 rate = rate or rates.unchecked(base_kind(kind), model, model)
-            if rate is None and base_kind(kind) in {INPUT, OUTPUT}:  # of a tier that lacks some of its rates
+            if rate is None and base_kind(kind) in {INPUT, OUTPUT}:  # the tier lacks some of its rates
                 rate = rates.unchecked(base_kind(kind), model, variant.name)
                 self.unrated[rates.missing(base_kind(kind), model, variant.tier, model if rate else "")] += (
                     count
@@ -111,7 +113,9 @@ class PricedCall:
                 self.unrated[rates.missing(base_kind(kind), model)] += count
             elif rate.kind != kind:
                 missing = rates.missing(kind, model, variant.tier, rate.kind)
-                if missing.provider or (kind in KINDS and kind in rates.draws):  # it has a price of its own
+                # A fallback is listed only if the kind has a separate price, in the price table or in the
+                # feature.
+                if missing.provider or (kind in KINDS and kind in rates.draws):
                     self.unrated[missing] += count
             if rate is not None:
                 self._add(rate, name, count)
@@ -119,7 +123,7 @@ class PricedCall:
             self._add(fee, name, 1)
 
     def _add(self, rate: Rate, name: str, value: int) -> None:
-        """Add an event. Its `model` is the request's name, which caps know, if the rate allows that."""
+        """Add an event. Its `model` is the request's name, which caps use, unless that changes the rate."""
         properties = dict(rate.properties)
         if rate.draw.rate_of({**properties, MODEL: name}) == rate.amount:
             properties[MODEL] = name
@@ -131,11 +135,15 @@ class PricedCall:
             self.used[key] = min(self.used[key] + value, VALUE_MAX)
 
     def _model_of(self, step: Step) -> tuple[str, str, str]:
-        """Return the request's name for a step's model, the model that prices it, and any without rates."""
+        """Return three names for a step's model.
+
+        They are the name in the request, the model whose rates apply, and the name in the response if that
+        model has no rates (else "").
+        """
         rates, terms, answered = self._rates, self._terms, step.model.removeprefix("models/")
         first = terms.models[0]
         asked = terms.deployment if terms.deployment and rates.lists(terms.deployment) else first
-        # A response of Bedrock lacks the profile or the prefix, on which the price depends.
+        # Bedrock's response names the model without the profile or the prefix, on which the price depends.
         if not answered or (first.startswith("arn:") and "prompt-router" not in first):
             return first, asked, ""
         if name := rates.asked_as(answered, terms.models):
@@ -162,13 +170,15 @@ class PricedCall:
             found = (variant and rates.own(kind, model, variant.name) for kind in (INPUT, OUTPUT))
             return sum(one.amount if one else -1 for one in found)
 
-        # A server that names no tier may have ignored the request's, so a cheaper tier needs its word.
+        # If the response names no tier, the server may have ignored the requested tier. The dearer of the
+        # requested tier and the standard tier then applies.
         options = (
             [wanted, ""] if word is None and wanted else [word]
             for wanted, word in zip(asked, named, strict=True)
         )
         served = max(itertools.starmap(Tier, itertools.product(*options)), key=price)
-        # Without rates for that tier: as many of its words as have rates, else the request's, else none.
+        # If that tier has no rates, fall back word by word: first to the request's word, then to the
+        # standard.
         nearest = itertools.product(*([word, wanted, ""] for wanted, word in zip(asked, served, strict=True)))
         tier = next((text for words in nearest if (text := str(Tier(*words))) in by_tier), min(by_tier))
         return by_tier[tier], str(served)

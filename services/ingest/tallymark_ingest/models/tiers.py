@@ -8,12 +8,12 @@ from typing import Final, NamedTuple
 
 from tallymark_protocol.rules.model_calls import REGIONAL, VERTEX
 
-# The regions that only a request's address tells, and in which most models have no price of their own. For
-# each, the first of these words holds that a model has a price for.
+# The regions that only a request's address shows. Most models have no separate price in them. Each region
+# maps to words of tiers, and the first word for which a model has a price applies.
 ENDPOINT_REGIONS: Final[dict[str | None, tuple[str, ...]]] = {REGIONAL: (REGIONAL, VERTEX), VERTEX: (VERTEX,)}
 _STANDARD: Final = frozenset({"default", "standard", "standard_only", "on_demand", "global", "not_available"})
 _UNSTATED: Final = frozenset({"auto", "unspecified"})
-_PREFIX: Final = re.compile(r"^(service_tier|traffic_type|on_demand)_")  # of Google's names
+_PREFIX: Final = re.compile(r"^(service_tier|traffic_type|on_demand)_")  # Google's names have these prefixes
 
 
 class Tier(NamedTuple):
@@ -28,7 +28,7 @@ class Tier(NamedTuple):
 
 
 def tier_word(names: Sequence[str]) -> str | None:
-    """Return the word for the last of a provider's names that states a tier."""
+    """Return the word for the last of `names` that states a tier: "" for the standard, None if none does."""
     words = [re.sub(r"[^\w.-]", "?", _PREFIX.sub("", name.lower()))[:40] for name in names]
     stated = [word for word in words if word and word not in _UNSTATED]
     return None if not stated else "" if stated[-1] in _STANDARD else stated[-1]

@@ -23,7 +23,7 @@ from tallymark_protocol.rules.model_calls import (
     WEB_SEARCHES,
 )
 
-_REGION_FACTOR: Final = Fraction(11, 10)  # on the prices of tokens, and not on fees
+_REGION_FACTOR: Final = Fraction(11, 10)  # applies to the prices of tokens, but not to fees
 _REGIONS: Final = (
     # `inference_geo`, from Claude 4.6 on: platform.claude.com/docs/en/build-with-claude/data-residency
     (("anthropic",), r"claude-[a-z]+-(4-[6-9]|[5-9])", US_ONLY),
@@ -34,14 +34,14 @@ _REGIONS: Final = (
     # Models released from 5 March 2026 on: developers.openai.com/api/docs/guides/data-residency
     (("openai",), r"gpt-(5\.[4-9]|[6-9])", REGIONAL),
 )
-# The factors on cached tokens and on other tokens. The first row of a tier holds. The older models have no
-# flex price for cached tokens: cloud.google.com/vertex-ai/generative-ai/pricing
+# The factors on cached tokens and on other tokens. The first matching row of a tier applies. The older models
+# have no flex price for cached tokens: cloud.google.com/vertex-ai/generative-ai/pricing
 _TIERS: Final = (
     (("google",), r"gemini-(2\.5|3)(?!.*(image|live|tts))", "priority", ("1.8", "1.8")),
     (("google",), r"gemini-(2\.5|3.*(flash|pro)-preview)(?!.*(live|tts))", "flex", ("1", "0.5")),
     (("google",), r"gemini-3(?!.*(live|tts))", "flex", ("0.5", "0.5")),
 )
-# In dollars for a thousand.
+# The fees, in dollars for a thousand uses.
 _FEES: Final = (
     (("google",), r"claude-", WEB_SEARCHES, 10),  # cloud.google.com/vertex-ai/generative-ai/pricing
     # developers.openai.com/api/docs/pricing
@@ -49,8 +49,8 @@ _FEES: Final = (
     (("openai",), r"gpt-5-search", WEB_SEARCHES, 10),
     (("openai",), r"gpt-(4o|4\.1)(-mini)?(-[0-9-]+)?$", PREVIEW_SEARCHES, 25),  # models without reasoning
 )
-# In dollars for a million, the standard prices that are higher at Vertex than at the Gemini API, whose prices
-# the table has: cloud.google.com/vertex-ai/generative-ai/pricing
+# The standard prices that are higher at Vertex than at the Gemini API, in dollars for a million tokens. The
+# table has only the Gemini API's prices. See cloud.google.com/vertex-ai/generative-ai/pricing
 _AT_VERTEX: Final = {
     ("google", "gemini-2.0-flash"): {INPUT: "0.15", CACHE_WRITE: "0.15", OUTPUT: "0.6", AUDIO_INPUT: "1"},
     ("google", "gemini-2.5-flash"): {AUDIO_INPUT: "1", AUDIO_CACHE_READ: "0.1"},
@@ -58,7 +58,7 @@ _AT_VERTEX: Final = {
 
 
 def regions_of(provider: str, model_id: str, name: str, kind: str, standard: Fraction) -> dict[str, Fraction]:
-    """Return by region the factor on a model's prices for a kind of token. `standard` is for a million."""
+    """Return by region the factor on a model's price for a kind. `standard` is the price of a million."""
     found = {
         region: _REGION_FACTOR
         for providers, pattern, region in _REGIONS

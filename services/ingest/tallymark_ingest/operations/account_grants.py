@@ -31,7 +31,7 @@ class GrantChange(NamedTuple):
 
 
 class GoneError(InvalidRequestError):
-    """The event of a grant is gone, and with it the grant's id."""
+    """The event that made a grant was deleted, so the grant's id is unknown."""
 
 
 class Grants(NamedTuple):
@@ -43,7 +43,7 @@ class Grants(NamedTuple):
     timeout: float | None
 
     async def balances(self) -> EntitlementResult:
-        """Return what the account has of each grant; nothing where the feature was deleted."""
+        """Return the balance of each of the account's grants; no grants if the feature was deleted."""
         asked = Entitlement(self.account, self.feature)
         try:
             found: EntitlementResult = await internal.call(
@@ -60,7 +60,7 @@ class Grants(NamedTuple):
     def question(
         self, first_offset: int = 0, end_offset: int = TIME_END_NS, event_id: EventId | None = None
     ) -> QueryEvents:
-        """Return the question for some of the grants' events."""
+        """Return the query for the grants' events in a range of offsets, or with an id."""
         return QueryEvents(
             self.account,
             0,
@@ -86,7 +86,7 @@ class Grants(NamedTuple):
         raise self.gone()
 
     async def has_id(self, event_id: EventId) -> bool:
-        """Return whether an event has an id."""
+        """Return whether any event of these grants has the id."""
         with suppress(GoneError):
             await self.with_id(event_id)
             return True
@@ -113,13 +113,13 @@ class Grants(NamedTuple):
         return True
 
     async def check_unerased(self) -> None:
-        """Raise the error of `erased_account` where the account is erased."""
+        """Raise an error that `erased_account` recognizes if the account is erased."""
         with suppress(NotFoundError):  # the feature was deleted
             async for _ in internal.events(self.client, self.question(0, 1), self.timeout):
                 pass
 
     def gone(self) -> GoneError:
-        """Return the error for a grant whose id nobody knows."""
+        """Return the error for a grant whose event is gone."""
         return GoneError(
             f"the event that made a grant of {self.feature!r} is gone, so its credits can't move: call with "
             "move_credits=False "
@@ -128,7 +128,7 @@ class Grants(NamedTuple):
 
 
 def figures_of(balance: GrantBalance | None) -> Figures | None:
-    """Return the part of a balance on which a move depends."""
+    """Return the fields of a balance on which a move depends."""
     return None if balance is None else (balance.amount, balance.used, balance.expires_ns, balance.to_forward)
 
 

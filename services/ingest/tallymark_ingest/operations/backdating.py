@@ -1,7 +1,7 @@
 """The steps that date a feature's lower rates back: a preview, the update, and each partition's record.
 
-The preview comes first, so that a refusal changes nothing. A repeated step finds nothing left to lower, so
-the preview also gives the result after an interruption.
+The preview comes first, so that a refusal changes nothing. After an interruption, a repeated step finds
+nothing left to lower. The operation then reports the preview's result.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tallymark_protocol.messages import (
 
 
 class _State(msgspec.Struct, frozen=True):
-    due: BackdatingResult  # before the first change
+    due: BackdatingResult  # the preview's result, from before the first change
     updated: Found | None = None  # the version with the new rates, once it is stored
 
 
@@ -49,7 +49,8 @@ async def backdate(run: Run, request: BackdateRequest) -> Outcome:
     done = await _in_partitions(run, request, updated, is_preview=False)
     result = max(done, state.due, key=lambda one: int128.from_bytes(one.amount))
     if result.closed_bills:
-        with contextlib.suppress(TallymarkError):  # the next review makes the adjustments otherwise
+        # If this review fails, the next review makes the adjustments.
+        with contextlib.suppress(TallymarkError):
             review = BillsReview(None, operation=run.record.entry.name)
             await internal.query(run.client, review, BillsPage, STEP_S)
     result = replace(result, raised=state.due.raised, decimals=state.due.decimals)
@@ -78,7 +79,10 @@ async def _update(run: Run, request: BackdateRequest) -> Found:
 async def _in_partitions(
     run: Run, request: BackdateRequest, found: Found, *, is_preview: bool
 ) -> BackdatingResult:
-    """Make a step in each partition, and return the sum. Raises the refusal with the latest `earliest_ns`."""
+    """Run a step in each partition, and return the sum of the results.
+
+    If partitions refuse the step, raise the refusal with the latest `earliest_ns`.
+    """
     count, results, refusals = run.partitioning.partition_count, list[BackdatingResult](), []
     name = f"{run.record.entry.name}/{is_preview}".encode()
     token = int.from_bytes(hashlib.blake2b(name, digest_size=7).digest())

@@ -1,4 +1,4 @@
-"""Follows a caller's change of a grant through all moves of its credits, while the caller waits.
+"""Forwards a caller's change of a grant along all moves of its credits, while the caller waits.
 
 `prepare` runs before the change is stored, and `finish` afterwards. If the gateway stops in between, the
 polls of `moved_credits` forward the change.
@@ -42,7 +42,7 @@ class _Move(NamedTuple):
 async def prepare(grants: Grants, change: ChangedGrant, joins: list[JoinRecord]) -> bool:
     """Check that a change can reach a grant's credits. Raises InvalidRequestError if it can't.
 
-    Return True: the check holds for every change of the grant.
+    Always return True, which tells `SharedRuns` that the check also covers the grant's other changes.
     """
     try:
         made = await grants.with_id(change.grant_id)
@@ -56,7 +56,7 @@ async def prepare(grants: Grants, change: ChangedGrant, joins: list[JoinRecord])
 async def finish(grants: Grants, change: ChangedGrant, joins: list[JoinRecord]) -> bool:
     """Forward a change to the grant that has the credits now. Raises as `prepare`.
 
-    Return whether that has finished the grant's other stored changes too.
+    Return whether the grant's other stored changes are forwarded too.
     """
     try:
         made = await grants.with_id(change.grant_id)
@@ -89,7 +89,7 @@ async def _moves(source: Grants, made: StoredEvent, joins: list[JoinRecord]) -> 
             return  # the join is newer than the caller's list, and the polls forward the change
         is_return = name.endswith("/back")
         if is_return and source.account != join.into_id:
-            return  # a caller has given its own grant the id of another account's move
+            return  # not a real move: a caller has used the id of another account's move
         target = source._replace(account=join.account_id if is_return else join.into_id)
         skips_payer = False
         try:
@@ -111,7 +111,8 @@ async def _moves(source: Grants, made: StoredEvent, joins: list[JoinRecord]) -> 
 async def _forward_past_payer(move: _Move, balance: GrantBalance) -> None:
     """Forward a grant's latest change to the credits that an erased paying account has returned.
 
-    The usage of both accounts is the grant's amount at the separation, less what has returned.
+    The erased account's usage can't be read. The usage of both accounts together is therefore derived: it is
+    the grant's amount at the separation, less the credits that were returned.
     """
     changes, returned = await move.source.changes(move.made), await move.target.changes(move.moved)
     wanted = [one for one in changes if one.terms.changes_credits and not forwarded_changes.is_closing(one)]

@@ -1,7 +1,7 @@
 """Forwards the changes of a moved grant to the grant that has received its credits.
 
-The ledger stores a new amount for a moved grant, but doesn't apply it. That event is the caller's whole
-change, so no crash can split the change. Any gateway then stores a copy for the receiving grant, under an id
+The ledger stores a new amount for a moved grant, but doesn't apply it. The caller's change is that single
+event, so a crash can't leave half of it. Any gateway then stores a copy for the receiving grant, under an id
 that is made of the change's offset. If the receiving grant has moved too, its copy is forwarded in turn.
 
 A copy has the new amount less what the moved grant has covered. Acme uses 300 of 1,000, and a join moves 700.
@@ -42,7 +42,8 @@ def is_closing(change: GrantChange) -> bool:
 def last_move(made: StoredEvent, changes: list[GrantChange]) -> str | None:
     """Return the id of the grant that has received a grant's credits; None if the grant still has them.
 
-    Callers choose the ids of their events, so only a move that is named after this grant counts.
+    Callers choose the ids of their events, so an event counts as a move only if its id is derived from this
+    grant.
     """
     own = re.compile(rf"{JOIN_PREFIX}{made.account_id}/\d+/{made.offset}")
     names = (found[1] for one in reversed(changes) if (found := _CLOSING.fullmatch(one.id)))
@@ -50,10 +51,10 @@ def last_move(made: StoredEvent, changes: list[GrantChange]) -> str | None:
 
 
 async def note_move(grants: Grants, made: StoredEvent, changes: list[GrantChange]) -> None:
-    """Have the ledger note a move that was made under rules below 13, so that it applies no new amount.
+    """Tell the ledger of a move made before rules version 13, so that it stops applying new amounts.
 
-    A grant to which an earlier release has given a new amount after its move has credits of its own, and
-    stays as it is.
+    If an earlier release has given the grant a new amount after the move, the grant has credits of its own
+    again, and is left unchanged.
 
     Raises:
         InvalidRequestError: the ledger can't note the move.
@@ -79,10 +80,10 @@ async def note_move(grants: Grants, made: StoredEvent, changes: list[GrantChange
 async def forward(
     source: Grants, balance: GrantBalance, target: Grants, moved: StoredEvent, name: str
 ) -> bool:
-    """Store the missing copies of a moved grant's changes, and revise those whose amount is outdated.
+    """Store the missing copies of a moved grant's changes, and revise the copies with outdated amounts.
 
-    `balance` is that of the moved grant, and `moved` is the event of the grant `name` that the move has made.
-    Return whether nothing is to do until that balance changes.
+    `balance` belongs to the moved grant. `moved` is the event that made the receiving grant, whose id is
+    `name`. Return True if there is nothing more to do until `balance` changes.
     """
     offsets = range(*balance.to_forward)
     if not offsets:
@@ -92,7 +93,8 @@ async def forward(
     if last_move(made, changes) != name:
         return True
     copies = await target.changes(moved)
-    # If the events are newer than the balance, a revision would undo that of another gateway.
+    # Revise only if the balance is still current. With an outdated balance, a revision would undo another
+    # gateway's revision.
     is_current = figures_of(balance) == figures_of(await source.balance(balance.offset))
     await note_move(target, moved, copies)
     by_id, used = {one.id: one for one in reversed(copies)}, int128.from_bytes(balance.used)
@@ -116,7 +118,7 @@ async def forward(
 
 
 def amount_beyond(used: int, change: GrantChange, changes: list[GrantChange]) -> int | None:
-    """Return what the amount of a change leaves beyond some usage; None if the change has no amount."""
+    """Return a change's revised amount less `used`, at least 0; None if the change has no amount."""
     amount = change.terms.amount
     if amount is None or amount == UNLIMITED:
         return amount

@@ -9,8 +9,8 @@ move has two steps, each of which takes effect once, whichever process retries i
 
 Between the steps the credits are in neither account. The amount that step 1 removed is derived from the
 grant's events and its balance. If a recount finds that more or less was used before the move, `rebalance`
-revises the new grant, effective from its start. A later move may have taken that grant's remainder on, and is
-revised in turn.
+revises the new grant, effective from its start. If a later move has passed the new grant's remainder on, that
+move is revised in turn.
 
 A grant that is used up or expired doesn't move with the join. The join lists it, and `rebalance` moves it if
 it is refilled or extended while the accounts are joined.
@@ -59,7 +59,7 @@ from tallymark_protocol.rules.joins import CREDITS_MAX, JoinRecord, name_of
 
 
 class _Compared(NamedTuple):
-    """A grant at its last comparison with a move."""
+    """The state of a grant when `rebalance` last compared it with its move."""
 
     figures: Figures | None
     has_moved: bool
@@ -95,11 +95,11 @@ def _has_rest(balance: GrantBalance) -> bool:
 
 
 async def credits_of(client: AsyncQueryCalls, account: int, timeout: float | None) -> list[JoinCredit]:
-    """Return an account's credits: the grants that come once, and are of a feature that usage draws on.
+    """Return an account's credits: its one-time grants of the features that metrics draw on.
 
     The newest used-up grants are included, and then the newest expired grants, as far as a join has room.
     A feature that has carried debt also gets an entry for the debt, before its grants. Each grant pays debt
-    as it arrives, so these grants move in the order of their expiry.
+    as it arrives, so the feature's grants move in the order of their expiry.
 
     Raises:
         InvalidRequestError: a grant has something left, and its event is gone.
@@ -136,13 +136,13 @@ async def credits_of(client: AsyncQueryCalls, account: int, timeout: float | Non
 async def move(
     client: AsyncQueryCalls, join: JoinInfo, timeout: float | None, *, insists: bool
 ) -> dict[str, int]:
-    """Carry out what is left of the moves of a join, and of its separation if it has ended.
+    """Finish the moves of a join, and the moves of its separation if the join has ended.
 
-    Return by feature what the last ones moved.
+    Return the moved amount by feature: the join's amount, or the separation's if the join has ended.
 
     Raises:
-        InvalidRequestError: the event of a grant is gone. Unless the caller `insists`, such a grant stays as
-            it is. No credits move from or to an erased account.
+        InvalidRequestError: the event of a grant is gone. This is raised only if the caller `insists`;
+            otherwise such a grant is skipped. No credits move from or to an erased account.
     """
     moved: dict[str, int] = {}
     balances = _Balances()
@@ -196,8 +196,8 @@ async def move_rest(source: Grants, offset: int, target: Grants, name: str) -> S
     balance = await source.balance(offset)
     if balance is None:
         return None
-    # The balance's amount is what stays granted. A grant of 0 is made too: a repeat must find the amount
-    # decided.
+    # The balance's amount is the part that the source keeps. The new grant is made even if the rest is 0, so
+    # that a retry can't arrive at another amount.
     rest = 0 if UNLIMITED in {had, balance.amount} else max(had - balance.amount, 0)
     event = grant_event(
         target.account,
@@ -209,14 +209,14 @@ async def move_rest(source: Grants, offset: int, target: Grants, name: str) -> S
         label=balance.label,
         id=name,
     )
-    await target.store(event)  # an earlier call may have decided the amount
+    await target.store(event)  # if an earlier call has stored another amount, that amount stays
     return await target.with_id(name)
 
 
 async def rebalance(client: AsyncQueryCalls, join: JoinRecord, seen: Seen, timeout: float | None) -> None:
-    """Have the moves of a join and its separation follow the usage now known to have preceded them.
+    """Revise the moves of a join and its separation, if the usage before them has changed.
 
-    `seen` remembers that, so that a repeat reads no events.
+    `seen` remembers the compared balances, so that a repeat reads no events while they are unchanged.
     """
     comparison = _Comparison(join, seen)
     for credit in join.credits:
@@ -240,7 +240,10 @@ class _Comparison:
         self._balances = _Balances()
 
     async def follow(self, source: Grants, offset: int, target: Grants, name: str) -> bool:
-        """Revise the grant that a move has made, or move a refilled grant. Return whether it had moved."""
+        """Revise the grant that a move has made, or move a refilled grant.
+
+        Return whether the grant had moved before this call.
+        """
         key = source.account, source.feature, offset
         last = self._seen.get(key, {}).get(name)
         figures = figures_of(await self._balances.of(source, offset))
@@ -251,7 +254,8 @@ class _Comparison:
             return False
         is_closed = await source.has_id(f"{name}/out")
         has_credits = _has_rest(balance) and not self._balances.has_expired(balance)
-        # The join is read after the balance: a later separation finds the rest too, and moves it back.
+        # The join is read after the balance. If a separation comes later, it also sees the remaining credits,
+        # and moves them back.
         if not is_closed and not (has_credits and await self._is_in_force(source)):
             self._seen.setdefault(key, {})[name] = _Compared(figures_of(balance), has_moved=False)
             return False
@@ -260,7 +264,8 @@ class _Comparison:
             await move_rest(source, offset, target, name)
             return False
         moved = await target.with_id(name)
-        self._seen.pop((target.account, target.feature, moved.offset), None)  # some gateway revises it
+        # Forget the target's last comparison: this gateway or another may revise the target.
+        self._seen.pop((target.account, target.feature, moved.offset), None)
         is_revised = await _revise(source, balance, target, moved, name)
         if await forwarded_changes.forward(source, balance, target, moved, name) and is_revised:
             self._seen.setdefault(key, {})[name] = _Compared(figures_of(balance), has_moved=True)
@@ -279,7 +284,7 @@ async def _revise(
 ) -> bool:
     """Revise the grant that a move has made.
 
-    Return whether nothing is to do until the source's balance changes.
+    Return True if there is nothing more to do until the source's balance changes.
     """
     client, timeout, feature = source.client, source.timeout, source.feature
     made, used = await source.made_at(balance.offset), int128.from_bytes(balance.used)
@@ -298,7 +303,8 @@ async def _revise(
         added = await _added(source, made, name, reopening, had=had, used=used, moved=sum(revisions))
         rest = had + added - max(used, reopening.amount)
     if difference := max(rest, 0) - sum(revisions):
-        if reopening is None and balance.amount > used:  # an earlier release has left the used amount
+        # An earlier release closed the grant at its used amount instead of 0, so close it again.
+        if reopening is None and balance.amount > used:
             closing = change_event(
                 source.account, feature, made.id, amount=0, id=f"{name}/out/{len(revisions)}"
             )
@@ -308,23 +314,24 @@ async def _revise(
         )
         if not await target.store(event):
             return False
-    return reopening is None or not reopening.amount  # a balance doesn't show an amount below the usage
+    # A balance doesn't show an amount that is below the usage, so a reopened grant is compared again.
+    return reopening is None or not reopening.amount
 
 
 class _Reopening(NamedTuple):
-    """The amounts that a grant has got after its move.
+    """The new amounts that a grant was given after its move.
 
-    Only earlier releases have applied such amounts, and only after a move under rules below 13.
+    Only earlier releases applied such amounts, and only after a move made before rules version 13.
     """
 
     amount: int | None  # the usage that the grant, or its next move, accounts for; None: all usage
-    highest: int  # of the amounts
-    offset: int  # of the last change of the amount
+    highest: int  # the highest of the new amounts
+    offset: int  # the offset of the last change of the amount
     added: dict[str, int]  # the results of `_added` so far, by their events' ids, the oldest first
 
 
 async def _reopening(grants: Grants, made: StoredEvent, name: str, to_forward: range) -> _Reopening | None:
-    """Return the amounts that a grant has got after a move; None if there is none above 0."""
+    """Return the new amounts that a grant was given after a move; None if none is above 0."""
     closed = await grants.with_id(f"{name}/out")
     amount: int | None = 0
     highest, offset, has_moved_again = 0, 0, False
@@ -357,17 +364,19 @@ async def _added(
     event_id = f"{name}/added/{reopening.offset}"
     if event_id in reopening.added:
         return reopening.added[event_id]
-    covered = had + next(reversed(reopening.added.values()), 0) - moved  # by the grant, before the change
-    # Usage beyond both bounds is a late event that the moved credits have yet to pay for.
+    # The usage that the grant covered before the change.
+    covered = had + next(reversed(reopening.added.values()), 0) - moved
+    # Usage above both `highest` and `covered` comes from a late event, which the moved credits have yet to
+    # pay for.
     covered = min(max(used, reopening.amount or 0), max(reopening.highest, covered))
     event = change_event(grants.account, grants.feature, made.id, id=event_id)
     event = msgspec.structs.replace(event, value=max(moved + covered - had, 0))
-    await grants.store(event)  # another gateway may have come first
+    await grants.store(event)  # another gateway may have stored its result first
     return int((await grants.with_id(event_id)).value)
 
 
 async def _amount_before(grants: Grants, made: StoredEvent, closing: str) -> tuple[int, int]:
-    """Return a grant's amount before the first event with an id, and when that event was stored."""
+    """Return a grant's amount before the first event with the id `closing`, and when that was stored."""
     changes = await grants.changes(made)
     terms = terms_of(int(made.value), made.properties)
     is_unlimited = terms is not None and terms.amount == UNLIMITED

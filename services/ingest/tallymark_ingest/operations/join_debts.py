@@ -2,8 +2,9 @@
 
 A move has two steps, each of which takes effect once, whichever process retries it:
 
-1. The account hands over the debt that it has at that instant. Its recounts find the amount.
-2. The other account receives that amount, even if it is 0, so that both sides of the move have their time.
+1. The account hands over the debt that it has at that instant. The event names no amount: the account's
+recounts compute it.
+2. The other account receives that amount, even if it is 0, so that both ledgers record the time of the move.
 
 If a correction changes the amount of step 1, `rebalance` repeats step 2 with the next revision. The ledger
 keeps both steps, so a move needs no raw events.
@@ -16,7 +17,7 @@ from tallymark_protocol.definitions.debt_moves import BACK_SUFFIX, DebtStep, deb
 
 
 async def move(joined: Grants, payer: Grants, name: str, *, is_joined: bool) -> None:
-    """Carry out what is left of a join's move `name`, and of its separation's move if the join has ended."""
+    """Finish a join's move `name`, and the move of its separation if the join has ended."""
     for source, target, own_name in _moves(joined, payer, name, is_joined=is_joined):
         if not (await source.balances()).now_ns:
             return  # the feature was deleted
@@ -26,7 +27,7 @@ async def move(joined: Grants, payer: Grants, name: str, *, is_joined: bool) -> 
 
 
 async def rebalance(joined: Grants, payer: Grants, name: str, *, is_joined: bool) -> None:
-    """Have the moves that have begun follow the usage that is now known to have preceded them."""
+    """Revise the received amount of each move that has begun, if the debt before the move has changed."""
     for one in _moves(joined, payer, name, is_joined=is_joined):
         await _receive(*one)
 
@@ -36,7 +37,8 @@ def _moves(joined: Grants, payer: Grants, name: str, *, is_joined: bool) -> list
 
 
 async def _receive(source: Grants, target: Grants, name: str) -> None:
-    # The target is read first. An outdated amount then has an outdated revision, and changes nothing.
+    # The target is read first. If the source's amount is outdated by the time it is stored, its revision is
+    # outdated too, and changes nothing.
     revision, received = await _side_of(target, name)
     _, sent = await _side_of(source, name)
     if sent is not None and sent != received:
@@ -44,5 +46,5 @@ async def _receive(source: Grants, target: Grants, name: str) -> None:
 
 
 async def _side_of(grants: Grants, name: str) -> tuple[int, int | None]:
-    """Return the revision and the amount of an account's side of a move; no amount before its first step."""
+    """Return the revision and the amount of an account's side of a move; (0, None) before its step."""
     return ((await grants.balances()).debt_moves or {}).get(name, (0, None))

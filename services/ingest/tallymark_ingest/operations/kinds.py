@@ -72,7 +72,7 @@ class Concerned(NamedTuple):
 
 
 def concerned_by(request: OperationRequest) -> Concerned:
-    """Check a request, and return what it names. Raises InvalidRequestError."""
+    """Check a request, and return the metrics and accounts that it concerns. Raises InvalidRequestError."""
     kind = str(request.__struct_config__.tag)
     match request:
         case CorrectRequest(terms=terms):

@@ -1,6 +1,6 @@
 """Rebalances the credits that moved with a join when the usage of their original account is recounted.
 
-A change of a moved grant follows the credits in the same way.
+It also forwards the changes of a moved grant to the grant that has received the credits.
 
 Every gateway polls for differences. Each step is a single idempotent event, so gateways don't need to
 coordinate.
@@ -37,13 +37,17 @@ _Step = Callable[[Grants, ChangedGrant, list[JoinRecord]], Awaitable[bool]]
 
 
 class MovedCredits:
-    """`start` it, `close` it. `connected` returns a client of this cluster."""
+    """Keeps moved credits up to date. Call `start` first, and `close` at the end.
+
+    `connected` returns a client of this cluster.
+    """
 
     def __init__(self, joins: JoinAdmin, connected: Callable[[], Awaitable[AsyncClient]]) -> None:
         self._joins = joins
         self._connected = connected
         self._seen: join_credits.Seen = {}
-        self._comparing = asyncio.Lock()  # a comparison makes others due, which must not be under way
+        # One comparison runs at a time, because a comparison can invalidate the result of another.
+        self._comparing = asyncio.Lock()
         self._shared = SharedRuns()
         self._is_due = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -61,13 +65,15 @@ class MovedCredits:
         self._is_due.set()
 
     async def follow(self, account: int) -> None:
-        """Move the differences for an account whose usage was corrected a moment ago.
+        """Rebalance the moved credits of an account whose usage has just been corrected.
 
-        The polls repeat a failed attempt.
+        If this fails, the next poll tries again.
         """
 
         async def compare_reached() -> bool:
-            reached = {account}  # by the credits, which later joins may have moved on
+            # The accounts whose joins are compared. A separation may have moved credits on to a further
+            # account.
+            reached = {account}
             for join in await self._joins.with_credits():
                 if not reached.isdisjoint((join.account_id, join.into_id)):
                     if not join.is_joined:
@@ -80,7 +86,7 @@ class MovedCredits:
 
     @contextlib.asynccontextmanager
     async def changing(self, changes: list[ChangedGrant]) -> AsyncIterator[None]:
-        """Have the changes that the block stores reach the credits of their grants. Raises TallymarkError."""
+        """Forward the changes that the `with` block stores to moved credits. Raises TallymarkError."""
         joins = await self._joins.with_credits()
         accounts = {account for join in joins for account in (join.account_id, join.into_id)}
         concerned = [one for one in changes if one.account in accounts]
@@ -93,7 +99,7 @@ class MovedCredits:
             await self.follow(account)  # a joined account's grant moves when it is raised or extended
 
     async def catch_up(self) -> None:
-        """Move the differences of all joins at once. A test clock asks for that. Raises TallymarkError."""
+        """Rebalance the credits of all joins at once, for a test clock. Raises TallymarkError."""
         for join in await self._joins.with_credits():
             await self._compare(join)
 
@@ -130,6 +136,6 @@ class MovedCredits:
 
     async def _compare(self, join: JoinRecord) -> None:
         if join.moved is None:
-            return  # its operation is moving the credits
+            return  # the join's operation is still moving the credits
         async with self._comparing:
             await join_credits.rebalance(await self._connected(), join, self._seen, _CALL_S)

@@ -26,8 +26,8 @@ _TRANSIENT: Final = frozenset({ErrorCode.PARTITION_DAMAGED, ErrorCode.CLOSED, Er
 def is_transient(error: TallymarkError, request: Message | None = None) -> bool:
     """Return whether an operation waits after an error of a step, and tries again.
 
-    A closing or a backdating doesn't wait for a damaged file: it can be repeated, and later operations and
-    invoices would wait for it.
+    A closing or a backdating doesn't wait for a damaged file: the caller can repeat such an operation, and
+    waiting would block later operations and invoices.
     """
     if isinstance(request, CloseRequest | BackdateRequest) and error.code == ErrorCode.PARTITION_DAMAGED:
         return False

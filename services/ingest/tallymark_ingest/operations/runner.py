@@ -95,7 +95,7 @@ class Runner:
 
     Attributes:
         catalog: the records.
-        detailed: by operation the encoded results that only this gateway has.
+        detailed: the encoded results that only this gateway has, by operation.
     """
 
     def __init__(
@@ -164,7 +164,7 @@ class Runner:
                 if not is_first:
                     await asyncio.sleep(_CLAIM_S * (1 + self._rng.random()))
                     if self.catalog.item(owner_key(name)) is not None:
-                        return  # the end of that owner is the next change
+                        return  # another gateway owns it; when its owner key goes, the records change again
                 is_first = False
                 try:
                     if await self._claim_and_run(name):
@@ -175,7 +175,7 @@ class Runner:
             del self._tasks[name]
 
     async def _claim_and_run(self, name: str) -> bool:
-        """Return whether the operation has ended."""
+        """Claim an operation and run it. Return whether the operation has ended."""
         client, token = await self.connected(), b"%016x" % self._rng.getrandbits(64)
         lease = await grant_held(self._coordinator, LEASE_S)
         has_ended = False
@@ -193,7 +193,7 @@ class Runner:
                     return has_ended
             return True
         finally:
-            if has_ended:  # the lease has no key
+            if has_ended:  # no key is attached to the lease any more, so it may run out
                 await abandon(self._coordinator, lease)
             else:
                 with contextlib.suppress(TallymarkError, TimeoutError):
@@ -234,7 +234,7 @@ class Runner:
                 _log.info("the progress of an operation can't be stored: %s", error.message)
 
     async def _repeat_steps(self, run: Run) -> tuple[Outcome, WireError | None]:
-        """Return the operation's outcome, or why it can never succeed."""
+        """Run an operation's steps, with retries. Return its outcome, and any permanent error."""
         request, loop = run.record.request, asyncio.get_running_loop()
         assert request is not None, "the operation is unfinished"
         began_s, heartbeats = loop.time(), run.record.entry.heartbeats

@@ -1,4 +1,4 @@
-"""Lets concurrent callers share the runs of a step that catches up with all that is stored."""
+"""Lets concurrent callers share one run of a step that processes everything stored before it starts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class SharedRuns:
     async def run(self, key: Hashable, step: Callable[[], Awaitable[bool]]) -> bool:
         """Run a step, unless a run that began after this call has returned True.
 
-        Return the result of the run that counts. Raises as the step.
+        Return True if there was such a run, and otherwise the step's result. Raises the step's errors.
         """
         runs = self._by_key.setdefault(key, _Runs())
         started_before = runs.last_started
