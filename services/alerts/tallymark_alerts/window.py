@@ -29,7 +29,7 @@ class Window:
 
     Args:
         partition: the partition's number.
-        start: the position of the first record that it will get.
+        start: the position of the first record that the window will get.
         records_max: how many records it keeps.
 
     Attributes:
@@ -166,5 +166,8 @@ def _cut(index: dict[K, list[int]], key: K, start: int) -> None:
 
 
 def erased_alert(alert: AlertRecord) -> AlertRecord:
-    """Return an alert without personal data. Only a store knows whether the customer chose a cap's code."""
+    """Return an alert without personal data.
+
+    A cap's code is always removed, because only a store knows whether the customer chose the code.
+    """
     return msgspec.structs.replace(alert, account="", cap=alert.cap and ERASED_CAP, cap_value=None)

@@ -87,14 +87,14 @@ class Senders:
         rng: for jitter.
         falls_here: returns whether this instance runs a sender.
         make_usage: creates a sender's usage reader; None: use a client of the cluster.
-        make_outlet: makes the way to a sender's endpoint; None: over HTTP.
-        backup: has each plan before its report is sent.
+        make_outlet: creates the connection to a sender's endpoint; None: over HTTP.
+        backup: the continuous backup, which must have each report's plan before the report is sent.
 
     Attributes:
         running: this instance's reporters, by sender.
-        reports: how many reports endpoints have taken in earlier runs of senders that were changed or have
-            moved since.
-        failures: how many attempts have failed in those runs.
+        reports: how many reports endpoints have accepted from reporters that have ended, because their
+            senders were changed or moved.
+        failures: how many attempts of those reporters have failed.
         run_failures: how many runs failed with an error, or skipped what they couldn't read.
     """
 
@@ -127,12 +127,12 @@ class Senders:
         self._senders = RecordCatalog(coordinator, SENDERS, Sender, self._changed.set)
         self._customers = CustomerCatalog(coordinator)
         self._handlers: Handlers | None = None
-        # By sender its task, with the stored record that the task runs with.
+        # Each sender's task, with the stored record that the task was started for.
         self._tasks: dict[str, tuple[KeyValue, asyncio.Task[None]]] = {}
         self._main: asyncio.Task[None] | None = None
         self._requests = 0  # how often `catch_up` has asked all senders for a run
         self._requested = asyncio.Event()
-        self._served: dict[str, int] = {}  # by sender, `_requests` at the beginning of its last finished run
+        self._served: dict[str, int] = {}  # by sender, `_requests` when its last finished run began
 
     async def start(self) -> None:
         """Learn the senders, and begin to report."""
@@ -205,7 +205,7 @@ class Senders:
             await wait_event(self._changed, _POLL_S)
 
     def _own_item(self, sender_id: str) -> KeyValue | None:
-        """Return a sender's stored record; None for a sender that doesn't fall here, or was deleted."""
+        """Return a sender's stored record; None if it was deleted, or this instance must not run it."""
         is_own = (
             sender_id in self._senders.records and self._falls_here(sender_id) and not self._backup.refusal
         )
@@ -319,9 +319,9 @@ class Senders:
     async def _write_state(
         self, sender_id: str, item: KeyValue, sender: Sender, reporter: Reporter, written: State
     ) -> State:
-        """Write how far a sender is behind, unless that is as `written` a short time ago.
+        """Write a sender's state to the coordinator, and return the state that the coordinator has.
 
-        Return what the coordinator has.
+        The write is skipped if `written` is recent and has the same figures.
         """
         if not reporter.tally.seen_ns and not reporter.trouble:
             return written
@@ -340,7 +340,10 @@ class Senders:
         return state
 
     async def _state_of(self, sender_id: str, sender: Sender, reporter: Reporter) -> State:
-        """Return a sender's state. Stored figures stay until a scan replaces them. Raises TallymarkError."""
+        """Return a sender's state. Figures that no scan has read come from the stored state.
+
+        Raises TallymarkError.
+        """
         tally, owner = reporter.tally, self._config.node_id
         state = tally.state(sender_id, sender.ledger_uid, owner=owner)
         if not tally.seen_ns or tally.unreadable.has_missing_figures:
@@ -383,7 +386,7 @@ class _LazyClient:
 
 
 class _HttpOutlets:
-    """Creates HTTP connections to endpoints; the HTTP client is loaded with the first one."""
+    """Creates HTTP connections to endpoints. The HTTP client is imported for the first connection."""
 
     def __init__(self, *, allow_private: bool) -> None:
         self._allow_private = allow_private

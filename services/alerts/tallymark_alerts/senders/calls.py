@@ -105,7 +105,7 @@ class SenderCalls:
 
     @handles
     async def _create(self, call: SenderCreate) -> SendersResult:
-        """Create a sender, or return the existing sender with the given secret, start and settings.
+        """Create a sender. If it exists, update its secret, start and settings, and return it.
 
         Raises:
             InvalidRequestError: an argument is invalid, the metric can't be reported, or there are too many
@@ -124,7 +124,7 @@ class SenderCalls:
         _check_metric(metric)
         event_name = call.event_name or call.metric_code
         is_of_usage = reported_metric(call.metric_code) == call.metric_code
-        # A sender of a metric's adjustments is another one than that of its usage.
+        # The negated uid gives a sender of a metric's adjustments another id than the sender of its usage.
         sender_id = id_of(
             kind, url, metric.uid if is_of_usage else -metric.uid, event_name, call.name, call.secret
         )
@@ -145,8 +145,8 @@ class SenderCalls:
         meter = url, call.secret, event_name
         every = [decode_value(Sender, other) for other in others]
         siblings = [one for one in every if (one.url, one.secret, one.event_name) == meter]
-        # A meter's price fits the numbers that the meter got before, from this sender's predecessor or from
-        # another sender.
+        # A meter must keep getting values in the same scale, because its price was set for that scale. The
+        # earlier values came from an earlier sender with this id, or from another sender to the meter.
         earlier = await read_metric(self._coordinator, ledger_code(sender_id))
         sends_units = kind == "stripe" and call.in_units
         if kind == "stripe" and not sends_units:
@@ -200,7 +200,8 @@ class SenderCalls:
             )
         changes: dict[str, object] = {}
         if known.secret != sender.secret:
-            # Perhaps it was paused for the old secret.
+            # The sender may have been paused because the old secret was refused. Only a pause by a caller
+            # stays.
             paused = known.paused if known.paused == PAUSED_BY_CALL else ""
             changes = {"secret": sender.secret, "paused": paused, "retried_ns": self._clock.now_ns()}
         if call.start_ns and known.start_ns != start_ns:

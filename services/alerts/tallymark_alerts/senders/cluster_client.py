@@ -16,7 +16,7 @@ _CLOSE_S = 1.0  # the gateways may have stopped before this role
 
 
 class ClusterClient:
-    """Connects at the first use: most clusters have no senders."""
+    """A client of the cluster that connects at its first use, because most clusters have no senders."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._nodes = NodeCatalog(coordinator)

@@ -17,7 +17,7 @@ from tallymark_protocol.periods.zones import ZoneTable
 
 
 class Progress(NamedTuple):
-    """Up to when a sender has followed its endpoint. The sender's state stores these fields."""
+    """How far a sender has read its endpoint's feedback. The sender's state stores these fields."""
 
     heard_ns: int = 0  # late rejections are known up to this time
     invoices_ns: int = 0  # the reports were checked against the billing periods up to this time
@@ -37,7 +37,7 @@ class FeedbackSources(NamedTuple):
 
 
 class Feedback:
-    """The feedback of an endpoint that gives none."""
+    """The base class for an endpoint's feedback. Its methods suit an endpoint that gives none."""
 
     @property
     def stopped(self) -> str:
@@ -101,18 +101,18 @@ class Feedback:
         return False
 
     def credit_waits(self, _account_id: int) -> bool:
-        """Return whether an account's credit had to wait, and nothing has happened since that changes it."""
+        """Return whether an account's credit had to wait, and nothing since then could have freed it."""
         return False
 
     async def place(self, plan: PlannedReport) -> PlannedReport | None:
-        """Return a report with the time and the amount that put it on an invoice; None if they aren't known.
+        """Return a report with the time and amount that put it on an invoice; None if they aren't known yet.
 
         The amount is 0 for a credit that waits for more usage.
         """
         return plan
 
     async def credits_fit(self, _plans: Sequence[PlannedReport]) -> bool:
-        """Return whether the credits among stored plans still have usage to be set against."""
+        """Return whether the periods of the credits among `_plans` still have enough usage to cover them."""
         return True
 
     def may_send(self, _plan: PlannedReport, _now_ns: int) -> bool:
@@ -120,7 +120,7 @@ class Feedback:
         return True
 
     async def note_sent(self, _plans: Sequence[PlannedReport], _now_ns: int, *, resent_ns: int = 0) -> None:
-        """Note reports that the endpoint has accepted, before the report log says so.
+        """Note reports that the endpoint has accepted, before the report log marks them as sent.
 
-        `resent_ns` is a time at which the endpoint still lacked a report of an earlier run.
+        `resent_ns` is when an earlier run's report was sent again, if the endpoint still lacked it; else 0.
         """

@@ -115,7 +115,7 @@ class SenderUsage(Protocol):
         ...
 
     async def timed_in(self, account_id: int, span: Period) -> list[Filed]:
-        """Return the reports that carry a time within a span, including deferred ones of earlier hours."""
+        """Return the reports that carry a time within a span, including deferred reports of earlier hours."""
         ...
 
     async def write(self, steps: Sequence[tuple[PlannedReport, Step]]) -> list[Written]:
@@ -138,7 +138,7 @@ class SenderUsage(Protocol):
         ...
 
     async def listed(self, account_id: int, span: Period) -> dict[str, str]:
-        """Return the reasons of the reports in that list that name an account, by `uninvoiced.key_of`."""
+        """Return the reasons of an account's uninvoiced reports in a span, by `uninvoiced.key_of`."""
         ...
 
     async def uninvoiced(self, span: Period) -> dict[int, Used]:

@@ -29,7 +29,7 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True):
     url: str
     secret: str
     metric_code: str
-    metric_uid: int  # a metric that is deleted and created again is another one, whose usage wasn't reported
+    metric_uid: int  # a metric that is deleted and created again has a new uid, and its usage is unreported
     event_name: str
     name: str
     account_ids: list[int]  # empty: all
@@ -37,16 +37,17 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True):
     decimals: int | None  # of the metric's values
     is_count: bool  # whether the metric counts events
     ledger_uid: int
-    cluster_id: str  # of the cluster that the report log is up to date in: a restored one has another id
+    cluster_id: str  # the cluster in which the report log is up to date; a restored cluster has another id
     start_ns: int
     created_at_ns: int
-    paused: str = ""  # why nothing is sent; "" while it is
+    paused: str = ""  # why the sender is paused; "" if it isn't
     report_time: str = "end"  # which second of an hour its reports carry
-    retried_ns: int = 0  # when accounts that Stripe had refused were to be tried again
+    # When the sender was last resumed or got a new secret. Stripe's earlier refusals suspend no account.
+    retried_ns: int = 0
     is_over_time: bool = False  # whether the metric's totals are amount times time
-    # Whether Stripe gets the metric's units. Else it gets scaled integers.
+    # Whether Stripe gets values in the metric's units. Otherwise it gets scaled integers.
     sends_units: bool = False
-    late: str | None = None  # "list" or "next_invoice"; None: not stated, which lists
+    late: str | None = None  # "list" or "next_invoice"; None: not stated, which acts as "list"
     next_invoice_ns: int = 0  # since when `late` is "next_invoice"; 0: it isn't
 
     @property
@@ -73,7 +74,7 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     unclear: list[UnclearReport] = []
     unclear_count: int = 0
     notes: list[str] = []
-    heard_ns: int = 0  # up to when it is known which reports Stripe has rejected after it had taken them
+    heard_ns: int = 0  # Stripe's late rejections of accepted reports are known up to this time
     shared: SenderBacklog = SenderBacklog()
     withheld: SenderBacklog = SenderBacklog()
     uninvoiced: SenderBacklog = SenderBacklog()
@@ -104,9 +105,10 @@ def state_in(item: KeyValue | None) -> State:
 
 
 def with_earlier_figures(state: State, earlier: State) -> State:
-    """Return the state of an incomplete scan, with what an earlier scan has found and this one may lack.
+    """Return the state of an incomplete scan, with the figures that it lacks taken from an earlier scan.
 
-    Retention goes by `checked_ns`, `expired` and `unclear_count`, and must keep unreported usage.
+    Retention reads `checked_ns`, `expired` and `unclear_count` to keep unreported usage, so an incomplete
+    scan must not advance or clear them.
     """
     lacks_expired = earlier.expired.accounts and not state.expired.accounts
     unclear = state if state.unclear_count else earlier

@@ -45,7 +45,7 @@ TIME: Final = "time"  # that the endpoint gets, in seconds; without it the last 
 CUSTOMER: Final = "customer"  # whom the report named; in a rejection: whom Stripe doesn't know
 PAYER: Final = "payer"  # the account that the report named: its number, or "own"
 CAUSE: Final = "cause"  # why a report was rejected
-UNSENT: Final = "reason"  # `PlannedReport.unsent`
+UNSENT: Final = "reason"  # the property that stores `PlannedReport.unsent`
 _POINTER: Final = re.compile(r"(\d{1,10})/\d+/to/\d+")
 _CAUSE_CHARACTERS_MAX: Final = 200
 
@@ -97,16 +97,16 @@ class PlannedReport(NamedTuple):
     """A report that the report log has, or that is about to be written there."""
 
     account_id: int
-    hour: Period  # it ends early where a billing period does
-    number: int  # in its hour, from 0
+    hour: Period  # the hour ends early if a billing period ends within it
+    number: int  # the report's number within its hour, from 0
     amount: int
     stored_ns: int = 0  # when the report log got it, or shortly before
-    customer: str = ""  # of Stripe, whom all attempts name; "" in report logs of earlier releases
-    time_ns: int = 0  # that the endpoint gets; 0: the last second of the hour
+    customer: str = ""  # the Stripe customer that all attempts name; "" in report logs of earlier releases
+    time_ns: int = 0  # the time that the report carries; 0: the last second of the hour
     payer: int | None = None  # the account that all attempts name; None in report logs of earlier releases
     is_repeat: bool = False  # whether a later run has found that the endpoint had the report already
-    # Of a report that is too old for Stripe and can't be deferred: the reason with which it is listed as
-    # uninvoiced. It counts as sent, without a request.
+    # Set if the report is too old for Stripe and can't be deferred: the reason with which it is listed as
+    # uninvoiced. Such a report counts as sent, although no request is made.
     unsent: str = ""
 
     @property
@@ -198,7 +198,7 @@ def event_of(
 ) -> Event:
     """Return the event that records a step of a report.
 
-    A rejection has a refusal. `is_end` says of a withdrawal that it ends an adopted report.
+    `refusal` is required for a rejection. Set `is_end` for a withdrawal that ends an adopted report.
     """
     assert (step is Step.REJECTED) == (refusal is not None), (
         "a rejection has a refusal, and nothing else has one"
@@ -239,7 +239,7 @@ def event_of(
 
 
 def events_of(sender_id: str, steps: Sequence[tuple[PlannedReport, Step]]) -> list[Event]:
-    """Return the event of each step, and then the pointers to the deferred reports that the steps plan."""
+    """Return the event of each step, followed by a pointer for each deferred report that a step plans."""
     pointers = [
         Event(
             plan.account_id,
@@ -257,7 +257,7 @@ def events_of(sender_id: str, steps: Sequence[tuple[PlannedReport, Step]]) -> li
 
 
 def deferred_from(entries: Iterable[tuple[object, Event, int]], before_ns: int) -> Period | None:
-    """Return a span with the plans before an instant to which some entries point; None if there are none."""
+    """Return a span with the hours before `before_ns` that pointers in `entries` name; None if none do."""
     pointers = filter(None, (_POINTER.fullmatch(str(event_id)) for event_id, _, _ in entries))
     hours = [hour_ns for one in pointers if (hour_ns := int(one[1]) * SECOND_NS) < before_ns]
     return Period(min(hours), max(hours) + 1) if hours else None
@@ -270,7 +270,7 @@ def plan_of(event_id: object, event: Event, stored_ns: int) -> PlannedReport | N
     hour, _, number = event_id.partition("/")
     end = event.properties.get(REPORT_END, "")
     if not (hour.isdecimal() and number.isdecimal() and end.isdecimal()):
-        return None  # somebody else wrote it
+        return None  # no sender wrote this event
     assert isinstance(event.account_id, int), "stored events have numbers"
     assert isinstance(event.value, int), "a ledger is a SUM metric"
     span = Period(int(hour) * SECOND_NS, int(end) * SECOND_NS)

@@ -28,12 +28,12 @@ class ScanSpan(NamedTuple):
 
     @property
     def is_recent(self) -> bool:
-        """Whether reports may carry the time of its usage."""
+        """Whether the span's usage is recent enough for reports to carry its own time."""
         return not self.is_expired and not self.is_old
 
     @property
     def key(self) -> tuple[bool, int]:
-        """Identifies a span that isn't expired from one run to the next, while its bounds move."""
+        """A key that stays the same from run to run while the span's bounds move. Not for expired spans."""
         return self.is_day, self.span.start_ns if self.is_piece else -self.is_old
 
 

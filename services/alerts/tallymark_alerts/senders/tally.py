@@ -20,7 +20,7 @@ class Tally:
     """The figures of one run. Amounts are by account, in the metric's stored numbers.
 
     Attributes:
-        names: of accounts, or their numbers as text.
+        names: each account's name, or its number as text.
         stayed: by joined account, the account that its reports name.
         left: what is still to be sent.
         expired: what is too old to be sent.
@@ -28,12 +28,12 @@ class Tally:
         shared: the accounts that share their customer, each with that customer.
         payers: the names of the accounts that pay for usage which isn't too old to be sent.
         has_all_payers: False if the totals of some of that usage can't be read.
-        reported: the names of the accounts that the report log has any report of.
+        reported: the names of the accounts that have any report in the report log.
         waiting: the credits in `left` that exceed their period's usage.
         withheld: the overage that isn't payable.
         uninvoiced: what was reported, and is on no invoice.
         refused: why the endpoint refuses an account.
-        last_error: of the last failed report; "" if a later one was taken.
+        last_error: the error of the last failed report; "" if a later report was accepted.
         unreadable: what the run has skipped because of damage.
         seen_ns: when all accounts were scanned; 0: they weren't yet.
     """
@@ -79,7 +79,7 @@ class Tally:
             self.stayed[account_id] = used.into_id
 
     def count(self, account_id: int, used: Used, *, is_expired: bool) -> None:
-        """Take an account's figures of one span, whether or not anything is due."""
+        """Add an account's figures for one span, whether or not anything is due."""
         if used.logged.planned:
             self.reported[account_id] = used.account
         if used.amount and not is_expired:

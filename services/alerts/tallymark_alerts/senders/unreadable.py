@@ -1,4 +1,4 @@
-"""Collects the reads of a run that a damaged file, or a gap in an archive, has refused. Pure.
+"""Collects the reads of a run that failed because of a damaged file, or a gap in an archive. Pure.
 
 A run may skip such a read. Only the report log says what was reported, so the skipped usage stays due, and
 the first run after the repair finds it. Any other error ends the run.
@@ -23,7 +23,7 @@ class Unreadable:
 
     Attributes:
         error: the first error's message, which names the file; "" if nothing was skipped.
-        accounts: the first error's message, by account of which something was skipped.
+        accounts: for each account with a skipped read, the first error's message.
         has_missing_figures: whether the run's tally lacks something.
     """
 
@@ -34,7 +34,7 @@ class Unreadable:
 
     @contextmanager
     def skipping(self, *account_ids: int, has_figures: bool = False) -> Iterator[None]:
-        """End a block that needs a repair, and note its error.
+        """Skip the rest of a `with` block if it needs a damaged file, and record the error.
 
         Args:
             account_ids: the accounts that the block works for, if they are known.

@@ -209,7 +209,7 @@ class ClusterUsage:
     async def _hours_without_events(
         self, account_id: int, day: Period, logged: dict[Period, ReportCounts]
     ) -> list[tuple[Period, int, int]]:
-        """Return the hours of a day whose raw events are dropped. The first one has all that is due."""
+        """Return the hours of a day whose raw events are deleted. The first hour gets all that is due."""
         total = sum(amount for _, amount, _ in await self._series(account_id, day, "day"))
         hours = await self._client.series(account_id, self._ledger, day, unit="hour", timeout=TIMEOUT_S)
         amounts = {hour: logged.get(hour, NO_REPORTS).amount for hour, _ in hours}
@@ -289,7 +289,7 @@ class ClusterUsage:
         return filed_in(await self._entries(account_id, span))
 
     async def timed_in(self, account_id: int, span: Period) -> list[Filed]:
-        """Return the reports that carry a time within a span, including deferred ones of earlier hours."""
+        """Return the reports that carry a time within a span, including deferred reports of earlier hours."""
         hours = Period(span.start_ns - 2 * HOUR_NS, span.end_ns)  # a change of clocks can lengthen an hour
         entries = await self._entries(account_id, hours)
         if earlier := deferred_from(entries, hours.start_ns):
@@ -305,7 +305,8 @@ class ClusterUsage:
     async def write(self, steps: Sequence[tuple[PlannedReport, Step]]) -> list[Written]:
         """Store steps in the report log, on a majority's disks.
 
-        Plans conflict with an operation on their account.
+        If an operation is changing the account of a planned report, no step is stored, and each result is
+        CONFLICT.
         """
         if not steps:
             return []
@@ -326,7 +327,7 @@ class ClusterUsage:
         await self.list_uninvoiced({plan: None})
 
     async def list_uninvoiced(self, reasons: Reasons) -> None:
-        """Add reports to the list of those that are on no invoice, or take them off it."""
+        """Add reports to the list of uninvoiced reports. A report whose reason is None is removed."""
         times = [plan.usage_ns for plan in reasons]
         if not self._has_list and any(reasons.values()):
             report_log = await self._client.metrics.get(self._ledger, timeout=TIMEOUT_S)
@@ -339,7 +340,7 @@ class ClusterUsage:
             await self._store(entries)
 
     async def listed(self, account_id: int, span: Period) -> dict[str, str]:
-        """Return the reasons of the reports in that list that name an account, by `uninvoiced.key_of`."""
+        """Return the reasons of an account's uninvoiced reports in a span, by `uninvoiced.key_of`."""
         return listed_in(await self._list_entries(account_id, span))
 
     async def _list_entries(self, account_id: int, span: Period) -> list[tuple[object, str]]:

@@ -56,11 +56,11 @@ class Webhooks:
         config: the settings.
         coordinator: the cluster's coordinator.
         clock: the time on messages and for the lease; use a clock that doesn't jump.
-        rng: for jitter, and for the name of this process life.
+        rng: for jitter, and for the name of this run of the process.
         reader: reads alerts.
         make_sender: makes the sender of a webhook's messages; None: over HTTP.
-        secrets: returns so many unguessable bytes.
-        backup: no message is sent while it refuses.
+        secrets: returns a given number of unguessable bytes.
+        backup: the continuous backup. No message is sent while it has a `refusal`.
 
     Attributes:
         calls: answers the calls about webhooks.
@@ -86,7 +86,8 @@ class Webhooks:
         lookups = Lookups()
 
         def make_http(webhook: Webhook) -> Sender:
-            # The HTTP client takes a tenth of a server's start to import, and most servers have no webhooks.
+            # Importing the HTTP client would take a tenth of a server's start-up, and most servers have no
+            # webhooks.
             from tallymark_alerts.webhooks.sender import HttpSender
 
             return HttpSender(

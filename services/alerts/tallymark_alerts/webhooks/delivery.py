@@ -51,7 +51,7 @@ class Endpoint:
         webhook: its URL, secret and filter.
         owner_revision: the create revision of this instance's owner key.
         shared: the things that all endpoints share.
-        requests: the requests to owners.
+        requests: callers' requests to the owners of webhooks.
     """
 
     def __init__(
@@ -245,7 +245,7 @@ class Endpoint:
         return 1 if outbox.throttle.is_on else self._shared.connections
 
     def _poll_s(self) -> float | None:
-        """Return when to check again after nothing could be tried; None: an event will tell."""
+        """Return the wait before the next check if no attempt was possible; None: wait to be woken."""
         return None if self._shared.may_deliver else _POLL_S
 
     def _ended(self, task: asyncio.Task[None]) -> None:

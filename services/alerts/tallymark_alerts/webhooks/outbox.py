@@ -66,8 +66,9 @@ class Outbox:
         now_ns: the time.
 
     Attributes:
-        positions: by partition: every alert below was read. A missing partition has none.
-        paused: why nothing is tried because the endpoint is gone; else "".
+        positions: by partition, the position below which all alerts were read. Of a missing partition, no
+            alert was read.
+        paused: if the endpoint is gone, the reason why no delivery is attempted; else "".
         letters: the number of dead letters, those not written yet included.
         last_error: the error of the last attempt; else "".
         throttle: knows whether the endpoint has asked for fewer messages.

@@ -26,7 +26,7 @@ SAVES_PER_S = 50  # of all endpoints of an instance, about
 
 
 class Shared(msgspec.Struct, kw_only=True):
-    """The things that all endpoints of an instance share."""
+    """The dependencies and counts that all endpoints of an instance share."""
 
     coordinator: Coordinator
     clock: Clock
@@ -45,7 +45,7 @@ class Shared(msgspec.Struct, kw_only=True):
 
     @property
     def may_deliver(self) -> bool:
-        """Whether no other instance or server can have taken the webhooks over."""
+        """Whether this instance may deliver, because no other instance or server can own its webhooks."""
         return self.lease.is_valid and not self.backup.refusal
 
     @property

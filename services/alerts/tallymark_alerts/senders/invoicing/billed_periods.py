@@ -11,9 +11,9 @@ Stripe bills a meter's usage for each period of a price, and accepts later repor
     an end without an invoice                none
 
 Whether a removed price gets a line depends on the billing mode, on a schedule, and on a `proration_behavior`
-that no event shows. The line itself tells: it is an invoice item, or on an invoice, that Stripe creates with
-the change. An invoice item isn't billed if its subscription ends without another invoice. Nor is the usage
-during a pause.
+that no event shows. The sender therefore looks for the line itself: Stripe creates it with the change, as an
+invoice item or on an invoice. An invoice item isn't billed if its subscription ends without another invoice.
+Nor is the usage during a pause.
 
 A paused collection (`pause_collection`) leaves the periods as they are, and may **waive** their invoices:
 void them, or mark them uncollectible. A waived invoice bills nothing, unless it is paid after all.
@@ -63,12 +63,15 @@ class BilledPeriod(NamedTuple):
     meter: str
     start_ns: int
     end_ns: int  # TIME_END_NS: no end is known yet
-    deadline_ns: int  # for reports; TIME_END_NS while the period runs, and in a trial; DROPPED
+    # The last time at which a report is billed. TIME_END_NS while the period runs, and in a trial; DROPPED if
+    # Stripe doesn't bill the period.
+    deadline_ns: int
     is_trial: bool = False
     is_final: bool = False  # whether an event has confirmed the deadline
-    is_assumed: bool = False  # whether it stands for all the time before the first known state
-    decided_ns: int = 0  # when an event after the period's end has decided whether it is billed
-    will_be_waived: bool = False  # whether it runs, and the collection is paused beyond its scheduled end
+    is_assumed: bool = False  # whether the period stands in for all time before the first known state
+    decided_ns: int = 0  # when a later event decided whether the ended period is billed; 0: none did
+    # Whether the period is running, and the collection is paused beyond the period's scheduled end.
+    will_be_waived: bool = False
 
     def covers(self, time_ns: int) -> bool:
         """Return whether a report with this time belongs to the period."""
@@ -76,10 +79,10 @@ class BilledPeriod(NamedTuple):
 
 
 class History:
-    """What is known of one subscription.
+    """The known states and invoices of one subscription.
 
     Attributes:
-        subscription: as it was last shown.
+        subscription: the subscription as Stripe last showed it.
         has_events: whether the last state comes from an event, so that the invoices of that time are known
             too.
     """
@@ -108,9 +111,9 @@ class History:
         self._states.clear()
 
     def add_invoice(self, invoice: Invoice | InvoiceItem) -> None:
-        """Add an invoice, its later state, or an item of the next one."""
+        """Add an invoice, a later state of a known invoice, or an item for the next invoice."""
         if isinstance(invoice, Invoice):
-            # Events of one second come in any order.
+            # Events of the same second arrive in any order, so keep the most advanced state.
             self._invoices[invoice.id] = max(
                 invoice,
                 self._invoices.get(invoice.id, invoice),
@@ -147,7 +150,7 @@ class History:
         return last.paused_ns if is_pending else 0
 
     def recall_pause(self, paused_ns: int) -> None:
-        """Take an earlier process's `unbilled_pause_ns`: Stripe may no longer have the pause's events."""
+        """Restore an earlier process's `unbilled_pause_ns`. Stripe may have deleted the pause's events."""
         first = self._states[0]
         is_same_pause = all(abs(item.period.end_ns - paused_ns) <= SKEW_NS for item in first.items)
         if not is_same_pause or not (first.paused_ns or first.ended_ns):
@@ -238,7 +241,7 @@ class History:
         return self._unless_waived(period._replace(is_final=is_finalised or not invoice.has_grace), invoice)
 
     def _unless_waived(self, period: BilledPeriod, invoice: Invoice) -> BilledPeriod:
-        """Return a period, as dropped if a paused collection has waived its invoice."""
+        """Return a period, marked as dropped if a paused collection has waived its invoice."""
         closed_ns = invoice.finalises_ns if invoice.is_finalised else invoice.created_ns
         is_waived = self._waives_at(invoice.created_ns)
         # Stripe doesn't document what a pause does to an existing draft, so the draft's outcome decides.
@@ -253,7 +256,8 @@ class History:
     def _waives_at(self, time_ns: int) -> bool:
         """Return whether a paused collection waives an invoice that is created at an instant."""
         earlier = [one for one in self._states if one.time_ns <= time_ns]
-        # Without events, a subscription is read only after each renewal.
+        # Without events, a subscription is read only after each renewal, so use the first state after the
+        # instant.
         index = max(len(earlier) - 1, 0) if self.has_events else min(len(earlier), len(self._states) - 1)
         return time_ns < self._states[index].waives_until_ns
 
@@ -306,7 +310,7 @@ def _restart_ns(before: Snapshot, after: Snapshot, item: Item) -> int:
 
 
 def _resumed_ns(paused: Snapshot, after: Snapshot) -> int:
-    """Return when a pause has ended. The next periods may begin before their invoice is paid."""
+    """Return when a pause ended: when the next period began, which may be before its invoice was paid."""
     starts = [item.period.start_ns for item in after.items if item.period.start_ns >= paused.paused_ns]
     return min(starts, default=after.time_ns)
 
@@ -314,7 +318,7 @@ def _resumed_ns(paused: Snapshot, after: Snapshot) -> int:
 def _starts_after(before: Snapshot, after: Snapshot, starts: dict[str, int]) -> dict[str, int]:
     """Return by price when the running period began, after a change.
 
-    A price that is added to a period bills from then on.
+    A price that is added in the middle of a period bills only the usage from then on.
     """
     if before.paused_ns or after.paused_ns:
         return {item.price: after.paused_ns or _resumed_ns(before, after) for item in after.items}
@@ -330,7 +334,7 @@ def _starts_after(before: Snapshot, after: Snapshot, starts: dict[str, int]) -> 
 
 
 def reason_of(periods: Sequence[BilledPeriod], *, time_ns: int, sent_ns: int) -> Reason | None:
-    """Return why a report is on no invoice, given its customer's periods on its meter; else None."""
+    """Return why a report is on no invoice, or None. `periods` are its customer's periods on its meter."""
     deadlines = [one.deadline_ns for one in periods if one.covers(time_ns)]
     if not deadlines:
         return Reason.NO_PRICE
@@ -342,7 +346,8 @@ def reason_of(periods: Sequence[BilledPeriod], *, time_ns: int, sent_ns: int) ->
 def next_open(periods: Sequence[BilledPeriod], *, time_ns: int, sent_ns: int) -> BilledPeriod | None:
     """Return the first period, from that of `time_ns` on, that would bill a report sent at `sent_ns`.
 
-    A period that will be waived counts only for its own usage: the collection may yet be resumed.
+    No usage is deferred into a period that will be waived. Such a period is returned only if it covers
+    `time_ns`, because the collection may yet be resumed.
     """
     found = [
         one
@@ -356,7 +361,7 @@ def next_open(periods: Sequence[BilledPeriod], *, time_ns: int, sent_ns: int) ->
 
 
 def had_price(subscriptions: Sequence[Subscription], meter: str, time_ns: int) -> bool:
-    """Return whether the last states of subscriptions show a price of a meter at a time, outside a trial."""
+    """Return whether a subscription's last state shows a price of `meter` at `time_ns`, outside a trial."""
     return any(
         max(one.start_ns, one.trial_end_ns, item.created_ns) <= time_ns < (one.state.ended_ns or TIME_END_NS)
         for one in subscriptions

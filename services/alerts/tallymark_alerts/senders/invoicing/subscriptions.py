@@ -44,9 +44,9 @@ class Snapshot(NamedTuple):
     items: tuple[Item, ...]
     anchor_ns: int
     is_trial: bool
-    ended_ns: int  # 0: it runs
+    ended_ns: int  # 0: the subscription hasn't ended
     paused_ns: int = 0  # since when it is paused; 0: it isn't
-    waives_until_ns: int = 0  # a paused collection waives the invoices that are created before then
+    waives_until_ns: int = 0  # a paused collection waives the invoices created before this time
 
 
 class Subscription(NamedTuple):
@@ -288,7 +288,8 @@ def _snapshot(one: _Subscription, time_ns: int) -> Snapshot:
     anchor_ns, ended_ns = (one.billing_cycle_anchor or 0) * SECOND_NS, (one.ended_at or 0) * SECOND_NS
     paused_ns = 0
     if one.status == "paused":
-        # Earlier API versions don't say when. The pause has ended the items' periods.
+        # Earlier API versions don't say when the pause began. The pause has ended the items' periods, so use
+        # their end.
         pause = one.status_details and one.status_details.paused
         ends = [time_ns, *(item.period.end_ns for item in items)]
         paused_ns = (pause.transitioned_at * SECOND_NS if pause else 0) or min(ends)

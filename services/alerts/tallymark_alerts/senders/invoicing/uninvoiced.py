@@ -34,12 +34,15 @@ def list_schema(sender_id: str, report_log: MetricSchema) -> MetricSchema:
 
 
 def key_of(plan: PlannedReport) -> str:
-    """Return a report's name in the list."""
+    """Return a report's key in the list of uninvoiced reports."""
     return f"{plan.account_id}/{plan.key}"
 
 
 def listed_in(stored: Iterable[tuple[object, str]]) -> dict[str, str]:
-    """Return the reasons of the listed reports by `key_of`, given the id and the reason of each entry."""
+    """Return the reason of each listed report, by `key_of`. `stored` has each entry's id and reason.
+
+    A report's entries alternately add it to the list and remove it, so an odd number means that it is listed.
+    """
     entries: dict[str, dict[int, str]] = {}
     for entry_id, reason in stored:
         key, _, number = str(entry_id).rpartition("/")

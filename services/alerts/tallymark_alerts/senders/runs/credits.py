@@ -14,7 +14,7 @@ from tallymark_alerts.senders.tally import Tally
 
 
 def unchanged_credits(earlier: Tally, tally: Tally, work: Sequence[Surveyed]) -> dict[int, int]:
-    """Return the waiting credits of the last run, for the accounts that have nothing else to report."""
+    """Return the last run's waiting credits of the accounts that have nothing else to report."""
     return {
         account_id: amount
         for account_id, amount in earlier.waiting.items()
@@ -29,7 +29,7 @@ class WaitingCredits:
     """The credits that wait in one run.
 
     Attributes:
-        by_account: their sums.
+        by_account: the sum of each account's waiting credits.
     """
 
     def __init__(self) -> None:
@@ -37,14 +37,14 @@ class WaitingCredits:
         self._by_hour: Counter[tuple[int, int]] = Counter()  # by account and the hour's start
 
     def skip(self, tally: Tally, work: Sequence[Surveyed], still_waits: Callable[[int], bool]) -> None:
-        """Take the accounts whose unchanged credit still waits out of a run's work."""
+        """Remove from a run's work each account whose credit is unchanged and still waits."""
         for account_id in filter(still_waits, tally.waiting):
             self.by_account[account_id] = tally.waiting[account_id]
             for surveyed in work:
                 surveyed.tasks.pop(account_id, None)
 
     def add(self, account_id: int, hour: UsageSpan) -> None:
-        """Note that what is due in an hour, or in a part of it, waits."""
+        """Record that the credit that is due in an hour, or in a part of the hour, has to wait."""
         self.by_account[account_id] += hour.due
         self._by_hour[account_id, hour.span.start_ns] += hour.due
 

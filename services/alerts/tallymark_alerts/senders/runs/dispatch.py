@@ -27,8 +27,9 @@ SUSPECTS_MAX: Final = 2  # accounts that are left after failures, to see whether
 # Before a further attempt for a customer whom another call concerns; doubled with each one.
 BUSY_NS: Final = 100 * 10**6
 _JITTER: Final = 0.2
-BACKUP_WAIT_S: Final = 60.0  # for the bucket to get a plan; the plan is then withdrawn
-BACKUP_NOTED_S: Final = 5.0  # a sender's status names a backup that is this far behind
+# The longest wait for the bucket to get a report's plan. After that, the plan is withdrawn.
+BACKUP_WAIT_S: Final = 60.0
+BACKUP_NOTED_S: Final = 5.0  # a sender's status mentions the backup once it is this far behind
 _BACKUP_NOTE: Final = "reports wait for the backup, which is behind: see `tallymark status`"
 
 
@@ -47,17 +48,17 @@ class Dispatch:
 
     Args:
         identify: returns the identifier of a report.
-        outlet: the way to the endpoint.
+        outlet: the connection to the endpoint.
         clock: the time.
         rng: for jitter.
-        backup: of the server.
+        backup: the server's continuous backup.
 
     Attributes:
         pace: how fast the sender may go.
         stopped: why the endpoint refuses all reports; "" while it doesn't.
         is_halted: whether the present run sends nothing more.
-        waiting: accounts whose turn in the run is still to come.
-        reports: how many reports the endpoint has taken.
+        waiting: the number of accounts that the run has yet to report.
+        reports: how many reports the endpoint has accepted.
         failures: how many attempts have failed.
     """
 
@@ -84,18 +85,21 @@ class Dispatch:
         self._backup_waits = Interruptions()
         self._tally = Tally()
         self._holds: dict[int, Suspension] = {}
-        self._suspects: dict[int, Suspension] = {}  # accounts that have failed, and may be all that does
-        self._strikes: dict[int, int] = {}  # by account: its suspensions for failures since its last report
-        self._taken_ns = 0  # when the last report was sent that the endpoint has taken
+        # Accounts whose reports have failed. They are suspended once another account's report succeeds, which
+        # shows that the endpoint works.
+        self._suspects: dict[int, Suspension] = {}
+        # By account: how often failures have suspended it since its last accepted report.
+        self._strikes: dict[int, int] = {}
+        self._taken_ns = 0  # when the last accepted report was sent
         self._ending = asyncio.Event()  # set once nothing more will be sent
 
     @property
     def notes(self) -> list[str]:
-        """What delays the reports, apart from the endpoint."""
+        """Notes about delays that the endpoint doesn't cause."""
         return [_BACKUP_NOTE] if self._backup.overdue_s >= BACKUP_NOTED_S else []
 
     def begin(self, tally: Tally, *, is_paused: bool) -> None:
-        """Begin a run, whose tally gets to know what is refused."""
+        """Begin a run. The endpoint's refusals are recorded in `tally`."""
         self._tally = tally
         self._suspects.clear()
         is_paused = is_paused or self._ending.is_set() or self._backup.overdue_s >= BACKUP_WAIT_S
@@ -108,10 +112,11 @@ class Dispatch:
         self._backup_waits.interrupt()
 
     async def wait_backed_up(self) -> bool:
-        """Wait until the bucket has the report log's entries so far, or else halt the run and return False.
+        """Wait until the bucket has the report log's entries. On a timeout, halt the run and return False.
 
-        A server that is restored without a plan would report the plan's usage again, perhaps as part of
-        another amount, or after the endpoint has forgotten the identifier.
+        A server that is restored without a report's plan would report that usage again. The endpoint might
+        count it twice, because the new report may have another amount, or the endpoint may have forgotten the
+        identifier.
         """
         async with self._backup_waits.block():
             if await self._backup.wait_copied(0 if self.is_halted else BACKUP_WAIT_S):
@@ -120,7 +125,7 @@ class Dispatch:
         return False
 
     def is_old(self, plan: PlannedReport) -> bool:
-        """Return whether the endpoint may have taken a report and forgotten its identifier."""
+        """Return whether a report is so old that the endpoint may have accepted it and forgotten its id."""
         return not plan.unsent and self._clock.now_ns() - plan.stored_ns > SENDER_RESEND_NS
 
     def is_held(self, account_id: int, customer: str) -> bool:
@@ -144,9 +149,9 @@ class Dispatch:
         self._holds[account_id] = hold
 
     async def send(self, plan: PlannedReport, account: str, customer: str) -> Answer:
-        """Send a report, several times if needed. The answer says whether any attempt may have been taken.
+        """Send a report, several times if needed. The answer says if any attempt may have been accepted.
 
-        `account` is the name of the plan's payer, and `customer` that of Stripe, or "".
+        `account` is the name of the plan's payer, and `customer` is the Stripe customer, or "".
         """
         if plan.unsent:
             return Answer(Verdict.TAKEN)
@@ -169,7 +174,8 @@ class Dispatch:
                 break
             if wait_ns:
                 await wait_event(self._ending, wait_ns / 1e9 * (1 + _JITTER * self._rng.random()))
-            if self.is_halted or self._backup.refusal or self.is_old(plan):  # a machine may sleep for days
+            # Check the report's age before each attempt, because a machine may sleep for days.
+            if self.is_halted or self._backup.refusal or self.is_old(plan):
                 break
             began_ns = self._clock.now_ns()
             first_ns = first_ns or began_ns

@@ -55,7 +55,7 @@ async def hours_of_one(
 ) -> list[UsageSpan]:
     """Return an account's hours that may have something to report, or an open report.
 
-    Of several days, those whose hours can't be read are left out, and noted in `unreadable`.
+    In a span of several days, a day whose hours can't be read is skipped, and noted in `unreadable`.
     """
     if scan.is_day:
         return await usage.parts(account_id, scan.span, "hour")

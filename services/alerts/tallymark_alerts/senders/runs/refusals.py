@@ -11,7 +11,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 
 
 class Refusals:
-    """Reads the rejections of one sender. Those up to `retried_ns` suspend no account.
+    """Reads the rejections of one sender. A rejection up to `retried_ns` suspends no account.
 
     Attributes:
         unreadable: the accounts whose rejections this run can't read. The caller clears it before a run.
@@ -26,7 +26,7 @@ class Refusals:
         self._rejected: dict[tuple[int, tuple[bool, int]], int] = {}
 
     async def learn(self, surveyed: Surveyed, tally: Tally) -> None:
-        """Skip accounts whose reports Stripe has rejected later, also if an earlier process found that."""
+        """Suspend the accounts whose accepted reports Stripe has rejected, according to the report log."""
         scan, tasks = surveyed
         for account_id, task in tasks.items():
             count = task.used.logged.rejected
@@ -43,7 +43,7 @@ class Refusals:
                 ((one.refused_ns, one.refusal) for one in filed if one.refusal), default=(0, Refusal())
             )
             if refusal.cause and refused_ns > self._retried_ns:
-                # A customer that Stripe doesn't know won't come to be.
+                # A customer that Stripe doesn't know will never exist, so that suspension has no end.
                 until_ns = TIME_END_NS if refusal.customer else refused_ns + HOLD_NS
                 self._dispatch.refuse(
                     account_id, Suspension(refusal.customer or None, until_ns, refusal.cause)

@@ -51,7 +51,9 @@ from tallymark_runtime.system.clock import Clock
 
 FEW: Final = 50  # accounts that are asked for one by one; of more, all are read at once
 REPORTS_MAX: Final = 100  # of an account in one run, beyond the first ones of its hours
-_PASSES_MAX: Final = 3  # of a run: to take late reports back, to defer their usage, and to credit against it
+# The most passes of a run: one takes late reports back, one defers their usage, and one reports the credits
+# that waited for this usage.
+_PASSES_MAX: Final = 3
 
 
 def lanes_of(accounts: Iterable[int], customers: Mapping[int, str | None]) -> deque[deque[int]]:
@@ -73,12 +75,12 @@ class Reporter:
         sender: the sender.
         zone: the clock changes that the metric's days follow.
         usage: reads usage and the report log.
-        outlet: the way to the endpoint.
-        customers: of accounts.
+        outlet: the connection to the endpoint.
+        customers: the Stripe customers of accounts.
         clock: the time.
         rng: for jitter.
-        progress: up to when an earlier process has followed the endpoint.
-        backup: has each plan before its report is sent.
+        progress: how far an earlier process has read the endpoint's feedback.
+        backup: the continuous backup, which must have each report's plan before the report is sent.
 
     Attributes:
         tally: what the last scan of all accounts has found, less what was reported since. It is complete at
@@ -119,7 +121,7 @@ class Reporter:
         )
         self._refusals = Refusals(usage, self._dispatch, retried_ns=sender.retried_ns)
         self._month_ends: dict[int, list[int]] = {}  # by account, for the hours of this run
-        self._undone: set[int] = set()  # accounts of which this run has left something
+        self._undone: set[int] = set()  # accounts for which this run has left work undone
         self._credits = WaitingCredits()
 
     def _identifier(self, plan: PlannedReport) -> str:
@@ -137,7 +139,7 @@ class Reporter:
 
     @property
     def notes(self) -> list[str]:
-        """What people should know, though reports go on."""
+        """Warnings that don't stop the reports."""
         return [*self._feedback.notes, *self._dispatch.notes]
 
     @property
@@ -189,8 +191,8 @@ class Reporter:
         """Run the sender once, and return what it found.
 
         Args:
-            corrections: of the metric, read before this call.
-            sender_count: of the cluster.
+            corrections: the metric's corrections, read before this call.
+            sender_count: the number of senders in the cluster.
 
         Raises:
             TallymarkError: the cluster can't answer.
@@ -217,8 +219,8 @@ class Reporter:
         corrections = corrections._replace(steps=await self._usage.take_corrections())
         work = await self._surveyor.survey(now_ns, corrections, tally)
         tally.waiting = unchanged_credits(self.tally, tally, work)
-        # An operator who corrects a customer and then marks a report as missing wants it sent to the new
-        # customer.
+        # Refresh the customers after the survey. An operator may correct a customer and then mark a report as
+        # missing, and that report must go to the new customer.
         await self._feedback.refresh_customers()
         for surveyed in work:
             await self._refusals.learn(surveyed, tally)
@@ -231,7 +233,8 @@ class Reporter:
             for account_id in surveyed.tasks:
                 self._customer(tally, account_id)
             await self._find_open(surveyed, tally)
-        # People may ask at any moment, and a run can take hours: from here on the tally lacks nothing.
+        # Publish the tally now that it is complete: a run can take hours, and callers may ask for the figures
+        # at any time.
         self.tally = tally
         with tally.unreadable.skipping():
             await self._close_early(now_ns)
@@ -241,13 +244,14 @@ class Reporter:
                 undone = self._undone | tally.unreadable.accounts.keys()
                 self._surveyor.compared(corrections, surveyed, undone)
         tally.waiting = dict(self._credits.by_account)
-        with tally.unreadable.skipping():  # the tally keeps the last run's figures
+        with tally.unreadable.skipping():  # if this is skipped, the tally keeps the last run's figures
             await self._feedback.finish(tally)
 
     def _has_work(self, work: Sequence[Surveyed], tally: Tally) -> bool:
         """Return whether a run may send a report.
 
-        Usage that waits for a person causes no reads of the endpoint.
+        Usage that needs an operator, as for an account without a customer, doesn't count. Such usage
+        therefore causes no reads of the endpoint.
         """
         return not self._dispatch.is_halted and any(
             (customer := self._feedback.customer(tally.stayed.get(one, one), tally.names[one])) is not None
@@ -288,7 +292,7 @@ class Reporter:
         """Report usage up to a billing period's end at once: its invoice may be final within the hour."""
         hour = hour_of(now_ns - DELAY_NS, self._zone)
         past = Period(hour.start_ns, now_ns - DELAY_NS)
-        ended = Period(past.start_ns, past.end_ns + 1)  # with a period that ends at `past.end_ns`
+        ended = Period(past.start_ns, past.end_ns + 1)  # includes a period that ends at `past.end_ns`
         if self._dispatch.is_halted or not self._feedback.all_period_ends(ended):
             return
         chosen = self._sender.account_ids
@@ -307,7 +311,7 @@ class Reporter:
                     await self._report_parts(account_id, customer, hour, cuts, is_open=True)
 
     async def _scan(self, scan: ScanSpan, tasks: Tasks) -> None:
-        """Report what accounts have to report in a span."""
+        """Report the due usage of some accounts in a span."""
         customers = {account_id: self._customer(self.tally, account_id) for account_id in tasks}
         is_halted = self._dispatch.is_halted
         wanted = {
@@ -320,7 +324,7 @@ class Reporter:
             await self._work(scan, wanted, customers, {})
         elif scan.is_day:
             hours = {}
-            with self.tally.unreadable.skipping():  # each account is then read by itself
+            with self.tally.unreadable.skipping():  # if this is skipped, each account is read separately
                 hours = await hours_of_all(self._usage, scan.span, wanted, self._zone)
             await self._work(scan, wanted, customers, hours)
         else:
@@ -337,7 +341,7 @@ class Reporter:
         customers: Mapping[int, str | None],
         hours: Mapping[int, Sequence[UsageSpan]],
     ) -> None:
-        """Report accounts, several at a time. `hours` has the hours of each, if they are known."""
+        """Report accounts, several at a time. `hours` has an account's hours if they are already read."""
 
         async def report(account_id: int) -> None:
             found, unreadable = hours.get(account_id), self.tally.unreadable
@@ -347,7 +351,8 @@ class Reporter:
                 if not await self._account(scan, account_id, customers[account_id], found):
                     self._undone.add(account_id)
 
-        # Open reports come first: while the endpoint fails, no further ones are made.
+        # Accounts with open reports come first, so that no further reports are opened while the endpoint
+        # fails.
         lanes = lanes_of(sorted(tasks, key=lambda one: -tasks[one].used.logged.open), customers)
         dispatch = self._dispatch
         dispatch.waiting = len(tasks)
@@ -357,7 +362,7 @@ class Reporter:
             lanes.extend(lane for lane in chosen if lane)
             dispatch.waiting -= len(batch)
             failures, reports = dispatch.failures, dispatch.reports
-            # All of them end before the first error is raised, so that no report is left behind without need.
+            # Wait for all accounts before raising the first error, so that no report stays open needlessly.
             for result in await asyncio.gather(*map(report, batch), return_exceptions=True):
                 if isinstance(result, BaseException):
                     raise result
@@ -369,7 +374,7 @@ class Reporter:
     async def _account(
         self, scan: ScanSpan, account_id: int, customer: str | None, hours: Sequence[UsageSpan]
     ) -> bool:
-        """Report some hours of an account. Return whether nothing is left of them."""
+        """Report some hours of an account. Return whether these hours are completely reported."""
         due: list[UsageSpan] = []
         is_done = True
         await self._learn_month_ends(scan, account_id, hours)
@@ -400,7 +405,7 @@ class Reporter:
             left = await self._report(account_id, customer, due[:count])
             if left is None:
                 return False
-            budget -= len(left)  # hours with more than one report can carry
+            budget -= len(left)  # `left` has the hours whose usage exceeds the maximum of one report
             due = left + due[count:]
         return is_done and not due
 
@@ -422,7 +427,7 @@ class Reporter:
         return None if is_held else customer
 
     async def _learn_month_ends(self, scan: ScanSpan, account_id: int, hours: Sequence[UsageSpan]) -> None:
-        """Find the months of an account's payer that end within one of some hours, as they do in India."""
+        """Find the ends of the payer's billing months that fall inside one of `hours`, as in India."""
         self._month_ends.pop(account_id, None)
         if hours and scan.is_recent:
             span = Period(hours[0].span.start_ns, hours[-1].span.end_ns)
@@ -437,9 +442,9 @@ class Reporter:
     async def _report_parts(
         self, account_id: int, customer: str, hour: Period, cuts: Sequence[int], *, is_open: bool = False
     ) -> bool:
-        """Report the usage of an hour up to each of its cuts.
+        """Report the usage of an hour up to each of its cuts, which are ends of billing periods or months.
 
-        Return whether nothing is left of that. `is_open`: the hour goes on.
+        Return whether all of that usage is reported. `is_open` says that the hour hasn't ended.
         """
         for end_ns in cuts:
             filed = await self._usage.filed(account_id, hour)
@@ -449,10 +454,12 @@ class Reporter:
             earlier = [plan.amount for plan in sent if plan.hour.end_ns <= end_ns]
             for part in await self._usage.parts(account_id, Period(hour.start_ns, end_ns), "hour"):
                 due = self._credits.without(account_id, part).amount - sum(earlier)
-                if sent and not earlier:  # the hour may have been reported whole, and invoiced
+                # The hour may already be reported as a whole, and invoiced. Report no more than is due for
+                # the whole hour.
+                if sent and not earlier:
                     (whole,) = await self._usage.parts(account_id, hour, "hour")
                     due = sorted((0, due, self._credits.without(account_id, whole).due))[1]
-                if is_open:  # no scan of all accounts has found that this is due
+                if is_open:  # the survey skips the running hour, so the tally lacks this amount
                     self.tally.add(account_id, due)
                 left: list[UsageSpan] | None = [part._replace(amount=part.logged.amount + due)] if due else []
                 while left:
@@ -468,7 +475,7 @@ class Reporter:
     ) -> list[UsageSpan] | None:
         """Plan and send what is due in some hours.
 
-        Return the hours that need a further report; None where the account has to wait.
+        Return the hours that need a further report; None if the account has to wait.
         """
         if self._dispatch.is_halted:
             return None
@@ -550,13 +557,14 @@ class Reporter:
         return max([span.start_ns, *self._cuts(account_id, customer, span)])
 
     async def _settle(self, account_id: int, customer: str | None, hour: UsageSpan) -> bool:
-        """Find out what became of the open report of an hour. Return whether the endpoint has it."""
+        """Resend the open report of an hour. Return whether the endpoint has the report."""
         if self._dispatch.is_halted or self._dispatch.is_failing(account_id):
             return False
         plan = await self._open_plan(account_id, hour)
         if plan is None or self._dispatch.is_old(plan):
             return False
-        # All attempts name one customer: who has the report is known then, whichever attempt was taken.
+        # All attempts name the same customer, so the report's customer is known whichever attempt was
+        # accepted.
         customer = plan.customer or customer
         if customer is None:
             return False
@@ -569,7 +577,7 @@ class Reporter:
         resent_ns = self._clock.now_ns()
         answer = await self._dispatch.send(plan, self._name_in(plan), customer)
         if answer.verdict is Verdict.REFUSED and plan.customer:
-            # Stripe has no such customer, or has none any more. Either way the report is on no invoice.
+            # The customer never existed at Stripe, or was deleted. Either way, the report is on no invoice.
             await take_back(self._usage, Filed(plan, Fate.OPEN), Refusal(answer.error, plan.customer))
         if answer.verdict is not Verdict.TAKEN:
             return False

@@ -51,10 +51,10 @@ class Surveyor:
         self._moves = Moves()
         self._old_moves = Moves()
         self._piece_moves: dict[tuple[bool, int], Moves] = {}  # by `ScanSpan.key`, for the last run's pieces
-        self._followed = 0  # the revision of the metric's record that all totals go by
+        self._followed = 0  # the revision of the metric's record that all totals are known to reflect
 
     async def survey(self, now_ns: int, corrections: Corrections, tally: Tally) -> list[Surveyed]:
-        """Return what there is to do, and add its amounts to a tally. Raises as `SenderUsage` does."""
+        """Return a run's work, and add its amounts to `tally`. Raises as `SenderUsage` does."""
         if corrections.revision != self._followed:
             await self._usage.follow(corrections.revision)
             self._followed = corrections.revision
@@ -76,7 +76,7 @@ class Surveyor:
         return found
 
     async def _survey_span(self, whole: ScanSpan, corrections: Corrections, tally: Tally) -> Surveyed:
-        """Return what there is to do in a span. The tally is unchanged if a read fails."""
+        """Return the work in a span. The tally is unchanged if a read fails."""
         voided = {}
         if corrections.voids and whole.is_recent:
             voided = await self._usage.voided(corrections.voids, whole.span)
@@ -101,7 +101,10 @@ class Surveyor:
         return Surveyed(scan, tasks)
 
     def _moves_of(self, scan: ScanSpan) -> Moves:
-        """Return what was compared in a span. The comparison of a piece says nothing of the whole span."""
+        """Return the record of which accounts were compared hour by hour in a span.
+
+        Each piece has its own record, because comparing one day says nothing about the whole span.
+        """
         if scan.is_old:
             return self._old_moves
         return self._piece_moves.setdefault(scan.key, Moves()) if scan.is_piece else self._moves
@@ -123,7 +126,7 @@ class Surveyor:
         return scan._replace(span=span), await self._usage.totals(span)
 
     def compared(self, corrections: Corrections, surveyed: Surveyed, undone: AbstractSet[int]) -> None:
-        """Note that the hours of accounts were compared, but for `undone` ones."""
+        """Record that the surveyed accounts were compared hour by hour, except the accounts in `undone`."""
         thorough = {one for one, task in surveyed.tasks.items() if task.is_thorough}
         moves = self._moves_of(surveyed.scan)
         moves.compared(corrections, thorough - undone, thorough & undone, is_day=surveyed.scan.is_day)

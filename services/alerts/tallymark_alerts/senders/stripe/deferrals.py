@@ -4,7 +4,7 @@ A report that would be late is **deferred**: it carries a time in the customer's
 open. A report that turns out to be late after it was sent is taken back, and its usage is then deferred.
 
 Stripe bills a negative sum as 0, so a credit is reported only up to the usage that its period has. The rest
-stays due, and waits.
+stays due, and waits. With a credit of 100 and usage of 30, the sender reports -30, and -70 waits.
 """
 
 from __future__ import annotations
@@ -32,12 +32,13 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.instants import SECOND_NS, Period
 
 _TRANSIT_NS: Final = 60 * SECOND_NS  # a report that is planned this shortly before a deadline may miss it
-_AGE_NS_MAX: Final = 30 * DAY_NS  # of a deferred report's time, so that Stripe accepts its retries too
+# The greatest age of a deferred report's time. It is below Stripe's limit, so that retries are accepted too.
+_AGE_NS_MAX: Final = 30 * DAY_NS
 _MONTH_NS: Final = 31 * DAY_NS
 
 
 class Deferrals:
-    """Defers the reports of one sender, if it has the setting. Methods raise as `SenderUsage` does.
+    """Defers the reports of one sender, if it has `late="next_invoice"`. Raises as `SenderUsage` does.
 
     Attributes:
         needs_rerun: whether this run has taken a report back, or sent usage for which a credit waits.
@@ -57,10 +58,11 @@ class Deferrals:
         self._customers_of = customers_of
         self._polling = asyncio.Lock()
         self._reported: Mapping[int, str] = {}  # the names of the accounts that had reports before this run
-        self._accounts: dict[str, set[int]] = {}  # these accounts by customer, once a credit has needed them
+        # The same accounts by customer; filled when a credit needs it.
+        self._accounts: dict[str, set[int]] = {}
         # By customer and period: how much this run may still credit.
         self._creditable: dict[str, dict[BilledPeriod, int]] = {}
-        # By account whose credit waits, its customer, as of the poll at `_polled_ns`.
+        # The customer of each account whose credit waits, as of the poll at `_polled_ns`.
         self._waiting: dict[int, str] = {}
         self._polled_ns = 0
 
@@ -81,7 +83,7 @@ class Deferrals:
             self._waiting.clear()
 
     def credit_waits(self, account_id: int) -> bool:
-        """Return whether an account's credit had to wait, with no usage and no poll since."""
+        """Return whether an account's credit had to wait, with no usage sent and no poll made since."""
         return account_id in self._waiting
 
     async def place(self, plan: PlannedReport) -> PlannedReport | None:
@@ -98,7 +100,8 @@ class Deferrals:
             unbilled = await self._why_unbilled(plan)
             target = None if unbilled else self._next_open(plan, now_ns + _TRANSIT_NS)
             if target is not None:
-                # The period's start is known, whereas it may have ended since the last poll.
+                # Use the period's start, which is certain. The present time may lie outside the period, if
+                # the period has ended since the last poll.
                 earliest_ns = (now_ns - _AGE_NS_MAX) // SECOND_NS * SECOND_NS
                 plan = plan._replace(time_ns=max(target.start_ns, earliest_ns))
             elif is_old:
@@ -128,7 +131,7 @@ class Deferrals:
             or plan.hour.start_ns < sender.start_ns
         ):
             return False
-        lacked_ns = max(plan.stored_ns, resent_ns) - SKEW_NS  # Stripe hadn't got the report by then
+        lacked_ns = max(plan.stored_ns, resent_ns) - SKEW_NS  # Stripe didn't have the report at this time
         own = [one for one in self._periods_of(plan) if one.covers(plan.usage_ns)]
         if not all(one.is_final and one.deadline_ns < lacked_ns for one in own):
             return False
@@ -143,7 +146,7 @@ class Deferrals:
         return True
 
     async def unlist_taken_back(self, reasons: Reasons) -> None:
-        """Take reports that were just listed off the list, if another instance has taken them back."""
+        """Remove newly listed reports from the uninvoiced list if another instance has taken them back."""
         for plan, reason in reasons.items():
             if reason is Reason.LATE and self._sender.next_invoice_ns:
                 filed = await self._usage.filed(plan.account_id, plan.hour)
@@ -159,15 +162,18 @@ class Deferrals:
         return next_open(self._periods_of(plan), time_ns=plan.usage_ns, sent_ns=sent_ns)
 
     async def _why_unbilled(self, plan: PlannedReport) -> str:
-        """Return why Stripe may not have billed a report even in time; "" if it would have."""
+        """Return why Stripe may not have billed a report even if it had come in time; "" if it would have."""
         own = [one for one in self._periods_of(plan) if one.covers(plan.usage_ns) and not one.is_assumed]
         if own:
             return reason_of([one for one in own if not one.is_trial], time_ns=plan.usage_ns, sent_ns=0) or ""
-        # Stripe's events of that time are gone. The list remembers which reports Stripe didn't bill.
+        # Stripe has deleted the events of that time, but the uninvoiced list shows which reports Stripe
+        # didn't bill.
         reasons = set((await self._usage.listed(plan.named_id, plan.hour)).values()) - {Reason.LATE}
         if reasons:
             return min(reasons)
-        if plan.amount > 0:  # a dropped period has no entry for an hour that had no usage
+        # An hour without earlier usage has no entry in the list, even in a dropped period. Look for dropped
+        # reports in the months around it.
+        if plan.amount > 0:
             known = [one.start_ns for one in self._periods_of(plan) if not one.is_assumed]
             end_ns = min([plan.usage_ns + _MONTH_NS, *(one for one in known if one > plan.usage_ns)])
             nearby = await self._usage.listed(plan.named_id, Period(plan.usage_ns - _MONTH_NS, end_ns))
@@ -181,7 +187,8 @@ class Deferrals:
     async def credits_fit(self, plans: Sequence[PlannedReport]) -> bool:
         """As `Feedback.credits_fit`.
 
-        Each instance stores its plans before it reads the sum, so at least one of two sees both credits.
+        Each instance stores its plans before it reads the sum, so if two instances plan credits at the same
+        time, at least one instance sees both credits.
         """
         by_period = {
             (plan.customer, period): plan

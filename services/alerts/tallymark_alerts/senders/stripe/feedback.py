@@ -34,7 +34,7 @@ class StripeFeedback(Feedback):
         self._busy_ns = 0  # when the last run with usage began, or else the first run
         self._asked_ns = 0  # when the periods were last polled, whether or not Stripe has answered
         self._payers: dict[str, set[int]] = {}  # by customer, the accounts with usage
-        self._has_all_payers = True  # False: accounts that `_payers` lacks may have usage, too
+        self._has_all_payers = True  # False: `_payers` may lack some accounts with usage
 
     @property
     def stopped(self) -> str:
@@ -43,12 +43,12 @@ class StripeFeedback(Feedback):
 
     @property
     def progress(self) -> Progress:
-        """Up to when Stripe's error reports and events have been taken in."""
+        """How far Stripe's error reports and events have been processed."""
         return Progress(self._rejections.heard_ns, self._checks.checked_ns, self._periods.unbilled_pauses)
 
     @property
     def notes(self) -> list[str]:
-        """What the sender couldn't read from Stripe."""
+        """The problems with reading from Stripe, and with deferring reports."""
         sources = self._rejections, self._periods, self._meter, self._deferrals
         return [one.problem for one in sources if one.problem]
 
@@ -62,7 +62,7 @@ class StripeFeedback(Feedback):
         now_ns = tally.seen_ns
         if not self._run_ns:
             await self._meter.follow(now_ns)
-            if tally.reported:  # an earlier process may have sent some a moment ago
+            if tally.reported:  # an earlier process may have sent reports a moment ago
                 self._rejections.note_report(now_ns)
         self._run_ns = now_ns
         self._payers.clear()
@@ -81,7 +81,7 @@ class StripeFeedback(Feedback):
                 await self._meter.follow(now_ns)
             await self._periods.poll(now_ns)
         self._deferrals.begin(tally.reported)
-        with tally.unreadable.skipping():  # the news stays until it is checked
+        with tally.unreadable.skipping():  # if this is skipped, the next run checks the same news
             await self._checks.check_news(now_ns)
 
     async def _needs_periods(self, now_ns: int, *, has_work: bool) -> bool:
@@ -158,7 +158,7 @@ class StripeFeedback(Feedback):
         return self._deferrals.credit_waits(account_id)
 
     async def place(self, plan: PlannedReport) -> PlannedReport | None:
-        """Defer a report that would miss its invoice, if the sender is set to."""
+        """Defer a report that would miss its invoice, if the sender has `late="next_invoice"`."""
         return await self._deferrals.place(plan)
 
     async def credits_fit(self, plans: Sequence[PlannedReport]) -> bool:

@@ -51,13 +51,14 @@ class InvoiceChecks:
         self._meter = meter
         self._deferrals = deferrals
         self._present_customers = present_customers
-        self._began_ns = 0  # this process knows all reports from then on
+        self._began_ns = 0  # when this process first checked; it has seen all reports sent since
         self._checked: dict[str, set[BilledPeriod]] = {}  # by customer
-        # By customer: when the last report was sent that was about as old as the grace period.
+        # By customer: when the sender last sent a report whose usage was nearly as old as Stripe's grace
+        # period, or older.
         self._delayed_ns: dict[str, int] = {}
 
     def is_near_deadline(self, plan: PlannedReport, now_ns: int) -> bool:
-        """Return whether a report has to wait, as its time wouldn't show whether it missed its invoice."""
+        """Return whether a report must wait, being too near a deadline to tell if it would be late."""
         periods = self._periods.of(plan.customer, self._meter.id) or ()
         return any(
             one.meter and one.covers(plan.usage_ns) and abs(now_ns - one.deadline_ns) <= SKEW_NS
@@ -67,7 +68,7 @@ class InvoiceChecks:
     async def check_sent(self, plans: Sequence[PlannedReport], now_ns: int, *, resent_ns: int) -> None:
         """Check reports that Stripe has just accepted.
 
-        Call it before the report log says so: a crash then repeats it.
+        Call it before the report log marks them as sent, so that the check is repeated after a crash.
         """
         for plan in plans:
             if now_ns - plan.usage_ns >= GRACE_NS - OVERLAP_NS:
@@ -102,7 +103,7 @@ class InvoiceChecks:
             self.checked_ns = max(self.checked_ns, periods.polled_ns)
 
     def _changed_span(self, customer: str, now_ns: int) -> Period | None:
-        """Return the time whose reports to a customer have to be checked again; None if there is none."""
+        """Return the span in which a customer's reports have to be checked again; None if there is none."""
         backdated = {one.start_ns for one in self._periods.subscriptions(customer) if one.is_backdated}
         changed = [
             one
@@ -113,12 +114,13 @@ class InvoiceChecks:
         if not changed:
             return None
         start_ns, end_ns = min(one.start_ns for one in changed), max(one.end_ns for one in changed)
-        # A pause may have ended earlier than was known when a report was listed.
+        # A report may have been listed as dropped before the sender learned that the pause had ended, so
+        # check up to the present.
         is_dropped = any(one.deadline_ns == DROPPED for one in changed)
         return Period(start_ns, max(start_ns, now_ns if is_dropped else min(end_ns, now_ns)))
 
     def _may_lack_reports(self, customer: str, period: BilledPeriod) -> bool:
-        """Return whether some report may have missed the invoice of a period whose end is news."""
+        """Return whether a report may have missed the invoice of a period whose end was just learned."""
         news_ns = max(period.end_ns, period.deadline_ns, period.decided_ns)
         if period.deadline_ns == TIME_END_NS or news_ns < self.checked_ns - OVERLAP_NS:
             return False
@@ -128,11 +130,11 @@ class InvoiceChecks:
         return not has_grace or period.end_ns <= max(self._began_ns, self._delayed_ns.get(customer, 0))
 
     def _customers_of(self, account_id: int, used: Used, spans: dict[str, Period]) -> set[str]:
-        """Return those of some customers that an account's reports may have named."""
+        """Return the customers in `spans` that an account's reports may have named."""
         present = self._present_customers(account_id, used.account)
         found = present & spans.keys()
-        # A returning account gets another customer, whose subscriptions begin after those of the former
-        # customer.
+        # An account that cancels and returns gets a new customer. Its former customer may be any customer
+        # whose subscriptions have all ended, and whose span begins before the new customer's subscriptions.
         starts = [one.start_ns for customer in present for one in self._periods.subscriptions(customer)]
         if starts:
             found |= {
@@ -149,7 +151,8 @@ class InvoiceChecks:
             for one in await self._usage.timed_in(account_id, span)
             if one.plan.customer == customer and one.fate is not Fate.OPEN
         }
-        # The list knows more about the time before Stripe's oldest event than an assumed period does.
+        # Only a known period may take a report off the list. For the time before Stripe's oldest event, the
+        # list is more reliable than an assumed period.
         known = [one for one in self._periods.of(customer, self._meter.id) or () if not one.is_assumed]
         reasons = {
             plan: reason
@@ -173,6 +176,6 @@ class InvoiceChecks:
         if periods is None or not self._meter.id:
             return None
         reason = reason_of(periods, time_ns=plan.usage_ns, sent_ns=plan.arrival_ns(sent_ns))
-        # Other usage than overage is free without a price, as on a free plan.
+        # Without a price, only overage is listed. Other usage is then meant to be free, as on a free plan.
         is_due = self._is_overage and self._periods.has_events and plan.usage_ns < self._periods.polled_ns
         return None if reason is Reason.NO_PRICE and not is_due else reason

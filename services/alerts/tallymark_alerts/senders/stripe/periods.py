@@ -24,7 +24,7 @@ from tallymark_protocol.periods.instants import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 
 _PAGES_MAX: Final = 5_000  # of a list
-_PAUSES_MAX: Final = 5_000  # that a sender's state keeps
+_PAUSES_MAX: Final = 5_000  # the most pauses that a sender's state keeps
 _REMEMBERED_NS: Final = (SENDER_AGE_DAYS_MAX + 6) * DAY_NS  # longer than any usage is reported
 
 T = TypeVar("T")
@@ -34,10 +34,10 @@ class StripePeriods:
     """Knows the periods of all subscriptions.
 
     Attributes:
-        problem: what isn't known, and why; "" while everything is.
+        problem: which periods aren't known, and why; "" if all are known.
         polled_ns: up to when the periods are known; 0: not at all.
         has_events: whether the key may read events. Without them only renewals are known.
-        news: by customer, the time of the last event that the caller hasn't removed from here.
+        news: by customer, the time of the last event. The caller removes an entry once it has handled it.
     """
 
     def __init__(self, outlet: Outlet, pauses: Iterable[tuple[bytes, int]] = ()) -> None:
@@ -53,12 +53,12 @@ class StripePeriods:
         self._ends: dict[str, set[int]] = {}  # by customer: the bounds of periods, and their scheduled ends
         self._seen: set[str] = set()  # the ids of the last poll's events
         self._events_ns = 0  # up to when events were read
-        self._ask_ns = 0  # Stripe has refused to list subscriptions until then
-        self._ask_events_ns = 0  # and events
+        self._ask_ns = 0  # after a refusal by Stripe: don't list subscriptions before this time
+        self._ask_events_ns = 0  # the same for events
 
     @property
     def unbilled_pauses(self) -> tuple[tuple[bytes, int], ...]:
-        """What the next process needs to know of paused subscriptions, as its argument `pauses`."""
+        """The pauses whose earlier usage has no invoice yet. The next process gets them as `pauses`."""
         return tuple(self._pauses.items())[-_PAUSES_MAX:]
 
     def of(self, customer: str, meter_id: str) -> list[BilledPeriod] | None:
@@ -106,7 +106,8 @@ class StripePeriods:
         if not is_new and not self.has_events:
             listed = await self._subscriptions(Period(self.polled_ns - OVERLAP_NS, now_ns), now_ns)
         changed = self._take_events(events, now_ns)
-        # An event that was read after the list is at least as new.
+        # The events were read after the list, so a subscription's event is at least as new as its entry in
+        # the list.
         known = {one.about.id for one in events}
         changed |= {self._add(one, is_event=False) for one in listed if one.id not in known}
         if not self.has_events:

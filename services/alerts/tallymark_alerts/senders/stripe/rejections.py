@@ -70,11 +70,11 @@ async def take_back(usage: SenderUsage, filed: Filed, refusal: Refusal) -> bool:
 
 
 class Rejections:
-    """Follows what Stripe rejects of one sender.
+    """Follows Stripe's rejections of one sender's reports.
 
     Attributes:
         heard_ns: up to when error reports are known at present.
-        problem: why nobody knows what Stripe rejects; "" while it is known.
+        problem: why the rejections can't be read; "" if they can.
         stopped: why Stripe rejects all reports; "" while it doesn't.
     """
 
@@ -256,7 +256,7 @@ class Rejections:
         return is_new
 
     async def _sent_before(self, report: ErrorReport, span: Period) -> AsyncIterator[Filed]:
-        """Yield the reports that still count, and that an error report may concern by its time."""
+        """Yield the reports that still count, and that were sent in the time that an error report covers."""
         for account_id, used in (await self._usage.totals(span)).items():
             if not used.logged.planned and not self._sender.next_invoice_ns:
                 continue
