@@ -293,8 +293,8 @@ type Cap struct {
 	Amounts map[string]string `json:"amounts,omitempty"`
 	// Count only the events with this value of one dimension.
 	Where map[string]string `json:"where,omitempty"`
-	// One of "refuse", "share". Whether takes without the dimension are refused, or share one count. Default:
-	// "refuse".
+	// One of "refuse", "share". Whether takes without the dimension are refused, or use one common count.
+	// Default: "refuse".
 	IfMissing string `json:"if_missing,omitempty"`
 	// One of "overage", "usage". "overage" caps only the month's overage. Default: "usage".
 	Counts         string `json:"counts,omitempty"`

@@ -264,7 +264,7 @@ export interface Cap<A = Amount> {
   amounts?: Record<string, A | null> | undefined;
   /** Count only the events with this value of one dimension. */
   where?: Record<string, string> | undefined;
-  /** Whether takes without the dimension are refused, or share one count. Default: "refuse". */
+  /** Whether takes without the dimension are refused, or use one common count. Default: "refuse". */
   ifMissing?: "refuse" | "share" | undefined;
   /** `overage` caps only the month's overage. Default: "usage". */
   counts?: "overage" | "usage" | undefined;
