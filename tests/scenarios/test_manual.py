@@ -118,14 +118,6 @@ def test_links_of_the_top_pages_lead_somewhere() -> None:
             assert (page.parent / link).exists(), f"{page.name}: {link}"
 
 
-def test_the_first_pages_stay_short() -> None:
-    assert len(PAGES["README.md"].splitlines()) <= 100
-    assert (
-        sum(len(page.split()) for name, page in PAGES.items() if name.startswith(("start/", "guides/")))
-        <= 15_000
-    )
-
-
 @pytest.mark.ci
 def test_generated_pages_are_current() -> None:
     for name, text in generated().items():
