@@ -22,3 +22,11 @@ def test_every_line_names_a_test() -> None:
             assert re.search(
                 rf"^(async )?def {name}\(", found[0].read_text(encoding="utf-8"), re.MULTILINE
             ), name
+
+
+def test_every_claim_of_the_readme_has_a_line() -> None:
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    claims = re.findall(r"^- \*\*\[?([^].*]+)", readme, re.MULTILINE)
+    lines = re.findall(r"^\| ([A-Z][^|]*) \|", PAGE.partition("## The claims of the README")[2], re.MULTILINE)
+    assert claims
+    assert claims == lines
