@@ -74,10 +74,10 @@ class Site:
         await self.client.close()
         await self._running.__aexit__(None, None, None)
 
-    async def fill(self, share):
-        """Lower the limit until the state takes a share of it."""
+    async def fill(self, fraction):
+        """Lower the limit until the state takes a fraction of it."""
         await self.node._store.store.wait_applied(self.partition)
-        self.watch.limit_bytes = int(self.watch.capacity().memory.used_bytes / share)
+        self.watch.limit_bytes = int(self.watch.capacity().memory.used_bytes / fraction)
         await self.watch.check()
         await self.wait_restricted()
 
