@@ -423,6 +423,13 @@ def test_an_upgrade_in_a_trial(acme):
     assert acme.on("04-15").left() == 6_000
 
 
+@pytest.mark.parametrize(("days", "ends"), [(3, "04-13"), (7, "04-15"), (14, "04-15"), (20, "04-21")])
+def test_a_change_of_plan_with_trial_days(acme, days, ends):
+    prorating(acme, 600, 6_000)
+    acme.switch("04-01", "basic", trial_days=14)
+    assert acme.on("04-10").subscribe("ultra", trial_days=days).trial_ends_at.date() == acme.at(ends).date()
+
+
 def test_up_down_and_up_again(acme):
     prorating(acme, 600, 6_000)
     acme.switch("04-01", "basic")

@@ -74,8 +74,10 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
                 downgrade wait.
             first_month: the allowance for the month of the change. "whole" is the new plan's full amount,
                 "prorated" adds the difference in proportion to the time left, and "new" starts a new term
-                with a full allowance. None means the plan's `on_upgrade`.
-            trial_days: makes the subscription a trial of this length.
+                with a full allowance. None means the plan's `on_upgrade`. To renew the same plan early,
+                pass "new" with the payment's time as `anchor`.
+            trial_days: makes the subscription a trial of this length. A repeat or a change of plan doesn't
+                lengthen a running trial, unless it has more days.
             trial_ends_at: makes the subscription a trial until this instant.
             after_trial: "end" returns the account to its former plan. "continue" keeps it on this plan.
             ends_at: when the subscription ends; None means never.

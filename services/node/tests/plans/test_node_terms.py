@@ -244,6 +244,60 @@ async def test_a_start_at_the_months_end_moves_with_a_restart(business):
         assert await shop.left("acme") == 150
 
 
+@pytest.mark.parametrize(("anchor", "day"), [(None, 16), ("03-01 00:00", 1), ("03-01 00:00", 16)])
+async def test_a_year_that_is_renewed_without_an_anchor_refills_once_in_24_hours(business, anchor, day):
+    extra = Plan("extra", {"api": Allowance(5)}, kind="add_on")
+    async with business(
+        "03-01 00:00", Plan("pro", {"api": Allowance(100, "year")}, term="year"), extra
+    ) as shop:
+        await shop.subscribe("acme", "pro", anchor=anchor and at(anchor))
+        await shop.subscribe("acme", "extra")
+        await shop.use("acme", 105)
+        await shop.cancel("acme", "pro")
+        await shop.move_to(f"03-{day:02} 23:00")
+        renewed = await shop.subscribe("acme", "pro", first_month="new")
+        period = (await shop.client.bill("acme")).period
+        assert (await shop.left("acme"), renewed.ends_at) == (100, None)
+        assert f"{renewed.term_ends_at:%m-%d %H}" == (f"03-{day:02} {'23' if anchor else '00'}")
+        assert f"{period.start:%d %H} {period.end:%d %H}" == f"{day:02} 23 {renewed.term_ends_at:%d %H}"
+        await shop.use("acme", 70)
+        for time in (f"03-{day:02} 23:01", f"03-{day + 1:02} 22:59"):
+            await shop.move_to(time)
+            assert await shop.subscribe("acme", "pro", first_month="new") == renewed
+            assert (await shop.left("acme"), (await shop.client.bill("acme")).period) == (30, period)
+        await shop.move_to(f"03-{day + 1:02} 23:01")
+        await shop.subscribe("acme", "pro", first_month="new")
+        assert await shop.left("acme") == 100
+
+
+async def test_a_program_that_repeats_new_each_day_refills_no_month(business):
+    async with business("03-01 12:00", Plan("pro", {"api": Allowance(100)})) as shop:
+        first = await shop.subscribe("acme", "pro", first_month="new")
+        await shop.use("acme", 70)
+        for time in ("03-01 13:00", "03-03 12:00", "03-20 12:00"):
+            await shop.move_to(time)
+            assert await shop.subscribe("acme", "pro", first_month="new") == first
+            assert await shop.left("acme") == 30
+
+
+async def test_a_repeat_of_a_first_subscription_an_upgrade_or_a_trial_is_no_renewal(business):
+    plans = [Plan(code, {"api": Allowance(n, "year")}, term="year") for code, n in (("s", 50), ("l", 100))]
+    async with business("03-01 23:00", *plans) as shop:
+        await shop.subscribe("upgrades", "s", anchor=at("03-01 23:00"))
+        calls = {"first": {}, "upgrades": {}, "tries": {"trial_days": 14}}
+        for account, options in calls.items():
+            await shop.subscribe(account, "l", first_month="new", **options)
+            await shop.use(account, 70)
+        await shop.move_to("03-02 01:00")
+        for account, options in calls.items():
+            await shop.subscribe(account, "l", first_month="new", **options)
+        assert [await shop.left(account) for account in calls] == [30, 30, 30]
+        await shop.move_to("03-05 01:00")
+        period = (await shop.client.bill("tries")).period
+        await shop.subscribe("tries", "l", first_month="new", trial_days=14)
+        assert (await shop.left("tries"), (await shop.client.bill("tries")).period) == (30, period)
+
+
 async def test_a_restart_refills_no_paused_subscription(business):
     plans = Plan("pro", {"api": soft(100)}), Plan("extra", {"api": soft(50)}, kind="add_on")
     async with business("03-01 00:00", *plans) as shop:

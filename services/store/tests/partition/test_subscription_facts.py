@@ -170,6 +170,21 @@ def test_a_cancellation_in_a_trial_is_never_lost_and_ends_no_other_plan():
     assert replaced.shown() == ["03-01 small/1x1", "03-10 large/1x1 trial", "03-17 large/1x1"]
 
 
+@pytest.mark.parametrize("days", [7, 14])
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_changes_of_plan_and_their_repeats_make_no_trial_longer(days, is_paused):
+    account = Account()
+    account.call("03-01", Subscribe(1, "small", trial_days=14, after_trial="continue"))
+    for day, plan in ((9, "large"), (11, "small"), (13, "large")):
+        if is_paused:
+            account.call(f"03-{day:02}", SubscriptionPause(1))
+        call = Subscribe(1, plan, trial_days=days, after_trial="continue")
+        account.call(f"03-{day:02} 12:00", call)
+        assert not account.call(f"03-{day + 1}", call)
+    assert account.shown()[-2:] == ["03-13 large/1x1 trial", "03-15 large/1x1"]
+    assert not account.call("03-16", call), "a late repeat begins no trial"
+
+
 def test_scheduled_changes_are_bounded(monkeypatch):
     monkeypatch.setattr(limits, "SUBSCRIPTION_SCHEDULED_MAX", 3)
     account = Account()

@@ -11,7 +11,7 @@ The account's other subscriptions keep their months.
 
 from __future__ import annotations
 
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -21,6 +21,7 @@ from tallymark_protocol.messages import Subscribe
 from tallymark_protocol.model import Allowance
 from tallymark_protocol.periods.account_months import AccountMonths, Billing
 from tallymark_protocol.periods.anchors import Anchor
+from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
 from tallymark_store.ledger.decisions.billing_changes import next_microsecond
 from tallymark_store.ledger.decisions.subscription_changes import Schedule
@@ -28,6 +29,8 @@ from tallymark_store.ledger.records import LedgerChange, SetBilling, Subscriptio
 from tallymark_store.ledger.rules.facts import Start
 from tallymark_store.ledger.rules.phases import phases_before
 from tallymark_store.ledger.state import LedgerState
+
+_RETRY_NS: Final = DAY_NS  # for how long after a restart the same call without an anchor is a retry
 
 
 class NewBilling(Protocol):
@@ -59,6 +62,7 @@ def subscribe_outcome(
         raise InvalidRequestError(
             f"the account's billing months are in {zone.name}: set its billing day to change the time zone"
         )
+    call = _without_repeated_restart(schedule, call, record, overrides)
     facts = schedule.subscribe(call, record, overrides)
     start = next(one for one in facts if isinstance(one, Start))
     changes, start_ns = schedule.changes({group: facts}), schedule.effective_time(group, start.due)
@@ -124,6 +128,24 @@ def subscribe_outcome(
     return SubscribeOutcome(
         schedule.changes(new, _months_after_change(schedule.calendar.months, billing, zone)), billing
     )
+
+
+def _without_repeated_restart(
+    schedule: Schedule, call: Subscribe, record: PlanRecord, overrides: dict[int, Allowance] | None
+) -> Subscribe:
+    """Return a call without its `first_month="new"` if the call is a retry, or else unchanged.
+
+    Without an anchor, each such call would start another year, with a full allowance. The call is a retry if
+    it changes nothing else at once, and if it repeats either a recent restart or a trial.
+    """
+    if call.first_month != "new" or call.anchor_ns is not None or call.when not in {None, "now"}:
+        return call
+    group, is_trial = group_of(record.plan), call.trial_days is not None or call.trial_ends_ns is not None
+    if not is_trial and not schedule.has_restarted(call.plan, group, since_ns=schedule.now_ns - _RETRY_NS):
+        return call
+    plain = replace(call, first_month="whole", states_whole=True, when="now")
+    changes = schedule.changes({group: schedule.subscribe(plain, record, overrides)})
+    return plain if schedule.has_terms and all(one.from_ns > schedule.now_ns for one in changes) else call
 
 
 def _is_first_payment(schedule: Schedule, group: str, start: Start, start_ns: int) -> bool:

@@ -189,10 +189,7 @@ class Schedule:
                 f"the account is already on {call.plan!r}, and would lose it at the end of a trial: cancel "
                 "it first"
             )
-        began_ns = plan_started_ns(timeline, current) if is_same else start_ns
-        ends_ns = (
-            began_ns + (call.trial_days or 0) * DAY_NS if call.trial_ends_ns is None else call.trial_ends_ns
-        )
+        ends_ns = call.trial_ends_ns or _end_of_trial_days(timeline, call, start_ns)
         if ends_ns <= start_ns and continues:
             return 0
         if not start_ns < ends_ns < TIME_END_NS:
@@ -291,6 +288,16 @@ class Schedule:
     def is_anchored(self, group: str) -> bool:
         """Return whether the account's subscription in a group of plans has an anchor."""
         return bool(self._current_subscription(group).anchor_ns)
+
+    def has_restarted(self, plan: str, group: str, *, since_ns: int) -> bool:
+        """Return whether a call has started a new term of a plan after `since_ns`."""
+        return any(
+            isinstance(one, Start)
+            and (one.plan, one.first_month) == (plan, "new")
+            and isinstance(one.due, int)
+            and since_ns < one.due <= self.now_ns
+            for one in self._ledger.subscriptions.facts_of(self._account, group)
+        )
 
     def has_other_base_plan(self, group: str) -> bool:
         """Return whether the account has or will have a base plan in another group of plans."""
@@ -487,6 +494,25 @@ class Schedule:
         if is_replaced or not self._ledger.is_recounted(feature_index):
             return None
         return DefaultAllowance.of(self._ledger.versions.allowance_at(feature_index, time_ns)).included
+
+
+def _end_of_trial_days(timeline: Timeline, call: Subscribe, start_ns: int) -> int:
+    """Return when the `trial_days` of a call that takes effect at `start_ns` are over.
+
+    The days count from when the account got the plan. If it got the plan in a trial, they reach beyond that
+    trial's end only as far as they would from the trial's start.
+    """
+    current = _trial_or_phase_at(timeline, start_ns)
+    began_ns = plan_started_ns(timeline, current) if current.plan == call.plan else start_ns
+    trial_began_ns = _trial_or_phase_at(timeline, began_ns).trial_starts_ns or began_ns
+    length_ns = (call.trial_days or 0) * DAY_NS
+    return min(began_ns + length_ns, max(trial_began_ns + length_ns, current.trial_ends_ns))
+
+
+def _trial_or_phase_at(timeline: Timeline, time_ns: int) -> Phase:
+    """Return the trial at an instant, even if it is paused. Without a trial, return the phase."""
+    phase = phase_at(timeline, time_ns) or NO_PLAN
+    return next((one for one in phase.subscriptions() if one.trial_ends_ns), phase)
 
 
 def _quantity_override_facts(

@@ -357,7 +357,7 @@ class Derivation:
             found.quantity = former[0].quantity
             found.anchor_ns = former[0].anchor_ns
             found.is_utc = former[0].is_utc
-            # A change of plan keeps yearly terms, because the running year is paid for.
+            # Yearly terms that a call chose outlast a change of plan. A plan's own term ends with the plan.
             found.term = "year" if former[0].term == "year" else None
             found.years_ns = former[-1].years_ns if self._is_yearly(former[-1]) else 0
         if fact.first_month == "new":
