@@ -346,6 +346,16 @@ def test_the_last_28_cents(shop, acme):
     assert acme.alerts() == [("100%", 28)] * 2
 
 
+def test_a_running_job_is_in_the_way(shop, acme):
+    shop.create(Allowance(100), alert_at_percent=[100])
+    acme.hold(60, seconds=600)
+    assert acme.take(50).retry_after == pytest.approx(600, abs=30)
+    assert acme.alerts() == []
+    acme.settle(60)
+    assert not acme.take(50)
+    assert acme.alerts() == [("100%", 40)]
+
+
 # ---------------------------------------------------------------- backdated rates
 
 

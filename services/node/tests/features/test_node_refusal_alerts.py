@@ -6,6 +6,7 @@ import itertools
 import pytest
 
 from tallymark import Allowance, Cap, Draw, Event, Feature, LimitReachedError, Plan
+from tallymark.limits.reservations import hold_event
 from tallymark_protocol.definitions.features import SHARE_PROPERTIES
 
 from ..plans.test_node_terms import at, business, soft
@@ -101,6 +102,28 @@ async def test_a_budget_that_refuses_raises_the_alert_of_the_feature(shop):
     await shop.subscribe("acme", "metered")
     await chat(shop)
     assert await alerts(shop) == [("100%", 20)]
+
+
+@pytest.mark.parametrize("plan", ["pro", "metered"])
+@pytest.mark.parametrize("is_one_call", [False, True])
+async def test_a_reservation_that_is_in_the_way_leaves_the_alert_for_later(shop, plan, is_one_call):
+    await shop.subscribe("acme", plan)
+    events = [hold_event("acme", "api", 60, "job", 600, {}, None), Event("acme", "calls", 50)]
+    calls = [events] if is_one_call else [events[:1], events[1:]]
+    assert [bool(one) for call in calls for one in await shop.take_all(call)] == [True, False]
+    assert await alerts(shop) == []
+    await shop.settle("acme", "api", "job", {"calls": 60})
+    assert not await shop.take("acme", "calls", 50)
+    assert await alerts(shop) == [("100%", 40)]
+
+
+async def test_a_refused_take_waits_until_enough_reservations_have_expired(shop):
+    await shop.grant("acme", "api", 100)
+    await shop.hold("acme", "api", 30, id="long", seconds=900)
+    await shop.hold("acme", "api", 30, id="short", seconds=300)
+    takes = [Event("acme", "calls", value) for value in (40, 41, 71, 101)]
+    _, *refused = await shop.take_all([hold_event("acme", "api", 30, "new", 600, {}, None), *takes])
+    assert [one.retry_after and round(one.retry_after, -2) for one in refused] == [300, 600, 900, None]
 
 
 @pytest.mark.parametrize("top_up", [0, 30])

@@ -287,6 +287,7 @@ class _CapJudge:
         self._numbers: list[int] = property_numbers(data, columns).tolist()
         self._held: set[tuple[int, int]] = set()  # the chains whose reservations are already counted
         self._properties = b""  # the properties of the last event that was checked
+        self._time_ns = append_ns  # the time of that event
 
     def refusal(
         self,
@@ -312,7 +313,7 @@ class _CapJudge:
         properties = property_set_at(self._data, self._columns, self._numbers[event])
         if is_reservation and (hold := hold_of(parse_properties(properties))) is not None:
             properties, time_ns = property_set(hold.properties.items()), self._append_ns
-        over, self._properties = _overage_after(balance, taken, cost), properties
+        over, self._properties, self._time_ns = _overage_after(balance, taken, cost), properties, time_ns
         return self.caps.judge(
             account,
             feature_index,
@@ -324,6 +325,31 @@ class _CapJudge:
             checks=True,
             counts=counts,
         )
+
+    def shortage(
+        self, account: int, feature_index: int, balance: FeatureBalance, used: int, cost: int
+    ) -> Shortage | None:
+        """Return the shortage of the event that a cap has just refused.
+
+        None means that all budgets have room, apart from reservations. `used` is the usage of the payload's
+        earlier events.
+        """
+        if self.caps.full_budget is None:
+            return None
+        refusal = self.caps.judge(
+            account,
+            feature_index,
+            cost,
+            _overage_after(balance, used - balance.held, cost),
+            self._time_ns,
+            self._append_ns,
+            self._properties,
+            checks=True,
+            counts=False,
+        )
+        if refusal is None or (budget := self.caps.full_budget) is None:
+            return None
+        return Shortage(account, self._ledger.features[feature_index].uid, budget)
 
     def refusal_details(self, cap: CapRefusal) -> tuple[str, int | None, str]:
         """Return the refusing cap's code, what is left of it, and the last event's dimension value."""
@@ -338,6 +364,11 @@ class _Waits:
         self._ledger, self._append_ns = ledger, append_ns
         self._next_grants: dict[tuple[int, int], int] = {}  # by account and feature
         self._retry_times: dict[tuple[int, int], RetryTimes] = {}
+        self._reserved: dict[tuple[int, int], list[tuple[int, int]]] = {}  # by the payload: expiry and amount
+
+    def note_reservation(self, account: int, feature_index: int, expires_ns: int, amount: int) -> None:
+        """Note a reservation that the payload makes, which the ledger doesn't have yet."""
+        self._reserved.setdefault((account, feature_index), []).append((expires_ns, amount))
 
     def with_next_grant(self, account: int, feature_index: int, balance: FeatureBalance) -> FeatureBalance:
         """Return a balance that resets when the account's next grant starts, if that is earlier."""
@@ -346,20 +377,35 @@ class _Waits:
         return balance._replace(resets_ns=min(balance.resets_ns, self._next_grants[chain]))
 
     def retry_ns(
-        self, account: int, feature_index: int, balance: FeatureBalance, taken: int, cost: int
+        self, account: int, feature_index: int, balance: FeatureBalance, used: int, reserved: int, cost: int
     ) -> int:
         """Return when a balance from `with_next_grant` may cover a cost; TIME_END_NS means never.
 
-        `taken` is what the payload's earlier events have used or reserved.
+        `used` and `reserved` are the amounts of the payload's earlier events.
         """
-        shared = _held_by_shares(self._ledger, account, feature_index, balance, self._append_ns)
-        if shared and _balance_covers(balance, taken - shared, cost):
-            return min(self._append_ns + _SHARES_BACK_NS, balance.resets_ns)
+        if _balance_covers(balance, used - balance.held, cost):  # only reservations are in the way
+            freed_ns = self._freed_ns(account, feature_index, balance, used + reserved, cost)
+            return min(freed_ns, balance.resets_ns)
         if balance.resets_ns >= TIME_END_NS:
             return TIME_END_NS
         if (chain := (account, feature_index)) not in self._retry_times:
             self._retry_times[chain] = RetryTimes(self._ledger, *chain, balance.resets_ns)
         return self._retry_times[chain].retry_ns(cost)
+
+    def _freed_ns(
+        self, account: int, feature_index: int, balance: FeatureBalance, taken: int, cost: int
+    ) -> int:
+        """Return when enough of an account's reservations have ended for its balance to cover a cost."""
+        ends = [
+            (self._append_ns + _SHARES_BACK_NS if one.is_share else one.expires_ns, one.amount)
+            for one in self._ledger.reservations.of(account, feature_index).values()
+            if one.expires_ns > self._append_ns
+        ]
+        for end_ns, amount in sorted(ends + self._reserved.get((account, feature_index), [])):
+            taken -= amount
+            if _balance_covers(balance, taken, cost):
+                return end_ns
+        return TIME_END_NS
 
 
 def judge_takes(
@@ -482,7 +528,7 @@ def _judge_takes(
         if not fits and (is_new or verdict == _REPEAT):
             balance = waits.with_next_grant(account, feature_index, balance)
             if only is None:  # a logged refusal gets no response
-                retry_ns = waits.retry_ns(account, feature_index, balance, used + reserved, cost)
+                retry_ns = waits.retry_ns(account, feature_index, balance, used, reserved, cost)
         # The response to a retried chunk names the cap too, in case its first attempt was refused.
         if by_caps is not None and feature_index in capped and cost > 0 and (is_new or verdict == _REPEAT):
             cap = by_caps.refusal(
@@ -520,6 +566,8 @@ def _judge_takes(
                 for draws_on in _COMPETING_DRAWS[balance.draws_on]:
                     earlier = taken.get((account, feature_index, draws_on), (0, 0))
                     taken[account, feature_index, draws_on] = (earlier[0] + uses, earlier[1] + reserves)
+                if is_reservation:
+                    waits.note_reservation(account, feature_index, until_ns, cost)
                 if key != (0, 0):
                     known.add(key)
             else:
@@ -528,14 +576,15 @@ def _judge_takes(
                 by_cap = ("", None, "") if cap is None or by_caps is None else by_caps.refusal_details(cap)
                 row = RefusalRow(append_ns, cost, left, over, is_reservation, *by_cap)
                 if not is_reservation or not _is_share(read_event(data, columns, event)):
-                    # What the payload has taken of ended windows isn't missing from the present balance.
-                    wanted = cost if balance.draws_on & PAST else used + reserved + cost
-                    current = balance if time_ns >= append_ns else None
-                    shortage = (
-                        _budget_shortage(ledger, account, feature_index)
-                        if fits
-                        else _balance_shortage(ledger, account, feature_index, current, wanted, append_ns)
-                    )
+                    if fits and by_caps is not None:
+                        shortage = by_caps.shortage(account, feature_index, balance, used, cost)
+                    else:
+                        # What the payload has taken of ended windows isn't missing from the present balance.
+                        needs = cost if balance.draws_on & PAST else used + cost
+                        current = balance if time_ns >= append_ns else None
+                        shortage = _balance_shortage(
+                            ledger, account, feature_index, current, needs, append_ns
+                        )
                     refused.append(Refusal(account, feature_index, row, shortage))
         left, resets_ns, over = _remaining_after(balance, used, reserved)
         is_held = is_reservation and not (is_new and (cap is not None or not fits))
@@ -551,31 +600,17 @@ def _is_share(event: SingleEvent) -> bool:
     return hold is not None and hold.properties == SHARE_PROPERTIES
 
 
-def _budget_shortage(ledger: Ledger, account: int, feature_index: int) -> Shortage | None:
-    """Return the shortage of an event that a cap has just refused; None if all budgets have room."""
-    budget = None if ledger.caps is None else ledger.caps.full_budget
-    return None if budget is None else Shortage(account, ledger.features[feature_index].uid, budget)
-
-
 def _balance_shortage(
     ledger: Ledger, account: int, feature_index: int, current: FeatureBalance | None, wanted: int, now_ns: int
 ) -> Shortage | None:
     """Return the shortage of an event that its balance doesn't cover; None if the account can go on.
 
-    It can if only shares are in the way, which go back, or if a late event has met an ended window.
+    It can if only reservations are in the way, or if a late event has met an ended window.
     """
     balance = current or ledger.balance(account, feature_index, now_ns, now_ns)
-    if _balance_covers(balance, -_held_by_shares(ledger, account, feature_index, balance, now_ns), wanted):
+    if _balance_covers(balance, -balance.held, wanted):
         return None
     return Shortage(account, ledger.features[feature_index].uid)
-
-
-def _held_by_shares(
-    ledger: Ledger, account: int, feature_index: int, balance: FeatureBalance, now_ns: int
-) -> int:
-    """Return how much of a balance is in clients' shares."""
-    held = ledger.reservations.of(account, feature_index).values() if balance.held else ()
-    return min(sum(one.amount for one in held if one.is_share and one.expires_ns > now_ns), balance.held)
 
 
 def _balance_covers(balance: FeatureBalance, taken: int, cost: int) -> bool:
