@@ -499,14 +499,20 @@ def test_a_limit_is_added_to_an_existing_metric(shop, acme):
     assert (acme.left(), acme.included_and_over("03")) == (100, (0, 0))
 
 
-def test_takes_for_earlier_months(shop, acme):
+def test_takes_for_earlier_months(shop, acme, globex):
     shop.create()
-    acme.grant(100, every="month", starts_at=shop.at("03-01"))
+    for account in (acme, globex):
+        account.grant(100, every="month", starts_at=shop.at("03-01"))
+    globex.grant(50, id="credits")
     shop.go_to("05-10")
-    assert acme.take(10, "04-15")
-    assert not acme.take(10, "03-15")
+    assert acme.take(10, "04-15").left == 90
+    refused = acme.take(10, "03-15")
+    assert (refused.allowed, refused.left, refused.retry_after) == (False, None, None)
+    assert "ingest the event" in refused.message
     acme.ingest(10, "03-15")
-    assert acme.included_and_over("03") == (10, 0)
+    taken = globex.take(10, "03-15")
+    assert (taken.allowed, taken.left, globex.left_of("credits")) == (True, None, 50)
+    assert acme.included_and_over("03") == globex.included_and_over("03") == (10, 0)
 
 
 def test_a_refund_reopens_a_debt(shop, initech):

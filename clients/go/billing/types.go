@@ -385,7 +385,7 @@ type Correction struct {
 // Decision: Whether a take or a reservation is allowed. A refusal is no error. Amounts are text in units.
 type Decision struct {
 	Allowed bool
-	// The balance after this request, whatever the caps allow. Empty: unlimited.
+	// The balance after this request, whatever the caps allow. Empty: unlimited or unknown.
 	Left string
 	// The code of the cap that refused the request.
 	Cap string

@@ -748,7 +748,7 @@ export interface Subscription {
 /** Whether the event is stored; for a local take, tracked. */
 export interface Taken {
   allowed: boolean;
-  /** The balance after this request, whatever the caps allow. Null: unlimited. */
+  /** The balance after this request, whatever the caps allow. Null: unlimited or unknown. */
   left: Exact | null;
   /** When an allowance next resets or starts; null: never. */
   resetsAt: string | null;

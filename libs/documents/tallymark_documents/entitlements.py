@@ -109,7 +109,7 @@ class RefusalDocuments(msgspec.Struct, frozen=True, kw_only=True):
 
 _LEFT = Annotated[
     Units | None,
-    Meta(description="The balance after this request, whatever the caps allow. Null: unlimited."),
+    Meta(description="The balance after this request, whatever the caps allow. Null: unlimited or unknown."),
 ]
 
 

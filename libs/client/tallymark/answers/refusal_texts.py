@@ -12,6 +12,11 @@ from tallymark_protocol.values.units import amount_in_words
 def refusal_text(balance: TakeBalance) -> str:
     """Return a text such as `AI budget: $0.28 left, and this request needs $0.30`."""
     cap, refusal = balance.cap, balance.refusal
+    if cap is None and refusal is not None and refusal.is_too_old:
+        return (
+            f"{refusal.title}: this request's timestamp is too old to be checked against the limit. "
+            "To record its usage, ingest the event"
+        )
     if cap is None:
         title, left = "the balance" if refusal is None else refusal.title, balance.left
     else:

@@ -76,13 +76,14 @@ class TakeRefusal(Message, frozen=True):
     cost: int
     is_reservation: bool
     retry_ns: int  # when the event may be allowed; 2^63-1: never
+    is_too_old: bool = False  # the leader can't tell what was left in the window of the event's time
 
 
 class TakeBalance(Message, frozen=True):
     """What an account has left of a feature after a taking event."""
 
     index: int  # of the event in the chunk
-    left: int  # -1: unlimited
+    left: int  # -1: unlimited, or unknown because the event is too old
     resets_ns: int  # when some of the balance resets; 2^63-1: never
     over: int = 0  # the overage in the present window
     cap: CapRefusal | None = None

@@ -363,7 +363,7 @@ class Ledger(LedgerState):
             held = reserved = ended.reserved_at(time_ns)
         elif ended.covered and not ended.reserved_at(time_ns):
             held -= ended.covered
-        return tuple.__new__(FeatureBalance, (*found[:4], held, found.draws_on, reserved))
+        return tuple.__new__(FeatureBalance, (*found[:4], held, found.draws_on, reserved, found.is_too_old))
 
     def current_balances(
         self, accounts: npt.NDArray[np.uint64], feature_indexes: Ints, append_ns: int
@@ -379,7 +379,7 @@ class Ledger(LedgerState):
         )
         found = [
             # `FeatureBalance(…)` would run a function in Python.
-            tuple.__new__(FeatureBalance, (left, resets_ns, over, most, 0, PRESENT, 0))
+            tuple.__new__(FeatureBalance, (left, resets_ns, over, most, 0, PRESENT, 0, False))
             if append_ns < resets_ns
             else None
             for left, resets_ns, over, most in buffers.tolist()

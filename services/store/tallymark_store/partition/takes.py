@@ -62,6 +62,7 @@ _COMPETING_DRAWS: Final = {
 # refuses the event, the cap that is nearer than the balance, the feature's uid, and the refusal.
 Remaining = tuple[int, int, int, CapRefusal | None, CapRoom | None, int, TakeRefusal | None]
 _NOTHING_REMAINS: Final = (0, TIME_END_NS, 0, None, None, -1, None)
+_UNKNOWN: Final = UNLIMITED  # clients show both as a `left` of None
 _REPEAT: Final = int(Reason.REPEAT)
 _LIMIT_REACHED: Final = int(Reason.LIMIT_REACHED)
 _SHARES_BACK_NS: Final = 1_000_000_000  # after which a client returns a share that it doesn't use
@@ -383,6 +384,8 @@ class _Waits:
 
         `used` and `reserved` are the amounts of the payload's earlier events.
         """
+        if balance.is_too_old:
+            return TIME_END_NS
         if _balance_covers(balance, used - balance.held, cost):  # only reservations are in the way
             freed_ns = self._freed_ns(account, feature_index, balance, used + reserved, cost)
             return min(freed_ns, balance.resets_ns)
@@ -556,6 +559,7 @@ def _judge_takes(
                 min(cost, limits.VALUE_MAX),
                 is_reservation,
                 retry_ns if cap is None else cap.retry_ns,
+                balance.is_too_old,
             )
         if is_new:
             if cost < 0:
@@ -587,6 +591,8 @@ def _judge_takes(
                         )
                     refused.append(Refusal(account, feature_index, row, shortage))
         left, resets_ns, over = _remaining_after(balance, used, reserved)
+        if balance.is_too_old:  # only a recount finds what the event's window has left
+            left, over = _UNKNOWN, 0
         is_held = is_reservation and not (is_new and (cap is not None or not fits))
         remaining_after.append(
             (left, until_ns if is_held else resets_ns, over, cap, nearest, record.uid, refusal)
@@ -615,7 +621,7 @@ def _balance_shortage(
 
 def _balance_covers(balance: FeatureBalance, taken: int, cost: int) -> bool:
     """Return whether a balance covers a cost, after the payload's earlier events have `taken` an amount."""
-    left, _, over, overage_max, held, _, _ = balance
+    left, _, over, overage_max, held, _, _, _ = balance
     if cost <= left - held - taken:
         return True
     if left == NOTHING:
@@ -632,7 +638,7 @@ def _overage_after(balance: FeatureBalance, taken: int, cost: int) -> int:
 
 def _remaining_after(balance: FeatureBalance, used: int, reserved: int) -> tuple[int, int, int]:
     """Return what is left, its reset and the overage after a payload's events have `used` and `reserved`."""
-    left, resets_ns, over, _, held, _, _ = balance
+    left, resets_ns, over, _, held, _, _, _ = balance
     if left == UNLIMITED:
         return left, resets_ns, over
     if used <= left - held - reserved:

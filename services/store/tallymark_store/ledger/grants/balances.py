@@ -49,6 +49,8 @@ class FeatureBalance(NamedTuple):
     held: int = 0  # how much of these grants is held by reservations
     draws_on: int = PRESENT  # the amounts on which the event can draw: PRESENT, PAST, or both
     reserved: int = 0  # all reservations that count towards caps, including those on ended amounts
+    # The event is older than the windows in a grant's row, so `left` and `over` leave that grant out.
+    is_too_old: bool = False
 
 
 def grant_balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> list[Balance]:
@@ -110,7 +112,7 @@ def feature_balance_of(
     running = balances_in_force(found, now_ns)
     ends = [one.window.end_ns for one in running if one.window.end_ns < one.expires_ns]
     in_force = balances_in_force(found, min(time_ns, now_ns)) if tracks_usage else running
-    lefts, overage_maxima, over, draws_on = [], [], 0, 0
+    lefts, overage_maxima, over, draws_on, is_too_old = [], [], 0, 0, False
     for one in in_force:
         window = (
             Window(one.window, one.amount, one.used, one.beyond)
@@ -134,6 +136,7 @@ def feature_balance_of(
         elif tracks_usage:
             lefts.append(min(one.amount, 0))
             overage_maxima.append(min(one.overage_max, 0))
+            is_too_old = True
     left = _sum_amounts(lefts) if in_force else NOTHING
     return FeatureBalance(
         left,
@@ -141,6 +144,7 @@ def feature_balance_of(
         min(over, limits.VALUE_MAX),
         _sum_amounts(overage_maxima),
         draws_on=(draws_on or PAST) if time_ns < now_ns and tracks_usage else PRESENT,
+        is_too_old=is_too_old,
     )
 
 
