@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import functools
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from tallymark.answers.failures import unknown_feature, unknown_metric
 from tallymark.answers.receipt import Receipt
@@ -189,9 +189,18 @@ def _estimate_of(found: PaceEstimate) -> Estimate:
     )
 
 
-def granted(receipt: Receipt, feature: str, *, names_limit: bool = False, is_marked: bool = False) -> bool:
+def granted(
+    receipt: Receipt,
+    feature: str,
+    *,
+    causes: Sequence[str] = (),
+    names_limit: bool = False,
+    is_marked: bool = False,
+) -> bool:
     """Return whether the event of a grant was stored now; False: it was before.
 
+    The server calls a grant invalid without saying why, so the error lists what the event leaves possible.
+    `causes`: those that follow from its times.
     `names_limit`: the event says whether the limit is soft. `is_marked`: it has `paid` or a label.
 
     Raises:
@@ -214,15 +223,17 @@ def granted(receipt: Receipt, feature: str, *, names_limit: bool = False, is_mar
         raise unknown_feature(feature)
     if reason is Reason.UNKNOWN_GRANT:
         raise NotFoundError(message)
-    if reason is Reason.INVALID_GRANT and names_limit:
-        message = (
-            "the grant expires before it starts, or starts during usage whose raw events are past "
-            f"retain_raw_days; or the feature {feature!r} "
-            "can't have soft limits: no metric draws on it, or an older release created it and it must be "
-            "updated once"
-        )
-    if reason is Reason.INVALID_GRANT and is_marked:
-        message += "; or a store isn't upgraded yet, which paid and label need"
+    if reason is Reason.INVALID_GRANT:
+        possible = [*causes]
+        if names_limit:
+            possible.append(
+                f"the feature {feature!r} can't have soft limits: no metric draws on it, or an older release "
+                "created it and it must be updated once"
+            )
+        possible = possible or [message]
+        if is_marked:
+            possible.append("a store isn't upgraded yet, which paid and label need")
+        message = "; or ".join(possible)
     raise InvalidRequestError(message, details={"reason": reason})
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from decimal import Decimal
-from typing import overload
+from typing import Final, overload
 
 from msgspec import UNSET, UnsetType
 
@@ -36,9 +36,17 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.messages import Entitlement as EntitlementCall
 from tallymark_protocol.model import EventId, Every, Limit
-from tallymark_protocol.periods.instants import Instant, rfc3339, to_ns
+from tallymark_protocol.periods.instants import Instant, instant_of_argument, rfc3339, to_ns
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.wire.codec import checked
+
+_HAS_EXPIRED: Final = (
+    "the grant ends before it starts: expires_at has passed, and without starts_at it starts now"
+)
+_NEEDS_RAW_EVENTS: Final = (
+    "the grant starts amid usage whose raw events are past retain_raw_days: let it start with one of the "
+    "account's billing months, or at a time whose raw events are kept"
+)
 
 
 class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
@@ -110,9 +118,17 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             label=label,
             id=self._rng.getrandbits(128) if id is None else id,
         )
+        receipt = await self.ingest(event, timeout=timeout)
+        if (
+            starts_at is None
+            and expires_at is not None
+            and instant_of_argument(expires_at) <= self._server_ns()
+        ):
+            return granted(receipt, feature, causes=[_HAS_EXPIRED])
         return granted(
-            await self.ingest(event, timeout=timeout),
+            receipt,
             feature,
+            causes=[] if starts_at is None else [_NEEDS_RAW_EVENTS],
             names_limit=limit == "soft",
             is_marked=bool(paid or label),
         )

@@ -303,8 +303,9 @@ def test_an_unanswered_change_of_a_grant_comes_in_time_or_never(client, server):
 def test_a_grant_that_is_over_is_refused(client):
     """Its id stays free for a grant."""
     past = client.entitlement("late", "calls").as_of - dt.timedelta(days=1)
-    with pytest.raises(InvalidRequestError, match="ends before it starts"):
-        client.grant("late", "calls", 5, id="trial", expires_at=past)
+    for terms in ({}, {"limit": "soft", "label": "Trial"}):
+        with pytest.raises(InvalidRequestError, match=r"^the grant ends before it starts: expires_at [^;]*$"):
+            client.grant("late", "calls", 5, id="trial", expires_at=past, **terms)
     assert client.grant("late", "calls", 5, id="trial")
 
 

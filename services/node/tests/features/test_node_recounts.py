@@ -106,7 +106,9 @@ def test_a_grant_is_refused_where_its_recount_would_need_dropped_events(client, 
     client.features.create(Feature(code, [Draw(code)]))
     client.grant("acme", code, 0, starts_at=at(-3))
     client.ingest([Event("acme", code, 10, at(-3, day)) for day in (2, 9)])
-    with pytest.raises(InvalidRequestError, match="retain_raw_days"):
+    with pytest.raises(
+        InvalidRequestError, match=r"^the grant starts amid [^;]*retain_raw_days[^;]*billing months"
+    ):
         client.grant("acme", code, 1_000, starts_at=at(-3, 5))
     client.grant("acme", code, 15, starts_at=at(-3))
     assert month(client, code, -3) == (15, 5)
