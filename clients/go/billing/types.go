@@ -788,7 +788,7 @@ type TakeRequest struct {
 	MetricCode string `json:"metric"`
 	// In units. Default: 1.
 	Value string `json:"value,omitempty"`
-	// Makes retries safe: a request with the same id takes nothing more.
+	// Makes retries safe: a request with the same id takes nothing more. An empty id is no id.
 	ID         string            `json:"id,omitempty"`
 	Properties map[string]string `json:"properties,omitempty"`
 	// As in VoidRequest.

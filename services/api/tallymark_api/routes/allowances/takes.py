@@ -54,7 +54,8 @@ class TakingEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     metric: str
     value: Annotated[Any, _VALUE] = 1
     time: str | None = None  # When it happened: RFC 3339. Default: now.
-    id: str | None = None  # Makes retries safe: a request with the same id takes nothing more.
+    # Makes retries safe: a request with the same id takes nothing more. An empty id is no id.
+    id: str | None = None
     properties: dict[str, str] = {}
 
 
