@@ -3,6 +3,8 @@
 import pytest
 
 from tallymark import Allowance, Cap, Event, Plan
+from tallymark_store.fold import rules
+from tallymark_store.replication import fitness
 
 from ..plans.test_node_terms import at, business
 
@@ -59,6 +61,59 @@ async def test_a_trial_uses_up_no_cap_of_the_paid_month(business):
         assert (await counted(shop))[:2] == (5, 5)
         await shop.void("acme", "calls", id="in the trial")
         assert (await counted(shop))[:2] == (5, 5)
+
+
+async def try_and_pay(shop):
+    """Use 40 in a trial and 5 after it, beside caps of the same shapes that count in billing months."""
+    await shop.subscribe("acme", "pro", trial_days=3)
+    await shop.caps.set("acme", "api", Cap("own", 9_000, "month"))
+    await shop.caps.set("acme", "api", Cap("own.member", 9_000, "month", per="member"))
+    await use(shop, 40)
+    await shop.subscribe("acme", "pro")
+    await use(shop, 5, "paid")
+
+
+async def used(shop):
+    """Return the counts of the caps `member`, `own`, `own.member` and `team`."""
+    return [(one.values or [one])[0].used for one in await shop.caps.list("acme", "api", value="ann")]
+
+
+async def test_a_cap_of_the_billing_month_brings_no_trial_into_the_paid_month(business):
+    more = Plan("more", {"api": Allowance(1_000, caps=CAPS)}, kind="add_on")
+    async with business("03-01 09:00", PRO, more) as shop:
+        await try_and_pay(shop)
+        assert await used(shop) == [5, 45, 45, 5]
+        await shop.subscribe("acme", "more")
+        await use(shop, 2)
+        assert await used(shop) == [7, 47, 47, 7]
+        await shop.void("acme", "calls", id="paid")
+    async with business("03-01 09:00") as shop:
+        assert await used(shop) == [2, 42, 42, 2]
+        await shop.move_to("04-02 09:00")
+        await use(shop, 1)
+        assert await used(shop) == [1, 1, 1, 1]
+
+
+async def test_a_void_after_a_trial_lowers_a_cap_that_was_set_later(business):
+    async with business("03-01 09:00", PRO) as shop:
+        await shop.subscribe("acme", "pro", trial_days=3)
+        await shop.subscribe("acme", "pro")
+        await use(shop, 5, "paid")
+        await shop.caps.set("acme", "api", Cap("own", 9_000, "month"))
+        await use(shop, 2)
+        await shop.void("acme", "calls", id="paid")
+        assert await used(shop) == [2, 2, 2]
+
+
+async def test_a_paid_month_that_runs_at_the_upgrade_keeps_its_counts(business, monkeypatch):
+    with monkeypatch.context() as earlier:
+        earlier.setattr(fitness, "RULES_VERSION", rules.V14_BUDGETS - 1)
+        async with business("03-01 09:00", PRO) as shop:
+            await try_and_pay(shop)
+            assert await used(shop) == [45] * 4
+    async with business("03-01 09:00") as shop:
+        await use(shop, 1)
+        assert await used(shop) == [46] * 4
 
 
 async def test_a_pause_and_a_later_time_of_day_keep_the_counts(business):

@@ -61,8 +61,10 @@ class DraftCaps(ReplayedCaps):
         return self._windows.window_at(self._account, self._feature_index, held, time_ns)
 
     def _caps_in(self, ledger: LedgerState, time_ns: int) -> tuple[list[EffectiveCap], int]:
-        record = ledger.features[self._feature_index]
-        return caps_of(record, ledger.subscriptions, ledger.billings, self._own, self._account, time_ns)
+        record, v14_ns = ledger.features[self._feature_index], self._real.histories_ns
+        return caps_of(
+            record, ledger.subscriptions, ledger.billings, self._own, self._account, time_ns, v14_ns=v14_ns
+        )
 
     def _caps_at(self, time_ns: int) -> tuple[list[EffectiveCap], int]:
         real, real_until_ns = self._caps_in(self._real, time_ns)

@@ -18,6 +18,7 @@ from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.messages import CapRefusal, CapRefusalReason, CapRoom
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.fold.metrics.billing_days import BillingDays
+from tallymark_store.fold.rules import NEVER
 from tallymark_store.ledger.caps.counts import TENTATIVE, TEXT_ASSIGNED, Counts, has_shape
 from tallymark_store.ledger.caps.legacy_budgets import BudgetUpgrade, in_billing_months, without_budget_alerts
 from tallymark_store.ledger.caps.sources import AccountCaps, AlertLabel, EffectiveCap, caps_of
@@ -170,7 +171,8 @@ class Caps:
         """Return an account's caps at any instant, and the earliest time at which they may change."""
         record = self._features[feature_index]
         sources, upgrade = (record, self._subscriptions, self._billings), self._upgrade
-        held, until_ns = caps_of(*sources, self._own.of(account, record.uid), account, now_ns)
+        v14_ns = NEVER if upgrade is None else upgrade.append_ns
+        held, until_ns = caps_of(*sources, self._own.of(account, record.uid), account, now_ns, v14_ns=v14_ns)
         if upgrade is None:
             return without_budget_alerts(in_billing_months(held)), until_ns
         if (
@@ -178,7 +180,7 @@ class Caps:
             and self._billing_month(account, feature_index, now_ns).start_ns < upgrade.append_ns
         ):  # a budget that ran at the upgrade keeps its window
             own = self._own.caps_at_offset(account, record.uid, upgrade.offset)
-            if any(one.is_budget for one in caps_of(*sources, own, account, upgrade.append_ns)[0]):
+            if any(one.is_budget for one in caps_of(*sources, own, account, v14_ns, v14_ns=v14_ns)[0]):
                 held = in_billing_months(held)
         return held, until_ns
 

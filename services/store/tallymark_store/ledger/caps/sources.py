@@ -18,7 +18,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.metrics.billing_days import BillingDays
 from tallymark_store.ledger.records import OwnCap, SetCaps
-from tallymark_store.ledger.rules.cap_months import PlanMonth, budget_month, plan_month
+from tallymark_store.ledger.rules.cap_months import PlanMonth, budget_month, cap_month, replacing_month
 from tallymark_store.ledger.rules.phases import Phase, Timeline, Timelines, phases_before, phases_from
 from tallymark_store.ledger.rules.plan_grants import Plans
 from tallymark_store.ledger.rules.terms import Calendar
@@ -344,6 +344,8 @@ def caps_of(
     account: int,
     now_ns: int,
     timelines: Timelines | None = None,
+    *,
+    v14_ns: int,
 ) -> tuple[list[EffectiveCap], int]:
     """Return the caps of a feature that apply to an account, and the earliest time at which they may change.
 
@@ -353,6 +355,7 @@ def caps_of(
     subscription.
 
     The account -1 has no state of its own. `timelines` are used in place of the account's current timelines.
+    `v14_ns` is the start of rules version 14.
     """
     timelines = subscriptions.of(account) if timelines is None else timelines
     found = {(False, cap.code): EffectiveCap(cap, "feature") for cap in record.feature.caps}
@@ -362,10 +365,16 @@ def caps_of(
             new = new._replace(cap=with_inherited_name(new.cap, [found[key].cap]))
         found[key] = new
 
+    monthly: dict[str, PlanMonth | None] = {}  # by code, the months of the subscribed plans' monthly caps
     for cap, timeline in _plan_caps(record, subscriptions.plans, timelines, now_ns):
         month = None
         if timeline and _counts_in_plan_month(cap):
-            month = plan_month(timeline, Calendar(billings.months_of(account), record.zone), now_ns)
+            calendar = Calendar(billings.months_of(account), record.zone)
+            if cap.code in monthly:
+                month = replacing_month(monthly[cap.code], timeline, calendar, now_ns)
+            else:
+                month = cap_month(timeline, calendar, now_ns, v14_ns)
+            monthly[cap.code] = month
         put((False, cap.code), EffectiveCap(cap, "plan", month=month))
     months = {key: one.month for key, one in found.items() if one.month}
     running = [one for one in own if not 0 < one.expires_ns <= now_ns]

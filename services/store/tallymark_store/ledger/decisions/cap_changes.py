@@ -38,7 +38,15 @@ def decide_cap_change(ledger: LedgerState, call: CapSet, feature_index: int, now
         if (one.by_customer, one.cap.code) != (call.by_customer, call.code)
         or (call.expires_ns and not one.expires_ns)
     ]
-    held, _ = caps_of(record, ledger.subscriptions, ledger.billings, old, call.account_id, now_ns)
+    held, _ = caps_of(
+        record,
+        ledger.subscriptions,
+        ledger.billings,
+        old,
+        call.account_id,
+        now_ns,
+        v14_ns=ledger.histories_ns,
+    )
     others = [one for one in held if one.source != "customer"]
     if call.cap is not None:
         replaced = [one.cap for one in old if one not in new]

@@ -32,6 +32,7 @@ class PlanMonth(NamedTuple):
     # Keeps this month's counts apart from those of other months that run at the same time. 0: the month
     # starts together with a billing month, and uses the same counts.
     key: int
+    follows_trial: bool = False  # the month starts with a billing month, but a trial gives it its own key
 
 
 def plan_month(timeline: Timeline, calendar: Calendar, now_ns: int) -> PlanMonth | None:
@@ -53,6 +54,33 @@ def plan_month(timeline: Timeline, calendar: Calendar, now_ns: int) -> PlanMonth
         return None
     begins_with_a_bill = calendar.month_at(month.start_ns).start_ns == month.start_ns
     return PlanMonth(month, 0 if begins_with_a_bill else month.start_ns)
+
+
+def cap_month(timeline: Timeline, calendar: Calendar, now_ns: int, v14_ns: int) -> PlanMonth | None:
+    """Return the month in which a plan's monthly caps count at `now_ns`; None for the billing month.
+
+    The billing month's counts can have a trial's usage, so the first paid month after a trial doesn't use
+    them. A subscription that was paid before the trial in the same month keeps them, because they have its
+    earlier usage. So does a month that started by `v14_ns`, the start of rules version 14.
+    """
+    month = plan_month(timeline, calendar, now_ns)
+    if month is None or month.key or (start_ns := month.period.start_ns) <= v14_ns:
+        return month
+    first = next((one for one in phases_from(timeline, start_ns) if one.plan or one.paid), NO_PLAN)
+    return PlanMonth(month.period, start_ns, follows_trial=True) if first.trial_starts_ns else month
+
+
+def replacing_month(
+    replaced: PlanMonth | None, timeline: Timeline, calendar: Calendar, now_ns: int
+) -> PlanMonth | None:
+    """Do as `cap_month` for a cap that replaces another plan's cap, which counts in the month `replaced`.
+
+    If both months start with the billing month, the cap keeps the replaced cap's counts.
+    """
+    month = plan_month(timeline, calendar, now_ns)
+    if replaced is None or not replaced.follows_trial or (month and month.key):
+        return month
+    return replaced._replace(period=month.period if month else calendar.month_at(now_ns))
 
 
 def budget_month(

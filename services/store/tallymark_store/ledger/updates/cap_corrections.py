@@ -46,7 +46,7 @@ def correct_counts(ledger: LedgerState, changes: Iterable[CostChange], offset: i
         # Before rules version 13, the current caps decide which counts change.
         if caps.has_v13_rules:
             held = _caps_when_stored(ledger, change)
-            if not any(one.month and not one.is_budget for one in held):
+            if not any(one.month and not one.month.follows_trial and not one.is_budget for one in held):
                 held.append(_BILLING_MONTH_CAP)
         else:
             held = (
@@ -70,7 +70,16 @@ def _caps_when_stored(ledger: LedgerState, change: CostChange) -> list[Effective
     own = ledger.account_caps.caps_at_offset(change.account, uid, change.offset)
     account, subscriptions = change.account, ledger.subscriptions
     timelines = ledger.account_caps.timelines_at(account, subscriptions.of(account), change.offset)
-    return caps_of(record, subscriptions, ledger.billings, own, account, change.stored_ns, timelines)[0]
+    return caps_of(
+        record,
+        subscriptions,
+        ledger.billings,
+        own,
+        account,
+        change.stored_ns,
+        timelines,
+        v14_ns=ledger.histories_ns,
+    )[0]
 
 
 def save_backdated_phases(
