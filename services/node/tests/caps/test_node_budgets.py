@@ -85,6 +85,18 @@ async def test_a_second_product_gets_its_limit_once_for_each_invoice(business):
         assert await served(shop) == 70
 
 
+@pytest.mark.parametrize(("every", "renewal"), [("month", "04-01 00:00"), ("year", "2032-03-01 00:00")])
+async def test_a_take_above_the_budget_waits_until_the_grants_cover_the_rest(business, every, renewal):
+    async with business("03-01 10:00", Plan("pro", {"api": soft(1_000, every=every)})) as shop:
+        await shop.subscribe("acme", "pro")
+        await shop.caps.set("acme", "api", budget(500))
+        assert (await shop.take("acme", "calls", 5_000)).retry_after is None
+        await shop.use("acme", 1_200)
+        refused = await shop.take_all([Event("acme", "calls", one) for one in (500, 501, 1_500, 1_501)])
+        assert [one.cap for one in refused] == ["spend"] * 4
+        assert [one.retry_at for one in refused] == [at("04-01 00:00"), at(renewal), at(renewal), None]
+
+
 @pytest.mark.parametrize("every", ["year", pytest.param("day", marks=pytest.mark.long)])
 async def test_a_budget_resets_though_the_allowance_does_not(business, every):
     async with business(

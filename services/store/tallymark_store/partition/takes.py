@@ -365,6 +365,7 @@ class _Waits:
         self._ledger, self._append_ns = ledger, append_ns
         self._next_grants: dict[tuple[int, int], int] = {}  # by account and feature
         self._retry_times: dict[tuple[int, int], RetryTimes] = {}
+        self._covered_times: dict[tuple[int, int, int], RetryTimes] = {}  # by chain and first instant
         self._reserved: dict[tuple[int, int], list[tuple[int, int]]] = {}  # by the payload: expiry and amount
 
     def note_reservation(self, account: int, feature_index: int, expires_ns: int, amount: int) -> None:
@@ -409,6 +410,16 @@ class _Waits:
             if _balance_covers(balance, taken, cost):
                 return end_ns
         return TIME_END_NS
+
+    def with_budget_wait(
+        self, account: int, feature_index: int, cap: CapRefusal, budget: int | None, cost: int
+    ) -> CapRefusal:
+        """Return a cap's refusal that also waits until the grants cover what a cost exceeds a budget by."""
+        if budget is None or cost <= budget or cap.retry_ns >= TIME_END_NS:
+            return cap
+        if (key := (account, feature_index, cap.retry_ns)) not in self._covered_times:
+            self._covered_times[key] = RetryTimes(self._ledger, *key, with_overage=False)
+        return msgspec.structs.replace(cap, retry_ns=self._covered_times[key].retry_ns(cost - budget))
 
 
 def judge_takes(
@@ -548,6 +559,8 @@ def _judge_takes(
             if not is_reservation and (fits or cap is not None):
                 own = cost if is_new and cap is None else 0
                 nearest = _nearest_cap(by_caps.caps, balance, used + reserved + own, cost)
+            if cap is not None and only is None:
+                cap = waits.with_budget_wait(account, feature_index, cap, by_caps.caps.full_budget, cost)
             if cap is not None and not fits:
                 cap = msgspec.structs.replace(cap, retry_ns=max(cap.retry_ns, retry_ns))
         record = ledger.features[feature_index]

@@ -21,9 +21,19 @@ class RetryTimes:
 
     It assumes that the account uses and reserves nothing more. `first_ns` is when the account next gets
     anything. For example, a call for $8 never fits into $5 a month, unless the allowance rolls over.
+    Without `with_overage`, only what the grants cover counts.
     """
 
-    def __init__(self, ledger: LedgerState, account: int, feature_index: int, first_ns: int) -> None:
+    def __init__(
+        self,
+        ledger: LedgerState,
+        account: int,
+        feature_index: int,
+        first_ns: int,
+        *,
+        with_overage: bool = True,
+    ) -> None:
+        self._with_overage = with_overage
         self._ledger, self._chain, self._first_ns = ledger, (account, feature_index), first_ns
         self._grants = [*map(ledger.tables.grant, ledger.tables.chain(account, feature_index))]
         self._default = ledger.features[feature_index].default
@@ -70,6 +80,8 @@ class RetryTimes:
             windows = self._ledger.windows(*self._chain, lambda _: InheritedUsage(), lambda *_: 0)
             grants = grant_balances_of(self._grants, windows, at_ns)
             left, _, over, overage_max, *_ = feature_balance_of(grants, at_ns, at_ns, tracks_usage=False)
+            if not self._with_overage:
+                over = overage_max = 0
             room = math.inf if UNLIMITED in {left, overage_max} else left + max(overage_max - over, 0)
             self._known[at_ns] = room, grants
         return self._known[at_ns]
