@@ -120,6 +120,11 @@ def check_cap(cap: Cap) -> None:
         raise _invalid(cap, "a cap on overage is monthly and for the whole account, without per and where")
 
 
+def has_limit(cap: Cap) -> bool:
+    """Return whether a cap limits any usage, by its amount or for one of its named values."""
+    return any(one is not None for one in (cap.amount, *cap.amounts.values()))
+
+
 def has_budget_alerts(caps: Sequence[Cap]) -> bool:
     """Return whether any of the caps is a budget with alert thresholds, which needs format 14."""
     return any(cap.counts == "overage" and cap.alert_at_percent for cap in caps)

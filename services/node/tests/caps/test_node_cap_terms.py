@@ -160,3 +160,28 @@ async def test_a_void_goes_by_the_caps_that_counted_though_the_plan_was_backdate
         for name in ("counted", "uncounted"):
             await shop.void("acme", "calls", id=name)
         assert (await shop.caps.list("acme"))[0].values[0].used == 40
+
+
+LIFTED = [Cap("member", None, "day", per="member"), Cap("team", None, "day", where={"model": "large"})]
+
+
+async def test_a_lifted_cap_needs_no_property_unless_it_limits_a_value(business):
+    async with business("03-01 09:00", PRO) as shop:
+        await shop.subscribe("acme", "pro")
+        for cap in LIFTED:
+            await shop.caps.set("acme", "api", cap)
+        assert await shop.take("acme", "calls", 200)
+        await shop.hold("acme", "api", 200, id="call")
+        await shop.caps.set("acme", "api", Cap("member", None, "day", per="member", amounts={"ann": 5}))
+        assert (await shop.take("acme", "calls")).cap == "member"
+
+
+async def test_the_refusal_of_a_lifted_cap_from_before_the_upgrade_stays(business, monkeypatch):
+    with monkeypatch.context() as earlier:
+        earlier.setattr(fitness, "RULES_VERSION", rules.V14_BUDGETS - 1)
+        async with business("03-01 09:00", Plan("pro", {"api": Allowance(10, caps=LIFTED[:1])})) as shop:
+            await shop.subscribe("acme", "pro")
+            assert (await shop.take("acme", "calls")).cap == "member"
+    async with business("03-01 09:00") as shop:
+        assert [one.cap for one in (await shop.refusals("acme", "api")).last] == ["member"]
+        assert await shop.take("acme", "calls")

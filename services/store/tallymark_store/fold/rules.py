@@ -40,6 +40,7 @@ Every log begins with version 1. Each later version applies from its first offse
   Budgets count in the months of the invoiced subscription, and have alerts (`ledger.caps`). A refusal raises
   the alert at 100 %, and a scheduled pause saves the alert state (`ledger.updates`).
   The first paid month after a trial has its own counts of caps (`ledger.rules.cap_months`).
+  A cap without a limit refuses no take that lacks its property (`ledger.caps.tables`).
   Erased accounts lose the texts of their subscriptions and the codes of their caps (`Ledger.erase_texts`).
 
 After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tallymark_protocol.definitions.caps import window_of_cap
+from tallymark_protocol.definitions.caps import has_limit, window_of_cap
 from tallymark_protocol.model import Cap
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.calls.what_if.days import AccountDays, IntervalUsage, Portion
@@ -79,8 +79,7 @@ class DraftCaps(ReplayedCaps):
         return cap not in self._unchanged
 
     def _can_refuse(self, cap: Cap) -> bool:
-        has_limit = any(one is not None for one in (cap.amount, *cap.amounts.values()))
-        return has_limit and (cap.counts == "overage" or self.is_new(cap))
+        return has_limit(cap) and (cap.counts == "overage" or self.is_new(cap))
 
     def _check_replayable(self, cap: Cap) -> bool:
         keys = _keys_of([cap])

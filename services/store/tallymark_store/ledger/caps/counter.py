@@ -81,7 +81,7 @@ class Caps:
         self._features: Sequence[FeatureRecord] = ()
         self.has_v13_rules = False
         self._upgrade: BudgetUpgrade | None = None  # None before rules version 14
-        self._rules = CapRules(has_v13_rules=False)
+        self._rules = CapRules(has_v13_rules=False, has_v14_rules=False)
         self._replaced_bytes = 0  # the size of the accounts' own caps replaced since `_rules` was rebuilt
         self._assigned_ns = 0  # the latest instant for which an account was given cap rules
         self._rules_max = _REBUILD_RULES_MIN
@@ -110,7 +110,7 @@ class Caps:
                     self.invalidate_rules(account, [feature_index])
 
     def _rebuild_rules(self) -> None:
-        self._rules = CapRules(has_v13_rules=self.has_v13_rules)
+        self._rules = CapRules(has_v13_rules=self.has_v13_rules, has_v14_rules=self._upgrade is not None)
         self._assigned_ns = self._replaced_bytes = 0
         self.counts.state[CapState.GENERATION] += 1
         common = [

@@ -13,7 +13,7 @@ import numpy as np
 
 from tallymark_core import layouts
 from tallymark_protocol import limits
-from tallymark_protocol.definitions.caps import shape_checksum, shape_of, window_of_cap
+from tallymark_protocol.definitions.caps import has_limit, shape_checksum, shape_of, window_of_cap
 from tallymark_protocol.definitions.features import UNLIMITED, FeatureRecord
 from tallymark_protocol.model import Cap
 from tallymark_store.fold.tables.growing_arrays import Arena
@@ -82,16 +82,18 @@ class CapRules:
     Args:
         has_v13_rules: whether the log has reached rules version 13, in which shapes have digests and
             customers' caps have limits.
+        has_v14_rules: whether the log has reached rules version 14, in which a cap without a limit needs no
+            property.
 
     Attributes:
         held: the cap of each rule, by the rule's index. None ends a set.
         size: the approximate size of all sets in bytes.
     """
 
-    def __init__(self, *, has_v13_rules: bool) -> None:
+    def __init__(self, *, has_v13_rules: bool, has_v14_rules: bool) -> None:
         self.held: list[EffectiveCap | None] = []
         self.size = 0
-        self._has_v13_rules = has_v13_rules
+        self._has_v13_rules, self._has_v14_rules = has_v13_rules, has_v14_rules
         # Maps a feature's uid and a serialised cap to the cap's index in `_encoded`.
         self._numbers: dict[tuple[int, bytes], int] = {}
         self._encoded: list[_EncodedCap] = []
@@ -188,7 +190,7 @@ class CapRules:
             window.length_ns,
             self._zone_starts[record.uid],
             cap.counts == "overage",
-            cap.if_missing == "share",
+            cap.if_missing == "share" or (self._has_v14_rules and not has_limit(cap)),
             *self._add_text(cap.per),
             *self._add_text(key),
             *self._add_text(value),

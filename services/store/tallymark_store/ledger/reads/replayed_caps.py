@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from tallymark_protocol.definitions.caps import CapWindow, window_of_cap
+from tallymark_protocol.definitions.caps import CapWindow, has_limit, window_of_cap
 from tallymark_protocol.model import Cap
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_store.ledger.caps.sources import EffectiveCap
@@ -84,7 +84,9 @@ class ReplayedCaps(ABC):
         found = []
         for held, kind in self.held_at(time_ns):
             cap = held.cap
-            if any(properties[key] not in {"", value} for key, value in cap.where.items()):
+            if not has_limit(cap) or any(
+                properties[key] not in {"", value} for key, value in cap.where.items()
+            ):
                 continue
             value = properties[cap.per] if cap.per else ""
             amount = cap.amounts.get(value, cap.amount)
