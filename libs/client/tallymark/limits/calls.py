@@ -288,7 +288,8 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             was_refused: whether a take or a reservation was refused in the last 30 days.
             runs_out_before: the account has run out, or is on course to run out before this instant.
             allowed: as in an `Entitlement`.
-            used_since: the account has usage in a billing month that ends after this instant.
+            used_since: the account has usage in a billing month that ends after this instant. An instant
+                more than 35 days ago may be refused.
             outgrown: whether the account runs out within 30 days, or was refused or had overage in the last
                 30.
             limit: the most rows of the page, up to 10,000. With 0, the result only has `total`.

@@ -14,11 +14,14 @@ import numpy as np
 
 from tallymark_core.library import core
 from tallymark_framing.turns import Turns
-from tallymark_protocol.errors import ErrorCode, UnavailableError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import StoreCustomers, StoreCustomersResult
+from tallymark_protocol.periods.bill_periods import month_bounds
 from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.rules.customers import REFUSAL_DAYS
 from tallymark_store.engine.store import Store
+from tallymark_store.ledger.recount.shedding import last_month_to_shed
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.account_slices import Accounts, next_accounts
 from tallymark_store.queries.customers import CustomerSelection
@@ -63,6 +66,8 @@ class CustomerLists:
         while cursor >= 0 and (cursor == asked.cursor or loop.time() < until_s):
             accounts, cursor = next_accounts(partition, feature_index, cursor)
             await self._add_to_selection(partition, epoch, feature_index, selection, accounts)
+        # Checked after the reading, because months can be shed between two slices.
+        _check_used_since(partition, feature_index, asked, self._now_ns(partition, epoch))
         rows, positions = [], iter(selection.first_positions())
         while some := list(islice(positions, _ROWS_PER_ITERATION)):
             now_ns = self._now_ns(partition, epoch)
@@ -115,3 +120,17 @@ class CustomerLists:
                 code=ErrorCode.NOT_LEADER,
             )
         return partition.judged.stamp(self._store.clock.now_ns())
+
+
+def _check_used_since(partition: Partition, feature_index: int, asked: StoreCustomers, now_ns: int) -> None:
+    """Raise InvalidRequestError if `used_since` asks about shed months, which the accounts' rows lack.
+
+    The error names an instant that every partition accepts.
+    """
+    since_ns, shed = asked.call.where.used_since_ns, partition.judged.ledger.shed
+    if since_ns is None or since_ns >= shed.latest_ns or not shed.accounts(feature_index):
+        return
+    if since_ns < (earliest_ns := month_bounds(last_month_to_shed(now_ns)).end_ns):
+        raise InvalidRequestError(
+            f"used_since must be {rfc3339(earliest_ns)} or later: for earlier months, read the bills"
+        )
