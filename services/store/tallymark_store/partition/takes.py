@@ -40,9 +40,8 @@ from tallymark_store.fold.rules import V14_FORWARDED_CHANGES, V14_GRANT_MARKS, L
 from tallymark_store.ledger import Ledger, key_of
 from tallymark_store.ledger.caps.counter import Caps
 from tallymark_store.ledger.features.draw_tables import MetricDraw, event_cost
-from tallymark_store.ledger.grants.balances import PAST, PRESENT, FeatureBalance
-from tallymark_store.ledger.grants.windows import NOTHING
-from tallymark_store.ledger.reads.retry_times import RetryTimes
+from tallymark_store.ledger.grants.balances import PAST, PRESENT, FeatureBalance, balance_covers
+from tallymark_store.ledger.reads.waits import Waits
 from tallymark_store.ledger.records import Shortage
 from tallymark_store.ledger.updates.grant_changes import was_moved_by_join
 from tallymark_store.partition.prepared import Bytes, Ints
@@ -65,7 +64,6 @@ _NOTHING_REMAINS: Final = (0, TIME_END_NS, 0, None, None, -1, None)
 _UNKNOWN: Final = UNLIMITED  # clients show both as a `left` of None
 _REPEAT: Final = int(Reason.REPEAT)
 _LIMIT_REACHED: Final = int(Reason.LIMIT_REACHED)
-_SHARES_BACK_NS: Final = 1_000_000_000  # after which a client returns a share that it doesn't use
 
 
 def build_append_response(
@@ -224,7 +222,7 @@ def judge_fitting_takes(
     for event, (account, metric, value, balance) in enumerate(events):
         cost, chain = _take_cost(drawings[metric], data, columns, event, value), (account, features[metric])
         used = taken.get(chain, 0)
-        if balance is None or cost < 0 or not _balance_covers(balance, used, cost):
+        if balance is None or cost < 0 or not balance_covers(balance, used, cost):
             return None
         taken[chain] = used + cost
         left, resets_ns, over = _remaining_after(balance, used + cost, 0)
@@ -241,7 +239,7 @@ def _judge_single_take(
     event = read_event(data, columns, 0)
     cost = _take_cost(drawing, data, columns, 0, event.value)
     balance = ledger.balance(event.account, drawing.feature_index, append_ns, append_ns)
-    if cost < 0 or not _balance_covers(balance, 0, cost):
+    if cost < 0 or not balance_covers(balance, 0, cost):
         return None
     nearest = None
     if cost and (caps := ledger.caps) is not None and drawing.feature_index in caps.feature_indexes:
@@ -272,7 +270,7 @@ def _nearest_cap(caps: Caps, balance: FeatureBalance, taken: int, cost: int) -> 
     if (cap := caps.nearest()) is None:
         return None
     takes = cap.left // cost + (cap.resets_ns < balance.resets_ns)
-    return cap if not takes or _balance_covers(balance, taken, takes * cost) else None
+    return cap if not takes or balance_covers(balance, taken, takes * cost) else None
 
 
 class _CapJudge:
@@ -356,70 +354,6 @@ class _CapJudge:
         """Return the refusing cap's code, what is left of it, and the last event's dimension value."""
         value = parse_properties(self._properties).get(cap.dimensions[0], "") if cap.dimensions else ""
         return cap.code, cap.left, value[: limits.REFUSAL_VALUE_CHARACTERS_MAX]
-
-
-class _Waits:
-    """Tells when the accounts that one payload refuses get more."""
-
-    def __init__(self, ledger: Ledger, append_ns: int) -> None:
-        self._ledger, self._append_ns = ledger, append_ns
-        self._next_grants: dict[tuple[int, int], int] = {}  # by account and feature
-        self._retry_times: dict[tuple[int, int], RetryTimes] = {}
-        self._covered_times: dict[tuple[int, int, int], RetryTimes] = {}  # by chain and first instant
-        self._reserved: dict[tuple[int, int], list[tuple[int, int]]] = {}  # by the payload: expiry and amount
-
-    def note_reservation(self, account: int, feature_index: int, expires_ns: int, amount: int) -> None:
-        """Note a reservation that the payload makes, which the ledger doesn't have yet."""
-        self._reserved.setdefault((account, feature_index), []).append((expires_ns, amount))
-
-    def with_next_grant(self, account: int, feature_index: int, balance: FeatureBalance) -> FeatureBalance:
-        """Return a balance that resets when the account's next grant starts, if that is earlier."""
-        if (chain := (account, feature_index)) not in self._next_grants:
-            self._next_grants[chain] = self._ledger.next_grant_ns(*chain, self._append_ns)
-        return balance._replace(resets_ns=min(balance.resets_ns, self._next_grants[chain]))
-
-    def retry_ns(
-        self, account: int, feature_index: int, balance: FeatureBalance, used: int, reserved: int, cost: int
-    ) -> int:
-        """Return when a balance from `with_next_grant` may cover a cost; TIME_END_NS means never.
-
-        `used` and `reserved` are the amounts of the payload's earlier events.
-        """
-        if balance.is_too_old:
-            return TIME_END_NS
-        if _balance_covers(balance, used - balance.held, cost):  # only reservations are in the way
-            freed_ns = self._freed_ns(account, feature_index, balance, used + reserved, cost)
-            return min(freed_ns, balance.resets_ns)
-        if balance.resets_ns >= TIME_END_NS:
-            return TIME_END_NS
-        if (chain := (account, feature_index)) not in self._retry_times:
-            self._retry_times[chain] = RetryTimes(self._ledger, *chain, balance.resets_ns)
-        return self._retry_times[chain].retry_ns(cost)
-
-    def _freed_ns(
-        self, account: int, feature_index: int, balance: FeatureBalance, taken: int, cost: int
-    ) -> int:
-        """Return when enough of an account's reservations have ended for its balance to cover a cost."""
-        ends = [
-            (self._append_ns + _SHARES_BACK_NS if one.is_share else one.expires_ns, one.amount)
-            for one in self._ledger.reservations.of(account, feature_index).values()
-            if one.expires_ns > self._append_ns
-        ]
-        for end_ns, amount in sorted(ends + self._reserved.get((account, feature_index), [])):
-            taken -= amount
-            if _balance_covers(balance, taken, cost):
-                return end_ns
-        return TIME_END_NS
-
-    def with_budget_wait(
-        self, account: int, feature_index: int, cap: CapRefusal, budget: int | None, cost: int
-    ) -> CapRefusal:
-        """Return a cap's refusal that also waits until the grants cover what a cost exceeds a budget by."""
-        if budget is None or cost <= budget or cap.retry_ns >= TIME_END_NS:
-            return cap
-        if (key := (account, feature_index, cap.retry_ns)) not in self._covered_times:
-            self._covered_times[key] = RetryTimes(self._ledger, *key, with_overage=False)
-        return msgspec.structs.replace(cap, retry_ns=self._covered_times[key].retry_ns(cost - budget))
 
 
 def judge_takes(
@@ -508,7 +442,7 @@ def _judge_takes(
     )
     capped = frozenset() if ledger.caps is None else ledger.caps.feature_indexes.intersection(feature_indexes)
     by_caps = _CapJudge(ledger, ledger.caps, data, columns, append_ns) if capped and ledger.caps else None
-    waits = _Waits(ledger, append_ns)
+    waits = Waits(ledger, append_ns)
     events = zip(accounts, metrics, values, times, verdicts.tolist(), keys, balances, strict=True)
     for event, (account, metric, value, sent_ns, verdict, key, present) in enumerate(events):
         if only is not None and account not in only:
@@ -536,7 +470,7 @@ def _judge_takes(
         )
         used, reserved = taken.get((account, feature_index, balance.draws_on), (0, 0))
         is_new = verdict == _ACCEPTED and key not in known
-        fits = _balance_covers(balance, used + reserved, cost)
+        fits = balance_covers(balance, used + reserved, cost)
         cap = nearest = refusal = None
         retry_ns = 0  # when the balance may cover the cost, if it doesn't now
         if not fits and (is_new or verdict == _REPEAT):
@@ -627,21 +561,9 @@ def _balance_shortage(
     It can if only reservations are in the way, or if a late event has met an ended window.
     """
     balance = current or ledger.balance(account, feature_index, now_ns, now_ns)
-    if _balance_covers(balance, -balance.held, wanted):
+    if balance_covers(balance, -balance.held, wanted):
         return None
     return Shortage(account, ledger.features[feature_index].uid)
-
-
-def _balance_covers(balance: FeatureBalance, taken: int, cost: int) -> bool:
-    """Return whether a balance covers a cost, after the payload's earlier events have `taken` an amount."""
-    left, _, over, overage_max, held, _, _, _ = balance
-    if cost <= left - held - taken:
-        return True
-    if left == NOTHING:
-        return False
-    if UNLIMITED in {left, overage_max}:
-        return True
-    return cost <= max(left + max(overage_max - over, 0) - held - taken, 0)
 
 
 def _overage_after(balance: FeatureBalance, taken: int, cost: int) -> int:

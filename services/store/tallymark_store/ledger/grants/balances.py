@@ -53,6 +53,18 @@ class FeatureBalance(NamedTuple):
     is_too_old: bool = False
 
 
+def balance_covers(balance: FeatureBalance, taken: int, cost: int) -> bool:
+    """Return whether a balance covers a cost, after the payload's earlier events have `taken` an amount."""
+    left, _, over, overage_max, held, _, _, _ = balance
+    if cost <= left - held - taken:
+        return True
+    if left == NOTHING:
+        return False
+    if UNLIMITED in {left, overage_max}:
+        return True
+    return cost <= max(left + max(overage_max - over, 0) - held - taken, 0)
+
+
 def grant_balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> list[Balance]:
     """Return the balance of each of an account's grants at `now_ns`, which is not before the last record."""
     rows = [(int(grant["every"]), grant) for grant in grants]  # numpy's numbers are slow to read and compare
