@@ -19,6 +19,7 @@ import pyarrow.csv
 
 from tallymark_files.cells.columns import MISSING_TEXTS, UnclearError
 from tallymark_files.formats.aligned_columns import AlignedReader, Layout, find_layout
+from tallymark_files.formats.spaced_logs import bracketed_times, check_not_spaced, joined_time
 from tallymark_files.formats.tables import (
     SAMPLE_ROWS,
     BadRow,
@@ -47,7 +48,7 @@ _FIELDS: Final = "#Fields:"  # names the columns of a web server's log (W3C); ot
 
 NOT_UTF8: Final = "the row isn't UTF-8 text: say which encoding the file has (--encoding)"
 CUT: Final = (
-    "the last line has no line end, so it may be cut off, and is left out; run again when the line is "
+    "the last line has no line end, so it may be cut off, and is rejected; run again when the line is "
     "complete: stored rows aren't counted twice"
 )
 
@@ -65,12 +66,15 @@ class Dialect(NamedTuple):
     has_comments: bool = False
     is_drawn: bool = False  # whether lines are drawn around cells, which then have spaces
     layout: Layout | None = None  # of columns that are aligned by spaces, and have no delimiter
+    # The positions of the fields of each time in brackets. The first of these columns gets the whole time.
+    times: tuple[range, ...] = ()
 
 
 def dialect_of(head: bytes, delimiter: str | None = None) -> Dialect:
     """Find out how a file that begins with these bytes of UTF-8 is written.
 
     Raises:
+        UnclearError: the file is a log that is separated by spaces.
         InvalidRequestError: there is no table.
     """
     text = head.decode("utf-8", "surrogateescape")
@@ -105,6 +109,8 @@ def dialect_of(head: bytes, delimiter: str | None = None) -> Dialect:
         begin = skipped + sum(len(line.encode("utf-8", "surrogateescape")) for line in lines[: header + 1])
         names = layout.fields(lines[header])
         return Dialect(" ", names, begin, removed + header + 2, is_spaced=True, layout=layout)
+    if delimiter is None:
+        check_not_spaced(lines)
     chosen = delimiter or _delimiter_of(lines)
     spaced = 0 < lines[0].count(chosen) == lines[0].count(chosen + " ")
     rows: list[list[str]] = []
@@ -126,14 +132,17 @@ def dialect_of(head: bytes, delimiter: str | None = None) -> Dialect:
         taken += 1
     begin = skipped + sum(len(line.encode("utf-8", "surrogateescape")) for line in lines[:taken])
     names = rows[found] if found is not None else [""] * max(map(len, rows))
-    if names[:2] == [*REJECTED_COLUMNS]:
+    below = rows[found + 1 :] if found is not None else rows
+    has_rejects = names[:2] == [*REJECTED_COLUMNS]
+    if has_rejects:
         names = [*map(unguarded, names)]
-    names = _with_ends(names, rows[found + 1 :] if found is not None else [])
+        below = [[*map(unguarded, row)] for row in below]
+    names = [name.strip() for name in _with_ends(names, below)]
     spaced = found is not None and 0 < above.count(chosen) == above.count(chosen + " ")
     is_drawn = chosen == "|" and any(map(_DRAWN.fullmatch, lines[: taken + 1]))
-    return Dialect(
-        chosen, [name.strip() for name in names], begin, removed + taken + 1, spaced, is_drawn=is_drawn
-    )
+    # The rejected rows of a log have commas, and the log's columns without names.
+    times = bracketed_times(below) if chosen == " " or (has_rejects and "" in names) else ()
+    return Dialect(chosen, names, begin, removed + taken + 1, spaced, is_drawn=is_drawn, times=times)
 
 
 def _with_ends(names: list[str], rows: Sequence[Sequence[str]]) -> list[str]:
@@ -192,7 +201,7 @@ class CsvTable(Table):
     Args:
         opener: opens the file as UTF-8, at its start.
         head: its first bytes.
-        delimiter: between fields; None: it is found out.
+        form: the delimiter between fields, or the whole dialect; None: it is found out.
         doubt: why the encoding may be wrong.
         growing: `is_waiting` and `may_be_cut`, as for `pieces`.
     """
@@ -201,7 +210,7 @@ class CsvTable(Table):
         self,
         opener: Opener,
         head: bytes,
-        delimiter: str | None = None,
+        form: Dialect | str | None = None,
         *,
         doubt: UnclearError | None = None,
         **growing: Callable[[], bool],
@@ -209,16 +218,17 @@ class CsvTable(Table):
         csv.field_size_limit(FIELD_BYTES_MAX)
         self.doubt = doubt
         self._opener = opener
-        self._dialect = dialect = dialect_of(head, delimiter)
+        self._dialect = dialect = form if isinstance(form, Dialect) else dialect_of(head, form)
         self.zone = "UTC" if dialect.has_comments else None  # of a web server's log
         self._sample = head[dialect.begin :]
         self._growing = growing
         # Bytes that are no UTF-8 get a replacement character, because neither pyarrow nor JSON takes them in
         # a name.
-        self._columns = unique_names(
-            [name.encode("utf-8", "surrogateescape").decode("utf-8", "replace") for name in dialect.names]
-        )
+        names = [name.encode("utf-8", "surrogateescape").decode("utf-8", "replace") for name in dialect.names]
         added = {*REJECTED_COLUMNS, OPTIONS_COLUMN} if dialect.names[:2] == [*REJECTED_COLUMNS] else set()
+        # A column without a name has the same number in a file of rejected rows as in the loaded file.
+        before = len(REJECTED_COLUMNS) if added else 0
+        self._columns = unique_names([*names[:before], *unique_names(names[before:])])
         self._own = [n for n, name in enumerate(dialect.names) if name not in added]
         self._is_guarded = bool(added)
         self._has_options = bool(added) and dialect.names[-1] == OPTIONS_COLUMN
@@ -230,18 +240,25 @@ class CsvTable(Table):
         names = [name for name in self._columns if name in wanted]
         with self._opener() as stream:
             stream.read(self._dialect.begin)
-            for data, line in pieces(stream, self._dialect.line, _end_of_rows, **self._growing):
+            for data, line in pieces(stream, self._dialect.line, end_of_rows, **self._growing):
                 if data is None:
                     yield cut_rows(names, line)
                 else:
-                    yield self._quickly(data, line, names) or self._carefully(data, line, names)
+                    yield self.parsed(data, line, names)
 
     def first_rows(self, more: Collection[str] = ()) -> Rows:  # noqa: ARG002
         """As `Table`."""
-        data = self._sample[: _end_of_rows(self._sample) or None]
-        return self._quickly(data, self._dialect.line, self.names) or self._carefully(
-            data, self._dialect.line, self.names
-        )
+        data = self._sample[: end_of_rows(self._sample) or None]
+        return self.parsed(data, self._dialect.line, self.names)
+
+    def parsed(self, data: bytes, line: int, names: list[str]) -> Rows:
+        """Return some columns of whole rows, the first of which begins in the line `line`."""
+        spans = (self._columns[span.start : span.stop] for span in self._dialect.times)
+        times = [parts for parts in spans if parts and parts[0] in names]
+        read = [*dict.fromkeys([*names, *(name for parts in times for name in parts)])]
+        rows = self._quickly(data, line, read) or self._carefully(data, line, read)
+        columns = rows.columns | {parts[0]: joined_time(rows.columns, parts) for parts in times}
+        return rows._replace(columns={name: columns[name] for name in names})
 
     def _quickly(self, data: bytes, line: int, names: list[str]) -> Rows | None:
         """Read a piece with pyarrow; None if not every line is a good row."""
@@ -249,6 +266,8 @@ class CsvTable(Table):
         if dialect.is_spaced or dialect.is_drawn or len(self._columns) == 1 or data.count(b'"') % 2:
             return None
         if self._is_guarded and b"'" in data:
+            return None
+        if dialect.has_comments and (data.startswith(b"#") or b"\n#" in data):
             return None
         try:
             table = pyarrow.csv.read_csv(
@@ -376,7 +395,7 @@ def cut_rows(names: Sequence[str], line: int) -> Rows:
     return Rows({name: column_of([]) for name in names}, [], [BadRow(line, CUT, ())], lambda _: {})
 
 
-def _end_of_rows(data: bytes) -> int:
+def end_of_rows(data: bytes) -> int:
     """Return where the last whole row ends: at a line end that no quoted cell holds. 0: there is none yet."""
     line_end = b"\n" if b"\n" in data else b"\r"
     end = data.rfind(line_end) + 1

@@ -13,6 +13,7 @@ import msgspec
 from tallymark_files.cells.columns import UnclearError
 from tallymark_files.cells.text_encoding import UTF8, check_encoding, encoding_of
 from tallymark_files.formats.csv_table import CsvTable, is_rejected
+from tallymark_files.formats.influx_table import InfluxTable, is_influx
 from tallymark_files.formats.json_limits import with_limits
 from tallymark_files.formats.json_table import (
     JsonTable,
@@ -158,6 +159,8 @@ def _open_text(
         return json_table(checked, text, doubt, can_search=not source.is_live, rows=form.rows, **growing)
     if form.delimiter is None and is_log(text):
         return LogTable(opener, text, **growing)
+    if is_influx(text):
+        return InfluxTable(opener, text, form.delimiter, doubt=doubt, **growing)
     return CsvTable(opener, text, form.delimiter, doubt=doubt, **growing)
 
 

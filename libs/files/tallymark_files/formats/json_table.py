@@ -33,6 +33,7 @@ from tallymark_files.formats.json_lists import (
     no_such_list,
     spread,
 )
+from tallymark_files.formats.spaced_logs import begins_with_time
 from tallymark_files.formats.tables import SAMPLE_ROWS, BadRow, Rows, Table, is_within
 from tallymark_files.streams.blocks import end_of_lines, pieces
 from tallymark_files.streams.compression import BLOCK_BYTES, UNPACKING_ERRORS
@@ -283,7 +284,7 @@ def is_rejected_json(head: bytes) -> bool:
 def is_json(head: bytes) -> bool:
     """Return whether a file begins as JSON does, also below comments or a damaged line."""
     if head.lstrip()[:1] in {b"{", b"["}:
-        return True
+        return not begins_with_time(head)
     lines = _first_lines(head)
     return bool(lines) and (_DOCUMENT.match(lines[0]) is not None or _are_objects(lines[1:]))
 

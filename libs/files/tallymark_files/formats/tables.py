@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple
 
 import pyarrow as pa
@@ -50,6 +51,8 @@ class Table(ABC):
     # The column with lists whose entries are rows, if one of the entries' columns is wanted; "" if none.
     list_name = ""
     other_list = ""  # the name of another such list; "" if there is none
+    # By column of values, the columns that say what each row's value measures, if the kind of file says it.
+    series: Mapping[str, Sequence[str]] = MappingProxyType({})
     zone: str | None = None  # of times without one, if the kind of file says it
     doubt: UnclearError | None = None  # why the texts may be read wrongly, if there is a doubt
 
@@ -123,7 +126,14 @@ def header_row(rows: Sequence[Sequence[str]]) -> int | None:
         return None if first_data < len(rows) else 0
     if first_data == len(rows):  # every cell is a text
         return next((number for number in above if len(rows[number]) == width), above[0])
-    return max(above, key=lambda number: (filled[number], -number))
+    # Annotations may have a cell for each column, too. Only a complete header shows that they aren't names.
+    plain = [number for number in above if not _is_annotation(rows[number]) and filled[number] >= width]
+    return max(plain or above, key=lambda number: (filled[number], -number))
+
+
+def _is_annotation(row: Sequence[str]) -> bool:
+    """Return whether a row begins as a comment does. `#` alone is the name of a column of row numbers."""
+    return row[0].startswith("#") and row[0].strip() != "#"
 
 
 def _has_periods(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:

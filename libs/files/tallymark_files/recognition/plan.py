@@ -23,6 +23,7 @@ from tallymark_files.recognition.columns import Column
 from tallymark_files.recognition.counters import check_counters
 from tallymark_files.recognition.duration_columns import check_durations
 from tallymark_files.recognition.id_columns import check_repeats, has_event_ids
+from tallymark_files.recognition.mixed_series import check_series
 from tallymark_files.recognition.named_columns import named_column, named_conditions, positions_of
 from tallymark_files.recognition.new_metrics import new_metrics
 from tallymark_files.recognition.positions import find_time_position, find_value_position, series_name
@@ -103,6 +104,7 @@ def make_plan(
         _check_fits(measure, existing.get(measure.metric))
     _check_operations(mapping, existing)
     check_children(table, mapping)
+    check_series(table, mapping, can_search=can_search)
     check_counters(table, mapping, existing)
     of_children: set[str] = set()
     if all(existing[m.metric].aggregation.subtracts for m in mapping.measures if m.metric in existing):
