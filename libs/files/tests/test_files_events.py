@@ -428,6 +428,14 @@ def test_logs_of_web_servers_are_in_utc():
     assert events_of(text, [tokyo], metric="m", account="cs-username")[0][0][3] == "2026-10-31"
 
 
+@pytest.mark.parametrize("other", [{"type": 1}, {"request": {"type": 1}}])
+def test_a_new_dimension_is_found_again(other):
+    """Beside a column with the same last part. Otherwise a second load would make other events."""
+    text = json.dumps({"customer": 7, "at": "2026-12-01", "calls": 5, "message": {"type": "text"}, **other})
+    created = plan_of(text, value="calls")[1].new
+    assert ids_of(text, created, value="calls") == ids_of(text, (), value="calls")
+
+
 def test_properties_have_different_names():
     """Where the last parts of two columns are equal, the whole names are taken."""
     text = '{"customer": 7, "at": "2026-12-01", "from": {"region": "eu"}, "to": {"region": "us"}}\n'

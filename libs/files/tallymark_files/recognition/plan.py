@@ -381,12 +381,17 @@ class _Planner:
             return tuple(
                 (key, self._column(column, "--property") or column) for key, column in said.properties
             )
-        found = dict(columns.keys_of(columns.find_dimensions(self._columns, used)))
+        names = [column.name for column in self._columns]
+        # A later load looks for a dimension among all columns, so `message.type` can't have the key `type`.
+        keys = {column: key for key, column in columns.keys_of(names)}
+        found = {
+            key if columns.column_of(key, names) == column else keys[column]: column
+            for key, column in columns.keys_of(columns.find_dimensions(self._columns, used))
+        }
         self.dimensions = tuple(found)
         schemas = (
             [self._existing[code]] if code in self._existing else self._existing.values() if not code else []
         )
-        names = [column.name for column in self._columns]
         positions = positions_of(self._table)
         own = {
             item.key: column
