@@ -41,6 +41,9 @@ class Mapping(msgspec.Struct, frozen=True, kw_only=True):
     clock: str | None = None  # the column of times of day, where `time` has dates alone
     id: str | None = None  # None: ids are made from what the events say
     other_ids: tuple[str, ...] = ()  # further columns of ids, which another load may have taken
+    # Whether a row with an earlier row's id, value and properties is that row's event, whatever its time.
+    merges_repeats: bool = False
+    watched_ids: tuple[str, ...] = ()  # of a stream: columns of ids under which no row may repeat a value
     operation: str | None = None  # add or remove, for COUNT_UNIQUE metrics
     properties: tuple[tuple[str, str], ...] = ()  # (key, column)
     # Whether all events have them; if not, a metric's have its own dimensions.
@@ -60,6 +63,7 @@ class Mapping(msgspec.Struct, frozen=True, kw_only=True):
             self.clock,
             self.id,
             *self.other_ids,
+            *self.watched_ids,
             self.operation,
             *(m.value for m in self.measures),
             *(m.only_in for m in self.measures),

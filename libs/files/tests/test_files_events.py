@@ -507,7 +507,7 @@ def test_accounts_are_names_or_numbers():
     events, refused, _ = events_of(text, [MetricSchema(code="m")], metric="m")
     assert [event[1] for event in events] == [7, "acme", 2**64 - 1]
     assert "2^64-1" in refused[4]
-    assert refused[5] == "customer is empty"
+    assert refused[5].startswith("customer is empty: ")
 
 
 def test_distinct_values_may_be_texts_or_large_numbers():

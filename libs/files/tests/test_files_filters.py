@@ -1,5 +1,7 @@
 """A filter selects rows, and changes neither their ids nor the checks of the file."""
 
+import shlex
+
 import pytest
 
 from tallymark_files.ingestion.preview import look_at
@@ -148,6 +150,17 @@ def test_ids_of_steps_dont_settle_a_repeated_value():
     """Each step would still count the whole job."""
     assert question_of(STEPS, value="job_minutes", id="step") == ("where", ["job_id=*"])
     assert not totals_of(STEPS, value="job_minutes", id="step", where=("job_id=*",))[1]
+
+
+@pytest.mark.parametrize("cell", ["", " ", "NULL", "-", "n/a"])
+@pytest.mark.parametrize("row", ["{},2026-11-24,7", "b,2026-11-24,{}"])
+def test_a_row_with_an_empty_cell_names_the_condition_that_excludes_it(row, cell):
+    """For an account and for a value, however the file writes that there is none."""
+    text = f"customer,day,minutes\na,{DAY},5\n{row.format(cell)}\n"
+    said = {"metric": "minutes", "account": "customer", "value": "minutes"}
+    (reason,) = totals_of(text, **said)[1].values()
+    where = shlex.split(reason.partition(" --where ")[2])
+    assert totals_of(text, where=tuple(where), **said) == ({"a": 5}, {})
 
 
 def test_estimated_rows_get_a_warning():

@@ -293,7 +293,8 @@ def test_a_doubtful_column_of_accounts_is_a_question(header, rows, choices):
 def test_a_few_empty_accounts_cost_only_their_rows():
     """Without a question."""
     text = "customer,user,day,calls\n" + f"kiwi,ann,{DAY},1\n" * 19 + f",ann,{DAY},1\n"
-    assert totals_of(text) == ({"kiwi": 19}, {21: "customer is empty"})
+    reason = "customer is empty: fill it in, or leave such rows out with --where 'customer!='"
+    assert totals_of(text) == ({"kiwi": 19}, {21: reason})
 
 
 # ------------------------------------------------------------ floats

@@ -238,7 +238,7 @@ async def load(
             while (batch := await reading.next()) is not None:
                 await slots.acquire()
                 reading.check()  # batches after a failure must not overtake it
-                flight = _Flight(batch)
+                flight = _Flight(batch, duplicates=batch.repeated)
                 for events in flight.without(await untidy.refusals(batch)):
                     if earlier is not None:
                         events = flight.unknown(events, await earlier.known(batch, events), reader.conflict)

@@ -19,6 +19,8 @@ ACCOUNTS: Final = (
 MACHINES: Final = frozenset(
     {"ip", "ipv4", "ipv6", "address", "addr", "host", "hostname", "port", "agent", "version", "os", "browser"}
 )
+# What many accounts have in common: `userType`, `customer_country`.
+ATTRIBUTES: Final = frozenset({"type", "status", "country"})
 TIMES: Final = (
     ("timestamp", "datetime", "occurred", "time", "date", "day", "hour", "datum", "tag", "stunde", "fecha",
      "jour"),
@@ -84,6 +86,9 @@ IDS: Final = (
     "recordid",
     "requestid",
 )
+ID_WORDS: Final = frozenset({"id", "jobid", "jobidraw", "job", "task", "step", "nr", "no", "number"})
+# What happens once, so that its id is that of one event: `request_id`, `message.id`.
+EVENTS: Final = ("event", "message", "msg", "request", "req", "response", "completion", "transaction")
 # In a file's name: the month that it is of, and which of several versions it is.
 _MONTHS: Final = (
     "january|february|march|april|may|june|july|august|september|october|november|december|"

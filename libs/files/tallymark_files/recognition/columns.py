@@ -185,6 +185,13 @@ def find_account(columns: Sequence[Column]) -> str:
     question = "which column has the accounts"
     best = _best(ranked, "account", question, columns)
     first, *others = candidates
+    if first.words[-1] in words.ATTRIBUTES:
+        raise UnclearError(
+            f"{best} seems to describe accounts, and not to name them: name the account column (--account), "
+            "or the account that the whole file belongs to (--one-account)",
+            "account",
+            _choices([one for one in others if one.words[-1] not in words.ATTRIBUTES][:_CHOICES_MAX]),
+        )
     others = [column for column in others if names_account(column)]
     # Numbers that may be Unix times never win against another column unasked.
     rivals = [column for column in others if first.is_time or _has_more_cells(column, first)]

@@ -12,7 +12,7 @@ import numpy as np
 
 from tallymark_files.cells.columns import Bools, UnclearError
 from tallymark_files.formats.tables import SAMPLE_ROWS, Rows, Table
-from tallymark_files.rows.event_ids import EventIds, are_first, text_keys
+from tallymark_files.rows.event_ids import EventIds, are_first, cell_keys
 
 _FEW_ONE_OF: Final = 10  # rows; where more say something else under an earlier row's id, it is no event's
 _MANY_ONE_OF: Final = 2  # rows; where so many do, the rest of the file needn't be read
@@ -110,5 +110,4 @@ def _count(table: Table, column: str, *, compares: bool) -> _Repeated | None:
 
 def _are_new(ids: EventIds, rows: Rows, columns: list[str]) -> Bools:
     """Return which rows have cells that did not all come before."""
-    words = [text_keys([text or "" for text in rows.columns[name].to_pylist()]) for name in columns]
-    return are_first(ids.next(words))
+    return are_first(ids.next([cell_keys(rows.columns[name]) for name in columns]))

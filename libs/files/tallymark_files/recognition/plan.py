@@ -17,7 +17,7 @@ from tallymark_files.formats.tables import Table, is_within
 from tallymark_files.mapping import Condition, Manner, Mapping, Measure, find_column
 from tallymark_files.presets import preset_of
 from tallymark_files.recognition import columns
-from tallymark_files.recognition.child_rows import check_children, check_repeated_values
+from tallymark_files.recognition.child_rows import check_children
 from tallymark_files.recognition.column_names import VERSIONS, words_of
 from tallymark_files.recognition.columns import Column
 from tallymark_files.recognition.counters import check_counters
@@ -27,6 +27,7 @@ from tallymark_files.recognition.mixed_series import check_series
 from tallymark_files.recognition.named_columns import named_column, named_conditions, positions_of
 from tallymark_files.recognition.new_metrics import new_metrics
 from tallymark_files.recognition.positions import find_time_position, find_value_position, series_name
+from tallymark_files.recognition.repeated_values import check_repeated_values
 from tallymark_files.rows.notations import Forms
 from tallymark_protocol.definitions.metrics import check_metric_code
 from tallymark_protocol.errors import InvalidRequestError
@@ -108,7 +109,10 @@ def make_plan(
     check_counters(table, mapping, existing)
     of_children: set[str] = set()
     if all(existing[m.metric].aggregation.subtracts for m in mapping.measures if m.metric in existing):
-        of_children = check_repeated_values(table, mapping, counts_all=said.id == "")
+        is_new = any(measure.metric not in existing for measure in mapping.measures)
+        mapping, of_children = check_repeated_values(
+            table, mapping, said.id, can_search=can_search, creates=is_new
+        )
     check_durations(table, mapping, forms.durations, existing)
     if table.doubt is not None and _has_other_letters(table, mapping):
         raise table.doubt

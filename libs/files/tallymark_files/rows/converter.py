@@ -21,7 +21,9 @@ from tallymark_files.rows.estimates import estimate_warnings
 from tallymark_files.rows.event_columns import Batch, EventColumns, RowValues, given_ids
 from tallymark_files.rows.event_ids import EventIds, KeptEvents, Words, are_first, joined, text_keys
 from tallymark_files.rows.notations import Forms
-from tallymark_files.rows.row_filter import RowFilter
+from tallymark_files.rows.repeated_ids import RepeatedIds
+from tallymark_files.rows.repeated_usage import RepeatSearch
+from tallymark_files.rows.row_filter import RowFilter, empty_reasons
 from tallymark_files.rows.skipped import EMPTY, FILTERED, find_no_usage
 from tallymark_files.rows.sum_checks import SumChecks
 from tallymark_files.rows.texts import (
@@ -90,7 +92,11 @@ class EventReader:
         )
         self.has_other_ids = False
         self._ids = EventIds()
-        self._whole = EventIds()  # of events with their values and times, for a preview
+        merges = mapping.merges_repeats and not manner.cloud_source
+        self._repeated = None
+        if merges or not has_ids:
+            self._repeated = RepeatedIds(compares_times=not merges, finds_conflicts=not has_ids)
+        self._watch = RepeatSearch(mapping, mapping.watched_ids) if mapping.watched_ids else None
         self._source = text_keys([manner.source])[0].tolist() if manner.source else []
         self._metric_words: dict[str, list[int]] = {}
         self._zones: dict[str, ZoneTable] = {}
@@ -107,10 +113,9 @@ class EventReader:
 
     def close(self) -> None:
         """Delete temporary files."""
-        self._ids.close()
-        self._whole.close()
-        if self._kept is not None:
-            self._kept.close()
+        for one in (self._ids, self._repeated, self._watch, self._kept):
+            if one is not None:
+                one.close()
 
     def finish(self) -> list[str]:
         """Return warnings about options, after the last row. Raises as `RowFilter.finish`."""
@@ -130,17 +135,17 @@ class EventReader:
         found = Batch(len(rows.lines) + len(rows.bad), [], [*rows.bad], Counter(), rows, 0)
         if not len(rows.lines):
             return found
+        if self._watch is not None:
+            self._watch.check(rows)
         mapping = self._mapping
         account_cells = self._account_cells(rows)
         accounts = read_accounts(account_cells, mapping.account or "the account")
         names = None if accounts.numbers is not None else account_cells
-        problems = dict(accounts.problems)
         is_out, is_sum = find_no_usage(rows, mapping, accounts.missing, found.left_out)
-        for index in np.flatnonzero(accounts.missing & ~is_out).tolist():
-            problems.setdefault(index, f"{mapping.account} is empty")
-        if mapping.id is not None:
-            for index in np.flatnonzero(missing_in(rows.columns[mapping.id]) & ~is_out).tolist():
-                problems.setdefault(index, f"{mapping.id} is empty")
+        nameless = np.flatnonzero(accounts.missing & ~is_out)
+        problems = (
+            empty_reasons(mapping.account or "the account", account_cells, nameless) | accounts.problems
+        )
         is_kept = self._filter.keeps(rows.columns, len(rows.lines))
         operations = self._operations(rows, problems)
         times: dict[str, Any] = {}
@@ -149,6 +154,11 @@ class EventReader:
             for measure in mapping.measures
             for code, indexes in self._metrics(rows, measure, is_out, problems)
         ]
+        if mapping.id is not None:
+            lacks_id = missing_in(rows.columns[mapping.id]) & ~is_out
+            for part in measured:  # a row without usage needs no id
+                for index in part.indexes[lacks_id[part.indexes]].tolist():
+                    problems.setdefault(index, f"{mapping.id} is empty")
         self._sums.leave_out(rows, names, measured, is_out, is_sum, problems, found.left_out)
         self._sums.leave_out_of_accounts(rows, accounts, measured, is_out, problems, found.left_out)
         is_good = ~is_out
@@ -175,11 +185,14 @@ class EventReader:
                 if mapping.id is None:
                     events, known = self._kept_events(events, is_kept)
                     equal += known
-                if not self._has_ids and mapping.id is not None:
-                    is_first, conflicts = self._repeats(events, rows, accounts, properties[keys])
-                    problems.update(dict.fromkeys(conflicts, self.conflict) if self.conflict else {})
-                    repeated += int(np.count_nonzero(~is_first)) - (len(conflicts) if self.conflict else 0)
-                    events = events.chosen(np.flatnonzero(is_first))
+                elif self._repeated is not None:
+                    ids = rows.columns[mapping.id]
+                    is_duplicate, is_conflict = self._repeated.find(events, ids, accounts, properties[keys])
+                    if self.conflict:
+                        problems.update(dict.fromkeys(events.indexes[is_conflict].tolist(), self.conflict))
+                    repeated += int(np.count_nonzero(is_duplicate | (is_conflict & (not self.conflict))))
+                    if is_duplicate.any() or is_conflict.any():
+                        events = events.chosen(np.flatnonzero(~is_duplicate & ~is_conflict))
                 if len(events.indexes):
                     found.events.append(events)
         found.left_out[EMPTY] += int(np.count_nonzero(~has_usage))
@@ -287,8 +300,8 @@ class EventReader:
                     read.missing[kept],
                     {int(np.searchsorted(kept, index)): reason for index, reason in read.problems.items()},
                 )
-        for index in np.flatnonzero(read.missing).tolist():
-            problems.setdefault(int(indexes[index]), f"{column} is empty")
+        for index, reason in empty_reasons(column, rows.columns[column], indexes[read.missing]).items():
+            problems.setdefault(index, reason)
         _add_problems(
             problems, column, {int(indexes[index]): reason for index, reason in read.problems.items()}
         )
@@ -444,27 +457,6 @@ class EventReader:
             return events, int(np.count_nonzero(~are_first(events.made_ids)))
         events = events.chosen(np.flatnonzero(is_kept[events.indexes]))
         return events, int(np.count_nonzero(~self._kept.are_first(events.made_ids)))
-
-    def _repeats(
-        self, events: EventColumns, rows: Rows, accounts: Accounts, properties: Properties
-    ) -> tuple[Bools, list[int]]:
-        """Return which events are the first with their id in the file, and the indexes of conflicts."""
-        assert self._mapping.id is not None, "the events have ids of their own"
-        cells = rows.columns[self._mapping.id].take(pa.array(events.indexes))
-        ids = text_keys([str(one) for one in given_ids(cells)])
-        named = [*self._words_of(events.metric), accounts.words(events.indexes), ids]
-        is_first = are_first(self._ids.next(named))
-        said = [
-            column
-            if isinstance(column, np.ndarray) and column.dtype != object
-            else text_keys([str(one) for one in column])
-            for column in (events.values, events.times)
-            if isinstance(column, np.ndarray | list)
-        ]
-        if events.operations is not None:
-            said.append(events.operations.astype(np.uint64))
-        says_new = are_first(self._whole.next([*named, *said, properties.words(events.indexes)]))
-        return is_first, events.indexes[says_new & ~is_first].tolist()
 
     def _words_of(self, metric: str) -> list[int]:
         if metric not in self._metric_words:

@@ -40,12 +40,17 @@ _HIGH: Final = np.uint64(0xFFFFFFFF00000000)
 
 def text_keys(texts: list[str]) -> Words:
     """Return two words for each text."""
-    encoded = pa.array(texts, pa.string())
-    keys = np.zeros((len(texts), KEY_WORDS), np.uint64)
-    if texts:
-        _, ends, pool = encoded.buffers()
+    return cell_keys(pa.array(texts, pa.string()))
+
+
+def cell_keys(cells: pa.Array) -> Words:
+    """Return two words for each cell of a column of texts. A missing cell is an empty text."""
+    keys = np.zeros((len(cells), KEY_WORDS), np.uint64)
+    if len(cells):
+        texts = cells.fill_null("") if cells.null_count else cells
+        _, ends, pool = (pa.concat_arrays([texts]) if texts.offset else texts).buffers()
         data = np.frombuffer(pool, np.uint8) if pool is not None and pool.size else np.zeros(1, np.uint8)
-        core.digest_texts(data, np.frombuffer(ends, np.int32), len(texts), keys)
+        core.digest_texts(data, np.frombuffer(ends, np.int32), len(cells), keys)
     return keys
 
 
@@ -168,6 +173,11 @@ def ids_of(keys: Words, numbers: npt.NDArray[np.uint32]) -> npt.NDArray[np.uint8
     ids[:, :16] = np.ascontiguousarray(keys).view(np.uint8).reshape(len(keys), 16)
     ids[:, 16:] = numbers.astype("<u4").view(np.uint8).reshape(len(keys), 4)
     return ids
+
+
+def numbers_of(ids: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint32]:
+    """Return the number that each event has among its equals, from 1 on."""
+    return np.ascontiguousarray(ids[:, 16:]).view("<u4")[:, 0]
 
 
 def are_first(ids: npt.NDArray[np.uint8]) -> npt.NDArray[np.bool_]:

@@ -7,6 +7,7 @@ query's filters.
 from __future__ import annotations
 
 import re
+import shlex
 import unicodedata
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -15,7 +16,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from tallymark_files.cells.columns import MISSING_TEXTS, Bools
+from tallymark_files.cells.columns import MISSING_TEXTS, Bools, Ints
 from tallymark_files.mapping import Condition
 from tallymark_protocol.errors import InvalidRequestError
 
@@ -39,6 +40,19 @@ def conditions_of(texts: Sequence[str]) -> tuple[Condition, ...]:
             )
         found.append(Condition(match[1].strip(), match[3].strip(), is_negated=match[2] == "!="))
     return tuple(found)
+
+
+def empty_reasons(column: str, cells: pa.Array, indexes: Ints) -> dict[int, str]:
+    """Return by index why rows are rejected whose cells are empty, or have a sign such as `-`.
+
+    The reason has the condition that excludes such rows.
+    """
+    texts = pc.utf8_trim_whitespace(cells.take(pa.array(indexes)).fill_null("")).dictionary_encode()
+    conditions = (shlex.quote(f"{column}!={text}") for text in texts.dictionary.to_pylist())
+    reasons = [
+        f"{column} is empty: fill it in, or leave such rows out with --where {one}" for one in conditions
+    ]
+    return dict(zip(indexes.tolist(), map(reasons.__getitem__, texts.indices.to_pylist()), strict=True))
 
 
 class RowFilter:

@@ -227,7 +227,7 @@ class Loading {
       };
       const without = look.rejected + look.sealed;
       this.show(preview(look), this.filter(),
-        look.accounts === 0 && look.rejections.some(({ detail }) => detail === `${look.account} is empty`) && this.oneAccount(),
+        look.accounts === 0 && look.rejections.some(({ detail }) => detail.startsWith(`${look.account} is empty`)) && this.oneAccount(),
         look.rejected > 0 && await refusedRows(this.chosen, look, () => this.look()),
         eventsOf(look) > 0 && h("form", { class: "row tools", submit: store },
           isDistinct ? h("p", { class: "warn" }, "Distinct values can't be a load, so this file can't be reverted.")

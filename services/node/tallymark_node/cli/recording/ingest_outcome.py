@@ -155,7 +155,10 @@ def report(
         ("rows", f"{tally.rows:,} in {seconds:.1f} s ({rate:,.0f}/s)"),
         ("stored", f"{tally.stored:,}"),
         ("stored before", f"{tally.duplicates:,}{hint}{differing_note(tally.differing)}"),
-        ("rejected", f"{tally.rejected:,}" + (f", see {rejects.path}" if tally.rejected else "")),
+        (
+            "rejected",
+            f"{tally.rejected:,}" + (f" (exit status 1), see {rejects.path}" if tally.rejected else ""),
+        ),
     ]
     if tally.equal:
         repeats = f"; if {other_id} identifies duplicates, give --id {other_id}" if other_id else ""
