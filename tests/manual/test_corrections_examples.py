@@ -181,8 +181,7 @@ def test_a_failed_job_runs_again(client):
 def test_equal_events_in_one_call(client):
     create(client)
     client.ingest([Event("acme", "calls", 5, id="first"), Event("acme", "calls", 5, id="second")])
-    send(client, 5, id="third")
-    assert [one.id for one in preview(client, repeats=True).examples] == ["second"]
+    assert (preview(client, repeats=True).events, total(client)) == (0, 10)
 
 
 def test_two_corrections_cover_one_event(client):

@@ -69,7 +69,7 @@ class AsyncCorrections:
             id_prefix: only events whose ids start with this text.
             load: only events of the load with this name; "" selects events outside any load.
             repeats: only events with the same account, time, value and properties as an earlier event in the
-                period.
+                period. An event that got its time from the server is never selected.
             value: the new value of each event, as a scaled integer.
             factor: an exact multiplier for each value, such as "1/1000". Values are never rounded.
             properties: new values for some properties; a value of None removes the property.

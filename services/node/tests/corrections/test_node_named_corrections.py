@@ -274,6 +274,39 @@ def test_amendments_of_amendments_are_reverted_in_any_order(client, make, month,
 
 
 @pytest.mark.ci
+def test_events_without_a_time_are_no_repeats(client, make):
+    """The events of one call share their append time, and amended events keep that time."""
+    code, always = make(), (0, 2**62)
+
+    def repeats():
+        return [one.id for one in client.corrections.preview(code, always, repeats=True).examples]
+
+    client.ingest([Event("acme", code, 5, id=name) for name in ("a", "b", None, None)])
+    assert repeats() == []
+    for name in "ab":
+        client.amend("acme", code, id=name, value=7)
+    assert repeats() == []
+    for name in ("doubled", "doubled again"):
+        client.corrections.apply(client.corrections.preview(code, always, factor=2), name)
+        assert repeats() == []
+    time_ns = client.corrections.preview(code, always, id_prefix="a").examples[0].timestamp_ns
+    client.ingest(Event("acme", code, 7 * 2 * 2, time_ns, id="exported and sent again"))
+    assert repeats() == ["exported and sent again"]
+
+
+@pytest.mark.ci
+def test_repeats_among_backfilled_events_are_refused(client, make):
+    """A backfilled event doesn't show whether its original was sent with a time."""
+    code, always = make(), (0, 2**62)
+    client.ingest([Event("acme", code, 5, id=name) for name in "ab"])
+    derived = make(AggType.SUM, ".derived", source=EventSource(metric=code))
+    client.backfill(derived)
+    with pytest.raises(InvalidRequestError, match="repeats in the source metric"):
+        client.corrections.preview(derived, always, repeats=True)
+    assert client.corrections.preview(derived, always, repeats=True, load="").events == 0
+
+
+@pytest.mark.ci
 def test_loads_are_corrected_and_replace_a_window(client, make, month):
     code, at = make(), month.start_ns
     client.ingest([Event("acme", code, 1, at)])

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Container, Hashable, Iterable, Sequence
 
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.loads import BACKFILL_PREFIX
 from tallymark_protocol.definitions.voids import AMENDS, offset_in_id
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_protocol.messages import EventChoice, EventRecord
@@ -54,6 +55,7 @@ class EventSelector:
         self._has_values = metrics.aggregation(metrics.slots[0]).has_values
         # Offsets of the events whose id has the choice's prefix, and of the replacements of such events.
         self._with_prefix: set[int] = set()
+        self._server_times: set[int] = set()  # the times that the server gave to events without a time
         self._chosen: list[SlotEvent] = []
 
     @property
@@ -67,15 +69,22 @@ class EventSelector:
         return event.account_id, event.event_time_ns, value, event.operation, *event.properties.items()
 
     def add(self, slot: int, events: Iterable[EventRecord]) -> None:
-        """Examine more events. Raises InvalidRequestError if too many are selected."""
+        """Examine more events. Raises InvalidRequestError for too many events, or a backfilled repeat."""
         for event in events:
             if self._choice.id_prefix:
                 self._track_id_prefix(event)
+            if self._choice.repeats and event.event_time_ns == event.append_time_ns:
+                self._server_times.add(event.event_time_ns)
             item = SlotEvent(slot, event)
             if event.offset in self._removed or self._metrics.owner_slot(item) < 0:
                 continue
             found = self._find_repeat(item) if self._choice.repeats else item
             if found is not None and self._matches_choice(found):
+                if self._choice.repeats and self._metrics.load_name(found.slot).startswith(BACKFILL_PREFIX):
+                    raise InvalidRequestError(
+                        "equal backfilled events may be different usage that was sent without a time: look "
+                        "for repeats in the source metric, whose correction changes this metric too"
+                    )
                 self._chosen.append(found)
         check_event_count(len(self._chosen))
         check_event_count(len(self.firsts) // 2)
@@ -87,15 +96,24 @@ class EventSelector:
             self._with_prefix.add(event.offset)
 
     def _find_repeat(self, item: SlotEvent) -> SlotEvent | None:
-        """If a known event has the same content as this event, return the later of the two; else None."""
+        """If a known event has the same content as this event, return the later of the two; else None.
+
+        An event with a time from the server is no repeat: all events of one record share that time.
+        """
         if item.event.offset in self._excluded:
             return None
         content = self.content(item.event)
         first = self.firsts.setdefault(content, item)
-        if first.event.offset <= item.event.offset:
-            return None if first is item else item
-        self.firsts[content] = item
-        return first
+        if first is item:
+            return None
+        self.firsts[content], later = sorted((first, item), key=lambda one: one.event.offset)
+        return None if self._has_server_time(later.event) else later
+
+    def _has_server_time(self, event: EventRecord) -> bool:
+        """Return whether an event was sent without a time, or replaces such an event and keeps its time."""
+        return event.event_time_ns in self._server_times and (
+            event.event_time_ns == event.append_time_ns or id_text(event).startswith(AMENDS)
+        )
 
     def _matches_choice(self, item: SlotEvent) -> bool:
         has_prefix = not self._choice.id_prefix or item.event.offset in self._with_prefix
