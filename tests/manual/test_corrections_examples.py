@@ -235,11 +235,17 @@ def test_a_correction_of_a_sealed_month(client):
     assert (total(client), adjustments(client)) == (900, [-810, 810])
 
 
-def test_an_amended_value_outlives_a_revert(client):
+@pytest.mark.parametrize("is_sealed", [False, True])
+def test_the_newer_amendment_holds(client, is_sealed):
     create(client, grace_seconds=0)
     send(client, 900)
     correct(client, "first", value=90)
-    client.advance_clock(to=at("04-10"))
+    if is_sealed:
+        client.advance_clock(to=at("04-10"))
     correct(client, "second", value=50)
-    client.corrections.revert("calls", "first")
-    assert (total(client), total(client) + sum(adjustments(client))) == (90, 50)
+    for name, billed in (("first", 50), ("second", 900)):
+        client.corrections.revert("calls", name)
+        assert (total(client), total(client) + sum(adjustments(client))) == (
+            90 if is_sealed else billed,
+            billed,
+        )
