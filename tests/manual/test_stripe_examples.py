@@ -299,6 +299,22 @@ async def test_three_packs_by_bank_debit(site):
     assert (f"{grant.expires_at:%m-%d}", grant.paid, grant.label) == ("04-14", True, "top_up")
 
 
+async def test_a_payment_takes_37_days(site):
+    checkout = await buy(site, amount=1_000, is_delayed=True)
+    await go(site, "04-16 14:00")
+    assert (seconds("04-16 14:00") - seconds("03-10 14:00")) // 86_400 == 37
+    site.stripe.pay(checkout)
+    assert (await credits_left(site), await site.compare()) == (0, ["late_payment"])
+    await site.start()
+    async with site.http.get("/v1/stripe") as response:
+        (listed,) = (await response.json())["mismatches"]
+    name = listed["detail"].rpartition("(")[2].removesuffix(")")
+    assert listed["stripe_id"] == checkout["id"]
+    await site.client.grant("acme", "credits", 1_000, id=name, paid=True)
+    site.stripe.refund(checkout, 20)
+    assert await credits_left(site) == 800
+
+
 async def test_a_pack_is_refunded_in_two_steps(site):
     checkout = await buy(site, amount=1_000, used=100)
     site.stripe.refund(checkout, 20)

@@ -1,4 +1,4 @@
-"""Keeps the mismatches that no later comparison would find: changes that took effect late."""
+"""Keeps the mismatches that no later comparison would find: late changes and late payments."""
 
 from __future__ import annotations
 

@@ -118,7 +118,7 @@ class Owner:
             check,
             keeps_past_due=config.keeps_past_due,
         )
-        self._packs = Packs(client, reader, directory, links, coordinator, clock.now_ns, check)
+        self._packs = Packs(client, reader, directory, links, notices, coordinator, clock.now_ns, check)
         self._disputes = Disputes(client, reader, directory, self._packs, coordinator, now_s, check)
         self._is_open = False
         self._following = asyncio.Lock()  # held from a read of events to their effect

@@ -13,10 +13,19 @@ import msgspec
 from tallymark import AlreadyExistsError, AsyncClient, InvalidRequestError
 from tallymark_api import limits
 from tallymark_api.stripe.directory import Directory
+from tallymark_api.stripe.notices import Notices
 from tallymark_api.stripe.objects import Checkout, LineItem
 from tallymark_api.stripe.pack_grants import find_grants, grant_id
 from tallymark_api.stripe.payers import Links
-from tallymark_api.stripe.records import DAY_S, Credit, Mismatch, PackGrant, Purchase, purchases_prefix
+from tallymark_api.stripe.records import (
+    DAY_S,
+    Credit,
+    Mismatch,
+    MismatchError,
+    PackGrant,
+    Purchase,
+    purchases_prefix,
+)
 from tallymark_api.stripe.terms import plan_of, unknown_price
 from tallymark_protocol.definitions.display_names import fit_for_display
 from tallymark_protocol.periods.instants import SECOND_NS
@@ -37,6 +46,7 @@ class Packs:
         reader: StripeReader,
         directory: Directory,
         links: Links,
+        notices: Notices,
         coordinator: Coordinator,
         now_ns: Callable[[], int],
         check_owner: Callable[[], None],
@@ -45,6 +55,7 @@ class Packs:
         self._reader = reader
         self._directory = directory
         self._links = links
+        self._notices = notices
         self._coordinator = coordinator
         self._now_ns = now_ns
         self._check_owner = check_owner
@@ -64,6 +75,8 @@ class Packs:
         key, purchase = _key_of(checkout), await self._purchase(checkout)
         credits_, mismatches = self._credits_of(items)
         is_recent = self._now_ns() // SECOND_NS - checkout.created < limits.STRIPE_CHECKOUT_DAYS * DAY_S
+        if purchase is None and may_grant and not is_recent and not checkout.is_refunded:
+            await self._list_late(checkout, items)
         may_grant = may_grant and is_recent
         if purchase is None and credits_ and may_grant:
             if is_listed:
@@ -112,6 +125,26 @@ class Packs:
         """Change a grant's amount. Used credits stay covered. Raises TallymarkError."""
         self._check_owner()
         await self._client.change_grant(grant.account_id, grant.feature, grant.id, amount=amount)
+
+    async def _list_late(self, checkout: Checkout, items: list[LineItem]) -> None:
+        """List a paid checkout that is too old to be granted, unless its grants are found.
+
+        Its `Purchase` may have been deleted, and its grants may be in an account that nothing leads to any
+        more. A grant could therefore be the second one.
+        """
+        if await self.grants_of(checkout):
+            return
+        try:
+            account: int | None = await self._links.buyer(checkout)
+        except MismatchError as error:
+            account = error.mismatch.account_id
+        ids = ", ".join(grant_id(checkout.id, one.price.id) for one in items if one.price)
+        text = (
+            f"the checkout is paid, but it is over {limits.STRIPE_CHECKOUT_DAYS} days old, so the server "
+            "doesn't grant its packs: unless the buyer has got the credits, grant them by hand as paid "
+            f"credits, with the id by which a refund finds them ({ids})"
+        )
+        await self._notices.add(Mismatch("late_payment", text, checkout.id, account))
 
     async def _purchase(self, checkout: Checkout) -> Purchase | None:
         stored = await self._coordinator.get(_key_of(checkout))

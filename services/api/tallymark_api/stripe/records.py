@@ -52,6 +52,7 @@ Cause = Literal[
     "paused_collection",
     "dispute",
     "late_change",
+    "late_payment",
     "no_events",
 ]
 

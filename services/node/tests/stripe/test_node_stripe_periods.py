@@ -382,6 +382,18 @@ async def test_a_key_that_may_not_read_events_goes_by_the_subscriptions_own_date
     assert await site.listed() == []
 
 
+async def test_a_repeated_event_of_an_old_checkout_is_no_late_payment(site):
+    bought = site.stripe.buy(None, {"price_pack": 1}, reference="acme", is_delayed=True)
+    await site.move("03-30")
+    site.stripe.pay(bought)
+    events = list(site.stripe.events)
+    await site.deliver()
+    await site.move("04-20")
+    await site.compare()
+    site.stripe.events += events
+    assert (await site.deliver(), await site.left()) == ([], 130)
+
+
 async def test_a_change_whose_event_is_gone_is_listed(site):
     made = await site.subscribe({"team": 1})
     await site.start(follows=False)
