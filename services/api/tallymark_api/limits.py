@@ -76,6 +76,7 @@ STRIPE_REQUEST_SECONDS: Final = 30.0  # for Stripe to respond
 STRIPE_LISTED_MAX: Final = 500_000  # subscriptions, recent checkouts or recent refunds of a comparison
 STRIPE_CHECKOUT_DAYS: Final = 35  # for which a checkout can be granted, and a lost refund is found
 STRIPE_EVENT_DAYS: Final = 30  # for which Stripe lists an event
+STRIPE_WAITING_EVENTS_MAX: Final = 2_000  # that the cursor names; further ones hold the cursor back
 STRIPE_POLL_SECONDS: Final = 14 * 60  # between two reads of Stripe's events: at most 3,189 reads a month
 STRIPE_COMPARISON_READS: Final = 600  # a month, for the comparisons whose interval isn't set
 STRIPE_NOTICE_DAYS: Final = 7  # for which a late change or payment, or a lost dispute, is listed

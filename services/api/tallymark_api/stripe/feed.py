@@ -1,14 +1,15 @@
 """Reads Stripe's list of events, and keeps the subjects and the changes that wait for their effect.
 
 One read covers all customers, so the list makes up for lost webhooks, and gives each change its time. Only
-the cursor is stored. After a crash or a restore, the events since the cursor are followed again, which
-repeats the same dated calls.
+the cursor is stored, with the ids of the earlier events that still wait. After a crash or a restore, those
+events and the events since the cursor are followed again, which repeats the same dated calls.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from itertools import dropwhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -62,6 +63,7 @@ class Feed:
         self._tried_s = 0  # the same, including reads that Stripe forbade
         self._news_s = 0  # when a read last found a new event
         self._seen: dict[str, int] = {}  # the times of the events since `_since_s`, by id
+        self._unread: dict[str, int] = {}  # `Cursor.waiting`, until the first read
         self._changes: dict[str, list[Change]] = {}  # by customer, in order
         self._unfollowed: set[str] = set()  # the events of some of these changes
         # By subscription: its customer, and the event's time.
@@ -75,6 +77,7 @@ class Feed:
         done = await self._coordinator.txn([absent(CURSOR)], [first, Get(CURSOR)], [Get(CURSOR)])
         self._stored = decode_value(Cursor, done.results[-1][0])
         self._since_s, self._read_s = self._stored.since_s, self._stored.read_s
+        self._unread = self._stored.waiting
         self.upgraded_s, self.has_gap = self._stored.upgraded_s, done.succeeded
 
     def wait_s(self) -> int:
@@ -85,13 +88,15 @@ class Feed:
         """Read the new events."""
         async with self._reading:
             began_s = self._now_s()
-            events = await self._reader.events(EVENT_TYPES, self._since_s, self._news_of)
+            from_s = min([self._since_s, *(time_s - _OVERLAP_S for time_s in self._unread.values())])
+            events = await self._reader.events(EVENT_TYPES, from_s, self._news_of)
+            unread, self._unread = self._unread, {}
             self._tried_s, self.is_forbidden = began_s, events is None
             if events is None:
                 # The changes of this time get other dates, which the events must not contradict later.
                 self._since_s, self.has_gap = max(self._since_s, began_s), True
                 return
-            self.has_gap |= began_s - self._read_s >= _KEPT_S
+            self.has_gap |= began_s - min([self._read_s, *unread.values()]) >= _KEPT_S
             self._read_s = began_s
             for event in events:
                 if event.id not in self._seen:
@@ -103,6 +108,8 @@ class Feed:
                 self._seen = {one: time_s for one, time_s in self._seen.items() if time_s >= self._since_s}
 
     def _news_of(self, event: Event) -> _News:
+        if event.created < self._since_s:  # the owner's first comparison finds the customers that still wait
+            return _News(event.id, event.created, [], change_of(event) if event.id in self._unread else None)
         if event.id in self._seen or is_plain_renewal(event, self.upgraded_s):
             return _News(event.id, event.created, [])
         change = change_of(event)
@@ -148,7 +155,22 @@ class Feed:
             if not changes:
                 del self._changes[customer]
         self._unreadable = {name: one for name, one in self._unreadable.items() if one[1] >= since_s}
-        if since_s != self._stored.since_s or self._read_s - self._stored.read_s >= DAY_S:
-            cursor = Cursor(since_s, self._read_s, self.upgraded_s)
+        cursor, stored = self._cursor(), self._stored
+        has_moved = (cursor.since_s, cursor.waiting) != (stored.since_s, stored.waiting)
+        if has_moved or cursor.read_s - stored.read_s >= DAY_S:
             await self._coordinator.put(CURSOR, msgspec.msgpack.encode(cursor))
             self._stored = cursor
+
+    def _cursor(self) -> Cursor:
+        """Return the present cursor. A customer's changes are repeated from the first one that waits."""
+        waiting = sorted(
+            (change.time_s, change.event)
+            for customer in self._changes
+            for change in dropwhile(lambda one: not self.is_unfollowed(one), self.changes_of(customer))
+        )
+        named, others = (
+            waiting[: limits.STRIPE_WAITING_EVENTS_MAX],
+            waiting[limits.STRIPE_WAITING_EVENTS_MAX :],
+        )
+        since_s = min([self._since_s, *(time_s - _OVERLAP_S for time_s, _ in others)])
+        return Cursor(since_s, self._read_s, self.upgraded_s, {event: time_s for time_s, event in named})

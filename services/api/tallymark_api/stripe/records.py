@@ -100,11 +100,13 @@ class Progress(msgspec.Struct, frozen=True):
 class Cursor(msgspec.Struct, frozen=True):
     """How far Stripe's events are followed."""
 
-    since_s: int  # all earlier events have had their effect
+    since_s: int  # all earlier events have had their effect, except for `waiting`
     read_s: int  # when events were last read, to within a day
     # When this release took over from one that set no anchors; 0 if it never did. A subscription gets its
     # anchor with the first period that begins at that time or later.
     upgraded_s: int
+    # The events whose changes wait for an account or for a price's plan: the time of each change, by id.
+    waiting: dict[str, int] = {}
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True):

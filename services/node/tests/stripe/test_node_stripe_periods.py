@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from tallymark import AggType, Allowance, Draw, Event, Feature, MetricSchema, Plan
+from tallymark_api import limits
 from tallymark_api.stripe import records
 
 from .stripe_site import PLANS, at, instant, running
@@ -360,6 +361,41 @@ async def test_a_price_that_gets_its_plan_later_holds_from_stripes_time(site):
     await site.client.plans.update(msgspec.structs.replace(PLANS[2], stripe_prices=["price_new"]))
     await site.move("03-14 09:15")
     assert (await site.listed(), (await site.lines())[1:]) == ([], [("large", 1, "03-12 09:00")])
+
+
+@pytest.mark.parametrize("named_max", [2_000, 0])
+async def test_changes_that_wait_keep_their_times_across_restarts(site, monkeypatch, named_max):
+    monkeypatch.setattr(limits, "STRIPE_WAITING_EVENTS_MAX", named_max)
+    made, unmapped = await site.subscribe({"price_small": 1}), await site.subscribe({"team": 1}, None)
+    await site.move("03-12 09:00")
+    site.stripe.update(made, {"price_new": 1})
+    site.stripe.update(unmapped, {"team": 2})
+    await site.deliver()
+    for time in ("03-13 09:00", "03-13 18:00"):
+        await site.move(time)
+        await site.start()
+        assert await site.listed() == ["no_account", "unknown_price"]
+    await site.move("03-14 09:00")
+    await site.client.plans.update(msgspec.structs.replace(PLANS[2], stripe_prices=["price_new"]))
+    await site.client.senders.set_customers({"globex": unmapped["customer"]})
+    await site.move("03-14 09:15")
+    assert (await site.listed(), (await site.lines())[1:]) == ([], [("large", 1, "03-12 09:00")])
+    assert await site.lines("globex") == [("team", 1, "03-10 14:00"), ("team", 2, "03-12 09:00")]
+    await site.move("03-14 09:30")
+    stored = await site.coordinator.get(records.CURSOR)
+    assert msgspec.msgpack.decode(stored.value, type=records.Cursor).waiting == {}
+
+
+async def test_a_change_that_waits_makes_a_restart_fetch_no_customer(site):
+    await site.subscribe({"price_new": 1}, "waits")
+    await site.move("03-11")
+    await site.subscribe({"team": 1})
+    await site.move("03-13")
+    await site.start(follows=False)
+    site.stand_in.api.read_counts.clear()
+    await site.start()
+    assert await site.listed() == ["unknown_price"]
+    assert site.stand_in.api.read_counts["/v1/subscriptions"] == 1  # the comparison's list
 
 
 async def test_a_key_that_may_not_read_events_goes_by_the_subscriptions_own_dates(site):
