@@ -200,6 +200,19 @@ async def test_a_reset_of_the_billing_cycle(site):
     assert (await site.left(), await resets(site)) == (1_000, "04-20 09:00")
 
 
+async def test_a_second_subscription_for_one_day(site):
+    older = await site.subscribe(SMALL)
+    assert older["created"] == seconds("03-10 14:00")
+    await site.use(900)
+    await go(site, "03-12")
+    newer = await site.subscribe(LARGE, customer=older["customer"])
+    await site.use(50)
+    await go(site, "03-13")
+    site.stripe.cancel(newer)
+    assert await site.deliver() == ["refilled"]
+    assert (await has(site), await resets(site)) == (("small", 950), "04-10 14:00")
+
+
 async def test_a_pause_ends_in_the_middle_of_a_period(site):
     pro, small = await site.subscribe(PRO), await site.subscribe(SMALL, "globex")
     await go(site, "03-20")

@@ -196,6 +196,8 @@ class Customers:
         async def apply(steps: list[Step]) -> Ours:
             for step in steps:
                 await replacements.apply(step)
+                if step.is_refill:
+                    await self._notices.add(_refilled(account, step, payers[0]))
             return await self._ours(account) if steps else ours
 
         def allowed(steps: list[Step]) -> list[Step]:
@@ -412,6 +414,15 @@ def _has_unknown_price(mismatches: list[Mismatch]) -> bool:
 def _unexplained(steps: list[Step]) -> list[Step]:
     """Return the remaining steps that an event should have caused. A scheduled step has its own time."""
     return [one for one in steps if one.action not in {*_AHEAD, "end_contract", "anchor"}]
+
+
+def _refilled(account: int, step: Step, customer: str) -> Mismatch:
+    text = (
+        f"the plan {step.terms.plan!r} has returned on {rfc3339((step.time_s or 0) * SECOND_NS)}, and its "
+        "period's usage from before the newer subscription no longer counts against its allowance: check "
+        "the period's bills, and invoice any excess by hand"
+    )
+    return Mismatch("refilled", text, customer, account)
 
 
 def _never_subscribed(account: int, ours: Ours) -> list[Mismatch]:

@@ -1,4 +1,4 @@
-"""Keeps the mismatches that no later comparison would find: late changes and late payments."""
+"""Keeps the mismatches that no later comparison would find: late changes, late payments and refills."""
 
 from __future__ import annotations
 

@@ -53,6 +53,7 @@ Cause = Literal[
     "dispute",
     "late_change",
     "late_payment",
+    "refilled",
     "no_events",
 ]
 

@@ -48,6 +48,7 @@ class Step(NamedTuple):
     terms: Terms
     time_s: int | None  # None: now
     replaced: Replaced | None = None  # the subscription that returns with this call
+    is_refill: bool = False  # whether the plan returns without the earlier usage of its period
 
     @property
     def first_month(self) -> Literal["whole", "prorated"] | None:
@@ -84,7 +85,7 @@ def replayed(
             states[change.after.id] = change.after
         target = target_at(time_s)
         for group, wanted in target.terms.items():
-            had = held.get(group)
+            had, count = held.get(group), len(steps)
             if _restarts(had, wanted, time_s) if had else _begins(wanted, change):
                 steps += _restated(wanted, time_s, rules, "restart")
             elif had and (
@@ -95,6 +96,8 @@ def replayed(
                 steps.append(Step("subscribe", wanted._replace(is_prorated=True), time_s))
             else:
                 steps += _steps_between(had and _as_followed(had, time_s, rules), wanted, time_s, rules)
+            if had and steps[count:] and _returns_refilled(had, wanted, time_s):
+                steps[count] = steps[count]._replace(is_refill=True)
         left = {group: had for group, had in held.items() if group not in target.terms}
         steps += [Step("cancel", had, time_s) for had in left.values() if not target.keeps(had.plan)]
         held = {group: had for group, had in left.items() if target.keeps(had.plan)} | target.terms
@@ -175,6 +178,19 @@ def _restarts(had: Terms, wanted: Terms, time_s: int) -> bool:
     start_s = wanted.item.current_period_start
     is_inside = had.item.current_period_start <= start_s < had.item.current_period_end
     return is_inside and time_s - start_s <= DAY_S
+
+
+def _returns_refilled(had: Terms, wanted: Terms, time_s: int) -> bool:
+    """Return whether a subscription returns in a period that a newer subscription has cut short.
+
+    The newer subscription has restarted the allowance, and no call brings back the usage before a restart.
+    """
+    if not had.subscription or not wanted.subscription or not wanted.item or wanted.is_paused:
+        return False
+    if had.subscription.id == wanted.subscription.id or not had.cycle or had.cycle.is_like(wanted.cycle):
+        return False
+    start_s, end_s = wanted.item.current_period_start, wanted.item.current_period_end
+    return wanted.cycle is not None and start_s < had.subscription.created <= time_s < end_s
 
 
 def _moves(had: Terms, wanted: Terms, rules: Rules) -> bool:
