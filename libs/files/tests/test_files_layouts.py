@@ -379,3 +379,17 @@ def test_names_that_differ_only_in_case_stay_and_get_a_warning():
     assert "the form of their letters" in name_warnings(["ab", "\uff41\uff42"])[0]
     warnings = name_warnings(["Öz", "öz", "ÖZ", *"abcdABCD"])
     assert (len(warnings), warnings[-1]) == (4, "further names that accounts have in different case: 2")
+
+
+@pytest.mark.parametrize(
+    ("names", "doubted"),
+    [
+        (["# acme"], ["# acme"]),
+        (["acme", "#acme", "None", "//b"], ["#acme", "//b", "None"]),
+        (["#sales", "#support", "acme", "Nonesuch"], ["#sales", "#support"]),
+        (["#sales", "#support", "acme"], []),
+    ],
+)
+def test_a_comment_or_a_missing_value_as_an_account_gets_a_warning(names, doubted):
+    """Unless most accounts begin with the sign."""
+    assert [warning.split("'")[1] for warning in name_warnings(names)] == doubted

@@ -45,6 +45,16 @@ def test_a_log_whose_fields_move_gets_no_delimiter_as_an_answer():
         table_of(log_of(DAY + " GET {} {} 200\n", [("kiwi", 5), ("Big Co", 6)]))
 
 
+@pytest.mark.parametrize(("name", "warnings"), [("Big Co", 1), ('"Big Co"', 0)])
+def test_a_log_whose_fields_move_gets_a_warning_with_the_delimiter(name, warnings):
+    """The caller may have given the delimiter without having seen the refusal."""
+    table = table_of(log_of(DAY + " GET {} {} 200\n", [(name, 6), ("kiwi", 5)]), delimiter=" ")
+    cells_of(table)
+    assert [text[:45] for text in table.warnings()] == [
+        "line 2 has 5 fields, and other lines have 6. "
+    ] * warnings
+
+
 @pytest.mark.parametrize(
     "text",
     [
@@ -107,6 +117,7 @@ FIRST = (
     f",,0,2026-10-01T00:00:00Z,{DAY}T00:00:00Z,500,calls,kiwi\r\n"
     f",,1,2026-10-01T00:00:00Z,{DAY}T00:00:00Z,70,calls,lime\r\n\r\n"
 )
+FIELDS = ((500, "calls", "kiwi"), (70, "calls", "lime"), (3, "bytes", "kiwi"))
 SECOND = (
     "#datatype,string,long,long,string,string,dateTime:RFC3339,long\r\n"
     "#default,_result,,,kiwi,,,\r\n"
@@ -136,9 +147,17 @@ def test_a_whole_row_of_influx_has_the_columns_of_all_tables():
     assert (row["customer"], row["_value"], row["_start"]) == ("kiwi", "3", "")
 
 
-def test_two_fields_of_influx_arent_added_up_unasked():
+@pytest.mark.parametrize(
+    "text",
+    [
+        FIRST + SECOND.replace("calls", "bytes"),
+        ",result,table,_time,_value,_field,customer\n" + log_of(f",_result,0,{DAY},{{}},{{}},{{}}\n", FIELDS),
+        "_time,_value,_field,customer\n" + log_of(f"{DAY},{{}},{{}},{{}}\n", FIELDS),
+    ],
+    ids=["annotated", "without annotations", "chosen columns"],
+)
+def test_two_fields_of_influx_arent_added_up_unasked(text):
     """Calls and bytes share the column `_value`."""
-    text = FIRST + SECOND.replace("calls", "bytes")
     assert question_of(text) == ("where", ["_field=bytes", "_field=calls", "_field=*"])
     assert totals_of(text, where=("_field=calls",)) == ({"kiwi": 500, "lime": 70}, {})
 

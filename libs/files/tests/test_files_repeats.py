@@ -52,6 +52,23 @@ def test_the_lines_of_one_response_count_once():
     assert totals_of(TRANSCRIPT, id="uuid", where=("message.id=*",), **OF_KIWI) == ({"kiwi": 267}, {})
 
 
+@pytest.mark.parametrize("others", [[], [part(8, "m3", 9), part(9, "m3", 9)]], ids=["alone", "with repeats"])
+def test_usage_that_grows_under_one_response_isnt_added_up_unasked(others):
+    """The first row of a streamed response has only its first tokens, so `--id` would count too few."""
+    rows = [part(1, "m1", 8), part(2, "m2", 2), part(3, "m1", 300, "end"), part(4, "m2", 50, "end")]
+    text = lines_of(*rows, *others)
+    with pytest.raises(UnclearError, match=r"grows from row to row with the same message\.id, such as 'm1'"):
+        totals_of(text, **OF_KIWI)
+    assert totals_of(text, where=("message.stop=end",), **OF_KIWI) == ({"kiwi": 350}, {})
+    assert totals_of(text, where=("message.id=*",), **OF_KIWI) == ({"kiwi": 360 + 9 * len(others)}, {})
+
+
+def test_values_that_rise_and_fall_under_one_response_are_added_up():
+    """They aren't the counts so far."""
+    text = lines_of(part(1, "m1", 8), part(2, "m1", 300), part(3, "m2", 50), part(4, "m2", 2))
+    assert totals_of(text, **OF_KIWI) == ({"kiwi": 360}, {})
+
+
 def test_a_kind_of_user_is_no_account():
     """Unless the caller says so."""
     assert question_of(TRANSCRIPT, value="message.usage.tokens") == ("account", [])

@@ -234,6 +234,19 @@ class CsvTable(Table):
         self._has_options = bool(added) and dialect.names[-1] == OPTIONS_COLUMN
         self.header = [dialect.names[n] for n in self._own]
         self.names = [self._columns[n] for n in self._own]
+        self._short_line: tuple[int, int] | None = None  # the first padded line of a log, and its fields
+
+    def warnings(self) -> list[str]:
+        """As `Table`."""
+        if self._short_line is None:
+            return []
+        line, count = self._short_line
+        warning = (
+            f"line {line} has {count} fields, and other lines have {len(self._columns)}. Columns are counted "
+            "from the left. If a field may be missing or contain a space, the wrong fields are read: save "
+            "the log as CSV"
+        )
+        return [warning]
 
     def rows(self, wanted: Collection[str]) -> Iterator[Rows]:
         """As `Table`."""
@@ -364,6 +377,8 @@ class CsvTable(Table):
                 fields = [*map(unguarded, fields)]
             if self._has_options and len(fields) == width - 1:
                 fields.append("")  # a row that had too many or too few fields has no options
+            if len(fields) < width and dialect.delimiter == " " and not any(dialect.names):
+                self._short_line = self._short_line or (line, len(fields))
             if len(fields) != width:
                 fields = self._with_its_ends(fields)
             if len(fields) != width:

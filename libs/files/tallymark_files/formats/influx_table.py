@@ -34,7 +34,6 @@ _HEADING = re.compile(
     rb'|(?:"")?[,;\t]"?result"?[,;\t]"?table"?[,;\t].*\n?)',
     re.MULTILINE,
 )
-_SERIES: Final = ("_field", "_measurement", "result")  # say what `_value` measures
 _ERROR: Final = ["error", "reference"]  # the columns of the table with which a failed query ends
 
 
@@ -58,7 +57,6 @@ class _Part:
         names = [name.strip() for name in names]
         self.table = CsvTable(opener, b"", Dialect(delimiter, names, 0, 1, is_spaced=False))
         self.is_error = [name for name in names if name] == _ERROR
-        self.is_annotated = bool(annotations)
         self.defaults: dict[str, str] = {}  # by column what an empty cell stands for
         for first, *others in annotations:
             kind, _, own = first.partition(" ")
@@ -128,8 +126,6 @@ class InfluxTable(Table):
         parts = [_Part(heading, opener, delimiter) for heading in headings]
         self.names = [*dict.fromkeys(name for part in parts for name in part.table.names)]
         self.header = self.names
-        if any(part.is_annotated for part in parts):
-            self.series = {"_value": [name for name in _SERIES if name in self.names]}
 
     def rows(self, wanted: Collection[str]) -> Iterator[Rows]:
         """As `Table`."""

@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from types import MappingProxyType
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Final, Literal, NamedTuple
 
 import pyarrow as pa
@@ -51,8 +50,6 @@ class Table(ABC):
     # The column with lists whose entries are rows, if one of the entries' columns is wanted; "" if none.
     list_name = ""
     other_list = ""  # the name of another such list; "" if there is none
-    # By column of values, the columns that say what each row's value measures, if the kind of file says it.
-    series: Mapping[str, Sequence[str]] = MappingProxyType({})
     zone: str | None = None  # of times without one, if the kind of file says it
     doubt: UnclearError | None = None  # why the texts may be read wrongly, if there is a doubt
 
@@ -70,6 +67,10 @@ class Table(ABC):
 
     def late_names(self) -> list[str]:
         """Return the names of columns that the first rows lack."""
+        return []
+
+    def warnings(self) -> list[str]:
+        """Return warnings about the layout of the rows that were read so far."""
         return []
 
     def has_points(self, name: str) -> bool:  # noqa: ARG002

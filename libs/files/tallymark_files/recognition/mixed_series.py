@@ -12,6 +12,8 @@ from tallymark_files.mapping import Mapping
 from tallymark_files.rows.row_filter import RowFilter
 
 _CHOICES_MAX: Final = 12
+_VALUE: Final = "_value"
+_SERIES: Final = ("_field", "_measurement", "result")  # the columns that say what `_value` measures
 
 
 def check_series(table: Table, mapping: Mapping, *, can_search: bool) -> None:
@@ -21,9 +23,8 @@ def check_series(table: Table, mapping: Mapping, *, can_search: bool) -> None:
         UnclearError: the rows that the filter keeps measure several things.
     """
     settled = {mapping.account, mapping.metric, *(one.column for one in mapping.where if not one.is_negated)}
-    value = mapping.measures[0].value or ""
-    found: dict[str, set[str]] = {name: set() for name in table.series.get(value, ()) if name not in settled}
-    if not found:
+    found: dict[str, set[str]] = {name: set() for name in _SERIES if name in {*table.names} - settled}
+    if not found or mapping.measures[0].value != _VALUE:
         return
     columns = {*found, *(one.column for one in mapping.where)}
     row_filter = RowFilter(mapping.where)
@@ -34,7 +35,7 @@ def check_series(table: Table, mapping: Mapping, *, can_search: bool) -> None:
             if len(texts) > 1:
                 choices = [(f"{name}={text}", f"only {text:.60} counts") for text in sorted(texts)]
                 raise UnclearError(
-                    f"{value} has the values of more than one {name}, which would be added up: say which "
+                    f"{_VALUE} has the values of more than one {name}, which would be added up: say which "
                     "rows count (--where), and give each kind its own metric (--metric)",
                     "where",
                     [*choices[:_CHOICES_MAX], (f"{name}=*", "every row counts, for one metric")],

@@ -118,8 +118,8 @@ class EventReader:
                 one.close()
 
     def finish(self) -> list[str]:
-        """Return warnings about options, after the last row. Raises as `RowFilter.finish`."""
-        warnings = [*self._filter.finish(), *self._forms.warnings()]
+        """Return warnings about options and the layout, after the last row. Raises as `RowFilter.finish`."""
+        warnings = [*self._filter.finish(), *self._forms.warnings(), *self._table.warnings()]
         warnings += estimate_warnings(self._table, self._mapping)
         if self._kept is not None and self._kept.shifted:
             warnings.append(

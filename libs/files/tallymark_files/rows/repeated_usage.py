@@ -15,13 +15,15 @@ import pyarrow.compute as pc
 
 from tallymark_files.cells.columns import Bools, UnclearError, missing_in
 from tallymark_files.formats.tables import Rows
-from tallymark_files.mapping import Mapping
+from tallymark_files.mapping import Mapping, plain
 from tallymark_files.rows.event_ids import EventIds, Words, are_first, cell_keys, numbers_of
 from tallymark_files.rows.row_filter import RowFilter
 
 FEW_ONE_OF: Final = 10  # rows: fewer than one of so many rows are an exception
 VALUES_KEPT: Final = 3  # different values of repeats
 ONE: Final = "1"  # a value that rows share without being repeats
+# The ends of the names of ids under which a streamed response reports its usage so far.
+_STREAMED: Final = ("messageid", "responseid", "completionid")
 
 
 class Repeats:
@@ -36,21 +38,30 @@ class Repeats:
         repeats: the rows with an earlier row's id and value. Copies of a whole row aren't among them.
         moved: the repeats that have a new time. A repeat of the value 1 needs the same properties, too.
         times: the different times of the rows.
+        rises: the rows of a streamed response with another time and a higher value than its previous row.
+        falls: the rows of a streamed response with a lower value than its previous row.
         values: the first `VALUES_KEPT` different values of the repeats.
         example: the id of the first repeat.
+        rising_example: the id of the first rise.
     """
 
     def __init__(self, column: str) -> None:
         self.column = column
         self.rows = self.ids = self.shared = self.differing = self.repeats = self.moved = self.times = 0
+        self.rises = self.falls = 0
         self.values: set[str] = set()
-        self.example = ""
+        self.example = self.rising_example = ""
         self._ids, self._valued, self._timed, self._ones = (EventIds() for _ in range(4))
+
+    @property
+    def is_growing(self) -> bool:
+        """Whether each row seems to include the usage of the earlier rows with its id."""
+        return not self.falls and 2 * self.rises > self.differing
 
     @property
     def is_one_event(self) -> bool:
         """Whether rows seem to repeat one event, given that the column's name is that of an event's id."""
-        if FEW_ONE_OF * self.moved > self.differing:
+        if self.is_growing or FEW_ONE_OF * self.moved > self.differing:
             return True
         # Rows with one id and one time may be the items of a request, whose values are equal by chance.
         return not self.differing and bool(self.values - {ONE})
@@ -78,6 +89,26 @@ class Repeats:
         if is_repeat.any() and len(self.values) < VALUES_KEPT:
             self.values.update(value.filter(pa.array(is_repeat)).unique()[:VALUES_KEPT].to_pylist())
             self.example = self.example or cells[self.column][int(np.argmax(is_repeat))].as_py()
+        if self.differing and not self.falls and plain(self.column).endswith(_STREAMED):
+            self._compare_values(cells, mapping, named)
+
+    def _compare_values(self, cells: MappingOf[str, pa.Array], mapping: Mapping, named: list[Words]) -> None:
+        """Count rises and falls among the next rows. The first row of each id has no previous row."""
+        texts = cells[mapping.measures[0].value or ""]
+        is_whole = pc.match_substring_regex(texts, r"^[0-9]{1,18}$")
+        values = pc.cast(pc.if_else(is_whole, texts, "0"), pa.int64()).to_numpy()
+        keys = np.hstack(named)
+        order = np.lexsort(keys.T)  # stable, so the rows of an id keep their order
+        has_previous = ~np.diff(keys[order], axis=0).any(axis=1)
+        has_other_time = np.zeros_like(has_previous)
+        for times in keys_of(cells, (mapping.time, mapping.clock)):
+            has_other_time |= np.diff(times[order], axis=0).any(axis=1)
+        change = np.diff(values[order])
+        rising = order[1:][has_previous & has_other_time & (change > 0)]
+        self.rises += len(rising)
+        self.falls += int(np.count_nonzero(has_previous & (change < 0)))
+        if len(rising):
+            self.rising_example = self.rising_example or cells[self.column][int(rising.min())].as_py()
 
     def close(self) -> None:
         """Delete temporary files."""
@@ -147,6 +178,14 @@ class RepeatSearch:
 def repeat_question(found: Repeats, mapping: Mapping, *, has_given_ids: bool) -> UnclearError:
     """Return the question whether repeats count. `has_given_ids`: the caller names another column of ids."""
     name, value = found.column, mapping.measures[0].value
+    if found.is_growing:
+        return UnclearError(
+            f"{value} grows from row to row with the same {name}, such as {found.rising_example!r:.60}, as "
+            "the usage of a streamed response does: keep only the last row of each response with a filter "
+            "(--where), or say that every row counts",
+            "where",
+            [(f"{name}=*", "every row counts")],
+        )
     message = f"rows with the same {name}, such as {found.example!r:.60}, repeat their {value}"
     if has_given_ids:
         return UnclearError(
