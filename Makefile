@@ -328,6 +328,23 @@ format: $(VENV)/.test .tools/javascript/.done ## put the code into its format
 bench: $(VENV)/.test core ## print the performance table
 	$(BIN)/tallymark bench
 
+# Each load has one figure in the manual: where two commands measure a load, the earlier command counts.
+.PHONY: bench-manual
+BENCH = $(BIN)/tallymark bench
+bench-manual: $(VENV)/.test $(VENV)/.peers core etcd peers seaweedfs ## about an hour: the run from which the manual's page on performance has its figures
+	$(BENCH) --peers --seconds 3
+	$(BENCH) --seconds 5 $(addprefix --only ,scaling columns columns-wide lists ids files http takes url queries restart)
+	$(BENCH) --seconds 3 --accounts 100000 $(addprefix --only ,bills anchors voids corrections amounts what-if customers)
+	$(BENCH) --cluster --seconds 5
+	$(BENCH) --failover 3
+	$(BENCH) --alerts --seconds 3
+	$(BENCH) --soak 3 --rate 50000 --accounts 50000
+	$(BENCH) --archive 10000000 --accounts 10000 --move-to 16 --seconds 1
+	$(BIN)/python -m tallymark_bench.peers.http_costs --rounds 9 --requests 4000
+	$(BIN)/python -m tallymark_bench.bucket.run rates
+	$(BIN)/python -m tallymark_bench.bucket.run waiting
+	$(BIN)/python -m tallymark_bench.servers_for_tests
+
 bench-cluster: $(VENV)/.server etcd ## the performance of a cluster on this machine, beside dev's, and its failovers
 	$(BIN)/tallymark bench --cluster
 	$(BIN)/tallymark bench --failover
