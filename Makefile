@@ -331,7 +331,7 @@ bench: $(VENV)/.test core ## print the performance table
 # Each load has one figure in the manual: where two commands measure a load, the earlier command counts.
 .PHONY: bench-manual
 BENCH = $(BIN)/tallymark bench
-bench-manual: $(VENV)/.test $(VENV)/.peers core etcd peers seaweedfs ## about an hour: the run from which the manual's page on performance has its figures
+bench-manual: $(VENV)/.test $(VENV)/.peers core etcd peers seaweedfs ## forty minutes: the run from which the manual's page on performance has its figures
 	$(BENCH) --peers --seconds 3
 	$(BENCH) --seconds 5 $(addprefix --only ,scaling columns columns-wide lists ids files http takes url queries restart)
 	$(BENCH) --seconds 3 --accounts 100000 $(addprefix --only ,bills anchors voids corrections amounts what-if customers)

@@ -30,3 +30,13 @@ def test_every_claim_of_the_readme_has_a_line() -> None:
     lines = re.findall(r"^\| ([A-Z][^|]*) \|", PAGE.partition("## The claims of the README")[2], re.MULTILINE)
     assert claims
     assert claims == lines
+
+
+def test_the_readme_has_the_figures_of_the_page_on_performance() -> None:
+    section = (
+        (ROOT / "README.md").read_text(encoding="utf-8").partition("## Figures")[2].partition("\n## ")[0]
+    )
+    figures = re.findall(r"\| \d[^|]*\|$", section, re.MULTILINE)
+    page = (ROOT / "docs" / "reference" / "performance.md").read_text(encoding="utf-8")
+    assert len(figures) == section.count("\n| ") - 1
+    assert [figure for figure in figures if figure not in page] == []
