@@ -276,10 +276,12 @@ class Cluster:
 
         No event may be sent meanwhile. If a leadership changes between two calls, the copies differ by the
         record that begins the epoch; then all are asked again.
+
+        Each partition has its own deadline, because the recounts of a long log take many seconds.
         """
         try:
-            async with asyncio.timeout(WAIT_SECONDS_MAX):
-                for number in range(PARTITIONS):
+            for number in range(PARTITIONS):
+                async with asyncio.timeout(WAIT_SECONDS_MAX):
                     await self.wait_equal()
                     # The loop waits for other processes.
                     while not await self._check_copies(number):  # noqa: ASYNC110
