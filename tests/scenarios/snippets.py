@@ -49,6 +49,13 @@ def steps_of(page: str) -> list[dict[str, str]]:
     return steps
 
 
+def languages_of(page: str) -> list[str]:
+    """Return the languages in which a page can be followed; none if it has nothing to run."""
+    steps = steps_of(page)
+    alternatives = [kind for kind in LANGUAGES if any(kind in step and len(step) > 1 for step in steps)]
+    return alternatives or ["python"] * any(set(step) & {*LANGUAGES, "console"} for step in steps)
+
+
 def promised_output(source: str) -> list[str]:
     """Return the lines that a snippet's comments say it prints."""
     return _PRINTED.findall(source)

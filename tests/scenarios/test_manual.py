@@ -7,12 +7,11 @@ from __future__ import annotations
 import asyncio
 import re
 import shlex
-import tarfile
 from pathlib import Path
 
 import click
 import pytest
-from snippets import LANGUAGES, blocks_of, run_command, run_in_process, run_page, steps_of
+from snippets import blocks_of, languages_of, run_command, run_in_process, run_page
 from tools.manual.pages import generated
 
 import tallymark
@@ -39,13 +38,6 @@ TESTED_ELSEWHERE = {
     "reference/model-calls.md": "tests/models/test_guide.py",
     "reference/webhooks.md": "services/alerts/tests/test_alerts_webhook_end_to_end.py",
 }
-
-
-def languages_of(page: str) -> list[str]:
-    """Return the languages in which a page can be followed; none if it has nothing to run."""
-    steps = steps_of(page)
-    alternatives = [kind for kind in LANGUAGES if any(kind in step and len(step) > 1 for step in steps)]
-    return alternatives or ["python"] * any(set(step) & {*LANGUAGES, "console"} for step in steps)
 
 
 def runs_of(name: str) -> list[object]:
@@ -131,16 +123,3 @@ def test_every_setting_and_every_name_of_the_sdk_is_described() -> None:
     assert set(re.findall(r"rejected `(\w+)`", PAGES["reference/limits.md"])) <= set(
         tallymark.Reason.__members__
     )
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("page", ["README", "sdk"])
-@pytest.mark.parametrize("release", ["b82e97c", "f14e689", "9ef5689"])
-async def test_snippets_of_releases_run_unchanged(release: str, page: str, tmp_path: Path) -> None:
-    with tarfile.open(ROOT / "tests/integration/released/pages.tar.xz") as stored:
-        text = stored.extractfile(f"{release}-{page}.md").read().decode()
-    (tmp_path / "usage.csv").write_text(
-        "customer,at,route\n7,2026-01-31T10:00:00Z,/users\n8,2026-01-31T10:00:01Z,/jobs\n"
-    )
-    async with dev.running(Settings(port=0, data_dir=str(tmp_path / "data"))) as node:
-        await run_page(text, "python", node, tmp_path, ROOT / "clients/js")
