@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"testing"
 	"time"
 
@@ -48,6 +49,8 @@ func TestTheWholeSurface(t *testing.T) {
 	}
 	schemas, err := client.Metrics.List(ctx)
 	must(t, err)
+	// The package's other tests use the same server.
+	schemas = slices.DeleteFunc(schemas, func(one billing.MetricSchema) bool { return one.Code != schema.Code })
 	if len(schemas) != 1 || fmt.Sprint(schemas[0].AggType) != "sum" || schemas[0].Thresholds[0].Value != 10_000 {
 		t.Fatalf("%+v", schemas)
 	}

@@ -193,23 +193,23 @@ func TestMistakesInPlansAreRefused(t *testing.T) {
 func TestAReplayAndAnEstimateSayWhatWouldHappen(t *testing.T) {
 	client, ctx := connect(t)
 	const account = "go steady"
-	must(t, client.Metrics.Create(ctx, billing.MetricSchema{Code: "go_pages", AggType: billing.AggSum, Name: "Pages"}))
-	createFeature(t, ctx, `{"code": "go_print", "name": "Printing", "draws": [{"metric": "go_pages"}]}`)
-	plan, err := client.Plans.Create(ctx, billing.Plan{Code: "go_printer", Features: map[string]billing.Allowance{"go_print": {Amount: "1000", Every: billing.Once}}})
+	must(t, client.Metrics.Create(ctx, billing.MetricSchema{Code: "go_sheets", AggType: billing.AggSum, Name: "Pages"}))
+	createFeature(t, ctx, `{"code": "go_printing", "name": "Printing", "draws": [{"metric": "go_sheets"}]}`)
+	plan, err := client.Plans.Create(ctx, billing.Plan{Code: "go_printer", Features: map[string]billing.Allowance{"go_printing": {Amount: "1000", Every: billing.Once}}})
 	must(t, err)
 	now := time.Now().UTC()
 	_, err = client.Subscriptions.Subscribe(ctx, billing.SubscribeRequest{Account: account, Plan: plan.Code, When: billing.At(now.AddDate(0, 0, -20))})
 	must(t, err)
 	for day := 0; day < 9; day++ {
-		_, err = client.Ingest(ctx, []billing.Event{{Account: account, MetricCode: "go_pages", Value: 100, Timestamp: now.AddDate(0, 0, -day)}})
+		_, err = client.Ingest(ctx, []billing.Event{{Account: account, MetricCode: "go_sheets", Value: 100, Timestamp: now.AddDate(0, 0, -day)}})
 		must(t, err)
 	}
 	entitlements, err := client.Entitlements(ctx, account)
 	must(t, err)
-	found := entitlements["go_print"]
+	found := entitlements["go_printing"]
 	equal(t, []any{found.Name, found.TotalUsed, found.Estimate.PerDay, found.Estimate.RunsOutAt.After(now), found.Estimate.HasRunOut}, []any{"Printing", "900", "100", true, false})
 
-	plan.Features["go_print"] = billing.Allowance{Amount: "500", Every: billing.Once}
+	plan.Features["go_printing"] = billing.Allowance{Amount: "500", Every: billing.Once}
 	replay, err := client.Plans.WhatIf(ctx, billing.WhatIfRequest{Plan: plan})
 	must(t, err)
 	feature := replay.Features[0]

@@ -40,7 +40,7 @@ func TestCapsRefuseTakesAndReservations(t *testing.T) {
 	equal(t, []string{history.Closing, history.Sources[0].Plan, credits.Outstanding}, []string{"970", "go_capped", "0"})
 	taken, err = client.Take(ctx, take)
 	must(t, err)
-	equal(t, []any{taken.Allowed, taken.Cap, taken.CapLeft, taken.RetryAfter > 17_000, strings.Contains(taken.Message, "the cap")}, []any{false, "member", "0", true, true})
+	equal(t, []any{taken.Allowed, taken.Cap, taken.CapLeft, taken.RetryAfter > 17_000, strings.Contains(taken.Message, member.Name)}, []any{false, "member", "0", true, true})
 	alert := <-raised.C
 	equal(t, []string{alert.Cap, alert.CapValue}, []string{"member", "bigBoss"})
 
