@@ -37,23 +37,26 @@ TOOLS = {
     "tests/screens": ["browser"],
     "tests/sim": ["compiler"],
 }
+# These tests keep both processors busy, and bound the servers' response times. Beside two other parts, their
+# servers get a third of the machine, and miss the bounds. So this part has the machine to itself.
+RESPONSE_TIMES = "tests/integration, response times"
 # The test modules of a package, of a folder of tests/, or of a profile are one part. These patterns take
 # modules out of the folders that would be too long for one part.
 SPLITS = {
+    RESPONSE_TIMES: ["test_cluster_archive.py", "test_greedy_callers.py"],
     "tests/integration, bucket": ["test_bucket.py"],
     "tests/integration, clusters": ["test_cluster_*", "test_moves.py", "test_upgrade.py"],
     "tests/integration, kills": ["test_kill*", "*_killed.py", "test_processes.py"],
-    "tests/integration, greedy callers": ["test_body_budgets.py", "test_greedy_*", "test_heavy_*"],
+    "tests/integration, large requests": ["test_body_budgets.py", "test_heavy_*"],
     "tests/integration, stories": ["*_stories.py", "test_clock_*", "test_what_if*"],
     "services/node, Stripe": ["test_node_stripe_*", "test_node_invoiced_*"],
 }
 # These parts start first, so that short parts fill the end of a run.
 LONGEST = [
     "tests/integration, kills",
-    "tests/integration, greedy callers",
+    "services/node",
     "tests/integration, clusters",
     "tests/integration, bucket",
-    "services/node",
     "tests/integration",
     "tests/clients",
     "services/store",
@@ -115,11 +118,10 @@ def long_plan(only: str | None = None, minutes: float | None = None) -> Plan:
         if only:
             return Plan("seeds", ["etcd", "network", "compiler"], [seeds])
         # New seeds find the most, so they come first. Many tests wait, so parts outnumber processors.
-        return Plan(
-            "long",
-            ["test-tools", "test-images"],
-            [seeds, Stage([_containers("long"), *_long_tier()], PROCESSORS + 1)],
-        )
+        parts = [_containers("long"), *_long_tier()]
+        alone = Stage([part for part in parts if part.name == RESPONSE_TIMES], 1)
+        others = Stage([part for part in parts if part.name != RESPONSE_TIMES], PROCESSORS + 1)
+        return Plan("long", ["test-tools", "test-images"], [seeds, alone, others])
     paths = [(base / only).resolve() for base in (SIM, ROOT / "tests", ROOT)]
     path = next((path for path in paths if ROOT in path.parents and path.exists() and _modules(path)), None)
     if path is None:

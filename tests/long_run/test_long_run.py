@@ -15,6 +15,7 @@ from ..sim.profile import NAMES, ROOT
 from .plans import (
     FIRST_NEW_SEED,
     LONGEST,
+    RESPONSE_TIMES,
     SPLITS,
     STRIPE_YEAR_SECONDS,
     Part,
@@ -49,14 +50,15 @@ def option(part, name):
 
 
 def test_each_test_module_is_in_one_part_of_the_long_run_which_skips_the_earlier_tiers():
-    _, tests = long_plan().stages
-    modules = modules_of(tests.parts)
+    _, alone, tests = long_plan().stages
+    assert [part.name for part in alone.parts] == [RESPONSE_TIMES]
+    modules = modules_of([*alone.parts, *tests.parts])
     assert modules.keys() == tracked("ls-files", "--cached", "--others", "--exclude-standard")
     assert set(modules.values()) == {1}
     containers, *others = tests.parts
     assert containers.command == ["make", "integration", "TIER=long", "TESTS=tests/containers"]
-    assert all("--tier=long" in part.command for part in others)
-    assert {part.name for part in tests.parts} >= {*SPLITS, *LONGEST}
+    assert all("--tier=long" in part.command for part in [*alone.parts, *others])
+    assert {part.name for part in tests.parts} >= {*SPLITS, *LONGEST} - {RESPONSE_TIMES}
     assert all(part.is_idle == part.name.startswith("tests/sim") for part in tests.parts)
 
 
@@ -75,7 +77,7 @@ def test_the_release_run_has_containers_the_soak_and_each_module_of_its_tier():
 
 @pytest.mark.parametrize(("minutes", "seconds"), [(None, 1_800), (60, 3_600)])
 def test_every_profile_gets_its_portion_of_the_time_with_new_seeds(minutes, seconds):
-    searches, _ = long_plan(None, minutes).stages
+    searches, *_ = long_plan(None, minutes).stages
     year, *others = searches.parts
     assert option(year, "customers") == 60
     assert option(year, "seed") >= FIRST_NEW_SEED
