@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import time
 import types
 from collections.abc import AsyncIterator
 
@@ -205,8 +206,9 @@ def test_the_best_peer_differs_from_row_to_row() -> None:
 
 
 @pytest.mark.long
-async def test_the_times_of_calls_are_compared_with_incr() -> None:
+async def test_the_times_of_calls_are_compared_with_incr(monkeypatch: pytest.MonkeyPatch) -> None:
     """The measurement itself fails unless the server has stored each event once."""
+    monkeypatch.setattr(closed_loop, "time", time)  # the calls are timed by the real clock
     _, rows = call_times.table(await call_times.measure(0.05))
     assert [row[-2:] == ("1.00", "1.00") for row in rows] == [True, False, False] * 2
 
