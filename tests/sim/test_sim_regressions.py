@@ -175,7 +175,7 @@ def test_sim_damage_in_a_spilled_file_that_no_checkpoint_lists() -> None:
 
 @pytest.mark.long
 def test_sim_a_rotten_log_segment_of_a_recovered_store() -> None:
-    """The checker of YEAR-8 took the store for undamaged."""
+    """The checkers of YEAR-8 and DAMAGE-1 took the store for undamaged."""
     years.PROFILE.check([1_351_050_698])
 
 

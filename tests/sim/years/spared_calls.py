@@ -61,6 +61,7 @@ class SparedCalls:
         `work` runs a coroutine to its end. The kind of the files and the way of damage are drawn by default.
         """
         rng, simulation = self._rng, self._s
+        self._replace_rotten_disks(work)
         customer = rng.choice([one for one in self._customers if not one.is_erased])
         number = partition_of(customer.number, simulation.partition_count)
         files = {
@@ -89,6 +90,18 @@ class SparedCalls:
             self._business.counts["refills_despite_damage"] += 1
         work(self._make_calls(customer))
         self._business.counts[f"calls_spared_by_{kind}"] += 1
+
+    def _replace_rotten_disks(self, work: Callable[[Awaitable[Any]], Any]) -> None:
+        """Refill each store whose log has a flipped bit that the store hasn't noticed.
+
+        A leader may discard a replica with a damaged file, to rebuild it. With a rotten log on a second
+        store, only one of three replicas would be left, and DAMAGE-1 needs a majority.
+        """
+        for process in self._s.processes.values():
+            if process.rotten_segments and self._s.faults.may_damage(process) and process.is_tainted:
+                self._s.faults.wipe(process)
+                work(self._expect_answers(self._wait_refilled()))
+                self._business.counts["rotten_disks_replaced"] += 1
 
     def _is_far(self, time: dt.datetime) -> bool:
         return abs(month_number(to_ns(time)) - self._month) >= _NEAR
