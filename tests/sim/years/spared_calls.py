@@ -26,6 +26,7 @@ from .audit import Audit
 from .customers import SUM, Business, Customer
 
 _ANSWER_S: Final = 30.0  # the longest time for the spared calls, including an election and a snapshot
+_SILENCE_S: Final = 1.0  # longer than the two heartbeats for which a leader counts on a follower
 _NEAR: Final = 2  # a billing month overlaps two calendar months, so nearer months may share a file
 
 
@@ -78,6 +79,11 @@ class SparedCalls:
         victim = rng.choice(list(files))
         is_wiped = len(files) > 1 and simulation.faults.may_damage(victim)
         is_stopped = rng.random() < 0.5
+        if is_wiped and not is_stopped:
+            # A leader that has just heard from the victim may discard a damaged replica, and so lose a second
+            # one. The victim therefore falls silent first.
+            victim.crash("before its disk is lost", is_power_lost=True)
+            work(asyncio.sleep(_SILENCE_S))
         for process, months in files.items():
             if is_stopped:
                 process.crash("before a file is damaged", is_power_lost=False)
