@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from snippets import blocks_of, languages_of, run_in_process, run_page
+from snippets import blocks_of, languages_of, run_command, run_in_process, run_page
 from tests.integration.releases import FORMATS
 
 from tallymark_node import dev
@@ -23,7 +23,6 @@ ROOT = Path(__file__).resolve().parents[2]
 NEEDS_MORE = {
     "deploy.md",
     "grow.md",
-    "javascript.md",
     "kubernetes.md",
     "model-calls.md",
     "move.md",
@@ -43,6 +42,7 @@ CORRECTED = {
         'alert, of_refusal = client.list_alerts("acme"); assert of_refusal.threshold_code == "100%"',
     ),
 }
+AS_PROCESSES = {"README.md", "docs/sdk.md"}  # the commands of other pages run in the test's process
 USAGE_CSV = "customer,at,route\n7,2026-01-31T10:00:00Z,/users\n8,2026-01-31T10:00:01Z,/jobs\n"
 
 
@@ -67,18 +67,19 @@ def pages_of(release: str) -> dict[str, str]:
 
 
 @pytest.mark.parametrize(
-    ("page", "language"),
+    ("path", "page", "language"),
     [
-        pytest.param(page, language, id=f"{release}-{path}-{language}")
+        pytest.param(path, page, language, id=f"{release}-{path}-{language}")
         for release in FORMATS
         for path, page in pages_of(release).items()
         for language in languages_of(page)
     ],
 )
 async def test_snippets_of_releases_run(
-    page: str, language: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    path: str, page: str, language: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "usage.csv").write_text(USAGE_CSV)
+    command = run_command if path in AS_PROCESSES else run_in_process
     async with dev.running(Settings(port=0, data_dir=str(tmp_path / "data"))) as node, asyncio.timeout(120):
-        await run_page(page, language, node, tmp_path, ROOT / "clients/js", run_in_process)
+        await run_page(page, language, node, tmp_path, ROOT / "clients/js", command)

@@ -104,6 +104,7 @@ class SparedCalls:
         store, only one of three replicas would be left, and DAMAGE-1 needs a majority.
         """
         for process in self._s.processes.values():
+            # `may_damage` comes first, because it clears `is_tainted` of the stores that have recovered.
             if process.rotten_segments and self._s.faults.may_damage(process) and process.is_tainted:
                 self._s.faults.wipe(process)
                 work(self._expect_answers(self._wait_refilled()))
