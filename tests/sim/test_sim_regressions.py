@@ -180,6 +180,12 @@ def test_sim_a_rotten_log_segment_of_a_recovered_store() -> None:
 
 
 @pytest.mark.long
+def test_sim_an_amount_over_time_beside_a_damaged_later_month() -> None:
+    """April's bills were refused, because their levels were computed from July's cells."""
+    years.PROFILE.check([115])
+
+
+@pytest.mark.long
 def test_sim_a_range_void_after_a_reverted_amendment_and_a_single_void() -> None:
     """The range covered the voided event through its replacement, so the range's revert charged it again."""
     corrections.PROFILE.check([354_016_940])

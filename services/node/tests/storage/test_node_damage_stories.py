@@ -700,6 +700,57 @@ async def test_bills_of_other_months_are_served(shop, kind):
     assert found == {"Acme's May": {"calls": 5}, "all of February": 2, "all of May": 2}
 
 
+async def stored_gigabytes(shop):
+    """Acme stores 10 GB from 15 February, 20 GB from 16 April, and 50 GB from 20 July."""
+    tier = [DimensionFilter(key="tier")]
+    await shop.client.metrics.create(
+        MetricSchema(code="storage", agg_type=AggType.TIME_AVERAGE, filters=tier, **CALENDAR)
+    )
+    for change, number, day in ((10, 2, 15), (10, 4, 16), (30, 7, 20)):
+        await shop.send(Event("acme", "storage", change, at(2027, number, day), properties={"tier": "hot"}))
+    await shop.file_away()
+
+
+async def april_storage(client, way):
+    april = month(2027, 4)
+    match way:
+        case "bill":
+            return (await client.bill("acme", "2027-04")).usage[0].total
+        case "bills":
+            return (await listed(client.bills("2027-04")))[0].usage[0].total
+        case "one account" | "all accounts":
+            return (await client.query("acme" if way == "one account" else None, "storage", april)).total
+        case "by tier":
+            return (await client.query(None, "storage", april, filters={"tier": "hot"})).total
+        case "list":
+            return (await listed(client.list_totals("storage", april)))[0].value.total
+
+
+@pytest.mark.parametrize("way", ["bill", "bills", "one account", "all accounts", "by tier", "list"])
+async def test_an_amount_over_time_needs_either_the_later_or_the_earlier_months(shop, way):
+    await stored_gigabytes(shop)
+    july = shop.cells(7)
+    await shop.lose(*july)
+    shop.partition.damaged_files.clear()  # as if the files had been lost after the start
+    assert await april_storage(shop.client, way) == 15
+    assert set(shop.partition.damaged_files) & set(july)
+    with refused():
+        await shop.billed("acme", 7)
+    await shop.lose(*shop.cells(2))
+    with refused():
+        await april_storage(shop.client, way)
+    await shop.put_back()
+    assert await april_storage(shop.client, way) == 15
+
+
+async def test_a_month_with_an_amount_over_time_is_closed_without_a_later_month(shop):
+    await stored_gigabytes(shop)
+    await shop.lose(*shop.cells(7))
+    assert await closed(shop, "2027-04") == 1
+    await shop.put_back()
+    assert await shop.billed("acme", 4) == {"storage": 15}
+
+
 @pytest.mark.parametrize("lost", [1, 2])
 async def test_a_late_event_beside_a_lost_month_leaves_later_bills(shop, lost):
     """Acme's January is served, from its own file or from the backup's. Its adjustment of 40 is settled."""

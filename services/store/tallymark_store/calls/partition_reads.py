@@ -5,7 +5,7 @@ A long read runs in steps and yields to the event loop between them. Steps that 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import Final, TypeVar
 
@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 
 from tallymark_framing.turns import Turns
-from tallymark_protocol.errors import ErrorCode, NotFoundError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError
 from tallymark_protocol.messages import (
     AlertsResult,
     Consistency,
@@ -40,8 +40,10 @@ from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
+from tallymark_store.fold.level_cells import LEVEL_START
 from tallymark_store.fold.metrics.parts import loads_checksum
 from tallymark_store.fold.reads.active_accounts import Accounts, active_accounts
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.named_records import response_with_names
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.all_accounts import NO_DAYS, AllAccountsRead, IntArray
@@ -79,7 +81,12 @@ class PartitionReads:
         if found is None or found[0] is not partition.fold:  # the fold was replaced
             number = partition.partition
             source = WalSource(self._store.wal, number)
-            reads = Reads(partition.fold, source, archive=lambda: self._archive_view(number))
+            reads = Reads(
+                partition.fold,
+                source,
+                archive=lambda: self._archive_view(number),
+                on_damage=partial(self._store.report_damage, partition),
+            )
             found = self._reads[partition.partition] = (partition.fold, reads)
         return found[1]
 
@@ -290,16 +297,35 @@ class PartitionReads:
 
         A thread scans the cells while the fold is paused. `fold_s` is passed to `Folding.lock_totals`.
         """
-        lacking = NO_DAYS
         async with self._store.folding.lock_totals(partition, fold_s=fold_s) as run:
-            while True:
-                # The fold is paused, so the plan and the scan see the same offset.
-                read = begin(lacking)
-                more = await run(read.read_cells)
-                if not len(more):
-                    break
-                lacking = sorted_distinct(lacking, more)
+            read = await self._read_all_cells(partition, begin, run, NO_DAYS)
         return await self.run(partition, lambda: plan_and_read_cells(begin), read)
+
+    async def _read_all_cells(
+        self,
+        partition: Partition,
+        begin: Callable[[IntArray], AllAccountsRead[Answer]],
+        run: Callable[[Callable[[], IntArray]], Awaitable[IntArray]],
+        lacking: IntArray,
+    ) -> AllAccountsRead[Answer]:
+        """Plan a read and scan its cells, again and again until no further day's cells are incomplete."""
+        while True:
+            # The fold is paused, so the plan and the scan see the same offset.
+            read = begin(lacking)
+            try:
+                more = await run(read.read_cells)
+            except FileDamagedError as damage:
+                if not read.is_backward:
+                    raise
+                self._store.report_damage(partition, damage)
+                forward = sorted_distinct(lacking, [LEVEL_START])  # the file may be of a later month
+                try:
+                    return await self._read_all_cells(partition, begin, run, forward)
+                except InvalidRequestError:  # earlier raw events are deleted, so the read does need the file
+                    raise damage from None
+            if not len(more):
+                return read
+            lacking = sorted_distinct(lacking, more)
 
     async def run(
         self,

@@ -64,7 +64,13 @@ class _SignedSlot(NamedTuple):
 
 
 class AllAccountsRead(SteppedRead[Answer_co], abc.ABC):
-    """A read that begins with a scan of the cells of all accounts."""
+    """A read that begins with a scan of the cells of all accounts.
+
+    Attributes:
+        is_backward: whether it computes levels from the cells of later months; see `time_weighted_totals`.
+    """
+
+    is_backward = False
 
     @abc.abstractmethod
     def read_cells(self) -> IntArray:

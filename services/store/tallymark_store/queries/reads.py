@@ -55,6 +55,7 @@ from tallymark_store.fold.level_cells import LEVEL_START
 from tallymark_store.fold.metrics.schemas import SlotPart
 from tallymark_store.fold.reads.account_totals import period_stats
 from tallymark_store.fold.reads.cell_stats import aggregation
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.queries.account_totals import AccountTotals
 from tallymark_store.queries.accounts_with_parts import AccountsWithPartsRead, Component
 from tallymark_store.queries.all_accounts import NO_DAYS, AccountsRead, AllAccountsRead
@@ -115,6 +116,7 @@ class Reads:
         uniques_max: the most set members that a scan may keep in memory.
         archive: returns a current view of the log's archive, or None if there is no archive.
         shared: collects the scans of queries for single accounts; see `with_shared_scans`.
+        on_damage: is called with the damage that a query for one account has met, and tries to do without.
 
     Attributes:
         raw: reads of raw events, for corrections.
@@ -128,19 +130,28 @@ class Reads:
         uniques_max: int = UNIQUES_MAX,
         archive: Callable[[], Archived | None] = lambda: None,
         shared: SharedScans | None = None,
+        on_damage: Callable[[FileDamagedError], None] = lambda _: None,
     ) -> None:
         self._fold = fold
         self._source = source
         self._archive = archive
+        self._on_damage = on_damage
         self._binder = QueryBinder(fold, source, archive, uniques_max)
         self.raw = RawReads(self._binder)
         self._accounts = AccountTotals(self._binder, shared)
-        self._time_weighted = TimeWeightedTotals(self._binder, self._accounts)
+        self._time_weighted = TimeWeightedTotals(self._binder, self._accounts, on_damage)
 
     def with_shared_scans(self) -> tuple[Reads, SharedScans]:
         """Return a `Reads` whose single-account queries pool their scans, and that pool of scans."""
         shared, uniques_max = SharedScans(self._binder), self._binder.uniques_max
-        reads = Reads(self._fold, self._source, uniques_max=uniques_max, archive=self._archive, shared=shared)
+        reads = Reads(
+            self._fold,
+            self._source,
+            uniques_max=uniques_max,
+            archive=self._archive,
+            shared=shared,
+            on_damage=self._on_damage,
+        )
         return reads, shared
 
     # ------------------------------------------------------------ totals

@@ -229,6 +229,7 @@ class TimeWeightedAccountsRead(AllAccountsRead[Answer]):
     ) -> None:
         self._fold, self._timeline, self._components, self._reads = fold, timeline, components, reads
         self._levels: list[Levels] = []
+        self.is_backward = components[0].is_backward
         ends = fold.amounts_end
         super().__init__(
             [scan for read in reads for scan in read.scans],

@@ -2,8 +2,8 @@
 
 A `Timeline` divides time into pieces. The changes in each piece are read like the sums of any other buckets:
 from cells, and from raw events for partial days. The first piece covers all earlier time, and is computed
-**backward**: as the level cell, minus the other pieces and all later time. Earlier time is summed only if
-there are no level cells.
+**backward**: as the level cell, minus the other pieces and all later time. A **forward** read sums earlier
+time instead. It is used if there are no level cells, or if later time can't be read.
 
 A part's levels count only within the part's spans, regardless of the event times of their changes. A reverted
 load therefore leaves no level behind in a later period.
@@ -51,6 +51,7 @@ from tallymark_store.fold.reads.account_totals import (
     running_amount,
 )
 from tallymark_store.fold.reads.cell_stats import ChangeStats
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.queries.account_totals import AccountTotals
 from tallymark_store.queries.bound_queries import BoundQuery, QueryBinder, check_buckets, filters_of_part
 from tallymark_store.queries.row_order import in_result_order
@@ -210,12 +211,15 @@ def stats_of_total(total: Total, alert_flags: int = 0) -> Stats:
 
 
 class TimeWeightedTotals:
-    """Runs queries for one account's time-weighted totals."""
+    """Runs queries for one account's time-weighted totals. `on_damage` is that of `Reads`."""
 
-    def __init__(self, binder: QueryBinder, accounts: AccountTotals) -> None:
+    def __init__(
+        self, binder: QueryBinder, accounts: AccountTotals, on_damage: Callable[[FileDamagedError], None]
+    ) -> None:
         self._binder = binder
         self._fold = binder.fold
         self._accounts = accounts
+        self._on_damage = on_damage
         self._cached_unit: Callable[[int, int, int, int], tuple[int, int]] = functools.lru_cache(1_024)(
             self._time_unit_length
         )
@@ -227,6 +231,12 @@ class TimeWeightedTotals:
         """
         try:
             return self._plan(request, account, now_ns, uses_levels=True)
+        except FileDamagedError as damage:  # the file may be of a later month
+            self._on_damage(damage)
+            try:
+                return self._plan(request, account, now_ns, uses_levels=False)
+            except InvalidRequestError:  # earlier raw events are deleted, so the read does need the file
+                raise damage from None
         except DamagedError:
             raise
         except (_IncompleteLevelsError, InvalidRequestError, UnavailableError):

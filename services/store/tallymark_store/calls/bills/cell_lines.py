@@ -21,6 +21,7 @@ from tallymark_store.fold.level_cells import has_levels, levels_until_ns
 from tallymark_store.fold.metrics.billing_days import OWN_MONTH
 from tallymark_store.fold.reads.account_totals import group_rows, level_of, period_cell_stats
 from tallymark_store.fold.reads.cell_stats import ChangeStats
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.queries.time_weighted_totals import has_usage, stats_of_total
 from tallymark_store.queries.totals_with_parts import NetTotals
 
@@ -199,7 +200,7 @@ class AmountCells:
         return stats_of_total(total, flags)
 
     def _level_at_period_end(self, fold: Fold, account: int, slot: int, *, is_own: bool) -> int | None:
-        """Return the level at the period's end, or None if a later month has no complete cell."""
+        """Return the level at the period's end, or None if a later month has no complete, intact cell."""
         (amount, last_ns), start_ns = level_of(fold, account, slot), self._period.end_ns
         while start_ns <= last_ns:
             if not is_own:
@@ -210,7 +211,11 @@ class AmountCells:
                 start, end_ns = start_ns + OWN_MONTH, month.end_ns
             else:
                 return None
-            if (later := period_cell_stats(fold, account, slot, start)) is not None:
+            try:
+                later = period_cell_stats(fold, account, slot, start)
+            except FileDamagedError:  # a query reports the damage, and reads forward
+                return None
+            if later is not None:
                 amount -= int128.from_bytes(later.sum)
             start_ns = end_ns
         return amount
