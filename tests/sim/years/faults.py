@@ -52,6 +52,7 @@ class MonthFaults(Faults):
         """Choose the work that faults strike in a round.
 
         Deletions are rare and take few steps, so they are chosen more often, and struck at their first step.
+        They are chosen in every round until one was struck, because some runs have only one.
         """
         fractions = dict.fromkeys(_STRUCK_WORK, 0.12) | {"deletions": 0.5}
         self.strikes = {
@@ -59,7 +60,7 @@ class MonthFaults(Faults):
             for kind, fraction in fractions.items()
             if self._rng.random() < fraction
         }
-        if "deletions" in self.strikes:
+        if "deletions" in self.strikes or not self.work["struck_in_deletions"]:
             self.strikes["deletions"] = 0
 
     def _on_name(self, process: Process, name: str, former: str) -> None:
