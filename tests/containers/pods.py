@@ -143,7 +143,7 @@ class Pod:
     def run(self, command: list[str]) -> str:
         """Run a command in the pod, as `kubectl exec` does; return its output."""
         status, output = self._process.exec_run(command)
-        assert status == 0, output
+        assert status == 0, output.decode()
         return output.decode()
 
     def connections(self) -> set[tuple[str, int]]:

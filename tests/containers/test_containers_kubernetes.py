@@ -12,6 +12,7 @@ import re
 import shlex
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -40,6 +41,19 @@ def secrets() -> dict[str, dict[str, str]]:
 async def run_in(cluster: Kubernetes, workload: str, command: str) -> str:
     """Run a command in a pod of a workload; return its output."""
     return await asyncio.to_thread(cluster.pods[workload][0].run, shlex.split(command))
+
+
+async def until_settled(cluster: Kubernetes, command: str) -> None:
+    """Wait until the check passes. A store gets its leaderships back 10 s after it has caught up."""
+    deadline = time.monotonic() + 60
+    while True:
+        try:
+            await run_in(cluster, "tallymark-gateway", f"{command} cluster status --check")
+        except AssertionError:
+            if time.monotonic() > deadline:
+                raise
+        else:
+            return
 
 
 @contextlib.asynccontextmanager
@@ -94,5 +108,5 @@ async def test_an_upgrade_under_load_fails_no_call() -> None:
         await run_in(cluster, "tallymark-gateway", f"{command} keys require")
         async with under_load(cluster, key, PYTHONPATH=earlier):
             await cluster.upgrade(IMAGE)
-        await run_in(cluster, "tallymark-gateway", f"{command} cluster status --check")
+        await until_settled(cluster, command)
         await run_in(cluster, "tallymark-gateway", f"{command} metrics create least --agg min")
