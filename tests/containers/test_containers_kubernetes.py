@@ -12,11 +12,10 @@ import re
 import shlex
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
-from engine import EARLIER_IMAGE, EARLIER_SOURCES, IMAGE
+from engine import EARLIER_IMAGE, EARLIER_SOURCES, IMAGE, now_s
 from manifests import KUBECTL, PAGE
 from rollouts import ETCD, Kubernetes, kubernetes
 
@@ -45,12 +44,12 @@ async def run_in(cluster: Kubernetes, workload: str, command: str) -> str:
 
 async def until_settled(cluster: Kubernetes, command: str) -> None:
     """Wait until the check passes. A store gets its leaderships back 10 s after it has caught up."""
-    deadline = time.monotonic() + 60
+    deadline = now_s() + 60
     while True:
         try:
             await run_in(cluster, "tallymark-gateway", f"{command} cluster status --check")
         except AssertionError:
-            if time.monotonic() > deadline:
+            if now_s() > deadline:
                 raise
         else:
             return
