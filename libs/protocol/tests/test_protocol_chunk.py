@@ -210,7 +210,7 @@ def test_bad_event_is_taken_out(event, reason):
 
 def test_float_is_refused_with_a_hint():
     """A float value names the way out."""
-    assert "scale()" in encode([Event(1, "m", 1.5)]).bad[0].message
+    assert "scale(1.5, decimals)" in encode([Event(1, "m", 1.5)]).bad[0].message
 
 
 @pytest.mark.parametrize(

@@ -117,5 +117,5 @@ def shown(value: object) -> str:
 
 
 def scale_hint(value: str) -> str:
-    """Return the advice for a value with decimals."""
-    return f"use scale(), such as scale({value}, 3) for a metric with three decimals"
+    """Return the advice for a value with decimals. A copied example would scale other metrics wrongly."""
+    return f"use scale() with the `decimals` of its metric: scale({value}, decimals)"
