@@ -326,6 +326,18 @@ async def test_whole_days_are_served_after_their_raw_events_are_dropped(shop):
     assert await total(shop.client, None, filters={"tier": "cold"}) == 110
 
 
+async def test_a_calendar_month_needs_no_raw_events_of_an_account_whose_months_begin_at_noon(shop):
+    """In May, Acme has 60 GB of its own, and Initech's 30 GB."""
+    await join_at_noon(shop, retain_raw_days=30)
+    await drop_raw_events(shop)
+    assert await total(shop.client, "acme", MAY) == await total(shop.client, None, MAY) == 90
+    assert await shop.billed("acme", 5) == {"storage": 90}
+    await shop.lose(*shop.cells(7))
+    assert (await shop.client.close_bills("2027-05")).closed == 1
+    bill = await shop.client.bill("acme", "2027-05")
+    assert (bill.state, bill.usage[0].total) == ("closed", 90)
+
+
 async def test_a_refusal_names_the_damage_and_not_the_retention(shop):
     """The groups of a billing month in Tokyo need raw events, which are dropped. Its total needs none."""
     await shop.client.metrics.create(replace(STORAGE, retain_raw_days=30))

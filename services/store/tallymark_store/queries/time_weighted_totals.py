@@ -27,7 +27,7 @@ from tallymark_protocol.definitions.metrics import Part
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import GroupValue, Row, Stats, StoreTotals, TotalsResult
 from tallymark_protocol.model import PeriodType
-from tallymark_protocol.periods.account_months import NO_BILLINGS, is_monthly
+from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths, is_monthly
 from tallymark_protocol.periods.instants import DAY_S, SECOND_NS, Period
 from tallymark_protocol.periods.timelines import (
     ALWAYS,
@@ -123,14 +123,16 @@ def plan_components(
     by_period = (
         not request.filters and not request.group_by and record.schema.period_type is not PeriodType.DAY
     )
+    # A span's bound matters only within the buckets. Elsewhere it might need raw events for nothing.
+    cuts = [bound for own in spans for bound in own if request.buckets[0][0] < bound < request.buckets[-1][1]]
     timeline = Timeline(
         record.schema,
         record.zone,
         request.buckets,
         now_ns,
         times=(first_ns, max(high for _, high in bounds)),
-        cuts=[bound for own in spans for bound in own],
-        months=months,
+        cuts=cuts,
+        months=_months_of_pieces(fold, slot, months, request.buckets, cuts),
         by_period=by_period,
         is_first_long=is_backward,
     )
@@ -144,6 +146,23 @@ def plan_components(
         query = binder.bind(msgspec.structs.replace(request, filters=filters), own, pieces)
         found.append(Component(query, own_spans, part, is_backward))
     return timeline, found
+
+
+def _months_of_pieces(
+    fold: Fold, slot: int, months: AccountMonths, buckets: Sequence[tuple[int, int]], cuts: Sequence[int]
+) -> AccountMonths:
+    """Return the billing months at which to divide a timeline: the account's, or none for whole days.
+
+    An account's month may begin within one of the metric's days. For example, a cut at noon of 16 May would
+    make the total of May need that day's raw events.
+    """
+    schemas = fold.schemas
+    if not months.billings or schemas.record(slot).schema.ends_with_period:
+        return months
+    if any(months.has_whole_cell(*one) for one in buckets if 0 <= one[0] < one[1] < TIME_END_NS):
+        return months
+    bounds = {bound for bound in itertools.chain(cuts, *buckets) if 0 < bound < TIME_END_NS}
+    return NO_BILLINGS if all(schemas.day_of(slot, one)[0] == one for one in bounds) else months
 
 
 def _ranges_after_timeline(

@@ -24,6 +24,7 @@ from tallymark_store.calls.bills.layouts import LineSpec, Subject
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.files.wanted_groups import groups_between
 from tallymark_store.fold.rules import NEVER
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
@@ -162,7 +163,8 @@ class UsageLines:
         keys, size = self._group_by(spec), 0
         is_set = spec.subject.record.schema.aggregation.counts_distinct
         for own in [keys, []] if keys and is_set else [keys]:
-            with contextlib.suppress(InvalidRequestError):
+            # `query_line` meets the same error, and only if a bill needs the line.
+            with contextlib.suppress(InvalidRequestError, FileDamagedError):
                 read = reads.plan_totals(
                     self._totals_call(spec, account, own), self._reads.now_ns(self._partition)
                 )
