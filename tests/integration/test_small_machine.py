@@ -191,6 +191,20 @@ async def ask(server, *requests):
         return await asyncio.gather(*itertools.starmap(one, requests))
 
 
+async def ask_until_served(server, *requests):
+    """Like `ask`, but retry one request if all were refused, as a client does. Return all statuses.
+
+    A full server refuses heavy work until it has collected the garbage of earlier work, once a second.
+    """
+    statuses = await ask(server, *requests)
+    for _ in range(5):
+        if set(statuses) != {429}:
+            break
+        await asyncio.sleep(1)
+        statuses += await ask(server, requests[0])
+    return statuses
+
+
 def upload(rows):
     lines = (b"%d,2026-11-01T00:%02d:00Z,%d\n" % (row % 100, row % 60, row % 7) for row in range(rows))
     return "/v1/files?metric=uploaded&value=calls", gzip.compress(b"customer,at,calls\n" + b"".join(lines))
@@ -238,7 +252,7 @@ async def test_every_load_fits(tmp_path):
         await server.measure("12 breakdowns by 50,000 values", break_down(server))
         await server.measure("a full store", fill(server))
         for name, requests in heavy.items():
-            assert 200 in await server.measure(name, ask(server, *requests)) or name == "uploads"
+            assert 200 in await server.measure(name, ask_until_served(server, *requests)) or name == "uploads"
         at_once = ask(server, *itertools.chain(*heavy.values())), send_batches(server, range(400, 500))
         await server.measure("all these at once", asyncio.gather(*at_once))
         for greed in greeds(""):
