@@ -109,6 +109,8 @@ class BackupFile(Message, frozen=True):
     # Why the store can't serve the file; "" if it knows of no damage. `bytes` and `crc32c` describe the
     # undamaged file, and are both 0 if the store doesn't know them.
     damage: str = ""
+    # The checksum that ends an alert file's header, in hex. Small alert files of one length share `crc32c`.
+    head_crc: str = ""
 
 
 class BackupPlan(Message, frozen=True):

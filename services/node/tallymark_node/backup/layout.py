@@ -7,6 +7,8 @@
     unlisted.json                              the objects that no manifest lists, and since when (`pruning`)
     deletions/<time>-<token>.json              the objects that a command is deleting (`deletions`)
 
+The name of an alert file's object also has `.head-` and the checksum of the file's header; see `head_crc`.
+
 The manifest is written last, and a backup exists once its manifest does. The manifest is one line of JSON
 that ends with the CRC-32C of the preceding text. The newest backup has the highest number, and the numbers
 may have gaps. This module ignores other objects in `backups`, which some targets need in order to assign
@@ -31,6 +33,7 @@ from tallymark_runtime.coordinator import KeyValue
 from tallymark_runtime.data_format import LaterFormatError, check_format
 from tallymark_runtime.object_stores.targets import Target
 from tallymark_store.checkpoints.checkpoint import STATE
+from tallymark_store.fold.files.alert_files import AlertFile, head_crc
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -44,6 +47,7 @@ DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 BACKUPS: Final = "backups"
 _CHECK: Final = ',"crc32c":"%08x"}\n'
 _CHECK_BYTES: Final = len(_CHECK % 0)
+_HEAD_MARK: Final = ".head-"
 _NUMBERS_TRIED: Final = 100
 # An object's name within its folder. Some targets give unfinished objects the suffix `.new`.
 _OBJECT: Final = re.compile(r"[0-9a-f]{8}-[0-9]+-.+(?<!\.new)")
@@ -189,6 +193,11 @@ def format_version(data_format: int, *, is_sealed: bool) -> int:
 def object_name(kind: str, name: str, crc32c: int, size: int) -> str:
     """Return the name of an object."""
     return f"objects/{kind}/{crc32c:08x}-{size}-{name}"
+
+
+def with_head(name: str, checksum: str) -> str:
+    """Return a file's name for `object_name`, with its `BackupFile.head_crc` if it has one."""
+    return f"{name}{_HEAD_MARK}{checksum}" if checksum else name
 
 
 def folder_of(name: str) -> str:
@@ -359,12 +368,13 @@ def read_object(target: Target, name: str, size: int, crc32c: int) -> Iterator[b
         DamagedObjectError: the object is damaged or missing.
         OSError: the target can't be read.
     """
-    found = crc = 0
+    found, crc, head = 0, 0, b""
     for data in read_pieces(target, name):
+        head += data[: AlertFile.HEAD_BYTES - len(head)]
         found += len(data)
         crc = google_crc32c.extend(crc, data)
         yield data
-    if (found, crc) != (size, crc32c):
+    if (found, crc) != (size, crc32c) or (_HEAD_MARK in name and _HEAD_MARK + head_crc(head) not in name):
         raise DamagedObjectError.of(name, "is damaged: its length or its checksum is wrong")
 
 

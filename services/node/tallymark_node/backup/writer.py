@@ -369,7 +369,8 @@ class BackupWriter:
         """Reuse or store a file's object. Raises _FileDamagedError if neither side has an intact copy."""
         if file.damage and (file.bytes, file.crc32c) == (0, 0):
             raise _FileDamagedError(file.damage)  # without its checksum, no object is known to be this file
-        name = self._object_name(f"{file.kind}-{pin_set.number:04d}", file.name, file.crc32c, file.bytes)
+        kind = f"{file.kind}-{pin_set.number:04d}"
+        name = self._object_name(kind, layout.with_head(file.name, file.head_crc), file.crc32c, file.bytes)
         self._progress(f"partition {pin_set.number}: {file.name}")
         if not await self._reuse.check(name, file.bytes, file.crc32c, must_read=bool(file.damage)):
             if file.damage:

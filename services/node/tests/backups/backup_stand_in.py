@@ -21,6 +21,7 @@ from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.object_stores.targets import MemoryTarget, Target
 from tallymark_runtime.system.clock import RealClock
 from tallymark_store.checkpoints.checkpoint import Manifest
+from tallymark_store.fold.files.alert_files import head_crc
 
 DAY_NS = 86_400 * 10**9
 STATE = "state-1"
@@ -54,7 +55,9 @@ class StandIn:
 
     def object_of(self, name: str) -> str:
         file = self._listed(name)
-        return layout.object_name(f"{file.kind}-0000", name, file.crc32c, file.bytes)
+        return layout.object_name(
+            f"{file.kind}-0000", layout.with_head(name, file.head_crc), file.crc32c, file.bytes
+        )
 
     async def back_up(self, day: float = 0, *, verifies_all: bool = False) -> Summary:
         coordinator = MemoryCoordinator(RealClock())
@@ -78,7 +81,10 @@ class StandIn:
     def _listed(self, name: str) -> BackupFile:
         data = b"" if name in self.unknown else self.files[name]
         kind = "archive" if name.startswith("events") else "checkpoint"
-        return BackupFile(kind, name, len(data), google_crc32c.value(data), self.known_damage.get(name, ""))
+        head = head_crc(data) if name.startswith("alerts") else ""
+        return BackupFile(
+            kind, name, len(data), google_crc32c.value(data), self.known_damage.get(name, ""), head
+        )
 
     @contextlib.asynccontextmanager
     async def cut(self, _: int) -> AsyncIterator[Cut]:

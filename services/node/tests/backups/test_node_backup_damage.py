@@ -7,10 +7,13 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
+import google_crc32c
 import msgspec
+import numpy as np
 import pytest
 
 from tallymark import AsyncClient
+from tallymark_core.layouts import Alert
 from tallymark_node import dev
 from tallymark_node.backup import layout, reuse, writer
 from tallymark_node.backup.continuous.repair_source import RepairSource
@@ -19,6 +22,7 @@ from tallymark_protocol.errors import ErrorCode, ServerError, UnavailableError
 from tallymark_protocol.messages import BackupPlan, StoreBackup
 from tallymark_runtime.object_stores.targets import FolderTarget, MemoryTarget
 from tallymark_store.checkpoints import checkpoint
+from tallymark_store.fold.files import alert_files
 from tallymark_store.wal import DamagedError
 
 from .backup_stand_in import STATE, StandIn, flip, flipped, read_back
@@ -66,6 +70,25 @@ async def test_a_damaged_object_is_stored_again(damage: str) -> None:
     summary = await store.back_up()
     assert (summary.stored_again, summary.verified_objects) == ([], len(names))
     assert summary.verified_bytes == summary.reused_bytes > 0
+
+
+def alert_file(value: int) -> bytes:
+    rows = np.full((3, Alert.WORDS), value, np.int64)
+    return b"".join(data.tobytes() for _, data in sorted(alert_files.encode(0, 0, iter([rows]), 3)))
+
+
+async def test_an_alert_file_is_told_from_another_with_its_length_and_checksum() -> None:
+    target = Watched()
+    store, own, foreign = StandIn(target), alert_file(1), alert_file(2)
+    assert google_crc32c.value(own) == google_crc32c.value(foreign)
+    store.files["alerts-1"] = own
+    await store.back_up()
+    name = store.object_of("alerts-1")
+    target.objects[name] = foreign
+    with pytest.raises(layout.DamagedObjectError, match=name):
+        read_back(target, 1)
+    assert (await store.back_up()).stored_again == [name]
+    assert target.objects[name] == own
 
 
 @pytest.mark.ci

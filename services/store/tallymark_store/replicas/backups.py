@@ -319,6 +319,7 @@ def _as_backup_files(files: Iterable[PinnedFile]) -> list[BackupFile]:
             file.size,
             file.crc32c,
             file.damage,
+            file.head_crc,
         )
         for file in files
     ]

@@ -23,6 +23,7 @@ from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.file_verifier import FileVerifier
 from tallymark_store.checkpoints.listed_files import ListedFiles
 from tallymark_store.checkpoints.store_files import StoreFiles
+from tallymark_store.fold.files.alert_files import head_crc
 from tallymark_store.immutable_files import FileDamagedError, FileEntry, ImmutableFile
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.archived_files import ArchiveFile
@@ -44,6 +45,7 @@ class PinnedFile(NamedTuple):
     archived: ArchiveFile | None = None  # the file's entry in the archive's manifest, if it has one
     content: bytes | None = None  # the bytes of a file that exists only in memory
     damage: str = ""  # why the file is known to be damaged; `size` and `crc32c` are the undamaged file's
+    head_crc: str = ""  # as in `BackupFile`
 
     @property
     def is_of_checkpoint(self) -> bool:
@@ -155,7 +157,8 @@ class PinSets:
             else:
                 pin_set.unchecked.add(name)
             size, crc32c = (0, 0) if entry is None else (entry.size, entry.crc32c)
-            listed.append(PinnedFile(name, size, crc32c, damage=damage))
+            head = entry.head if entry is not None and name.startswith(checkpoint.ALERTS) else b""
+            listed.append(PinnedFile(name, size, crc32c, damage=damage, head_crc=head_crc(head)))
         pin_set.files = [*listed, *(file for file in pin_set.files if not file.is_of_checkpoint)]
 
     async def check_archived(

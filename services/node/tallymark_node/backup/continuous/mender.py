@@ -91,7 +91,7 @@ class Mender:
         chain, size, crc32c = self._chain, file.entry.size, file.entry.crc32c
         name = layout.object_name(f"{file.kind}-{file.partition:04d}", file.name, crc32c, size)
         names = {name}
-        if not await chain.has(name):  # an object that was stored again has a suffix
+        if not await chain.has(name):  # alert files and objects that were stored again have a suffix
             names = await chain.request(layout.list_objects, chain.target, [layout.folder_of(name)])
         for found in sorted(one for one in names if one.startswith(name)):
             copy = BackedUpFile(size, crc32c, partial(self._pieces, found))

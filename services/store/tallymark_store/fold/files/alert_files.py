@@ -220,6 +220,15 @@ class AlertFiles:
         return self.end
 
 
+def head_crc(data: bytes) -> str:
+    """Return the checksum of a file's header in hex, given the file's first bytes; "" without a header.
+
+    A file of one block has two parts that each end with their own CRC-32C. So the CRC-32C of the whole file
+    depends only on its length, and can't tell the file from another.
+    """
+    return data[_HEADER.size - 4 : _HEADER.size].hex()
+
+
 def file_bytes(count: int) -> int:
     """Return the size of a file with `count` records."""
     return _HEADER.size + ALERT_BYTES * count + 4 * _block_count(count)
