@@ -17,7 +17,9 @@ from ..bills.calendars import DAY
 from ..world.loop import SimulationError
 
 FEATURE, METRIC = "api", "calls"
-STEADY_DAYS = 14
+# A weekly pattern needs two weeks of usage. If they begin with an idle weekend, the Friday before it shows
+# whether a limit had blocked the account.
+STEADY_DAYS = 16
 _DAYS = {"day": 1, "week": 7, "month": 30, "year": 60}  # the days of usage that an amount roughly covers
 
 
