@@ -1,6 +1,7 @@
 """Clients that hang up before they have an answer: what they leave behind, and what the log says of them."""
 
 import asyncio
+import gzip
 import json
 import logging
 import socket
@@ -10,6 +11,7 @@ import pytest
 
 from tallymark_api.requests.route import Reading
 from tallymark_api.routes.metering.events import SentEvents
+from tallymark_api.server.executor import Executor
 from tallymark_runtime.http.connection import HttpConnection
 
 pytestmark = pytest.mark.ci
@@ -56,11 +58,13 @@ def lost(monkeypatch):
     return noticed
 
 
-def send(api, path, body, length=None):
+def send(api, path, body, length=None, headers=""):
     """Send a request, or the beginning of one; return its connection."""
     host, _, port = api.address.rpartition(":")
     connection = socket.create_connection((host, int(port)))
-    head = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length or len(body)}\r\n\r\n"
+    head = (
+        f"POST {path} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {length or len(body)}\r\n\r\n"
+    )
     connection.sendall(head.encode() + body)
     return connection
 
@@ -89,6 +93,34 @@ def test_a_request_ends_with_its_client_unless_its_events_would_be_lost(
     assert held.outcome == outcome
     assert api("GET", "/v1/metrics")[0] == 200
     assert [record for record in caplog.records if record.levelno > logging.INFO] == []
+
+
+def test_a_body_that_is_unpacked_after_its_client_has_gone_counts_for_the_quota(api, lost, monkeypatch):
+    """Otherwise a client could fill the memory, by sending compressed batches and hanging up."""
+    held, ended, sizes, read_body = Held(), threading.Event(), [], Executor._body
+
+    async def watched(executor, *arguments):
+        async def step(_):
+            if not held.outcome:
+                await held()
+            sizes.append(executor.requests.size)
+
+        monkeypatch.setattr("tallymark_runtime.http.request.Turns", type("Turns", (), {"step": step}))
+        try:
+            return await read_body(executor, *arguments)
+        finally:
+            sizes.append(executor.requests.size)
+            ended.set()
+
+    monkeypatch.setattr(Executor, "_body", watched)
+    body = gzip.compress(b"[]".ljust(2**20), mtime=0)
+    connection = send(api, "/v1/events", body, headers="Content-Encoding: gzip\r\n")
+    assert held.began.wait(SECONDS)
+    connection.close()
+    assert lost.wait(SECONDS)
+    held.release()
+    assert ended.wait(SECONDS)
+    assert (max(sizes) >= 2**20, sizes[-1]) == (True, 0)
 
 
 def test_a_client_that_hangs_up_within_a_body_leaves_nothing_in_the_log(api, lost, caplog):

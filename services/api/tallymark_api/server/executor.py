@@ -6,7 +6,6 @@ A request over a limit is refused as early as possible: from its headers, before
 from __future__ import annotations
 
 import asyncio
-import functools
 import sys
 from collections.abc import Awaitable, Callable, Hashable
 from decimal import Decimal
@@ -254,14 +253,27 @@ class Executor:
         """Wait for a body, unless its announced length shows that it would be refused."""
         announced = int(request.headers.get("Content-Length", "").lstrip("0") or 0)
         _check_size(bytes_max, announced)
-        self.requests.check(request.caller_id, announced)
+        caller, taken = request.caller_id, 0
+        self.requests.check(caller, announced)
+
+        def on_progress(size: int) -> None:
+            nonlocal taken
+            _check_size(bytes_max, size)
+            # A complete request outlives its connection, which then no longer counts the growing body.
+            if not connection.connected and request.held_bytes > taken:
+                self.requests.take(caller, request.held_bytes - taken, 0 if taken else 1)
+                taken = request.held_bytes
+
         try:
             async with asyncio.timeout(limits.BODY_SECONDS):
-                return await connection.read_body(request, functools.partial(_check_size, bytes_max))
+                return await connection.read_body(request, on_progress)
         except TimeoutError:
             raise problem(408, "timeout", f"the body took over {limits.BODY_SECONDS:.0f} s") from None
         except BodyError as error:
             raise problem(400, "malformed", f"the body can't be read: {error!s:.200}") from None
+        finally:
+            if taken:
+                self.requests.release(caller, taken)
 
     def permissions_of(self, request: Request) -> tuple[Permissions, bytes]:
         """Return what the caller may do, and the digest of the caller's key."""
