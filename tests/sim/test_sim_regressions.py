@@ -223,3 +223,9 @@ def test_sim_moved_credits_pay_the_payers_debt() -> None:
 def test_sim_grants_run_out_before_a_cap_is_full() -> None:
     """The estimate had the cap's date, because the grants ran out beyond their running windows."""
     estimates.PROFILE.check([92_002, 92_003])
+
+
+@pytest.mark.long
+def test_sim_a_failed_sync_after_a_truncation() -> None:
+    """The checker of LOG-5 took a former leader's truncated records for committed ones."""
+    stores.PROFILE.check([1_254])

@@ -288,7 +288,7 @@ class Checkers:
             index = wal.partitions.get(number)
             if seen is None or (wal.unproven if index is None else index.damaged):
                 continue  # the copy is new, or known to be damaged
-            end = min(durable_end, seen.high_watermark)
+            end = min(process.kept_end(number, durable_end), seen.high_watermark)
             found = 0 if index is None else index.log_end
             if index is not None and found == 0 < end and not _may_vote(process, number, seen.copy_id):
                 continue  # a removal has emptied the log, and the process has ended before it saw the sync
@@ -303,7 +303,7 @@ class Checkers:
         """Remember for DAMAGE-4 the replicas that start without committed records which they had on disk."""
         for number, seen in self._seen[process.name].items():
             had = process.durable_ends.get(number, process.lost_ends.get(number, 0))
-            if wal.log_end(number) < min(had, seen.high_watermark):
+            if wal.log_end(number) < min(process.kept_end(number, had), seen.high_watermark):
                 self._incomplete.add((number, seen.copy_id))
 
     def _moved(self, process: Process, number: int, seen: Seen, high_watermark: int, applied: int) -> None:

@@ -116,6 +116,8 @@ class Process:
         self.recorded_end = Position(0, 0)  # the durable end by the last group on disk
         self.ended = False  # whether the process has ended by itself, and must be restarted
         self.durable_ends: dict[int, int] = {}
+        # By partition, while a truncation isn't synced: its group, and the log's end that it has left.
+        self._truncations: dict[int, tuple[int, int]] = {}
         self._buried: list[Partition] = []  # the partitions of the last life
         self._copies_begin: dict[
             int, int
@@ -264,8 +266,22 @@ class Process:
                 self.lost_ends[number] = max(end, self.lost_ends.get(number, 0))
                 self.lost_ns = self._world.now_ns
         self.durable_ends = ends
-        self._copies_begin = {}
+        self._copies_begin, self._truncations = {}, {}
+        self._watch_truncations(wal)
         return SimWalThreads(wal, process=self, **callbacks)
+
+    def _watch_truncations(self, wal: Any) -> None:
+        def truncate(number: int, new_end: int, **options: int) -> None:
+            type(wal).truncate(wal, number, new_end, **options)
+            end = min(new_end, self._truncations.get(number, (0, new_end))[1])
+            self._truncations[number] = wal.partitions[number].cut_group, end
+            self._trace(self.name, "truncates partition %d to %d", number, new_end)
+
+        wal.truncate = truncate
+
+    def kept_end(self, number: int, end: int) -> int:
+        """Return a durable end without the records that were truncated since: others have their offsets."""
+        return min(end, self._truncations.get(number, (0, end))[1])
 
     def _report(self, sentence: str) -> None:
         self.reports.append(sentence)
@@ -377,6 +393,8 @@ class Process:
         for number, end in group.log_ends.items():
             if group.number >= self._copies_begin.get(number, 0):
                 self.durable_ends[number] = end
+            if number in self._truncations and group.number >= self._truncations[number][0]:
+                del self._truncations[number]
         self.recorded_end = recorded_end
 
     def checkpoint(self) -> object:
