@@ -229,3 +229,9 @@ def test_sim_grants_run_out_before_a_cap_is_full() -> None:
 def test_sim_a_failed_sync_after_a_truncation() -> None:
     """The checker of LOG-5 took a former leader's truncated records for committed ones."""
     stores.PROFILE.check([1_254])
+
+
+@pytest.mark.long
+def test_sim_a_snapshot_from_a_damaged_manifest() -> None:
+    """A replica that got no archive counted as intact, and had the only replica with the events discarded."""
+    stores.PROFILE.check([50])

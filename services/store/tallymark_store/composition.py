@@ -166,6 +166,7 @@ def compose(
     if config.archive or _must_archive(opened, has_erasure=archiving.has_erasure):
         archiving.archiver = make_archiver()
     verifier = FileVerifier(files, ports.rng)
+    files.store.replicating.fitness.seems_intact = verifier.seems_intact
     pin_sets = PinSets(files, verifier)
     snapshots: Snapshots = _make_snapshots(base, pin_sets, on_erasure)
     copies = HostedReplicas(files, coordination, snapshots, node_id=config.node_id, new_copy_id=ports.new_id)

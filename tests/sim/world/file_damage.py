@@ -48,6 +48,7 @@ WAYS: Final = ("missing", "cut", "flipped", "stale", "foreign")
 _POLL_NS: Final = 250 * MILLISECOND
 _HEAD_BYTES: Final = 128
 _NEVER: Final = 2**63
+_PLACEHOLDER_CHECKSUM: Final = 0  # of an entry for events that the sender of a snapshot couldn't read
 
 
 @dataclass
@@ -284,6 +285,7 @@ class FileDamage:
             if (
                 process not in damaged
                 and not process.is_tainted
+                and _PLACEHOLDER_CHECKSUM not in self._needed(process, number).values()
                 and process.durable_ends.get(number, 0) >= start
             ):
                 return True

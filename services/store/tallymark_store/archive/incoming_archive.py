@@ -8,7 +8,8 @@ begin later than this replica's, or have gaps; the replica keeps its own files f
 this replica's id.
 
 A file that is damaged at the sender isn't sent. It stays listed, so it is damaged here too, and can be put
-back (`_with_gaps_for_damage`)::
+back. If only a part of it is needed, a `placeholder` is listed for that part. A gap there would let this
+replica count as intact, and have replicas discarded that still have the events. The steps on disk::
 
     in-events-<from>-<to>.parquet ...              incomplete: kept for a retry, removed at startup
     in-events-... in-MANIFEST.json                 complete: activated once the log from X on is on disk
@@ -134,6 +135,17 @@ def without_damaged_files(manifest: Manifest) -> Manifest:
     return manifest
 
 
+def placeholder(start: int, end: int, times: tuple[int, int], offset: int) -> ArchiveFile:
+    """Return an entry for the offsets [start, end), which the sender of a snapshot of `offset` can't read.
+
+    No file matches the entry, so the replica has a damaged file until it is rebuilt or repaired. `times` are
+    inclusive bounds of the events' times, and the row count is an upper bound. Earlier erasures don't wait
+    for the entry, because a repair applies them.
+    """
+    name = manifests.file_name(start, end)
+    return ArchiveFile(name, start, end, end - start, 1, 0, *times, erased_below=offset, is_damaged=True)
+
+
 def local_ranges_to_keep(own: Manifest, offered: Manifest, offset: int) -> list[FileRange]:
     """Return the ranges of this replica's files that have offsets which the sender's archive lacks."""
     parts = []
@@ -147,7 +159,7 @@ def local_ranges_to_keep(own: Manifest, offered: Manifest, offset: int) -> list[
 
 
 def _with_gaps_for_damage(offered: Manifest, own: Manifest | None, offset: int) -> Manifest:
-    """Turn the sender's damaged files into gaps where they can't stay listed.
+    """Turn the sender's damaged files into gaps where they can't stay listed, for `_with_placeholders`.
 
     That is the case if a file would have to be cut, or if this replica has other files with its offsets.
     """
@@ -161,6 +173,26 @@ def _with_gaps_for_damage(offered: Manifest, own: Manifest | None, offset: int) 
         ):
             offered = manifests.with_gap(offered, start, end)
     return offered
+
+
+def _with_placeholders(made: Manifest, offered: Manifest) -> Manifest:
+    """List a placeholder for each range of the sender's damaged files that the archive doesn't cover."""
+    holes = missing_offsets(made, made.end_offset)
+    added = [
+        placeholder(start, end, (file.min_time_ns, file.max_time_ns), made.end_offset)
+        for file in offered.files
+        if file.is_damaged
+        for low, high in holes
+        if (start := max(low, file.start_offset)) < (end := min(high, file.end_offset))
+    ]
+    ranges = [(file.start_offset, file.end_offset) for file in added]
+    start = min([made.start_offset, *(low for low, _ in ranges)])
+    return msgspec.structs.replace(
+        made,
+        start_offset=start,
+        gaps=tuple(manifests.subtract_ranges(holes, sorted([(0, start), *ranges]))),
+        files=tuple(sorted([*made.files, *added], key=lambda file: file.start_offset)),
+    )
 
 
 def read_local_manifest(disk: Disk, partition: int, copy_id: str) -> Manifest | None:
@@ -220,9 +252,9 @@ def assemble(
         DiskError: a disk operation failed.
     """
     own = read_local_manifest(disk, offered.partition, copy_id)
-    offered = _with_gaps_for_damage(offered, own, offset)
+    usable = _with_gaps_for_damage(offered, own, offset)
     files = []
-    for file in offered.files:
+    for file in usable.files:
         if file.start_offset >= offset:
             break
         file = msgspec.structs.replace(file, is_remote=False)  # the sender's remote copy isn't this replica's
@@ -230,14 +262,15 @@ def assemble(
             [file] if file.is_damaged else _trim_received_file(disk, offered.partition, file, offset, check)
         )
     lost: list[FileRange] = []
-    for part in () if own is None else local_ranges_to_keep(own, offered, offset):
+    for part in () if own is None else local_ranges_to_keep(own, usable, offset):
         check()
         try:
             files += _extract_local_range(disk, offered.partition, part, check)
         except ArchiveError:
             lost.append(part)
     files.sort(key=lambda file: file.start_offset)
-    made = adopt_manifest(combine_coverage(offered, own, lost, offset), copy_id, offset, tuple(files))
+    made = adopt_manifest(combine_coverage(usable, own, lost, offset), copy_id, offset, tuple(files))
+    made = _with_placeholders(made, offered)
     mark_complete(disk, made)
     return made
 

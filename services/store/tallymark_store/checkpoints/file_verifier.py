@@ -231,6 +231,12 @@ class FileVerifier:
 
     # ------------------------------------------------------------ damaged files
 
+    def seems_intact(self, number: int) -> bool:
+        """Return whether a replica's archive is open, if it has one, and no read has found a damaged file."""
+        archiver, partition = self._archiving.archiver, self._store.partitions.get(number)
+        is_open = archiver is None or archiver.archives.stable_archive(number) is not None
+        return is_open and partition is not None and not partition.damaged_files
+
     async def watch_damaged_files(self) -> None:
         """Verify the damaged files again, forever: at once when there is a new one, and then periodically."""
         found = self._store.damage.found

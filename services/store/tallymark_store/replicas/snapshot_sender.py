@@ -16,10 +16,11 @@ import google_crc32c
 from msgspec.structs import astuple, replace
 
 from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.limits import TIME_FUTURE_NS_MAX
 from tallymark_protocol.release import FIRST_MARKED_FORMAT
 from tallymark_runtime.disk import DiskError
 from tallymark_store.archive import manifest as archives
-from tallymark_store.archive.incoming_archive import without_damaged_files
+from tallymark_store.archive.incoming_archive import placeholder, without_damaged_files
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.replicas.pin_sets import PinLimits, PinnedFile, PinSet, PinSets, in_memory_file
 from tallymark_store.replication.messages import Ask, Offer, Piece
@@ -126,24 +127,26 @@ class SnapshotSender:
     async def _archive_files(self, pin_set: PinSet, offset: int) -> list[PinnedFile]:
         """Pin and verify the archive below `offset`. Return its manifest and its files, or [] without one.
 
-        If no other member can take over, the manifest marks the damaged files, and they aren't requested.
+        If no other member can take over, the manifest marks the damaged files, and they aren't requested. In
+        place of a damaged manifest, the receiver gets one that lists a placeholder for all offsets.
 
         Raises DiskError, UnavailableError.
         """
         if self._archiving.archiver is None:
             return []
         manifest = await self._archiving.archiver.snapshots.pin_up_to(pin_set, pin_set.number, offset)
+        is_mark_known = pin_set.partition.fold.rules.version >= FIRST_MARKED_FORMAT  # to the receiver
         if manifest is None:
             damage = pin_set.partition.damaged_files.get(archives.NAME)
             if damage and self._store.damage.can_fail_over(pin_set.number):
                 raise UnavailableError(damage)
-            return []
+            return [_manifest_with_placeholder(pin_set)] if damage and is_mark_known else []
         below = [file for file in manifest.files if file.start_offset < offset]
         files = await self._pin_sets.check_archived(pin_set, below)
         damaged = {file.name for file in files if file.damage}
         marked = (replace(file, is_damaged=True) if file.name in damaged else file for file in manifest.files)
         manifest = replace(manifest, files=tuple(marked))
-        if pin_set.partition.fold.rules.version < FIRST_MARKED_FORMAT:  # the receiver may not know the mark
+        if not is_mark_known:
             manifest, files = without_damaged_files(manifest), [file for file in files if not file.damage]
         return [in_memory_file(archives.NAME, archives.encode(archives.as_all_local(manifest))), *files]
 
@@ -217,6 +220,15 @@ class SnapshotSender:
                     return
         finally:
             self._rechecking.remove(pin_set)
+
+
+def _manifest_with_placeholder(pin_set: PinSet) -> PinnedFile:
+    """Return the manifest of an archive that can't be read at all."""
+    assert pin_set.manifest is not None, "a snapshot has a checkpoint"
+    offset, max_time_ns = pin_set.manifest.offset, pin_set.manifest.last_append_ns + TIME_FUTURE_NS_MAX
+    files = (placeholder(0, offset, (0, max_time_ns), offset),)
+    manifest = archives.Manifest(pin_set.number, "", offset, files)
+    return in_memory_file(archives.NAME, archives.encode(manifest))
 
 
 def _has_repaired_file(pin_set: PinSet) -> bool:

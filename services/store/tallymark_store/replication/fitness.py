@@ -43,6 +43,8 @@ class Fitness:
     Attributes:
         peers: what the other stores have reported about their clocks and free space.
         rules_known: by store, the newest rules version that it supports. Each change replaces the mapping.
+        seems_intact: tells whether all files of a partition's replica are open, and none is suspected of
+            damage. `has_damaged_files` is set only later, when the damage is confirmed.
     """
 
     def __init__(
@@ -69,6 +71,7 @@ class Fitness:
         self._some_differ = False  # at the last check, some store was unfit
         self._damaged: tuple[int, ...] = ()  # at the last check, the partitions with damaged files here
         self.rules_known: Mapping[str, int] = {}
+        self.seems_intact: Callable[[int], bool] = lambda _number: True
 
     def status(self) -> StoreStatus:
         """Return the status that this store sends with each bundle."""
@@ -181,7 +184,7 @@ class Fitness:
                     self._hand_over(number, replica, "the log is full", now_ns)
                 elif replica.has_damaged_files:
                     self._hand_over(number, replica, "a file is damaged", now_ns)
-                elif damaged := self._damaged_followers(replica, now_ns):
+                elif (damaged := self._damaged_followers(replica, now_ns)) and self.seems_intact(number):
                     self._call(number, replica.rebuild_damaged_member, damaged)
 
     def _damaged_followers(self, replica: Replica, now_ns: int) -> frozenset[str]:

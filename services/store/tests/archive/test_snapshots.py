@@ -464,6 +464,63 @@ async def test_a_snapshot_comes_without_a_file_that_no_member_has_intact(
     } - {*damaged}
 
 
+async def damage_first_file(cluster: Cluster, name: str) -> ArchiveFile:
+    """Flip a bit in a follower's first archive file, and wait until the leader knows."""
+    file = manifest_of(cluster, name).files[0]
+    archive_folder(cluster, name).flip_bit(file.name, 100)
+    await cluster.nodes[name].verifier.verify_all()
+    leader = cluster.nodes[cluster.leader()].store.replicas[0]
+    await cluster.until(lambda: name in leader.unfit)
+    return file
+
+
+@pytest.mark.parametrize("is_wiped", [True, False])
+async def test_a_replica_from_a_damaged_manifest_waits_for_the_events_of_another(
+    cluster: Cluster, is_wiped: bool
+) -> None:
+    """No replica is intact, so none is discarded. Once one is repaired, all get its events."""
+    leader, name, sequence = await behind(cluster)
+    (other,) = set(cluster.nodes) - {leader}
+    own_end = 0 if is_wiped else manifest_of(cluster, name).end_offset
+    file = await damage_first_file(cluster, other)
+    archive_folder(cluster, leader).flip_bit(manifests.NAME, 100)
+    archiver(cluster, leader).archives.close(0)
+    await archiver(cluster, leader).archives.open_all()
+    copy_ids = {one: archiver(cluster, one).archives.copy_id(0) for one in cluster.nodes}
+    if is_wiped:
+        cluster.wipe(name)
+    await cluster.start(name)
+    await installed(cluster, name)
+    store = cluster.nodes[name].store
+    await cluster.until(lambda: store.replicas[0].is_member and store.replicas[0].has_damaged_files)
+    assert list(store.partitions[0].damaged_files) == [manifests.file_name(own_end, log_start(cluster, name))]
+    assert {one: archiver(cluster, one).archives.copy_id(0) for one in copy_ids} == copy_ids
+
+    archive_folder(cluster, other).flip_bit(file.name, 100)
+    await cluster.nodes[other].verifier.verify_damaged_files()
+    await cluster.until(lambda: all(node.verifier.seems_intact(0) for node in cluster.nodes.values()))
+    await caught_up(cluster)
+    await archive_and_recycle(cluster)
+    for one in cluster.nodes:
+        assert len(archived_offsets(cluster, one)) == (BATCH - 1) * sequence
+
+
+async def test_a_leader_discards_no_replica_until_its_own_archive_is_open(cluster: Cluster) -> None:
+    """An archive that isn't open yet may turn out to be damaged."""
+    await cluster.start()
+    await fill(cluster, 0)
+    await caught_up(cluster)
+    await archive_and_recycle(cluster)
+    leader = await cluster.wait_leader()
+    name = next(name for name in sorted(cluster.nodes) if name != leader)
+    copy_id = archiver(cluster, name).archives.copy_id(0)
+    archiver(cluster, leader).archives.awaited.add(0)
+    await damage_first_file(cluster, name)
+    assert not cluster.nodes[leader].store.replicas[0].followers[name].withdrawn_until_ns > 0
+    archiver(cluster, leader).archives.awaited.clear()
+    await cluster.until(lambda: archiver(cluster, name).archives.copy_id(0) != copy_id)
+
+
 async def test_a_replica_with_a_damaged_file_is_rebuilt(cluster: Cluster) -> None:
     """The leader finds the damage in a query, and another member takes over."""
     await cluster.start()

@@ -11,8 +11,8 @@ import pytest
 
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.disk import MemoryDisk
+from tallymark_store.archive import incoming_archive, merge_policy
 from tallymark_store.archive import manifest as manifests
-from tallymark_store.archive import merge_policy
 from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.stored_file import StoredFile
 from tallymark_store.repair.archive_repair import repair_archive
@@ -74,6 +74,18 @@ async def test_the_same_bytes_come_from_a_backup() -> None:
     assert listed(world) == before
     assert len(world.driver.disk.at("replaced").list()) == 1
     assert repair(world, backup) == []
+
+
+async def test_a_placeholder_is_filled_from_a_backup() -> None:
+    world = await archived(range(3))
+    backup, before, events = backup_of(world), listed(world), rows(world)
+    drop_log(world)
+    entry = incoming_archive.placeholder(0, before.end_offset, (0, TIME_END_NS - 1), before.end_offset)
+    entry = msgspec.structs.replace(entry, is_damaged=msgspec.UNSET)
+    manifests.publish(world.folder(), msgspec.structs.replace(before, files=(entry,)))
+    assert "are in neither the log nor a backup" in repair(world)[0].sentence
+    assert [result.sentence for result in repair(world, backup)] == ["written again from backup 1"]
+    assert (rows(world), listed(world).gaps) == (events, ())
 
 
 @pytest.mark.parametrize("source", ["the log", "backup 1"])
