@@ -152,13 +152,15 @@ class Count:
         )
         states = self._states[OFFERS[plan].product]
         earlier = [one for one in states if (one.period.subscription, one.period_end_s) == (period[0], end_s)]
-        if not self._is_safe:  # a trial's change to a yearly allowance starts unused
+        window = period
+        if earlier and not self._is_safe:  # a trial's change to a yearly allowance starts unused
             earlier = [one for one in earlier if OFFERS[one.plan].every == OFFERS[plan].every]
+            window = period._replace(start_s=state.time_s)  # Stripe may have kept the period's start
         amounts = {
             feature: self._amount(feature, state, earlier, is_first=end_s == anchor_s)
             for feature in OFFERS[plan].amounts
         }
-        states.append(state._replace(amounts=amounts, window=earlier[0].window if earlier else period))
+        states.append(state._replace(amounts=amounts, window=earlier[0].window if earlier else window))
         return states[-1]
 
     def _amount(self, feature: str, state: State, earlier: list[State], *, is_first: bool) -> int:

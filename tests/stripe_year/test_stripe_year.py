@@ -136,6 +136,18 @@ def test_the_count_lets_a_credit_wait_for_a_period_with_usage():
         assert differences(*usage, invoiced=[10, 0, 0, 30], **terms)
 
 
+@pytest.mark.parametrize(("is_safe", "left"), [(True, 100 - 30), (False, 500)])
+def test_the_count_starts_a_yearly_allowance_in_a_trial_unused_unless_the_plan_is_prorated(is_safe, left):
+    count, period = Count(is_safe=is_safe), {"current_period_start": 0, "current_period_end": 14 * DAY_S}
+    for time_s, price in ((0, "price_pro_month"), (DAY_S, "price_annual_year")):
+        items = {"data": [{"price": {"id": price}, "quantity": 1, **period}]}
+        trial = {"id": "sub_1", "status": "trialing", "billing_cycle_anchor": 14 * DAY_S, "items": items}
+        count.note({"created": time_s, "data": {"object": trial}})
+    too_much = Usage(2 * DAY_S, "exports", 501, 2 * DAY_S, True)
+    count.usage = [Usage(9, "exports", 30, 9, True), too_much]
+    assert count.judge("exports").wrong == [(too_much, left)]
+
+
 def test_the_count_gives_each_unpaid_unit_one_cause():
     """A pack pays a debt of 30, covers 20 more, and loses its dispute."""
     count = subscriber(Usage(1, "exports", 130, 1), Usage(3, "exports", 20, 3))
