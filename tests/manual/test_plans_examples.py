@@ -459,6 +459,20 @@ def test_a_yearly_allowance_in_a_monthly_term(acme, every):
     assert [acme.left(), acme.on("05-01").left()] == [600 + 5_400 * 1 // 30, 6_000] == [780, 6_000]
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "trial_days"),
+    [("month", "year", None), ("day", "year", None), ("month", None, None), ("month", "year", 14)],
+)
+def test_from_a_monthly_to_a_yearly_allowance(acme, old, new, trial_days):
+    acme.plan("basic", 600, every=old)
+    acme.plan("annual", 12_000, every=new)
+    acme.switch("04-01", "basic", trial_days=trial_days)
+    acme.on("04-10").use(500)
+    assert acme.left() == 600 - 500
+    acme.subscribe("annual", trial_days=trial_days, when="now")
+    assert acme.left() == 12_000
+
+
 @pytest.mark.parametrize(("resumes", "left"), [(True, 600), (False, 600 * 20 // 30)])
 def test_an_unpaid_pause(acme, resumes, left):
     acme.plan("basic", 600, on_upgrade="prorated")
