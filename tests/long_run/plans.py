@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import re
 import sys
 from collections import defaultdict
 from collections.abc import Callable
@@ -46,6 +45,8 @@ SPLITS = {
     RESPONSE_TIMES: ["test_cluster_archive.py", "test_greedy_callers.py"],
     "tests/integration, bucket": ["test_bucket.py"],
     "tests/integration, clusters": ["test_cluster_*", "test_moves.py", "test_upgrade.py"],
+    "tests/integration, damaged clusters": ["test_damaged_cluster.py"],
+    "tests/integration, damaged servers": ["test_damaged_server.py"],
     "tests/integration, kills": ["test_kill*", "*_killed.py", "test_processes.py"],
     "tests/integration, large requests": ["test_body_budgets.py", "test_heavy_*"],
     "tests/integration, stories": ["*_stories.py", "test_clock_*", "test_what_if*"],
@@ -65,7 +66,6 @@ LONGEST = [
     "tests/sim/years",
     "tests/sim/operations",
 ]
-RELEASE_MARKS = re.compile(r"pytest\.mark\.release|rest_for_release\(|further_batches\(")
 PYTEST = [sys.executable, "-m", "pytest", "-q", "--durations=20"]
 
 
@@ -160,7 +160,7 @@ def release_plan(only: str | None = None) -> Plan:
         Part("soak", ["make", "soak"]),
         Part("portable system calls", ["make", "test-posix"]),
     ]
-    for folder, modules in _by_part(_has_release_tests).items():
+    for folder, modules in _by_part().items():
         pytest = [*PYTEST, "--tier=release", "--max-worker-restart=0", f"-n{PROCESSORS}", "--maxschedchunk=1"]
         for suffix, words in choices.get(folder, {"": ""}).items():
             parts.append(Part(f"{folder}, {suffix}" if suffix else folder, [*pytest, "-k", words, *modules]))
@@ -177,23 +177,22 @@ def _containers(tiers: str, tests: str = "tests/containers") -> Part:
 def _long_tier() -> list[Part]:
     return [
         Part(name, [*PYTEST, "--tier=long", *modules], is_idle=(ROOT / name).is_relative_to(SIM))
-        for name, modules in _by_part(lambda _: True).items()
+        for name, modules in _by_part().items()
     ]
-
-
-def _has_release_tests(module: Path) -> bool:
-    return RELEASE_MARKS.search(module.read_text("utf-8")) is not None or _has_property_tests(module)
 
 
 def _has_property_tests(module: Path) -> bool:
     return "\nfrom hypothesis import" in module.read_text("utf-8")
 
 
-def _by_part(is_wanted: Callable[[Path], bool]) -> dict[str, list[str]]:
-    """Return the wanted test modules outside containers, by the name of their part."""
+def _by_part() -> dict[str, list[str]]:
+    """Return all test modules outside containers, by the name of their part.
+
+    Only pytest knows the tiers of a module's tests, because a helper in another file may mark them.
+    """
     found = defaultdict(list)
     for module in (module for folder in TESTED for module in _modules(folder)):
-        if is_wanted(module) and not module.is_relative_to(CONTAINERS):
+        if not module.is_relative_to(CONTAINERS):
             found[_part_of(module)].append(_relative(module))
     return dict(sorted(found.items(), key=lambda item: [*LONGEST, item[0]].index(item[0])))
 

@@ -34,9 +34,18 @@ def modules_of(parts):
     return Counter(word for part in parts for word in part.command if word.endswith(".py"))
 
 
-def tracked(*arguments):
+def tracked():
     found = subprocess.run(
-        ["git", *arguments, "--", "*/test_*.py", ":!tests/containers"],
+        [
+            "git",
+            "ls-files",
+            "--cached",
+            "--others",
+            "--exclude-standard",
+            "--",
+            "*/test_*.py",
+            ":!tests/containers",
+        ],
         cwd=ROOT,
         capture_output=True,
         text=True,
@@ -53,7 +62,7 @@ def test_each_test_module_is_in_one_part_of_the_long_run_which_skips_the_earlier
     _, alone, tests = long_plan().stages
     assert [part.name for part in alone.parts] == [RESPONSE_TIMES]
     modules = modules_of([*alone.parts, *tests.parts])
-    assert modules.keys() == tracked("ls-files", "--cached", "--others", "--exclude-standard")
+    assert modules.keys() == tracked()
     assert set(modules.values()) == {1}
     containers, *others = tests.parts
     assert containers.command == ["make", "integration", "TIER=long", "TESTS=tests/containers"]
@@ -62,11 +71,9 @@ def test_each_test_module_is_in_one_part_of_the_long_run_which_skips_the_earlier
     assert all(part.is_idle == part.name.startswith("tests/sim") for part in tests.parts)
 
 
-def test_the_release_run_has_containers_the_soak_and_each_module_of_its_tier():
+def test_the_release_run_has_containers_the_soak_and_each_test_module():
     parts = release_plan().parts
-    assert modules_of(parts).keys() >= tracked(
-        "grep", "-lE", r"mark\.release|_for_release\(|further_batches\(|^from hypothesis"
-    )
+    assert modules_of(parts).keys() == tracked()
     assert [part.command for part in parts[:3]] == [
         ["make", *one.split()] for one in ("integration TIER=release", "soak", "test-posix")
     ]
