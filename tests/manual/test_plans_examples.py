@@ -471,6 +471,11 @@ def test_from_a_monthly_to_a_yearly_allowance(acme, old, new, trial_days):
     assert acme.left() == 600 - 500
     acme.subscribe("annual", trial_days=trial_days, when="now")
     assert acme.left() == 12_000
+    if new == "year":
+        acme.use(50)
+        acme.on("04-11").subscribe("basic", trial_days=trial_days, when="now")
+        acme.on("04-12").subscribe("annual", trial_days=trial_days, when="now")
+        assert acme.left() == 12_000 - 50
 
 
 @pytest.mark.parametrize(("resumes", "left"), [(True, 600), (False, 600 * 20 // 30)])
