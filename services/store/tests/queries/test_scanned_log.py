@@ -143,3 +143,28 @@ def test_a_damaged_record_fails_scans_of_its_partition_only() -> None:
         assert total(wal, 4, 0, 200) == (200, sum(range(200)))
         disk.flip_bit(segment_name(row.segment), row.position + byte, 3)
     assert total(wal, 4) == (600, sum(range(600)))
+
+
+def test_a_scan_needs_no_segment_header() -> None:
+    """Records that are written after the damage to a segment's header are intact, like the earlier ones."""
+    disk = MemoryDisk()
+    wal = filled(disk)
+    wal.sync_all()
+    disk.flip_bit(segment_name(wal.synced_end.segment), 24, 0)  # in the log's id
+    append(wal, 4, 600, 1)
+    wal.sync_all()
+    assert total(wal, 4) == (601, sum(range(601)))
+
+
+def test_a_scan_refuses_the_segment_of_another_log() -> None:
+    """The other log's records are intact, and have the same positions and lengths."""
+    disks, wals = [MemoryDisk(), MemoryDisk()], []
+    for number, disk in enumerate(disks):
+        wals.append(open_wal(disk, new_log_id=bytes([number]) * 16, config=CONFIG)[0])
+        append(wals[-1], 4, 2 + number, 1)
+        wals[-1].sync_all()
+    assert total(wals[0], 4) == (1, 2)
+    foreign = disks[1].open(segment_name(0))
+    disks[0].open(segment_name(0)).write_sync(0, [foreign.read(0, foreign.size()).tobytes()])
+    with pytest.raises(DamagedError, match="its checksum doesn't match"):
+        total(wals[0], 4)

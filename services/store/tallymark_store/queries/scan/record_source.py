@@ -241,8 +241,7 @@ class WalSource:
 
     def check(self, number: int, data: ByteArray, bodies: list[int], lengths: list[int]) -> None:
         """Verify the checksum of each record body. Raises DamagedError."""
-        # The salt comes from the segment's header. If that is damaged, all checksums fail.
-        salt = salt_of(data[_LOG_ID].tobytes(), number)
+        salt = salt_of(self._wal.log_id, number)
         size = len(data)
         view = data.data
         extend = google_crc32c.extend
@@ -253,7 +252,6 @@ class WalSource:
                 raise damaged_record_error(self.partition, number, body)
 
 
-_LOG_ID = slice(24, 40)  # position of the log id in a segment's header; see `wal.format`
 _PAYLOAD_CRC = struct.Struct("<I")
 # A record's header ends with the payload checksum and the header checksum; see `wal.format`.
 _CRC_BEFORE_BODY = 8
