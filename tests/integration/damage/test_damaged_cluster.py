@@ -1,6 +1,7 @@
 """Every kind of file of one store of three, with every kind of damage, stopped and running."""
 
 import asyncio
+import shutil
 import signal
 
 import pytest
@@ -91,4 +92,25 @@ async def test_an_unnoticed_bit_on_the_leader_and_a_new_disk_leave_the_cluster_s
             await asyncio.sleep(0.1)
     await cluster.check_replicas()
     await world.check_service("new disk")
+    world.is_sound = True
+
+
+@pytest.mark.release
+async def test_an_old_disk_that_returns_after_a_new_disk_is_refilled(world, tmp_path):
+    """The leader stays the same, so it has seen the old disk's replica replaced."""
+    cluster = world.cluster
+    await cluster.wait_equal()
+    leader = cluster.store((await cluster.wait_leaders())[DAMAGED])
+    follower = next(one for one in cluster.stores if one is not leader)
+    assert await follower.stop() == 0
+    shutil.copytree(follower.data, tmp_path / "old")
+    follower.wipe()
+    await follower.start()
+    await cluster.wait_equal()
+    assert await follower.stop() == 0
+    follower.wipe()
+    shutil.copytree(tmp_path / "old", follower.data, dirs_exist_ok=True)
+    await follower.start()
+    await cluster.check_replicas()
+    await world.check_service("old disk")
     world.is_sound = True

@@ -229,15 +229,28 @@ def _record_response(
 ) -> Progress | None:
     """Record a follower's response, and return its progress.
 
-    Returns None for a response to an earlier epoch, or from a discarded replica.
+    Returns None for a response to an earlier epoch, or a late response from a discarded replica.
+
+    A discarded replica's id returns if its node gets an old disk, or an old file REPLICAS. The id is accepted
+    once the node's later replica has been silent for a lease time, and only as a learner: an acknowledgement
+    of records that are gone must not count for a quorum.
     """
     progress = replica.followers.get(sender)
-    if progress is None or epoch != replica.epoch or copy_id in progress.discarded:
+    if progress is None or epoch != replica.epoch:
+        return None
+    has_returned = copy_id in progress.discarded
+    if has_returned and (
+        now_ns - progress.heard_ns <= replica.config.lease_ns or replica.membership.has(sender, copy_id)
+    ):
         return None
     progress.heard_ns = now_ns
     if progress.copy_id != copy_id:
-        if progress.copy_id:
+        if has_returned:
+            # The response may be a very late one after all, so the later replica isn't discarded.
+            progress.discarded.remove(copy_id)
+        elif progress.copy_id:
             progress.discarded.add(progress.copy_id)
+        if progress.copy_id:
             progress.match_end = progress.equal_end = 0
             progress.rewind(0)
             progress.is_probing = True

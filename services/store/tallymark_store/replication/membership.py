@@ -54,7 +54,7 @@ def next_membership(
     """
     members = membership.members
     nodes = {member.node_id for member in members}
-    # A discarded replica never returns, so remove it from the members first.
+    # A node has one replica, so first remove a member whose node responds under another id.
     for member in members:
         view = copies.get(member.node_id)
         if member.node_id != own_node and view is not None and view.copy_id not in ("", member.copy_id):

@@ -34,7 +34,7 @@ class Progress:
     def __init__(self, node_id: str, next_offset: int, now_ns: int) -> None:
         self.node_id = node_id
         self.copy_id = ""  # the replica id in the follower's last response
-        self.discarded: set[str] = set()  # the ids of the node's earlier replicas, whose records are gone
+        self.discarded: set[str] = set()  # the ids of the node's replicas that a later one has replaced
         # The follower has acknowledged the log below this; falls only when its replica id changes.
         self.match_end = 0
         # The follower's log matches below this, synced or not, unless it has crashed since.

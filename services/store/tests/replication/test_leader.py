@@ -166,6 +166,52 @@ def test_a_damaged_copy_is_kept_until_others_have_all_committed_records():
     assert [e.message for e in effects if isinstance(e, Send)] == [Rebuild(0, 5, "c1")]
 
 
+def leader_that_has_replaced_c1():
+    """Return a leader whose member c1 was replaced with c2, and a time at which c2 has long been silent."""
+    replica = leader_of("b", "c")
+    replica.step("c", Appended(0, 5, "c2", 1), [], START)
+    replica.membership_due = None  # the next line stands for both changes: c1's removal, and c2's addition
+    replica.history.append(Membership((Member("a", "a1"), Member("b", "b1"), Member("c", "c2")), 0))
+    later = START + replica.config.lease_ns + MS
+    replica.step("b", Appended(0, 5, "b1", 1), [], later)
+    return replica, later
+
+
+def test_a_damaged_replica_that_returns_under_an_earlier_id_is_rebuilt():
+    """An old file REPLICAS brings back an id that this leader has seen replaced."""
+    replica, later = leader_that_has_replaced_c1()
+    assert effects_of(replica.step, "c", damaged("c", 1), [], START + MS) == [], "the message is a late one"
+    effects = effects_of(replica.step, "c", damaged("c", 1), [], later)
+    assert [e.message for e in effects if isinstance(e, Send)] == [Rebuild(0, 5, "c1")]
+
+
+def test_an_intact_replica_that_returns_under_an_earlier_id_replaces_the_member():
+    """An old disk is attached again. The first step is the removal of the node's present member."""
+    replica, later = leader_that_has_replaced_c1()
+    assert effects_of(replica.step, "c", Appended(0, 5, "c1", 1), [], START + MS) == []
+    replica.set_assignment(("a", "b", "c"), later)
+    effects = effects_of(replica.step, "c", Appended(0, 5, "c1", 1), [], later)
+    (change,) = [effect for effect in effects if isinstance(effect, AppendMembership)]
+    assert [member.copy_id for member in change.membership.members] == ["a1", "b1"]
+
+
+def test_a_very_late_response_of_an_earlier_replica_does_not_shut_out_the_member():
+    replica, later = leader_that_has_replaced_c1()
+    replica.step("c", damaged("c", 1), [], later)
+    write(replica)
+    replica.step("c", Appended(0, 5, "c2", 2), [], later)
+    assert replica.high_watermark == 2
+
+
+def test_a_late_acknowledgement_of_a_discarded_member_commits_nothing():
+    """Its records are gone, however long the node's new replica has been silent."""
+    replica = leader_of("b", "c")
+    write(replica)
+    replica.step("c", Appended(0, 5, "c2", 0), [], START)
+    replica.step("c", Appended(0, 5, "c1", 2), [], START + replica.config.lease_ns + MS)
+    assert replica.high_watermark == 1
+
+
 def withdrawals(replica, nodes, now):
     effects = effects_of(replica.rebuild_damaged_member, frozenset(nodes), now)
     return [e.message.copy_id for e in effects if isinstance(e, Send) and isinstance(e.message, Withdraw)]
