@@ -3,14 +3,14 @@
 Each subpackage imports only from the subpackages listed below it:
 
     (here)         the store process: startup, wiring, serving and shutdown
-    coordinator_copy/
-                   the store's copy of the coordinator's records
     calls/         request handlers: reads, status, backups
     capacity/      counts memory and disk, and restricts partitions near the limit
     corrections/   removes events from the totals, and restores them
     split/         splits a partition, for a move to more partitions
     repair/        mends the damaged files of a stopped store
     verify/        verifies the files of a stopped store
+    coordinator_copy/
+                   the store's copy of the coordinator's records
     replicas/      hosts replicas, and transfers their files to another store or a backup
     checkpoints/   everything that a restart needs besides the tail of the log
     archive/       raw events as Parquet files

@@ -20,6 +20,10 @@ DIRECTORY: Final = (
     f"no server starts on this directory. Put the named file back if you have it; otherwise {_RESTORE}. In "
     "a cluster on etcd, start the store with an empty directory instead: the other stores refill it"
 )
+TWO_CLUSTERS: Final = (
+    "compare the file CLUSTER with that of another store of the cluster. If they differ, copy the other "
+    "store's file; if they are equal, delete the file COORDINATOR, which the store writes again"
+)
 VERSION: Final = "the log was written by another version of Tallymark: start that version"
 MIXED: Final = "no server starts while files of another log are in the log's folder: move them elsewhere"
 REPLICAS: Final = "start the server: it repairs REPLICAS automatically"

@@ -26,6 +26,7 @@ from tallymark_runtime.disk import Disk, DiskError, FileMissingError, reserved
 from tallymark_store.checkpoints import checkpoint, wal_start
 from tallymark_store.cluster_id_file import NAME as _CLUSTER_FILE
 from tallymark_store.cluster_id_file import decode_cluster_file
+from tallymark_store.coordinator_copy import file as coordinator_copy
 from tallymark_store.engine.histories import NAME as RESTORED
 from tallymark_store.replication.ports import DurableState, Verdict
 from tallymark_store.replication.promises import NAME as REPLICAS
@@ -49,7 +50,7 @@ _STORE_FILES = frozenset(
         _CLUSTER_FILE,
         "LOCK",
         "BACKUP",
-        "COORDINATOR",
+        coordinator_copy.NAME,
         reserved.NAME,
         "CAPACITY",
         "CAPACITY.new",
@@ -157,8 +158,9 @@ class StoreDirectory:
         count = self.report.count
         self._compare_cluster_file(found, path)
         if self.report.count == count:
-            return
-        if self._cluster is None or _CLUSTER_ID.fullmatch(found or b""):
+            if self._cluster is None and found is not None:
+                self._compare_with_coordinator_copy(found.decode(), path)
+        elif self._cluster is None or _CLUSTER_ID.fullmatch(found or b""):
             self.report.advise(advice.DIRECTORY)
         else:
             self.report.advise(advice.REPAIR)
@@ -176,6 +178,17 @@ class StoreDirectory:
                 )
         elif not _CLUSTER_ID.fullmatch(found):
             self.report.add_finding("the file holds no cluster id", file=path)
+
+    def _compare_with_coordinator_copy(self, cluster_id: str, path: str) -> None:
+        copy = coordinator_copy.read_copy(self.disk, self.report.note)
+        if copy is not None and copy.cluster.cluster_id != cluster_id:
+            self.report.add_finding(
+                f"this file and the file {coordinator_copy.NAME} name different clusters",
+                file=path,
+                expected=copy.cluster.cluster_id,
+                found=cluster_id,
+            )
+            self.report.advise(advice.TWO_CLUSTERS)
 
     def _check_replicas(self) -> None:
         path = f"{self.prefix}{REPLICAS}"

@@ -19,11 +19,14 @@ from tallymark_protocol.definitions.metrics import make_record, update_record
 from tallymark_protocol.metric_kinds import AUDIT_CODE
 from tallymark_protocol.release import DATA_FORMAT
 from tallymark_protocol.rules.audit import AUDIT_SCHEMA, UNCOUNTED
+from tallymark_runtime.cluster.records import CLUSTER
+from tallymark_runtime.coordinator import KeyValue
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import retention
 from tallymark_store.archive.parquet_files import open_file, write_file
 from tallymark_store.cluster_id_file import encode_cluster_file
+from tallymark_store.coordinator_copy.file import Copy, write_copy
 from tallymark_store.fold.tables.cells import PERIOD
 from tallymark_store.partition.account_names import NamesChange
 from tallymark_store.replication.promises import SLOT_BYTES
@@ -350,6 +353,20 @@ async def test_small_files_have_advice_of_their_own() -> None:
     told = directory.verify().advice
     assert advice.DIRECTORY in told
     assert advice.REPLICAS not in told
+
+
+async def test_without_the_coordinator_the_cluster_file_is_compared_with_the_stores_copy() -> None:
+    """A store on etcd refuses to start with another cluster's CLUSTER, so verifying has to find it."""
+    directory = await small()
+    item = KeyValue(CLUSTER, msgspec.msgpack.encode(directory.cluster), 1, 1, 1)
+    write_copy(directory.disk, Copy(items=[item], generation=0, revision=1, newest_uid=0), [])
+    assert verify_store(directory.disk).findings == []
+    directory.disk.create("CLUSTER").write(0, [encode_cluster_file("cd" * 16, DATA_FORMAT)])
+    report = verify_store(directory.disk)
+    assert [(one.file, one.expected, one.found) for one in report.findings] == [
+        ("CLUSTER", "ab" * 16, "cd" * 16)
+    ]
+    assert report.advice == [advice.TWO_CLUSTERS]
 
 
 @pytest.mark.parametrize("recycled", [False, True])
