@@ -21,6 +21,7 @@ from ready_made import ReadyMade
 
 START_SECONDS_MAX = 60.0
 _LINE_MAX = 4 * 1024 * 1024
+_LIVING_MIN = 2  # processes; two of them change a bill at the same time
 
 
 class Call:
@@ -112,7 +113,7 @@ class Member:
 
 
 class Crew:
-    """All client processes. A killed one has a successor at once.
+    """All client processes. A killed one gets a successor.
 
     Attributes:
         members: the living processes.
@@ -151,8 +152,8 @@ class Crew:
         return member
 
     async def kill(self, member: Member) -> None:
-        """Kill a process, and start another one."""
-        if member in self.members:
+        """Kill a process and start another one, unless too few would live during that start."""
+        if member in self.members and len(self.members) > _LIVING_MIN:
             self.members.remove(member)
             member.is_ending = True
             member.process.kill()
