@@ -235,3 +235,8 @@ def test_sim_a_failed_sync_after_a_truncation() -> None:
 def test_sim_a_snapshot_from_a_damaged_manifest() -> None:
     """A replica that got no archive counted as intact, and had the only replica with the events discarded."""
     stores.PROFILE.check([50])
+
+
+def test_sim_a_read_right_after_a_metric_is_created_again() -> None:
+    """The checker of READ-1 took an answer with the deleted metric's uid for a total of the new metric."""
+    stores.PROFILE.check([1_986_738_447])

@@ -70,6 +70,10 @@ class Readers:
                     return
             if uid == 0 or self._s.metrics.uid(metric) != uid:
                 return  # the metric was deleted before, or deleted or created again meanwhile
+            if result is not None and result.metric_uid != uid:
+                # The store hasn't learned yet that the code was created again. A query node would ask again.
+                # Such an answer has no event of the new metric, so none may have been acknowledged.
+                result = None
             count = 0 if result is None else _sum(result)[0]
             self.answered += 1
             if result is not None and life[1] == process.life and count < before:
