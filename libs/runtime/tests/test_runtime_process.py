@@ -45,6 +45,26 @@ tune()
 read_nowhere()
 """
 
+CUT_FILE = """
+import mmap, tempfile, threading, zlib
+from tallymark_runtime.system.process import tune
+
+def read_cut_file():
+    file = tempfile.TemporaryFile()
+    file.truncate(1 << 20)
+    mapped = mmap.mmap(file.fileno(), 0)
+    file.truncate(0)
+    zlib.crc32(mapped)  # releases the GIL
+
+def keep_running(reader):
+    reader.start()
+    while reader.is_alive():
+        pass
+
+tune()
+keep_running(threading.Thread(target=read_cut_file))
+"""
+
 
 def test_a_server_may_open_as_many_files_as_the_system_allows() -> None:
     """A shell's soft limit is meant for interactive programs."""
@@ -61,3 +81,11 @@ def test_a_crash_in_a_compiled_library_leaves_a_traceback() -> None:
     ended = subprocess.run([sys.executable, "-c", CRASH], capture_output=True, text=True, timeout=60)
     assert ended.returncode == -signal.SIGSEGV
     assert "in read_nowhere" in ended.stderr
+
+
+def test_a_crash_keeps_its_signal_while_other_threads_run() -> None:
+    """Reading the stack of a running thread can crash, which would hide a disk failure behind a SIGSEGV."""
+    ended = subprocess.run([sys.executable, "-c", CUT_FILE], capture_output=True, text=True, timeout=60)
+    assert ended.returncode == -signal.SIGBUS
+    assert "in read_cut_file" in ended.stderr
+    assert "in keep_running" not in ended.stderr

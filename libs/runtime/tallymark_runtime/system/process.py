@@ -15,7 +15,8 @@ Each of these settings removes a measured cost:
   milliseconds. These objects live as long as the server, so `settle` excludes them from collection.
 
 One more setting is for diagnosis: a process that is killed by a signal such as SIGSEGV or SIGBUS (a bug in a
-compiled library, a disk failure under a mapped file) prints each thread's stack to standard error.
+compiled library, a disk failure under a mapped file) prints the failing thread's stack to standard error. The
+other threads keep running meanwhile, and reading their stacks can crash: a SIGBUS would end as a SIGSEGV.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _TOP_PAD_BYTES = by_memory(MIB, 16 * MIB)
 def tune() -> None:
     """Apply all settings but `settle`."""
     with contextlib.suppress(RuntimeError, OSError, ValueError, AttributeError):  # stderr may be closed
-        faulthandler.enable()
+        faulthandler.enable(all_threads=False)
     system_calls.allow_most_open_files()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     tune_memory()
