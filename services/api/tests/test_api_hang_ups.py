@@ -47,12 +47,14 @@ class Held:
 
 @pytest.fixture
 def lost(monkeypatch):
-    """Return an event that is set once the server has noticed that a client has hung up."""
+    """Return an event that is set once the server has noticed that a client has hung up within a request."""
     found, noticed = HttpConnection.connection_lost, threading.Event()
 
     def notice(self, exc):
+        is_within_request = self.task is not None  # an earlier test's connection may end only now
         found(self, exc)
-        noticed.set()
+        if is_within_request:
+            noticed.set()
 
     monkeypatch.setattr(HttpConnection, "connection_lost", notice)
     return noticed
