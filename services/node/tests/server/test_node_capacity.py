@@ -212,6 +212,24 @@ async def test_a_few_accounts_cannot_use_up_the_room_for_values(site, call):
     assert (await client.entitlement("newco", "ai")).used == 5
 
 
+async def test_the_first_values_of_a_metric_are_rationed_while_the_fold_lags(site, monkeypatch):
+    """The fold doesn't know the metric yet. Properties that are no dimensions need no room."""
+    client, site.watch.limit_bytes = site.client, 4_000_000
+    members = [DimensionFilter(key="member")]
+    await client.metrics.create(MetricSchema(code="pages", agg_type=AggType.SUM, filters=members))
+    await site.node._store.store.wait_applied(site.partition)
+    await site.watch.check()
+    monkeypatch.setattr(fold_scheduler.Folding, "_partitions_to_fold", lambda _: [])
+    texts = [f"{n}".ljust(1_000) for n in range(5_000)]
+    notes = [Event(8, "pages", 1, properties={"member": "ann", "note": text}) for text in texts]
+    assert (await client.ingest(notes)).n_stored == len(notes)
+    found = await client.ingest([Event(7, "pages", 1, properties={"member": text}) for text in texts])
+    assert {one.reason for one in found.rejected} == {FULL}
+    assert site.partition.fold.schemas.slot_of("pages") < 0
+    await site.node._store.store.wait_applied(site.partition)
+    assert 0.7 < site.watch.capacity().memory.used_bytes / site.watch.limit_bytes < 0.9
+
+
 async def test_long_values_that_only_a_cap_counts_are_rationed(site):
     """Their property is no dimension. The counts that were begun go on."""
     client, site.watch.limit_bytes = site.client, 4_000_000

@@ -20,10 +20,11 @@ from tallymark_protocol.definitions.features import SHARE_PROPERTIES
 from tallymark_protocol.definitions.loads import MARK_DIGITS, part_prefix
 from tallymark_protocol.errors import Reason
 from tallymark_store.fold import Fold, SchemaTable
+from tallymark_store.fold.metrics.dimensions import Dimensions
 from tallymark_store.partition import reserved_values
 from tallymark_store.partition.judged_state import JudgedState
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints, Words
-from tallymark_store.partition.restrictions import Accounts, Mask, Refused, holds_usage
+from tallymark_store.partition.restrictions import NOTHING, Accounts, Mask, Refused, holds_usage
 from tallymark_store.partition.value_room import ValueRoom
 
 _VALUE_BYTES: Final = 96  # of a new value besides its text: its row, a combination, and their index entries
@@ -51,6 +52,14 @@ class _Unfolded(NamedTuple):
 def _stored_bytes(fold: Fold, judged: JudgedState) -> int:
     caps = judged.ledger.caps
     return fold.dimensions.memory_bytes + (0 if caps is None else caps.counts.memory_bytes)
+
+
+def _first_dimensions(fold: Fold, schemas: SchemaTable, slots: Ints) -> Dimensions:
+    """Return the dimensions of metrics that only the judge knows yet, as they are before any event."""
+    dimensions = Dimensions(seed=fold.dimensions.arrays.seed)  # so values keep their hashes
+    for slot in np.unique(slots).tolist():
+        dimensions.put(schemas, slot)
+    return dimensions
 
 
 class NewValues:
@@ -199,26 +208,31 @@ class NewValues:
 
         def sizes_in(checked_slots: Ints) -> Ints:
             found = np.zeros(len(keys), np.int64)
-            core.find_new_values(
-                data,
-                columns,
-                checked_slots,
-                append_ns,
-                fold.schemas.arrays.native,
-                fold.dimensions.arrays.native,
-                fold.state.arrays.native,
-                Refused.COMBINATIONS in self.room.refused,
-                Refused.SET_VALUES in self.room.refused,
-                _VALUE_BYTES,
-                found,
-                keys,
-            )
+            lookups = [(checked_slots, fold.schemas, fold.dimensions, self.room.refused)]
+            if (is_unfolded := checked_slots >= fold.schemas.count).any():
+                dimensions = _first_dimensions(fold, schemas, checked_slots[is_unfolded])
+                lookups.append((np.where(is_unfolded, checked_slots, -1), schemas, dimensions, NOTHING))
+            for some_slots, table, dimensions, refused in lookups:
+                core.find_new_values(
+                    data,
+                    columns,
+                    some_slots,
+                    append_ns,
+                    table.arrays.native,
+                    dimensions.arrays.native,
+                    fold.state.arrays.native,
+                    Refused.COMBINATIONS in refused,
+                    Refused.SET_VALUES in refused,
+                    _VALUE_BYTES,
+                    found,
+                    keys,
+                )
             return found
 
         # A load has its own table of values. A value is new only if neither the load nor its metric has it.
         value_slots, parents = self._value_slots[slots], self._parents[slots]
         parents[value_slots < 0] = -1
-        sizes = sizes_in(np.where(value_slots < fold.schemas.count, value_slots, parents))
+        sizes = sizes_in(np.where((value_slots < fold.schemas.count) | (parents < 0), value_slots, parents))
         if (parents >= 0).any():
             sizes = np.minimum(sizes, sizes_in(np.where(parents >= 0, parents, value_slots)))
         for metric_index, code in derived:
