@@ -240,3 +240,9 @@ def test_sim_a_snapshot_from_a_damaged_manifest() -> None:
 def test_sim_a_read_right_after_a_metric_is_created_again() -> None:
     """The checker of READ-1 took an answer with the deleted metric's uid for a total of the new metric."""
     stores.PROFILE.check([1_986_738_447])
+
+
+@pytest.mark.long
+def test_sim_more_memory_for_a_store_that_is_starting() -> None:
+    """The simulator didn't wait for a starting store to notice its new limit, and a sign-up was refused."""
+    years.PROFILE.check([1_347_456_724])

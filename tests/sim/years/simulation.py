@@ -436,11 +436,18 @@ class YearSimulation(RoundSimulation, Members):
 
     def _add_memory(self) -> None:
         """Raise the limit, and check that a new customer is accepted."""
+
+        def restricted() -> Iterator[str]:
+            yield from (
+                name for name, one in contents.replicas(self.cluster) if one.epoch and one.restrictions
+            )
+            for name, process in self.processes.items():  # a store answers calls before its start has ended
+                parts = None if process.node is None or process.is_serving else process.node.parts
+                if parts is not None and parts.capacity.refused:
+                    yield name
+
         self._set_limit(_AMPLE_BYTES)
-        self._wait(
-            lambda: (name for name, one in contents.replicas(self.cluster) if one.epoch and one.restrictions),
-            "YEAR-7",
-        )
+        self._wait(restricted, "YEAR-7")
         self._business.is_full = False
         self._work(self._sign_up())
 
