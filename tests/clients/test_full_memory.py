@@ -39,8 +39,9 @@ async def test_events_are_kept_and_reserved_usage_is_refused_beforehand_or_store
         await client.features.create(Feature("ai", [Draw("tokens")], Allowance(100)))
         await client.ingest(Event("acme", "tokens", 1))
         assert (await client.entitlement("acme", "ai")).left == 99
-        node._store.capacity.limit_bytes = 1
-        await node._store.capacity.check()
+        watch = node._store.capacity  # full, but below 120%, where a late settlement may add no value
+        watch.limit_bytes = int(watch.capacity().memory.used_bytes / 0.92)
+        await watch.check()
         environment = {"CLIENT": str(PACKAGE / "src/index.js"), "URL": address, "KEY": ADMIN}
         folder = tmp_path_factory.mktemp("application")
         output = await run("node", "--input-type=module", "-e", PROGRAM, cwd=folder, **environment)
