@@ -39,7 +39,7 @@ async def test_events_are_kept_and_reserved_usage_is_refused_beforehand_or_store
         await client.features.create(Feature("ai", [Draw("tokens")], Allowance(100)))
         await client.ingest(Event("acme", "tokens", 1))
         assert (await client.entitlement("acme", "ai")).left == 99
-        watch = node._store.capacity  # full, but below 120%, where a late settlement may add no value
+        watch = node._store.capacity  # 92% full: from 120% on, a late settlement could add no value
         watch.limit_bytes = int(watch.capacity().memory.used_bytes / 0.92)
         await watch.check()
         environment = {"CLIENT": str(PACKAGE / "src/index.js"), "URL": address, "KEY": ADMIN}
