@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
-import re
 import shlex
 import sys
 import tempfile
@@ -13,14 +12,14 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from ..long_run.plans import PROCESSORS
+from ..long_run.plans import PROCESSORS, parse_minutes
 from ..long_run.runner import stop, stop_on_signals
 from ..plugins.durations import read_durations
 from . import plugin
 from .changes import changes_since, files_of, text_of
 from .concerns import Sources
 from .ranking import scores_of
-from .rounds import TIERS, Job, jobs_of, next_round
+from .rounds import CHECKED_TIERS, Job, jobs_of, next_round
 
 LEFT_OUT = Path("var/test-changed/left-out.txt")
 LISTED = 10  # of the jobs that didn't fit, on the terminal
@@ -32,10 +31,8 @@ def main() -> int:
     """Check the checkout in the current folder, and return the exit status."""
     parser = argparse.ArgumentParser(prog="make", usage="make test-changed [SINCE=main] [MINUTES=5]")
     parser.add_argument("--since", default="main")
-    parser.add_argument("--minutes", default="5")
+    parser.add_argument("--minutes", type=parse_minutes, default=5)
     args = parser.parse_args()
-    if not re.fullmatch(r"\d+(\.\d+)?", args.minutes):
-        parser.error(f"MINUTES={args.minutes}: the time is a number such as 0, 0.5 or 5")
     began, root = time.perf_counter(), Path.cwd()
     try:
         changes = changes_since(root, args.since)
@@ -52,7 +49,7 @@ def main() -> int:
     )
     stop_on_signals()
     try:
-        status, left = asyncio.run(_check(jobs, began + 60 * float(args.minutes)))
+        status, left = asyncio.run(_check(jobs, began + 60 * args.minutes))
     except KeyboardInterrupt:
         return 130
     if status:
@@ -97,7 +94,7 @@ async def _run_round(jobs: list[Job], deadline: float) -> tuple[int | None, list
             deadline,
             "integration" if jobs[0].needs_containers else "test-part",
             f"TESTS={shlex.join([*plugin.OPTIONS, '-q', '-x', *tiers])}",
-            f"TIER={','.join(TIERS)}",
+            f"TIER={','.join(CHECKED_TIERS)}",
             f"WORKERS={min(WORKERS, len(tiers))}",
             **{plugin.VARIABLE: name},
         )

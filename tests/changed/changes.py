@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+from ..long_run.checkout import file_names, git, new_files
+
 
 def changes_since(root: Path, since: str) -> dict[str, str]:
     """Return the changed lines of each file that differs from `since`, committed or not.
@@ -16,34 +18,25 @@ def changes_since(root: Path, since: str) -> dict[str, str]:
         ValueError: `since` names no commit that shares a history with HEAD.
     """
     try:
-        base = _git(root, "merge-base", "--end-of-options", since, "HEAD").strip()
+        base = git(root, "merge-base", "--end-of-options", since, "HEAD").strip()
     except subprocess.CalledProcessError:
         raise ValueError(
             f"{since} names no commit of this history. SINCE= takes a branch or a commit, such as HEAD~3"
         ) from None
     diff = ("diff", "--no-renames", "--no-ext-diff", "--no-color", base)
     changes = {}
-    for name in _names(root, *diff, "--name-only"):
-        changes[name] = _git(root, *diff, "--unified=0", "--", name).partition("\n@@")[2]
-    for name in _names(root, "ls-files", "--others", "--exclude-standard"):
+    for name in file_names(root, *diff, "--name-only"):
+        changes[name] = git(root, *diff, "--unified=0", "--", name).partition("\n@@")[2]
+    for name in new_files(root):
         changes[name] = text_of(root / name)
     return changes
 
 
 def files_of(root: Path) -> list[str]:
     """Return the files of the checkout that git doesn't ignore."""
-    names = _names(root, "ls-files", "--cached", "--others", "--exclude-standard")
+    names = file_names(root, "ls-files", "--cached", "--others", "--exclude-standard")
     return sorted(name for name in set(names) if (root / name).is_file())
 
 
 def text_of(file: Path) -> str:
     return file.read_text("utf-8", errors="ignore") if file.is_file() else ""
-
-
-def _names(root: Path, *arguments: str) -> list[str]:
-    return _git(root, *arguments, "-z").split("\0")[:-1]
-
-
-def _git(root: Path, *arguments: str) -> str:
-    command = ["git", "--literal-pathspecs", *arguments]
-    return subprocess.run(command, cwd=root, capture_output=True, check=True).stdout.decode(errors="replace")

@@ -6,9 +6,10 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from ..plugins.durations import Group
+from ..plugins.tiers import TIERS
 from .concerns import CONTAINERS
 
-TIERS = ("quick", "ci", "long")
+CHECKED_TIERS = TIERS[: TIERS.index("release")]
 UNRECORDED_S = 10.0  # of a module without a recorded duration
 START_S = 10.0  # a round's start; a shorter round isn't worth it
 SCORE_POWER = 4  # a job that scores twice as much may take 16 times as long, and still comes first
@@ -33,8 +34,8 @@ def jobs_of(scores: Mapping[str, float], durations: Mapping[Group, float]) -> li
     """
     jobs = []
     for module in scores:
-        recorded = [tier for tier in TIERS if (module, tier) in durations]
-        first = tuple(tier for tier in TIERS if tier not in recorded[1:])
+        recorded = [tier for tier in CHECKED_TIERS if (module, tier) in durations]
+        first = tuple(tier for tier in CHECKED_TIERS if tier not in recorded[1:])
         jobs.append(Job(module, first, durations[Group(module, recorded[0])] if recorded else UNRECORDED_S))
         jobs += [Job(module, (tier,), durations[Group(module, tier)]) for tier in recorded[1:]]
     return sorted(

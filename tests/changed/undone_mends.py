@@ -12,12 +12,15 @@ import sys
 import time
 from pathlib import Path
 
+from ..long_run.checkout import git
+
+ROOT = Path()
 LOGS = Path("var/test-changed")
 _SOURCE = re.compile(r"(libs|services)/\w+/tallymark\w*/|clients/js/src/|clients/go/.*(?<!_test)\.go$")
 
 
 def main(commits: list[str]) -> int:
-    if not commits or _git("status", "--porcelain"):
+    if not commits or git(ROOT, "status", "--porcelain"):
         sys.exit("name at least one commit, in a checkout without uncommitted changes")
     LOGS.mkdir(parents=True, exist_ok=True)
     found = 0
@@ -28,7 +31,7 @@ def main(commits: list[str]) -> int:
             with log.open("w") as output:
                 status = subprocess.call(["make", "test-changed", "SINCE=HEAD"], stdout=output, stderr=output)
         finally:
-            _git("reset", "--hard")
+            git(ROOT, "reset", "--hard")
         failed = re.search(r"^(?:FAILED|ERROR) (\S+)", log.read_text(), re.MULTILINE)
         outcome = "MISSED" if not status else failed[1] if failed else "a linter"
         print(f"{commit} {time.perf_counter() - began:4.0f} s  {outcome}", flush=True)
@@ -40,17 +43,13 @@ def main(commits: list[str]) -> int:
 def _undo_source(commit: str) -> None:
     # A file that the commit has added and a later one has changed is a conflict: it stays.
     subprocess.run(["git", "revert", "--no-commit", "-Xtheirs", commit], capture_output=True, check=False)
-    _git("revert", "--quit")
-    _git("add", "--update")
-    changed = _git("diff", "HEAD", "--name-only", "--no-renames").splitlines()
+    git(ROOT, "revert", "--quit")
+    git(ROOT, "add", "--update")
+    changed = git(ROOT, "diff", "HEAD", "--name-only", "--no-renames").splitlines()
     if others := [name for name in changed if not _SOURCE.match(name)]:
-        _git("restore", "--source=HEAD", "--staged", "--worktree", *others)
+        git(ROOT, "restore", "--source=HEAD", "--staged", "--worktree", *others)
     if others == changed:
         sys.exit(f"{commit} changes no source of the product")
-
-
-def _git(*arguments: str) -> str:
-    return subprocess.run(["git", *arguments], stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
 if __name__ == "__main__":

@@ -5,13 +5,13 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import re
 import subprocess
 import sys
 
 from ..sim.profile import ROOT
-from .plans import long_plan, release_plan, search_minutes_after
-from .records import Record, commit_of
+from .checkout import commit_of
+from .plans import long_plan, parse_minutes, release_plan, search_minutes_after
+from .records import Record
 from .runner import REPEAT, run, stop_on_signals
 
 RECORDS = ROOT / "var" / "test-runs"
@@ -23,14 +23,12 @@ def main() -> int:
         prog="make", usage="make test-long [MINUTES=…] [ONLY=…], or make test-release [ONLY=…]"
     )
     parser.add_argument("tier", choices=("long", "release"))
-    parser.add_argument("--minutes")
+    parser.add_argument("--minutes", type=parse_minutes)
     parser.add_argument("--only")
     args = parser.parse_args()
-    if args.minutes and args.tier == "release":
+    minutes = args.minutes
+    if minutes is not None and args.tier == "release":
         parser.error("test-release takes no MINUTES, because it has no new seeds")
-    if args.minutes and not re.fullmatch(r"\d+(\.\d+)?", args.minutes):
-        parser.error(f"MINUTES={args.minutes}: the time for new seeds is a number such as 0, 0.5 or 30")
-    minutes = float(args.minutes) if args.minutes else None
     try:
         plan = long_plan(args.only, minutes) if args.tier == "long" else release_plan(args.only)
     except ValueError as error:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import random
+import re
 import sys
 from collections import defaultdict
 from collections.abc import Callable
@@ -108,6 +110,13 @@ class Search(NamedTuple):
     name: str
     folder: Path  # of the tests that it belongs to
     command: Callable[[int, int, int], list[str]]  # from the first seed, the seconds, and the processors
+
+
+def parse_minutes(text: str) -> float:
+    """Read the variable `MINUTES` of make, for argparse."""
+    if not re.fullmatch(r"\d+(\.\d+)?", text):
+        raise argparse.ArgumentTypeError(f"MINUTES={text} is not a number such as 0, 0.5 or 30")
+    return float(text)
 
 
 def search_minutes_after(seconds: float) -> float:

@@ -8,11 +8,8 @@ A part with a result is never repeated within its run, so a second attempt can't
 
 from __future__ import annotations
 
-import hashlib
 import itertools
-import os
 import re
-import subprocess
 from pathlib import Path
 
 import msgspec
@@ -85,21 +82,6 @@ def shown(result: Result | None) -> str:
     if result is None:
         return f"{'':>8}  no result"
     return f"{result.seconds:>6.0f} s  {'FAILED' if result.failures else 'passed'}  {result.summary}".rstrip()
-
-
-def commit_of(root: Path) -> str:
-    """Return the name of a checkout's commit, with a digest of its uncommitted changes if it has any."""
-
-    def git(*arguments: str) -> bytes:
-        return subprocess.run(["git", *arguments], cwd=root, stdout=subprocess.PIPE, check=True).stdout
-
-    commit = git("rev-parse", "HEAD").decode()[:8]
-    changes = [git("diff", "HEAD", "--binary", "--no-ext-diff")]
-    for name in git("ls-files", "--others", "--exclude-standard", "-z").split(b"\0")[:-1]:
-        file = root / os.fsdecode(name)
-        changes += [name, file.read_bytes() if file.is_file() else b""]
-    digest = hashlib.sha256(b"\0".join(changes)).hexdigest()[:8]
-    return f"{commit}-changed-{digest}" if any(changes) else commit
 
 
 def _file_name(name: str) -> str:

@@ -12,6 +12,7 @@ from collections import Counter
 import pytest
 
 from ..sim.profile import NAMES, ROOT
+from .checkout import commit_of
 from .plans import (
     FIRST_NEW_SEED,
     LONGEST,
@@ -25,7 +26,7 @@ from .plans import (
     release_plan,
     search_minutes_after,
 )
-from .records import Record, commit_of
+from .records import Record
 from .runner import run
 
 pytestmark = pytest.mark.ci
