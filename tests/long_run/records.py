@@ -34,7 +34,7 @@ class Record:
     """The record of the plan's unfinished run below `commit_folder`, or else of a new run."""
 
     def __init__(self, commit_folder: Path, plan: Plan) -> None:
-        self._names = [part.name for part in plan.parts]
+        self.names = [part.name for part in plan.parts]
         for number in itertools.count(1):
             self.folder = commit_folder / f"{_file_name(plan.name)}-{number}"
             self._file = self.folder / "results.json"
@@ -55,7 +55,7 @@ class Record:
 
     @property
     def is_finished(self) -> bool:
-        return all(name in self.results for name in self._names)
+        return all(name in self.results for name in self.names)
 
     @property
     def failures(self) -> list[str]:
@@ -73,8 +73,8 @@ class Record:
 
     def table(self) -> str:
         """Return a line for each part."""
-        width = max(map(len, self._names), default=0)
-        return "\n".join(f"{name:<{width}}  {shown(self.results.get(name))}" for name in self._names)
+        width = max(map(len, self.names), default=0)
+        return "\n".join(f"{name:<{width}}  {shown(self.results.get(name))}" for name in self.names)
 
 
 def shown(result: Result | None) -> str:

@@ -30,7 +30,9 @@ async def run(plan: Plan, record: Record) -> None:
         async with turns:
             record.results[part.name] = result = await _result_of(part, record)
             record.save(time.perf_counter() - began)
-            print(f"{len(record.results)}/{len(plan.parts)} {part.name}: {shown(result).strip()}", flush=True)
+            print(
+                f"{len(record.results)}/{len(record.names)} {part.name}: {shown(result).strip()}", flush=True
+            )
 
     try:
         for stage in plan.stages:
