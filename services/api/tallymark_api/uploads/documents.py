@@ -136,9 +136,8 @@ class FileLoaded(msgspec.Struct, frozen=True):
     # Duplicates that have a different value, time or property in the file. The stored events count unchanged.
     differing: int = 0
     created: list[str] = []  # Metrics that were created for the file.
-    warnings: list[
-        str
-    ] = []  # About account names that look like other names, parameters, and negative usage.
+    # About account names that look like other names, parameters, and negative usage.
+    warnings: list[str] = []
     # With `replace`: other metrics that have a load with this name, but no rows in the file. Revert those
     # loads if they came from the file that is replaced.
     other_loads: list[str] = []

@@ -34,13 +34,7 @@ from tallymark_node.backup.layout import (
 from tallymark_node.backup.new_cluster import NewCluster
 from tallymark_node.backup.revocations import LaterState, with_revocations
 from tallymark_node.backup.store_restore import DOWNLOADS_MAX, StoreRestorer
-from tallymark_node.data_folder import (
-    BACKUP_LOCK,
-    RECOVERING,
-    RESTORED_MOMENT,
-    RESTORING,
-    SET_ASIDE,
-)
+from tallymark_node.data_folder import BACKUP_LOCK, RECOVERING, RESTORED_MOMENT, RESTORING, SET_ASIDE
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.auth.access import KEYS, REQUIRED, KeyRecord
 from tallymark_runtime.cluster.records import decode_value

@@ -68,9 +68,7 @@ class Prepared(msgspec.Struct, frozen=True):
     stored: int = 0  # the number of accepted events
     may_alert: bool = False  # whether one of the record's metrics has thresholds
     refused: Sequence[Refusal] = ()  # the takes that were refused because too little is left
-    has_unusual_value: bool = (
-        False  # whether `event_warnings` has to look at the values; also without a record
-    )
+    has_unusual_value: bool = False  # whether `event_warnings` has to look at the values
 
 
 class Unreadable(NamedTuple):

@@ -8,7 +8,7 @@
  * From rules version 12 on, a draw is final only for an event in the **running interval**: the time since the
  * account's grants, windows or billing month last changed. Any other event triggers a recount (ADR 35).
  *
- * `test_core_rules.py` holds the rules that Python has too equal to those here. */
+ * Python has some of these rules too. `test_core_rules.py` checks that both give the same results. */
 #include "ledger/grants.h"
 #include "ledger/usage_index.h"
 

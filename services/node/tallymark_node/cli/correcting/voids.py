@@ -177,11 +177,7 @@ async def void(options: Options, with_load: str, **given: Any) -> int | None:
     help="Multiply each value by NUMBER, such as 1000 or 1/1000; only for a named correction.",
 )
 @click.option(
-    "--time",
-    "time",
-    type=WHEN,
-    metavar="WHEN",
-    help="Corrected event time; only for a single event without --name.",
+    "--time", type=WHEN, metavar="WHEN", help="Corrected event time; only for a single event without --name."
 )
 @click.option(
     "--property", "-p", "pairs", multiple=True, metavar="KEY=VALUE", help="Corrected property; repeatable."

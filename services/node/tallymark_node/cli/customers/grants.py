@@ -145,9 +145,8 @@ async def change(
         if amount is not None:
             terms["amount"] = parse_amount(amount, measure)
         if never_expires or expires is not None:
-            terms["expires_at"] = await Dates(options, client, account=account, feature=feature).instant(
-                expires
-            )
+            dates = Dates(options, client, account=account, feature=feature)
+            terms["expires_at"] = await dates.instant(expires)
         terms |= {name: value for name, value in marks.items() if value is not None}
         if not terms:
             raise click.UsageError(

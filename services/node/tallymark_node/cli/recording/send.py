@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 @click.argument("account", type=ACCOUNT)
 @click.argument("code", metavar="METRIC")
 @click.argument("value")
-@click.option("--time", "time", type=WHEN, metavar="WHEN", help="When the level takes effect. [default: now]")
+@click.option("--time", type=WHEN, metavar="WHEN", help="When the level takes effect. [default: now]")
 @click.option(
     "--property",
     "-p",
@@ -65,7 +65,7 @@ async def level(
     metavar="ID",
     help="Idempotency key: the event counts once, however often it is sent.",
 )
-@click.option("--time", "time", type=WHEN, metavar="WHEN", help="When the event happened. [default: now]")
+@click.option("--time", type=WHEN, metavar="WHEN", help="When the event happened. [default: now]")
 @click.option(
     "--property",
     "-p",
