@@ -1,5 +1,8 @@
 """Monthly caps and budgets last until the end to which a new anchor moves their month."""
 
+import datetime as dt
+import random
+
 import pytest
 
 from tallymark import Allowance, Cap, Plan
@@ -137,7 +140,7 @@ async def test_a_void_in_a_longer_month_lowers_a_cap_that_was_set_later(business
         assert (await shop.caps.list("acme", "api"))[1].used == 32
 
 
-async def test_a_log_of_earlier_rules_keeps_its_reset(business, monkeypatch):
+async def test_a_log_of_earlier_rules_keeps_the_reset_of_a_member(business, monkeypatch):
     with monkeypatch.context() as earlier:
         earlier.setattr(fitness, "RULES_VERSION", rules.V15_LONG_CAP_WINDOWS - 1)
         async with business("03-01 09:00", PRO) as shop:
@@ -147,4 +150,120 @@ async def test_a_log_of_earlier_rules_keeps_its_reset(business, monkeypatch):
             await shop.move_to("04-02 09:00")
             await use(shop, 1)
     async with business("03-01 09:00") as shop:
-        assert await counted(shop) == (1, 1, at("04-20 09:00"))
+        assert await counted(shop) == (1, 41, at("04-20 09:00"))
+
+
+async def listed(shop):
+    """Return what Ann has used of each cap, by its code."""
+    caps = await shop.caps.list("acme", "api", value="ann")
+    return {one.cap.code: (one.values or [one])[0].used for one in caps}
+
+
+async def set_billing_month_caps(shop, prefix):
+    """Give Acme caps of the same shapes as the plan's. Their codes sort before or after the plan's."""
+    await shop.caps.set("acme", "api", Cap(f"{prefix}.team", 500, "month"))
+    await shop.caps.set("acme", "api", Cap(f"{prefix}.member", 500, "month", per="member"))
+
+
+def expected(prefix, *, plan, billing):
+    return {"member": plan, "team": plan, f"{prefix}.member": billing, f"{prefix}.team": billing}
+
+
+@pytest.mark.parametrize("prefix", ["a", "z"])
+async def test_a_longer_month_shares_no_count_with_the_next_billing_month(business, prefix):
+    async with business("03-01 09:00", PRO) as shop:
+        await shop.subscribe("acme", "pro")
+        await set_billing_month_caps(shop, prefix)
+        await use(shop, 30)
+        await use(shop, 8, "in March")
+        await shop.move_to("03-28 09:00")
+        await shop.subscribe("acme", "pro", anchor=at("03-20 09:00"))
+        await use(shop, 2)
+        assert await listed(shop) == expected(prefix, plan=40, billing=40)
+        await shop.move_to("04-02 09:00")
+        await use(shop, 1)
+        await use(shop, 4, "in April")
+    async with business("03-01 09:00") as shop:
+        assert await listed(shop) == expected(prefix, plan=45, billing=5)
+        await shop.void("acme", "calls", id="in March")
+        assert await listed(shop) == expected(prefix, plan=37, billing=5)
+        await shop.void("acme", "calls", id="in April")
+        assert await listed(shop) == expected(prefix, plan=33, billing=1)
+        await shop.move_to("04-21 09:00")
+        await use(shop, 2)
+        assert await listed(shop) == expected(prefix, plan=2, billing=3)
+        await shop.move_to("05-02 09:00")
+        await use(shop, 7)
+        assert await listed(shop) == expected(prefix, plan=9, billing=7)
+
+
+@pytest.mark.parametrize("prefix", ["a", "z"])
+async def test_a_shorter_month_ends_no_count_of_the_billing_month(business, prefix):
+    team = Cap("team", 100, "month", alert_at_percent=[40])
+    async with business("03-01 09:00", Plan("pro", {"api": Allowance(1_000, caps=[CAPS[0], team])})) as shop:
+        await shop.subscribe("acme", "pro")
+        await set_billing_month_caps(shop, prefix)
+        await shop.move_to("03-16 09:00")
+        await shop.subscribe("acme", "pro", anchor=at("02-20 09:00"))
+        await use(shop, 40)
+        await shop.move_to("03-21 09:00")
+        await use(shop, 1)
+        assert await listed(shop) == expected(prefix, plan=1, billing=41)
+        await shop.advance_clock()
+        assert [one.period.end for one in await shop.list_alerts("acme")] == [at("03-20 09:00")]
+
+
+async def test_a_cap_on_all_usage_keeps_the_usage_from_before_its_plan(business):
+    async with business("03-01 09:00", PRO, BARE) as shop:
+        await shop.subscribe("acme", "bare")
+        await use(shop, 32)
+        await use(shop, 8, "mistake")
+        await shop.move_to("03-10 09:00")
+        await shop.subscribe("acme", "pro", when="now")
+        await shop.subscribe("acme", "pro", anchor=at("03-20 09:00"), when=at("03-28 09:00"))
+        assert await counted(shop) == (0, 40, at("04-20 09:00"))
+        await shop.move_to("04-02 09:00")
+        await use(shop, 1)
+        await shop.void("acme", "calls", id="mistake")
+        assert await counted(shop) == (1, 33, at("04-20 09:00"))
+
+
+async def test_a_cap_on_all_usage_counts_a_month_that_a_backdated_anchor_has_reopened(business):
+    async with business("03-01 09:00", Plan("pro", {"api": Allowance(1_000, caps=CAPS[1:])})) as shop:
+        await shop.subscribe("acme", "pro")
+        await shop.caps.set("acme", "api", Cap("own", 500, "month"))
+        await use(shop, 32)
+        await use(shop, 8, "mistake")
+        await shop.move_to("04-02 09:00")
+        await use(shop, 1)
+        await shop.subscribe("acme", "pro", anchor=at("03-20 09:00"), when=at("03-28 09:00"))
+        assert await listed(shop) == {"own": 1, "team": 41}
+        assert (await shop.take("acme", "calls", 60)).cap == "team"
+        assert await shop.take("acme", "calls", 2)
+        await shop.void("acme", "calls", id="mistake")
+        assert await listed(shop) == {"own": 3, "team": 35}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(3))
+async def test_caps_agree_with_the_allowance_and_the_bill_under_any_new_anchors(business, seed):
+    rng, now, stored = random.Random(seed), at("03-01 09:00"), []
+    prefix = rng.choice("az")
+    async with business("03-01 09:00", PRO) as shop:
+        await shop.subscribe("acme", "pro", anchor=rng.choice([None, now]))
+        await set_billing_month_caps(shop, prefix)
+        for step in range(40):
+            now += dt.timedelta(hours=rng.randrange(1, 150))
+            await shop.advance_clock(to=now)
+            if (choice := rng.random()) < 0.2:
+                anchor = now - dt.timedelta(days=rng.randrange(28))
+                when = rng.choice([None, now + dt.timedelta(days=rng.randrange(1, 20))])
+                await shop.subscribe("acme", "pro", anchor=anchor, when=when)
+            elif choice < 0.35 and stored:
+                await shop.void("acme", "calls", id=stored.pop(rng.randrange(len(stored))))
+            else:
+                await use(shop, rng.randrange(1, 10), f"call-{step}")
+                stored = [*stored[-8:], f"call-{step}"]
+            plan = (await shop.entitlement("acme", "api")).total_used
+            billing = (await shop.query("acme", "calls", (await shop.accounts.billing("acme")).period)).total
+            assert await listed(shop) == expected(prefix, plan=plan, billing=billing), (step, now)

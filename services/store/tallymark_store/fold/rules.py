@@ -47,7 +47,8 @@ Every log begins with version 1. Each later version applies from its first offse
   A reservation knows its block, and another block may take it over (ADR 75).
   Voids and reverted loads reach the start of a cap's month, even after 32 days
   (`ledger.updates.cap_corrections`). A new anchor that lengthens a month also lengthens its counts,
-  as soon as it is scheduled (`ledger.rules.cap_months`).
+  as soon as it is scheduled (`ledger.rules.cap_months`). The next billing month has its own counts
+  (`ledger.caps.shared_counts`).
 
 After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts
 get names and positions that no alert in the lost part had. After a backup is restored, the periods that were

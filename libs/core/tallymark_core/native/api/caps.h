@@ -33,6 +33,7 @@ typedef struct {
     int64_t full_key;    /* tells a budget from those with another code, amount or owner; at least 2^32 */
     int64_t window;
     tm_interval plan_month; /* the plan's running month, for WINDOW_PLAN_MONTH */
+    int64_t has_all_usage;  /* the ledger's months add up to the usage of `plan_month` */
     int64_t amount;
     int64_t length_ns;
     int64_t zone; /* position of the feature's time zone in `zones` */

@@ -199,6 +199,20 @@ int64_t month_usage(const tm_ledger *ledger, const tm_cap *rule, const feature_u
     return clamp_to_int64(to_wide(month->over) + (rule->is_of_overage ? 0 : to_wide(month->included)));
 }
 
+/* Return an account's usage in the window of a monthly rule, which must begin with a billing month. */
+static int64_t window_usage(const tm_ledger *ledger, const tm_cap *rule, const feature_use *event) {
+    if (rule->window == WINDOW_MONTH) return month_usage(ledger, rule, event);
+    int64_t first = tm_first_grant(ledger, event->account, event->feature);
+    int64_t row = first < 0 ? -1 : (int64_t)side_row_of(ledger, first)->alerts.month - 1;
+    wide used = 0;
+    for (; row >= 0; row = (int64_t)ledger->months[row].next - 1) {
+        const tm_month *month = &ledger->months[row];
+        if (rule->plan_month.start <= month->period.start && month->period.start <= event->append_ns)
+            used += to_wide(month->over) + to_wide(month->included);
+    }
+    return clamp_to_int64(used);
+}
+
 static bool awaits_recount(const tm_ledger *ledger, const feature_use *event) {
     int64_t first = tm_first_grant(ledger, event->account, event->feature);
     return first >= 0 && side_row_of(ledger, first)->recount.is_stale;
@@ -226,21 +240,24 @@ static tm_count *find_count_for_rule(const tm_caps *caps, const tm_ledger *ledge
 static tm_tally current_tally(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
     const feature_use *event, const tm_count *count) {
     if (rule->is_of_overage) return budget_tally(caps, ledger, rule, event);
-    bool is_of_month = rule->window == WINDOW_MONTH && !rule->per.end && !rule->where_key.end;
+    bool is_of_month =
+        (rule->window == WINDOW_MONTH || rule->has_all_usage) && !rule->per.end && !rule->where_key.end;
     if (is_count_running(ledger, rule, event, count)) {
         tm_tally tally = count->tally;
         bool has_digest = rule->shape.lo || rule->shape.hi;
         if (has_digest && is_monthly(rule)) /* a new anchor may have moved the month's end */
             tally.end_ns = cap_window(caps, ledger, rule, event).end;
         if (is_of_month && !awaits_recount(ledger, event))
-            tally.used = max_i64(tally.used, month_usage(ledger, rule, event));
+            tally.used = max_i64(tally.used, window_usage(ledger, rule, event));
+        if (is_of_month && rule->has_all_usage) /* a backdated anchor may have moved the month's start */
+            tally.since_ns = rule->plan_month.start;
         return tally;
     }
     tm_interval window = cap_window(caps, ledger, rule, event);
     if (!is_of_month) return (tm_tally){event->append_ns, window.end, 0};
     /* A recount may lower the month's usage, and a count only rises to that usage. */
     bool is_outdated = ledger->has_v14_alerts && awaits_recount(ledger, event);
-    return (tm_tally){window.start, window.end, is_outdated ? 0 : month_usage(ledger, rule, event)};
+    return (tm_tally){window.start, window.end, is_outdated ? 0 : window_usage(ledger, rule, event)};
 }
 
 /* Whether an event, stored at `stored_ns`, happened too long before a count's window to be counted in it. */

@@ -398,6 +398,8 @@ class Caps:
         The index is valid until the next event is counted or judged.
         """
         known = len(self._rules.held)
+        if self._looks_ahead:  # the first of the rules that share a count gives it its end
+            held = sorted(held, key=lambda one: -one.month.period.end_ns if one.month else 0)
         first = self._rules.first_rule(self._features[feature_index], held)
         if len(self._rules.held) > known:
             self.counts.set_fields(**self._rules.arrays)
@@ -491,5 +493,7 @@ class Caps:
                 is_customers=held.source == "customer",
                 has_v13_rules=self.has_v13_rules,
             )
-            amounts = used, amount, label, start_ns, end_ns
+            # A shared count ends with the longest of its months.
+            own_end_ns = held.month.period.end_ns if held.month and self._looks_ahead else end_ns
+            amounts = used, amount, label, start_ns, own_end_ns
             tables.add_pending_event((offset, account, append_ns, percent, feature_index, CAP, *amounts))

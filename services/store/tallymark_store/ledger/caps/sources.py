@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -16,6 +16,7 @@ from tallymark_protocol.messages import CapSource
 from tallymark_protocol.model import Allowance, Cap
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.metrics.billing_days import BillingDays
+from tallymark_store.ledger.caps.shared_counts import month_beside_plans
 from tallymark_store.ledger.records import OwnCap, SetCaps
 from tallymark_store.ledger.rules.cap_months import PlanMonth, budget_month, cap_month, replacing_month
 from tallymark_store.ledger.rules.phases import Phase, Timeline, Timelines, phases_before, phases_from
@@ -39,6 +40,13 @@ class EffectiveCap(NamedTuple):
     def is_budget(self) -> bool:
         """Whether the cap counts only overage."""
         return self.cap.counts == "overage"
+
+    @property
+    def counts_all_usage(self) -> bool:
+        """Whether the cap counts all usage of its month, even from before the cap was set."""
+        is_filtered = self.cap.per or self.cap.where
+        is_monthly = _counts_in_plan_month(self.cap)
+        return is_monthly and not is_filtered and (self.month is None or self.month.has_all_usage)
 
 
 class AlertLabel(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -361,18 +369,15 @@ def caps_of(
             new = new._replace(cap=with_inherited_name(new.cap, [found[key].cap]))
         found[key] = new
 
-    monthly: dict[str, PlanMonth | None] = {}  # by code, the months of the subscribed plans' monthly caps
-    for cap, timeline in _plan_caps(record, subscriptions.plans, timelines, now_ns):
-        month = None
-        if timeline and _counts_in_plan_month(cap):
-            calendar = Calendar(billings.months_of(account), record.zone)
-            if cap.code in monthly:
-                month = replacing_month(
-                    monthly[cap.code], timeline, calendar, now_ns, looks_ahead=looks_ahead
-                )
-            else:
-                month = cap_month(timeline, calendar, now_ns, v14_ns, looks_ahead=looks_ahead)
-            monthly[cap.code] = month
+    def plan_caps_at(time_ns: int) -> list[tuple[Cap, PlanMonth | None]]:
+        if time_ns not in plan_caps:
+            held = _plan_caps(record, subscriptions.plans, timelines, time_ns)
+            plan_caps[time_ns] = list(_with_months(held, calendar, time_ns, v14_ns, looks_ahead=looks_ahead))
+        return plan_caps[time_ns]
+
+    plan_caps: dict[int, list[tuple[Cap, PlanMonth | None]]] = {}
+    calendar = Calendar(billings.months_of(account), record.zone)
+    for cap, month in plan_caps_at(now_ns):
         put((False, cap.code), EffectiveCap(cap, "plan", month=month))
     months = {key: one.month for key, one in found.items() if one.month}
     running = [one for one in own if not 0 < one.expires_ns <= now_ns]
@@ -380,12 +385,15 @@ def caps_of(
         key = one.by_customer, one.cap.code
         month = months.get(key) if _counts_in_plan_month(one.cap) else None
         put(key, EffectiveCap(one.cap, "customer" if one.by_customer else "account", one.expires_ns, month))
+    monthly = [key for key, one in found.items() if _counts_in_plan_month(one.cap)]
+    for key in monthly if timelines and looks_ahead else ():
+        cap, month = found[key].cap, found[key].month
+        if month := month_beside_plans(cap, month, calendar.month_at(now_ns), plan_caps_at, now_ns):
+            months[key], found[key] = month, found[key]._replace(month=month)
     budgets = [key for key, one in found.items() if one.is_budget]
     if budgets and timelines:
-        calendar = Calendar(billings.months_of(account), record.zone)
-        if month := budget_month(
-            timelines, subscriptions.plans, record.uid, calendar, now_ns, looks_ahead=looks_ahead
-        ):
+        plans = subscriptions.plans
+        if month := budget_month(timelines, plans, record.uid, calendar, now_ns, looks_ahead=looks_ahead):
             months |= dict.fromkeys(budgets, month)
             found |= {key: found[key]._replace(month=month) for key in budgets}
     coming = [phases_from(one, now_ns) for one in timelines.values()]
@@ -398,7 +406,7 @@ def caps_of(
         budgets or any(one.source != "feature" and _counts_in_plan_month(one.cap) for one in found.values())
     ):
         # A subscription's next month may differ from the next billing month.
-        changes.append(Calendar(billings.months_of(account), record.zone).month_at(now_ns).end_ns)
+        changes.append(calendar.month_at(now_ns).end_ns)
     return [found[key] for key in sorted(found)], min(
         (one for one in changes if one > now_ns), default=TIME_END_NS
     )
@@ -412,6 +420,23 @@ def with_inherited_name(cap: Cap, replaced: Sequence[Cap]) -> Cap:
 def _counts_in_plan_month(cap: Cap) -> bool:
     """Return whether a plan's cap counts in the months of that plan's subscription."""
     return cap.every == "month" and cap.counts == "usage"
+
+
+def _with_months(
+    caps: Iterable[tuple[Cap, Timeline]], calendar: Calendar, now_ns: int, v14_ns: int, *, looks_ahead: bool
+) -> Iterator[tuple[Cap, PlanMonth | None]]:
+    """Yield each of `_plan_caps` with the subscription's month in which it counts, if it has one."""
+    monthly: dict[str, PlanMonth | None] = {}  # by code
+    for cap, timeline in caps:
+        month = None
+        if timeline and _counts_in_plan_month(cap):
+            if cap.code in monthly:
+                replaced = monthly[cap.code]
+                month = replacing_month(replaced, timeline, calendar, now_ns, looks_ahead=looks_ahead)
+            else:
+                month = cap_month(timeline, calendar, now_ns, v14_ns, looks_ahead=looks_ahead)
+            monthly[cap.code] = month
+        yield cap, month
 
 
 def _plan_caps(

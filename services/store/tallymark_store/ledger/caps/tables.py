@@ -126,8 +126,8 @@ class CapRules:
             rows = [self._encode_rule(one, is_shared=self._rule_shape(one) in shared) for one in ordered]
             self._sets[key] = self._rules.add([*rows, [0] * layouts.Cap.WORDS])[0]
             self.held += [
-                EffectiveCap(self._encoded[one.number].cap, "customer" if one.is_customers else "account")
-                for one in ordered
+                EffectiveCap(self._encoded[number].cap, "customer" if is_customers else "account", 0, month)
+                for number, is_customers, month in ordered
             ]
             self.held.append(None)
             self.size += RULE_BYTES * (len(rows) + 1)
@@ -137,11 +137,16 @@ class CapRules:
         return _shape_in_month(self._encoded[rule.number].shape, rule.month)
 
     def _encode_rule(self, rule: _Rule, *, is_shared: bool) -> list[int]:
-        encoded = self._encoded[rule.number]
+        encoded, month = self._encoded[rule.number], rule.month
         window = (
-            (encoded.window, 0, 0)
-            if rule.month is None
-            else (_WINDOW_KINDS.index("plan_month"), rule.month.period.start_ns, rule.month.period.end_ns)
+            (encoded.window, 0, 0, False)
+            if month is None
+            else (
+                _WINDOW_KINDS.index("plan_month"),
+                month.period.start_ns,
+                month.period.end_ns,
+                month.has_all_usage,
+            )
         )
         bounds = self._rule_limits(is_customers=rule.is_customers, is_shared=is_shared)
         named = msgspec.msgpack.encode((encoded.cap.code, encoded.cap.amount, rule.is_customers))

@@ -108,7 +108,7 @@ class ReplayedCaps(ABC):
         if count is None or count.window.end_ns <= time_ns:
             count = self._counts[key] = self._open_count(held, self._window_at(held, time_ns))
             # These caps also count the window's usage from before the account had them.
-            if count.is_of_overage or (kind.kind == "month" and not (cap.per or cap.where or held.month)):
+            if count.is_of_overage or held.counts_all_usage:
                 for served_ns, cost, over in reversed(self._served):
                     if served_ns < count.window.start_ns:
                         break

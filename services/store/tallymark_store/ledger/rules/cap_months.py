@@ -1,7 +1,8 @@
 """Finds the subscription's month in which a plan's monthly caps, or budgets, count (ADR 47). Pure.
 
 With `looks_ahead`, which holds from rules version 15 on, a month has the later end that a scheduled anchor
-gives it. A month then gets longer only with a record, which can extend its counts.
+gives it. A month then gets longer only with a record, which can extend its counts. From that version on, a
+month can also have `has_all_usage`.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ class PlanMonth(NamedTuple):
     # starts together with a billing month, and uses the same counts.
     key: int
     follows_trial: bool = False  # the month starts with a billing month, but a trial gives it its own key
+    # The month begins with a billing month and has no trial, so the ledger's months add up to its usage.
+    has_all_usage: bool = False
 
 
 def plan_month(timeline: Timeline, calendar: Calendar, now_ns: int, *, looks_ahead: bool) -> PlanMonth | None:
@@ -56,8 +59,9 @@ def plan_month(timeline: Timeline, calendar: Calendar, now_ns: int, *, looks_ahe
     has_trial = any(one.trial_starts_ns for one in phases_from(phases, month.start_ns))
     if month == calendar.month_at(now_ns) and not has_trial:
         return None
-    begins_with_a_bill = calendar.month_at(month.start_ns).start_ns == month.start_ns
-    return PlanMonth(month, 0 if begins_with_a_bill else month.start_ns)
+    if calendar.month_at(month.start_ns).start_ns != month.start_ns:
+        return PlanMonth(month, month.start_ns)
+    return PlanMonth(month, 0, has_all_usage=looks_ahead and not has_trial)
 
 
 def cap_month(

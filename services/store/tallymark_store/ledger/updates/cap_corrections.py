@@ -65,6 +65,7 @@ def correct_counts(ledger: LedgerState, changes: Iterable[CostChange], offset: i
         return
     known: list[EffectiveCap] | None = None
     rule, feature_index = 0, -1
+    on_all_usage: dict[tuple[int, int], list[EffectiveCap]] = {}  # by account and feature
     for change in changes:
         # Before rules version 13, the current caps decide which counts change.
         if caps.has_v13_rules:
@@ -73,6 +74,11 @@ def correct_counts(ledger: LedgerState, changes: Iterable[CostChange], offset: i
                 one.month and not one.month.follows_trial and not one.is_budget for one in held
             ):
                 held.append(_BILLING_MONTH_CAP)
+            if ledger.has_long_cap_windows and ledger.subscriptions.of(change.account):
+                if (key := (change.account, change.feature_index)) not in on_all_usage:
+                    current = caps.effective_caps(*key, append_ns)
+                    on_all_usage[key] = [one for one in current if one.month and one.counts_all_usage]
+                held += on_all_usage[key]
         else:
             held = (
                 caps.effective_caps(change.account, change.feature_index, append_ns)
@@ -172,11 +178,12 @@ def cap_cost_changes(ledger: LedgerState, step: Step) -> Iterator[CostChange]:
 
 
 def subtract_reverted_loads(ledger: LedgerState, usages: Rows, offset: int, now_ns: int) -> None:
-    """Subtract the usage rows of reverted loads from the counts of the running billing month."""
+    """Subtract the usage rows of reverted loads from the running counts of caps on all usage."""
     if ledger.caps is None or not ledger.caps.has_v13_rules:
         return
     ledger.move_to(now_ns)
-    recent = usages[usages["last_ns"] > np.int64(counted_since_ns(ledger, (), now_ns))]
+    since_ns = counted_since_ns(ledger, np.unique(usages["account"]).tolist(), now_ns)
+    recent = usages[usages["last_ns"] > np.int64(since_ns)]
     rows = zip(*(recent[name].tolist() for name in ("account", "feature", "cost", "last_ns")), strict=True)
     changes = (
         CostChange(
