@@ -16,6 +16,7 @@ from deployment import ADMIN_KEY, GUIDE, IDLE_SECONDS, PROXIES, Host, behind, is
 from engine import BASE_IMAGE, IMAGE, LABEL, ROOT, connected, now_s, wait_until
 from tests.clients.javascript import INSTALLED, PACKAGE, install
 from tests.models.conftest import providers  # noqa: F401
+from tests.plugins.tiers import rest_for_release
 from tests.scenarios.snippets import blocks_of, run_in_process, run_page
 
 from tallymark import AsyncClient, Event, MetricSchema
@@ -169,7 +170,7 @@ async def test_the_proxy_cuts_an_idle_websocket_that_the_server_keeps(url, host,
 
 
 @pytest.mark.parametrize("language", ["python", "js"])
-@pytest.mark.parametrize("name", [QUICKSTART, PLANS, AI_PRODUCT])
+@pytest.mark.parametrize("name", rest_for_release([QUICKSTART, AI_PRODUCT, PLANS], 2))
 async def test_the_page_runs_from_outside(name, language, url, providers, tmp_path, monkeypatch):  # noqa: F811
     """Only the address and the key differ from the page. Its commands run as processes."""
     monkeypatch.chdir(tmp_path)

@@ -98,7 +98,7 @@ async def callers():
         yield made
 
 
-@pytest.mark.parametrize("waits", [True, False], ids=["backup_wait", "backup_interval"])
+@pytest.mark.parametrize("waits", rest_for_release([True, False], 1), ids=["backup_wait", "backup_interval"])
 @pytest.mark.parametrize("kills", rest_for_release([8, 25], 1))
 async def test_dead_disks_under_load(new_host, callers, waits, kills):
     """With `backup_wait` nothing is lost. Without it, only what came after the time that the start names."""
@@ -156,7 +156,7 @@ async def balancer(hosts):
         yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
 
-@pytest.mark.parametrize("waits", [True, False], ids=["backup_wait", "backup_interval"])
+@pytest.mark.parametrize("waits", rest_for_release([False, True], 1), ids=["backup_interval", "backup_wait"])
 async def test_overlapping_deployments_lose_nothing(new_host, callers, waits):
     """The new server starts on an empty folder while the old server is under load."""
     hosts = [new_host(waits=waits)]

@@ -79,9 +79,9 @@ async def keep_restarting(gateway) -> None:
     ("kind", "steps"),
     [
         (jobs.Replacing, "correction_apply correction_revert load_apply load_revert"),
-        (jobs.Loading, "load_apply"),
+        pytest.param(jobs.Loading, "load_apply", marks=pytest.mark.release),
         (jobs.Voiding, "event_void correction_apply"),
-        (jobs.Backfilling, "load_create events load_apply"),
+        pytest.param(jobs.Backfilling, "load_create events load_apply", marks=pytest.mark.release),
         (jobs.Joining, "account_join account_separate events join_settle"),
         (jobs.Settling, "adjustment_settle"),
         (jobs.Erasing, "account_erase"),

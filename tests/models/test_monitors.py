@@ -22,8 +22,8 @@ pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[2]
 ORDERS = [
-    *(f"{one} tallymark" for one in ("sentry", "opentelemetry", "datadog", "gevent")),
-    *(f"tallymark {one}" for one in ("sentry", "opentelemetry", "datadog", "gevent")),
+    *rest_for_release([f"{one} tallymark" for one in ("sentry", "gevent", "opentelemetry", "datadog")], 2),
+    *rest_for_release([f"tallymark {one}" for one in ("opentelemetry", "datadog", "sentry", "gevent")], 2),
     # Beside all four, no Timer runs even without Tallymark.
     *rest_for_release(["datadog sentry tallymark opentelemetry", "datadog gevent tallymark"], 0),
 ]

@@ -7,6 +7,7 @@ import random
 
 import pytest
 from msgspec.structs import replace
+from tests.plugins.tiers import rest_for_release
 
 from tallymark import (
     AggType,
@@ -364,7 +365,7 @@ async def test_backdated_rates_outlast_a_move_and_pass_the_check_of_the_data(tmp
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", rest_for_release(range(8), 3))
 async def test_the_ledger_ends_as_if_the_rates_had_always_been_right(shop, seed):
     """The features `late` and `right` get the same history, which begins before they exist."""
     client, rng, now, codes = shop.client, random.Random(seed), at(5, 13), ("late", "right")

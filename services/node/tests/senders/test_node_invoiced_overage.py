@@ -8,6 +8,7 @@ import time
 
 import msgspec
 import pytest
+from tests.plugins.tiers import rest_for_release
 
 from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema, Plan
 from tallymark_alerts.senders.usage_kinds import OverageUsage
@@ -259,7 +260,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.parametrize("api_version", [None, "2024-06-20"])
+@pytest.mark.parametrize("api_version", rest_for_release([None, "2024-06-20"], 1))
 @pytest.mark.parametrize("name", CHANGES)
 async def test_what_a_change_at_stripe_leaves_uninvoiced_is_listed(shop, name, api_version):
     mode, change, invoiced, listed = CHANGES[name]

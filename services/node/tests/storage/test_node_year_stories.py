@@ -130,6 +130,7 @@ async def test_seats_and_gigabytes_are_billed_for_years_without_an_event(shop, r
     assert await shop.adjusted("acme", "storage") == await shop.adjusted("acme", "seats") == {}
 
 
+@pytest.mark.release
 async def test_credits_are_refunded_years_after_their_purchase(shop):
     await shop.client.grant("acme", "api", 1_000, id="payment-1")
     await shop.live(26, acme=10)
@@ -168,6 +169,7 @@ async def test_rollover_outlasts_the_months_that_left_it(shop):
     assert await shop.left("idle") == 2_170
 
 
+@pytest.mark.release
 async def test_a_yearly_allowance_remembers_months_without_days(shop):
     await shop.client.plans.create(Plan("annual", {"api": Allowance(1_200, every="year", limit="soft")}))
     await shop.live(2)
@@ -246,6 +248,7 @@ async def test_a_late_user_counts_once(shop):
     assert (await shop.client.query_realtime("acme", "yearly")).total == 2
 
 
+@pytest.mark.release
 async def test_a_customer_returns_after_three_years(shop):
     allowance = Allowance(500, rollover=Rollover(), caps=[Cap("daily", 200, every="day")])
     await shop.client.plans.create(Plan("pro", {"api": allowance}))
@@ -270,6 +273,7 @@ async def test_a_customer_returns_after_three_years(shop):
     assert await shop.billed("gone", 41) == {"calls": 4}
 
 
+@pytest.mark.release
 async def test_a_company_buys_another_and_sells_it_again(shop):
     await shop.client.grant("branch", "api", 1_000, id="pack")
     await shop.live(16, parent=100, branch=10)

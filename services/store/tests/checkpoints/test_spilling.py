@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from tests.plugins.tiers import rest_for_release
 
 from tallymark_core.layouts import CellFileView
 from tallymark_protocol.errors import UnavailableError
@@ -245,7 +246,7 @@ def test_power_may_go_while_cells_spill(lose_all: bool, monkeypatch: pytest.Monk
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("lose_all", [False, True])
+@pytest.mark.parametrize("lose_all", rest_for_release([False, True], 1))
 def test_power_may_go_at_every_step_of_spill_merge_and_checkpoint(
     lose_all: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -8,6 +8,7 @@ import shutil
 import msgspec
 import numpy as np
 import pytest
+from tests.plugins.tiers import rest_for_release
 
 from tallymark import AggType, DimensionFilter, Event, UniqueType
 from tallymark_core.layouts import Alert, Cell, Counters
@@ -105,7 +106,7 @@ def test_tables_may_end_anywhere(store, monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", rest_for_release(range(6), 2))
 async def test_corrected_months_are_recounted(tmp_path, seed):
     await live(tmp_path, seed, rounds=7, corrects=True)
     store = stopped(tmp_path)
