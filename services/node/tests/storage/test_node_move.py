@@ -264,7 +264,10 @@ async def answers(client: AsyncClient) -> dict[object, object]:
         [(row.account, row.value.sum) async for row in client.list_totals("seconds", JANUARY)]
     )
     listed = await client.corrections.list("seconds")
-    found["corrections"] = sorted((one.name, one.events, one.state) for one in listed)
+    # A single void is named after its event's place, and a busy server may write one record more before it.
+    found["corrections"] = sorted(
+        (one.name.partition(" ")[0], one.period.start_ns, one.events, one.state) for one in listed
+    )
     return found
 
 
