@@ -99,6 +99,8 @@ async def _run_round(jobs: list[Job], deadline: float) -> tuple[int | None, list
             **{plugin.VARIABLE: name},
         )
         ended = plugin.ended_modules(name) if status is None else tiers
+        if plugin.has_failed(name):  # also if the time has ended while another worker was busy
+            status = 1
     return status, [job for job in jobs if job.module in ended]
 
 

@@ -19,6 +19,13 @@ from .rounds import UNRECORDED_S, Job, jobs_of, next_round
 pytestmark = pytest.mark.ci
 
 ROOT = Path(__file__).resolve().parents[2]
+WAITS = """\
+import os, signal, time
+from pathlib import Path
+def wait_for(name):
+    while not Path(name).exists():
+        time.sleep(0.01)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -215,6 +222,27 @@ def test_the_deadline_stops_a_test_and_lists_it(project):
     assert status == 0, output
     assert "A round of 1 modules begins" in output
     assert "didn't fit, the most telling first:\n  .venv/bin/pytest test_other.py" in output
+
+
+@pytest.mark.long
+def test_a_failure_counts_though_another_test_lasts_until_the_deadline(project):
+    (project / "test_other.py").write_text(WAITS + "def test_waits(): Path('begun').touch(); signal.pause()")
+    (project / "test_prices.py").write_text(WAITS + "def test_fails(): wait_for('begun'); assert False")
+    (project / "tests/durations.txt").write_text("test_other.py quick 0.1\ntest_prices.py quick 0.1\n")
+    status, output = python(project, "tests.changed", "--minutes=0.3")
+    assert status == 1, output
+    assert "FAILED test_prices.py::test_fails" in output
+
+
+def test_a_failure_stops_the_other_workers_after_their_running_test(project):
+    (project / "test_other.py").write_text(
+        WAITS + "def test_a(): Path('begun').touch(); wait_for(os.environ['TEST_ROUND'] + '/failed')\n"
+        "def test_b(): pass"
+    )
+    (project / "test_prices.py").write_text(WAITS + "def test_fails(): wait_for('begun'); assert False")
+    status, output = python(project, "tests.changed")
+    assert status == 1
+    assert "1 failed, 1 passed" in output
 
 
 def test_a_round_that_is_stopped_knows_the_modules_that_have_ended(project):
