@@ -260,8 +260,9 @@ class YearSimulation(RoundSimulation, Members):
         if self._verifies_often:
             self._verifier_passes.clear()
             self._wait(self._unverified_stores, "YEAR-3", seconds=600)
-        self._wait(self._unmended, "YEAR-3")
-        self._go(lambda: not self.world.events % 20 and self.cluster.is_at_rest(), "at rest")
+        for _ in range(2):  # a store that is still starting shows only afterwards what it takes for damaged
+            self._wait(self._unmended, "YEAR-3")
+            self._go(lambda: not self.world.events % 20 and self.cluster.is_at_rest(), "at rest")
         self._check_digests()
 
     def _unverified_stores(self) -> Iterator[str]:
