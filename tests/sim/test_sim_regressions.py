@@ -246,3 +246,15 @@ def test_sim_a_read_right_after_a_metric_is_created_again() -> None:
 def test_sim_more_memory_for_a_store_that_is_starting() -> None:
     """The simulator didn't wait for a starting store to notice its new limit, and a sign-up was refused."""
     years.PROFILE.check([1_347_456_724])
+
+
+@pytest.mark.long
+def test_sim_a_file_is_put_back_while_its_store_starts() -> None:
+    """The simulator compared the digests before the store had looked at the file again."""
+    years.PROFILE.check([789_863_749])
+
+
+@pytest.mark.long
+def test_sim_credits_last_exactly_until_a_weekend() -> None:
+    """The search for a run-out date ended on the Saturday, so the estimate had none."""
+    estimates.PROFILE.check([873_306_636])

@@ -399,6 +399,16 @@ async def test_budgets_and_caps_of_a_day_and_longer_count(tmp_path):
         assert await pace(client, "full") == (100, 7), "the days on which the cap was full are left out"
 
 
+async def test_credits_that_last_exactly_until_a_weekend_run_out_on_monday(tmp_path):
+    """Each working day needs 6 credits beside the daily 12, so Friday 19 March uses the last of 30."""
+    async with site(tmp_path) as client:
+        await client.advance_clock(to=march(15))
+        await use(client, "acme", 1, [18, 18, 18, 18, 18, 0, 0] * 2)
+        await client.grant("acme", "api", 12, id="daily", every="day")
+        await client.grant("acme", "api", 30, id="credits")
+        assert await runs_out(client, "acme", march(22, 16))
+
+
 async def test_credits_that_expire_are_drawn_before_what_rolls_over(tmp_path):
     """All 1,500 credits are used before they expire on 3 April. With three allowances that makes 9,000."""
     async with site(tmp_path) as client:

@@ -134,7 +134,7 @@ class Projection(Replayer):
                 runs_out_ns = _run_out_ns(
                     demand._replace(search=search), room, dated, time_ns, asked=asked, cost=cost
                 )
-                self._extend_search(in_force, time_ns)
+                self._extend_search(in_force, time_ns, is_idle=not cost)
             if time_ns >= demand.blocked_ns and (served := min(cost, room.allowed)):
                 over = self._draw_cost(in_force, time_ns, served, MonthSums(0))
                 caps.add(rooms, time_ns, cost=served, over=over)
@@ -143,9 +143,13 @@ class Projection(Replayer):
         steps += 0 if self._settled is None else len(self._stored)
         return Projected(runs_out_ns, allowed if time_ns >= demand.month_end_ns else None, steps)
 
-    def _extend_search(self, in_force: Sequence[ReplayGrant], time_ns: int) -> None:
-        """Let the search for a date go on through later windows, as long as credits are left."""
-        had_credits, self._has_credits = self._has_credits, False
+    def _extend_search(self, in_force: Sequence[ReplayGrant], time_ns: int, *, is_idle: bool) -> None:
+        """Let the search for a date go on through later windows, as long as credits are left.
+
+        If the last credit is used on a Friday, only Monday's usage shows that they are missing.
+        """
+        had_credits = self._has_credits
+        self._has_credits = had_credits and is_idle and time_ns > self._now_ns
         for grant in in_force:
             counter = self.grants.counter(grant, time_ns)
             if grant.plan is None and counter.end_ns == TIME_END_NS:
