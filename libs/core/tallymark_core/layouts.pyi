@@ -802,6 +802,7 @@ class Cap:
     PLAN_MONTH: int
     PLAN_MONTH_START: int
     PLAN_MONTH_END: int
+    HAS_ALL_USAGE: int
     AMOUNT: int
     LENGTH_NS: int
     ZONE: int
