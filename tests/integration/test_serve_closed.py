@@ -152,6 +152,9 @@ async def test_no_stranger_is_served(tmp_path, unused_tcp_port, processes):
         )
         assert (await ready).decode().startswith(f"ready api={url} "), (tmp_path / "log").read_text()
         assert (503 in early, first) == (True, 200)
+        for _ in range(20):  # partitions move to the second process now
+            async with http.get("/readyz") as response:
+                assert response.status == 200
 
         for method, path in REQUESTS:
             for headers in STRANGERS:

@@ -266,7 +266,7 @@ async def roles_running(
             moving=moving,
         )
         stack.push_async_callback(stores.close)
-        monitor.watch_store(stores)
+        monitor.watch_store(stores, is_worker=not isinstance(coordinator, FileCoordinator))
         if backup is not None:
             assert isinstance(coordinator, FileCoordinator), "only a single process has such a backup"
             await stack.enter_async_context(

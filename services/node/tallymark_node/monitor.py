@@ -6,7 +6,8 @@ Without the setting no telemetry is collected, but readiness is still tracked fo
 
 **Ready** means that, as far as the process can tell, it can serve the requests that it receives:
 
-    store   its log is recovered, and each of its replicas is a leader or has caught up with a leader
+    store   its log is recovered, and each of its replicas is a leader or has caught up with a leader. A
+            partition that moves between the processes of one server doesn't count
     ingest  it has seen a leader for every partition once, and currently knows at least one leader. If one
             leaderless partition made a gateway unready, the gateway would get no requests for the other
             partitions either
@@ -107,13 +108,14 @@ class Monitor:
             "coordinator", lambda: "it has failed" if coordinator.failed.is_set() else ""
         )
 
-    def watch_store(self, service: StoreService) -> None:
-        """Watch a store."""
+    def watch_store(self, service: StoreService, *, is_worker: bool = False) -> None:
+        """Watch a store. `is_worker`: it is one of a server's several processes."""
         from tallymark_store.readiness import readiness_problem
 
         node = service.node
         self.readiness.add(
-            "store", lambda: readiness_problem(None if node.parts is None else node.parts.store)
+            "store",
+            lambda: readiness_problem(None if node.parts is None else node.parts.store, is_worker=is_worker),
         )
         self.readiness.add_fatal("store", lambda: "its log has failed" if service.failed.is_set() else "")
         if self.telemetry is not None:

@@ -8,11 +8,14 @@ from tallymark_store.replication.effects import Role
 _NAMED_MAX = 3  # the most partitions that the description names
 
 
-def readiness_problem(store: Store | None) -> str:
+def readiness_problem(store: Store | None, *, is_worker: bool = False) -> str:
     """Describe the replicas that neither lead nor have caught up with a leader; "" if there are none.
 
     A rolling upgrade stops the next store as soon as this store is ready, and from then on each commit needs
     this store's replicas.
+
+    `is_worker`: the store is one of a server's several processes. Its partitions have one replica each, so
+    it follows only while a partition moves between the processes, and the server serves meanwhile.
     """
     if store is None:
         return "is starting"
@@ -25,6 +28,8 @@ def readiness_problem(store: Store | None) -> str:
             continue  # this store has no replica of the partition
         elif replica.role is Role.DAMAGED:
             problems.append(f"partition {number} is damaged ({replica.why})")
+        elif is_worker:
+            continue  # the gateway's check waits until each partition has a leader
         elif replica.role is not Role.LEADER and not (replica.role is Role.FOLLOWER and replica.leader):
             problems.append(
                 f"partition {number} has no leader that this replica follows ({replica.role.value})"

@@ -338,6 +338,13 @@ def test_a_store_is_ready_when_all_its_replicas_lead_or_follow(replica, error, w
     assert readiness_problem(_store([_partition(0, error=error)], [replica])) == words
 
 
+def test_a_partition_that_moves_between_a_servers_processes_leaves_it_ready():
+    moving = [_replica(Role.FOLLOWER), _replica(Role.FOLLOWER, leader="s1", has_caught_up=False)]
+    assert readiness_problem(_store([_partition(0), _partition(1)], moving), is_worker=True) == ""
+    damaged = _store([_partition(0)], [_replica(Role.DAMAGED, why="bad bytes")])
+    assert readiness_problem(damaged, is_worker=True) == "partition 0 is damaged (bad bytes)"
+
+
 def test_many_problems_are_a_short_sentence():
     """The sentence names the first partitions and counts the others.
 
