@@ -29,6 +29,7 @@ _IDENTITY: Final = {
 _PORTS: Final = [
     f"{role}.{port}" for role in ("s3", "master", "volume", "filer") for port in ("port", "port.grpc")
 ]
+_STARTS_MAX: Final = 3
 _OPTIONS: Final = {
     "ip": "127.0.0.1",
     "ip.bind": "127.0.0.1",
@@ -54,6 +55,22 @@ def seaweed() -> Iterator[int]:
     program = shutil.which("weed", path=f"{_INSTALLED}{os.pathsep}{os.environ.get('PATH', '')}")
     if program is None:
         raise RuntimeError("SeaweedFS isn't installed: run `make seaweedfs`")
+    for starts_left in reversed(range(_STARTS_MAX)):
+        with contextlib.ExitStack() as stack:
+            try:
+                port = stack.enter_context(_running(program))
+            except RuntimeError as error:
+                # SeaweedFS binds some ports seconds after its start. Any connection may take one meanwhile.
+                if starts_left and "address already in use" in str(error):
+                    continue
+                raise
+            yield port
+            return
+
+
+@contextlib.contextmanager
+def _running(program: str) -> Iterator[int]:
+    """Start the server once, on ports that are free now."""
     with contextlib.ExitStack() as stack:
         held = {name: stack.enter_context(socket.create_server(("127.0.0.1", 0))) for name in _PORTS}
         ports = {name: one.getsockname()[1] for name, one in held.items()}
