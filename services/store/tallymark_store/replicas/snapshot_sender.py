@@ -140,7 +140,7 @@ class SnapshotSender:
             damage = pin_set.partition.damaged_files.get(archives.NAME)
             if damage and self._store.damage.can_fail_over(pin_set.number):
                 raise UnavailableError(damage)
-            return [_manifest_with_placeholder(pin_set)] if damage and is_mark_known else []
+            return [_manifest_with_placeholder(pin_set, damage)] if damage and is_mark_known else []
         below = [file for file in manifest.files if file.start_offset < offset]
         files = await self._pin_sets.check_archived(pin_set, below)
         damaged = {file.name for file in files if file.damage}
@@ -222,19 +222,19 @@ class SnapshotSender:
             self._rechecking.remove(pin_set)
 
 
-def _manifest_with_placeholder(pin_set: PinSet) -> PinnedFile:
+def _manifest_with_placeholder(pin_set: PinSet, damage: str) -> PinnedFile:
     """Return the manifest of an archive that can't be read at all."""
     assert pin_set.manifest is not None, "a snapshot has a checkpoint"
     offset, max_time_ns = pin_set.manifest.offset, pin_set.manifest.last_append_ns + TIME_FUTURE_NS_MAX
     files = (placeholder(0, offset, (0, max_time_ns), offset),)
     manifest = archives.Manifest(pin_set.number, "", offset, files)
-    return in_memory_file(archives.NAME, archives.encode(manifest))
+    return in_memory_file(archives.NAME, archives.encode(manifest))._replace(damage=damage)
 
 
 def _has_repaired_file(pin_set: PinSet) -> bool:
-    """Return whether a snapshot has the length and the checksum of a file that is no longer damaged."""
+    """Return whether a snapshot would pass on the damage of a file that is intact again."""
     damaged = pin_set.partition.damaged_files
-    return any(file.damage and file.is_of_checkpoint and file.name not in damaged for file in pin_set.files)
+    return any(file.damage and file.name not in damaged for file in pin_set.files)
 
 
 def _checkpoint_and_archive_files(pin_set: PinSet) -> tuple[list[PinnedFile], list[PinnedFile]]:

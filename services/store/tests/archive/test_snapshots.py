@@ -505,6 +505,33 @@ async def test_a_replica_from_a_damaged_manifest_waits_for_the_events_of_another
         assert len(archived_offsets(cluster, one)) == (BATCH - 1) * sequence
 
 
+@pytest.mark.parametrize("is_manifest", [True, False])
+async def test_a_new_replica_is_mended_once_the_leaders_archive_is_put_back(
+    cluster: Cluster, is_manifest: bool
+) -> None:
+    """With the snapshot that it got during the damage, it would be damaged and rebuilt without end."""
+    leader, name, sequence = await behind(cluster)
+    (other,) = set(cluster.nodes) - {leader}
+    await damage_first_file(cluster, other)
+    damaged = manifests.NAME if is_manifest else manifest_of(cluster, leader).files[0].name
+    archive_folder(cluster, leader).flip_bit(damaged, 100)
+    archiver(cluster, leader).archives.close(0)
+    await archiver(cluster, leader).archives.open_all()
+    await cluster.nodes[leader].verifier.verify_all()
+    cluster.wipe(name)
+    await cluster.start(name)
+    await installed(cluster, name)
+    store = cluster.nodes[name].store
+    await cluster.until(lambda: store.replicas[0].is_member and store.replicas[0].has_damaged_files)
+
+    archive_folder(cluster, leader).flip_bit(damaged, 100)
+    await cluster.nodes[leader].verifier.verify_damaged_files()
+    await cluster.until(lambda: all(node.verifier.seems_intact(0) for node in cluster.nodes.values()))
+    await caught_up(cluster)
+    await archive_and_recycle(cluster)
+    assert len(archived_offsets(cluster, name)) == (BATCH - 1) * sequence
+
+
 async def test_a_leader_discards_no_replica_until_its_own_archive_is_open(cluster: Cluster) -> None:
     """An archive that isn't open yet may turn out to be damaged."""
     await cluster.start()
