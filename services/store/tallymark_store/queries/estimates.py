@@ -31,6 +31,7 @@ from tallymark_store.ledger.reads.replayed_caps import CapRoom
 from tallymark_store.ledger.rules.phases import has_proration
 from tallymark_store.ledger.rules.plan_grants import phase_allowance
 from tallymark_store.ledger.storage.arrays import Ints
+from tallymark_store.ledger.storage.usage_rows import usage_rows
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.account_slices import Accounts
 
@@ -238,7 +239,9 @@ class Estimator:
             if (plan := plans.get(one.offset)) is not None:
                 amount = plan.step_at(now_ns).included.amount
                 changes.append(plan.next_step_ns(now_ns) or TIME_END_NS)
-            packed.append(_pack_grant(one, amount, default))
+            # The core takes overage beyond the maximum as a sign that no limit stops the account.
+            beyond = one.overage_max if self._was_overage_allowed(account, one, now_ns) else one.beyond
+            packed.append(_pack_grant(one, amount, beyond, default))
         refusals = self._partition.refusals.last_refusal_times(account, self.feature_index)
         core.estimate_from_sums(
             self._partition.fold.schemas.arrays.native.address,
@@ -248,6 +251,22 @@ class Estimator:
             len(packed),
             self._found.address,
         )
+
+    def _was_overage_allowed(self, account: int, balance: Balance, now_ns: int) -> bool:
+        """Return whether a balance's overage exceeds its maximum only because a new plan has lowered that."""
+        if balance.overage_max == UNLIMITED or balance.beyond <= balance.overage_max:
+            return False
+        ledger = self._partition.judged.ledger
+        if (plan := ledger.plan_grants(account, self.feature_index).get(balance.offset)) is None:
+            return False
+        changed_ns = plan.step_at(now_ns).start_ns
+        earlier_max = plan.step_at(changed_ns - 1).included.overage_max
+        if changed_ns <= balance.window.start_ns or (
+            earlier_max != UNLIMITED and balance.beyond > earlier_max
+        ):
+            return False
+        first = core.first_grant(ledger.tables.native, account, self.feature_index)
+        return not any(row.over and row.start_ns >= changed_ns for row in usage_rows(ledger.tables, first))
 
     def _project(
         self, account: int, balances: list[Balance], caps: FutureCaps, now_ns: int, month_end_ns: int
@@ -325,7 +344,7 @@ class Estimator:
         return end_ns, int128.from_bytes(included), int128.from_bytes(over)
 
 
-def _pack_grant(balance: Balance, later_amount: int, default: Allowance | None) -> bytes:
+def _pack_grant(balance: Balance, later_amount: int, beyond: int, default: Allowance | None) -> bytes:
     """Return the balance of a grant, or of the default allowance, as the core's `tm_balance`."""
     amount, window, past = balance.amount, balance.window, balance.past
     code = balance.every % EVERY_PLAN
@@ -339,7 +358,7 @@ def _pack_grant(balance: Balance, later_amount: int, default: Allowance | None) 
         min(window.end_ns, balance.expires_ns),
         balance.expires_ns,
         max(window.start_ns, balance.starts_ns),
-        min(balance.beyond, limits.VALUE_MAX),
+        min(beyond, limits.VALUE_MAX),
         balance.overage_max,
         balance.used > 0 and past is not None and 0 < past.amount <= past.used,
     )
