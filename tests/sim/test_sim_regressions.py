@@ -10,6 +10,7 @@ import pytest
 from .amounts import simulation as amounts
 from .audit import simulation as audit
 from .bills import simulation as bills
+from .bucket import simulation as bucket
 from .calls import simulation as calls
 from .calls.recount_delays import NO_DELAY
 from .corrections import simulation as corrections
@@ -258,3 +259,21 @@ def test_sim_a_file_is_put_back_while_its_store_starts() -> None:
 def test_sim_credits_last_exactly_until_a_weekend() -> None:
     """The search for a run-out date ended on the Saturday, so the estimate had none."""
     estimates.PROFILE.check([873_306_636])
+
+
+@pytest.mark.long
+def test_sim_a_snapshot_outlives_the_damage_of_a_manifest() -> None:
+    """The leader kept offering it, and its receiver was rebuilt without end."""
+    stores.PROFILE.check([314_770_471])
+
+
+@pytest.mark.long
+def test_sim_a_move_meets_a_damaged_manifest() -> None:
+    """The move is rightly refused, but the simulator's operator didn't try again."""
+    years.PROFILE.check([752_561_828])
+
+
+@pytest.mark.long
+def test_sim_two_wait_for_the_first_copy() -> None:
+    """The simulator waited for the server's copy in a client's event loop."""
+    bucket.PROFILE.check([2_028_172_359])

@@ -208,9 +208,9 @@ class BucketSimulation:
             await define(client)
             if self.endpoint is not None:
                 await self.endpoint.define(client)
-            await server.backup.copier.wait_copied()
 
         self._do(server, work)
+        self._finish(server.loop.create_task(server.backup.copier.wait_copied()))
 
     def _stop_cleanly(self) -> None:
         """End all faults, let the copy catch up, and stop the server."""

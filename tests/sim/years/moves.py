@@ -10,9 +10,10 @@ from typing import Any
 
 from tallymark_node.move.old_cluster import OldCluster
 from tallymark_node.move.steps import Mover, MoveTarget
-from tallymark_protocol.errors import ErrorCode, UnavailableError
+from tallymark_protocol.errors import ErrorCode, RemoteProtocolError, ServerError, UnavailableError
 from tallymark_runtime.coordinator.state import CoordinatorState
 from tallymark_runtime.coordinator.state_file import read_image
+from tallymark_store.archive import manifest as archives
 
 from ..calls.backups import successor_cluster
 from ..calls.cluster import Cluster
@@ -62,7 +63,7 @@ async def move(simulation: Any, folder: Path, settings: Mapping[str, Any], calls
 async def _attempt(
     simulation: Any, auditor: Any, target: MoveTarget, rng: random.Random, calls: asyncio.Future[Any]
 ) -> bool:
-    """Run the command once. Return False where it has met a damaged replica, which the cluster replaces."""
+    """Run the command once. Return False where it has met damage, which the cluster or the operator mends."""
 
     async def connect() -> SimCoordinator:
         return SimCoordinator(simulation.etcd, auditor.name, auditor.loop)
@@ -78,6 +79,13 @@ async def _attempt(
     except UnavailableError as error:
         if error.code != ErrorCode.PARTITION_DAMAGED:
             raise
+        return False
+    except (ServerError, RemoteProtocolError) as error:
+        # The archive's problem names a damaged manifest in words.
+        message = error.message.replace("the archive's manifest", archives.NAME)
+        if not simulation.faults.files.is_named_in(message):
+            raise
+        progress(f"is refused: {error.message}")
         return False
     finally:
         await old.close()
