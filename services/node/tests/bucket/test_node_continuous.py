@@ -310,21 +310,43 @@ async def test_a_server_starts_on_its_folder_without_the_bucket_and_catches_up(t
     assert await total_at(tmp_path / "b", bucket) == 12
 
 
+SMALL_LOG = {"log_bytes_max": 16 << 20, "checkpoint_interval_seconds": 0.2, "archive_interval_seconds": 0.2}
+
+
+async def outrun_the_bucket(server, line):
+    """Cut the line, and send events until the log has dropped some that the bucket lacks. Return how many."""
+    await server.add(0)
+    line.is_cut, sent = True, 0
+    while sent < 150_000 or not server.copier.has_gap:  # twice as much as the log holds
+        await server.client.ingest(
+            [Event("acme", "calls", 1, properties={"p": f"{n:0200}"}) for n in range(1_000)]
+        )
+        sent += 1_000
+    return sent
+
+
 @pytest.mark.long
 async def test_a_long_outage_frees_the_log_and_ends_with_a_full_backup(tmp_path, bucket):
-    line, sent = Line(bucket), 0
-    small = {"log_bytes_max": 16 << 20, "checkpoint_interval_seconds": 0.2, "archive_interval_seconds": 0.2}
-    async with served(tmp_path / "a", line, **small) as server:
-        await server.add(0)
-        line.is_cut = True
-        while sent < 150_000 or not server.copier.has_gap:  # twice as much as the log holds
-            await server.client.ingest(
-                [Event("acme", "calls", 1, properties={"p": f"{n:0200}"}) for n in range(1_000)]
-            )
-            sent += 1_000
+    line = Line(bucket)
+    async with served(tmp_path / "a", line, **SMALL_LOG) as server:
+        sent = await outrun_the_bucket(server, line)
         line.is_cut = False
         assert await server.copier.wait_copied(120)
         assert server.copier.contents.base.backup > 1
+    assert await total_at(tmp_path / "b", bucket) == sent
+
+
+@pytest.mark.long
+async def test_a_server_that_starts_during_a_long_outage_catches_up_at_once(tmp_path, bucket, monkeypatch):
+    """Its full backup doesn't wait for an idle server's next look at the bucket."""
+    monkeypatch.setattr(copier, "IDLE_LOOK_S", 3_600)
+    async with cut_off(tmp_path / "a", bucket, **SMALL_LOG) as (server, line):
+        sent = await outrun_the_bucket(server, line)
+    async with served(tmp_path / "a", line, **SMALL_LOG) as server:
+        await until(lambda: server.copier.problem)
+        line.is_cut = False
+        await until(lambda: not server.copier.problem)
+        assert await server.copier.wait_copied(120)
     assert await total_at(tmp_path / "b", bucket) == sent
 
 

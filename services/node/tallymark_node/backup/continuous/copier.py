@@ -330,7 +330,7 @@ class Copier:
                 return
         else:
             due_s = self._contact_s + (WAITING_LOOK_S if config.waits else IDLE_LOOK_S)
-            if now_s >= due_s:
+            if now_s >= due_s or self.problem:  # full backups wait until the problem has ended
                 await self.writer.check_next_number()
                 self._on_contact(now_s)
                 return
