@@ -220,6 +220,9 @@ async def test_a_backup_restores_a_log_whose_beginning_was_dropped(
             await client.metrics.create(schema)
         for start in range(0, 3_000, 500):
             await send(client, start, 500, filler="x" * 1_000)
+        store = node._store.store
+        for partition in store.partitions.values():
+            await store.wait_applied(partition)  # a checkpoint has only the events that are folded
         await node._store.checkpointer.take()
         await take(node, target)
         await send(client, 3_000, 100)

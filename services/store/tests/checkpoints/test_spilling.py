@@ -636,8 +636,9 @@ async def test_rot_is_neither_sent_nor_backed_up(cluster: Cluster) -> None:
     await cluster.start()
     await fill(cluster, 0, batches=3)
     await settled(cluster)
-    await recycle(cluster)
     node = cluster.nodes[await cluster.wait_leader()]
+    await cluster.until(lambda: node.spilling.spilled_groups)  # type: ignore[union-attr]
+    await recycle(cluster)
     store = node.store
     manifest = node.manifests[0]
     node.disk.at("checkpoints").at(folder(0)).flip_bit(manifest.cell_files[0], 4_200)
