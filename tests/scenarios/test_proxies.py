@@ -63,8 +63,8 @@ async def test_the_guides_nginx_serves_the_api(api, tmp_path):
     port, context = free_port(), ssl.create_default_context(cafile=tmp_path / "tls/ca.pem")
     (site,) = [text for kind, text in blocks_of(GUIDE.read_text(encoding="utf-8")) if kind == "nginx"]
     site = (
-        site.replace("127.0.0.1:7080", api)
-        .replace("443", f"127.0.0.1:{port}")
+        site.replace("443", f"127.0.0.1:{port}")  # first, because the API's port may contain these digits
+        .replace("127.0.0.1:7080", api)
         .replace("/etc/ssl", str(tmp_path / "tls"))
     )
     batch = [{"account": "acme", "metric": "calls"}] * 60_000  # over nginx's own limit
