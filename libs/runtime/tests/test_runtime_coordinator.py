@@ -530,6 +530,25 @@ async def test_the_coordinators_file_survives_a_restart(tmp_path):
     await second.close()
 
 
+async def test_a_written_state_that_nobody_may_see_is_not_replaced(tmp_path):
+    """A backup may have that state, so the next start must find it too."""
+
+    async def refuse(_):
+        raise UnavailableError("the bucket doesn't answer")
+
+    first = FileCoordinator(tmp_path, ManualClock())
+    first.before_visible = refuse
+    for key in (b"copied", b"later"):
+        with pytest.raises(UnavailableError, match="the bucket doesn't answer"):
+            await first.put(key, b"")
+    assert (await first.range(b"")).items == []
+    await first.close()
+
+    second = FileCoordinator(tmp_path, ManualClock())
+    assert [item.key for item in (await second.range(b"")).items] == [b"copied"]
+    await second.close()
+
+
 async def test_revisions_never_repeat_over_restarts(tmp_path):
     """Epochs are create revisions, and must not repeat either."""
     seen = []

@@ -68,7 +68,7 @@ class MemoryCoordinator(Coordinator):
     Attributes:
         failed: set when the coordinator has failed for good, and the process must end.
         before_visible: if set, gets each written state before anybody sees it. Its error fails the mutations,
-            which may still come back with the next start.
+            which come back with the next start, and all later mutations.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -86,6 +86,7 @@ class MemoryCoordinator(Coordinator):
         self._timer: asyncio.TimerHandle | None = None
         self._expiring: set[asyncio.Task[None]] = set()  # deletions of the keys of ended leases
         self._fault: TallymarkError | None = None  # why the coordinator has failed
+        self._refusal: TallymarkError | None = None  # the error of `before_visible`
 
     # ------------------------------------------------------------ reading
 
@@ -182,9 +183,7 @@ class MemoryCoordinator(Coordinator):
                         _fail(mutation.future, error)
                 if work.revision != self._state.revision:
                     try:
-                        await self._persist(image := work.image())
-                        if self.before_visible is not None:
-                            await self.before_visible(image)
+                        await self._write(work.image())
                     except TallymarkError as error:
                         for mutation in group:
                             _fail(mutation.future, error)
@@ -207,6 +206,18 @@ class MemoryCoordinator(Coordinator):
                     _fail(mutation.future, self._fault)
                 self._queue = []
                 self._wake()
+
+    async def _write(self, image: Image) -> None:
+        if self._refusal is not None:
+            # A backup may have the written state. This one lacks its changes, and must not replace it.
+            raise self._refusal.with_traceback(None)
+        await self._persist(image)
+        if self.before_visible is not None:
+            try:
+                await self.before_visible(image)
+            except TallymarkError as error:
+                self._refusal = error
+                raise
 
     def _give_up(self, fault: TallymarkError) -> None:
         _log.critical("%s", fault.message)
