@@ -199,11 +199,13 @@ async def move_rest(source: Grants, offset: int, target: Grants, name: str) -> S
     # The balance's amount is the part that the source keeps. The new grant is made even if the rest is 0, so
     # that a retry can't arrive at another amount.
     rest = 0 if UNLIMITED in {had, balance.amount} else max(had - balance.amount, 0)
+    # The source's store may have a clock that is ahead. The credits must be usable when the move returns.
+    moved_ns = min(closed_ns, (await target.balances()).now_ns or closed_ns)
     event = grant_event(
         target.account,
         feature,
         None if had == UNLIMITED else rest,
-        starts_at=rfc3339(min(max(balance.starts_ns, closed_ns), balance.expires_ns - 1)),
+        starts_at=rfc3339(min(max(balance.starts_ns, moved_ns), balance.expires_ns - 1)),
         expires_at=None if balance.expires_ns >= TIME_END_NS else rfc3339(balance.expires_ns),
         paid=balance.is_paid,
         label=balance.label,
