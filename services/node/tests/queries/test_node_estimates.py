@@ -426,6 +426,21 @@ async def test_overage_under_an_earlier_soft_limit_does_not_show_that_a_hard_lim
         assert (await estimate(client, "acme")).month_total == total
 
 
+@pytest.mark.parametrize(("is_ingested", "total"), [(False, 3_000), (True, 9_300)])
+async def test_overage_under_a_cancelled_plan_does_not_show_that_usage_goes_on(tmp_path, is_ingested, total):
+    """The plan ends after 10 days at 300. Only usage after its end shows that nothing stops the account."""
+    async with site(tmp_path) as client:
+        await client.advance_clock(to=march(1))
+        await client.subscribe("acme", "soft", when=march(1))
+        await client.advance_clock(to=march(11))
+        await use(client, "acme", 1, [300] * 10)
+        await client.cancel("acme", when=march(11))
+        if is_ingested:
+            await client.advance_clock(to=march(12))
+            await use(client, "acme", 11, [300])
+        assert (await estimate(client, "acme")).month_total == total
+
+
 async def test_credits_that_expire_are_drawn_before_what_rolls_over(tmp_path):
     """All 1,500 credits are used before they expire on 3 April. With three allowances that makes 9,000."""
     async with site(tmp_path) as client:

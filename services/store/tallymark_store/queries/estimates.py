@@ -197,7 +197,7 @@ class Estimator:
         end_ns, included, over = self._running_month_usage(account, now_ns)
         runs_out_ns, more, _ = self._compute(account, balances, now_ns, end_ns)
         found, fields = self._found.words, layouts.Estimate
-        if over and not in_force:  # the account can't take, so its usage is only metered and nothing stops it
+        if over and not in_force and self._is_only_metered(account, balances, now_ns):
             more = found[fields.WANTED]
         if not found[fields.PACE_DAYS] or more is None:
             return None
@@ -265,8 +265,20 @@ class Estimator:
             earlier_max != UNLIMITED and balance.beyond > earlier_max
         ):
             return False
-        first = core.first_grant(ledger.tables.native, account, self.feature_index)
-        return not any(row.over and row.start_ns >= changed_ns for row in usage_rows(ledger.tables, first))
+        return not self._has_overage_since(account, changed_ns)
+
+    def _is_only_metered(self, account: int, balances: list[Balance], now_ns: int) -> bool:
+        """Return whether an account with overage has had some of it since its last grant ended.
+
+        It can't take without a grant, so that usage was ingested, and nothing stops it.
+        """
+        ends = [one.expires_ns for one in balances if one.starts_ns < one.expires_ns <= now_ns]
+        return not ends or self._has_overage_since(account, max(ends))
+
+    def _has_overage_since(self, account: int, time_ns: int) -> bool:
+        tables = self._partition.judged.ledger.tables
+        first = core.first_grant(tables.native, account, self.feature_index)
+        return any(row.over and row.start_ns >= time_ns for row in usage_rows(tables, first))
 
     def _project(
         self, account: int, balances: list[Balance], caps: FutureCaps, now_ns: int, month_end_ns: int
