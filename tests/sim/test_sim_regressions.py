@@ -18,6 +18,7 @@ from .erasures import simulation as erasures
 from .estimates import simulation as estimates
 from .joins import simulation as joins
 from .mixed import simulation as mixed
+from .operations import simulation as operations
 from .stores import simulation as stores
 from .years import simulation as years
 
@@ -277,3 +278,21 @@ def test_sim_a_move_meets_a_damaged_manifest() -> None:
 def test_sim_two_wait_for_the_first_copy() -> None:
     """The simulator waited for the server's copy in a client's event loop."""
     bucket.PROFILE.check([2_028_172_359])
+
+
+@pytest.mark.long
+def test_sim_a_stop_while_revocations_wait_for_the_bucket() -> None:
+    """The stop wrote an older state over them, although the bucket had got them."""
+    bucket.PROFILE.check([1_461_699_499])
+
+
+@pytest.mark.long
+def test_sim_a_join_between_stores_whose_clocks_differ() -> None:
+    """The moved credits began at the source's time, which the target's clock had yet to reach."""
+    operations.PROFILE.check([1_908_181_788])
+
+
+@pytest.mark.long
+def test_sim_a_soft_plan_with_overage_is_cancelled() -> None:
+    """The estimate took the overage as a sign that usage goes on without a plan."""
+    estimates.PROFILE.check([655_716_644])
