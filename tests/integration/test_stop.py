@@ -100,6 +100,7 @@ async def begin_endless_work(server, stack):
 
     async def send(address, data):
         _, writer = await asyncio.open_connection(*split_address(address))
+        stack.callback(writer.close)  # keeps the writer, which would close its connection when dropped
         stack.callback(writer.transport.abort)
         writer.write(data)
 
