@@ -296,3 +296,9 @@ def test_sim_a_join_between_stores_whose_clocks_differ() -> None:
 def test_sim_a_soft_plan_with_overage_is_cancelled() -> None:
     """The estimate took the overage as a sign that usage goes on without a plan."""
     estimates.PROFILE.check([655_716_644])
+
+
+@pytest.mark.long
+def test_sim_a_power_failure_comes_after_its_restart() -> None:
+    """The simulator never started the store again."""
+    years.PROFILE.check([385_348_594])

@@ -10,6 +10,7 @@ from typing import Any, Final
 from tallymark_store.checkpoints import checkpoint
 
 from ..world.faults import Faults
+from ..world.loop import MILLISECOND
 from ..world.process import Process
 
 _FILE_KINDS: Final = {
@@ -96,7 +97,7 @@ class MonthFaults(Faults):
         self._s.trace("faults", "%s strikes %s in %s %s", kind, process, work, name)
         if kind == "power":
             process.gate.changes_left = rng.randint(0, 12)
-            self._later(100, 1_500, self._s.restart, process)
+            self._later(100, 1_500, self._restart_after_power_failure, process)
         elif kind == "kill":
             self._later(0, 3, self._end, process)
         elif kind == "full_disk":
@@ -106,6 +107,12 @@ class MonthFaults(Faults):
             process.disk.fail_next(operation, name=name, number=errno.EIO)
         elif process.coordinator is not None and process.coordinator.leases:
             self._s.etcd.end_lease(process.coordinator.leases[-1])
+
+    def _restart_after_power_failure(self, process: Process) -> None:
+        if process.is_up and process.gate.changes_left is not None:  # the failure is still to come
+            self._s.world.after(100 * MILLISECOND, self._restart_after_power_failure, process)
+        else:
+            self._s.restart(process)
 
     def _end(self, process: Process) -> None:
         process.crash("killed", is_power_lost=False)
