@@ -178,6 +178,13 @@ ERROR_MESSAGE_BYTES_MAX = 4_096  # longer messages are cut
 
 HANDSHAKE_BYTES_MAX = 64 * 1024  # body of a frame before the handshake, and of control frames after it
 CALL_BYTES_MAX = 4 * 1024 * 1024  # body of a CALL frame
+SMALL_FRAME_BYTES = 64 * 1024  # a larger frame is read only if its caller may send it
+TOKEN_CALL_BYTES_MAX = 320 * 1024  # of a call with a customer token; the largest cap fits
+CALL_VALUES_MAX = 320_000  # numbers, texts, lists and maps in a call, however they are nested
+# The bounds of a request's fields (ADR 76).
+TEXT_CHARACTERS_MAX = 8_192  # of a text, or bytes; all that a URL can hold fits
+SHORT_LIST_MAX = 1_024  # entries of a list or a map of dimensions, properties or partitions
+LONG_LIST_MAX = 100_000  # entries of any other list or map
 APPEND_FRAME_BYTES_MAX = APPEND_BYTES_MAX + 64 * 1024  # body of an APPEND frame
 # Body of a REPLICATE frame: the largest record fits.
 REPLICATE_FRAME_BYTES_MAX = APPEND_BYTES_MAX + 8 * 1024 * 1024

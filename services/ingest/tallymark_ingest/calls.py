@@ -40,7 +40,6 @@ from tallymark_ingest.models.calls import ModelCalls
 from tallymark_ingest.operations.calls import OperationCalls
 from tallymark_ingest.operations.moved_credits import MovedCredits
 from tallymark_ingest.operations.runner import Runner
-from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import (
     AuditList,
@@ -229,10 +228,6 @@ class GatewayCalls:
 
     @handles
     async def _check_ingest(self, call: IngestCheck, origin: Origin) -> IngestChecked:
-        if len(call.subjects) > limits.REQUEST_EVENTS_MAX:
-            raise InvalidRequestError(
-                f"a call checks at most {limits.REQUEST_EVENTS_MAX} accounts and metrics"
-            )
         return IngestChecked(ingest_refusals(origin.permissions, call.subjects))
 
     @handles

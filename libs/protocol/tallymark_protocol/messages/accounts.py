@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_protocol.errors import NotAllowedError, WireError
-from tallymark_protocol.messages.base import Consistency, Message
+from tallymark_protocol.messages.base import Consistency, LongList, Message, Text
 from tallymark_protocol.messages.calls import Call, Metrics, NodeCall, Rule
 from tallymark_protocol.permissions import OTHER_ACCOUNTS, Permissions, Right, account_names, check_right
 
@@ -55,7 +55,7 @@ class StoreForgetName(NodeCall, frozen=True, tag="store_forget_name"):
 class AccountNumbers(Call, frozen=True, tag="account_numbers"):
     """Ask for the numbers of accounts by name."""
 
-    names: list[str]
+    names: LongList[Text]
     registers: bool = False  # as in StoreNames
     may_defer: bool = False  # as in StoreNames
 
@@ -90,8 +90,8 @@ class AccountNumbersResult(Message, frozen=True):
 class AccountList(Call, frozen=True, tag="account_list"):
     """Ask for named accounts, by the bytes of their names."""
 
-    prefix: str = ""
-    after: str = ""  # only names behind this one
+    prefix: Text = ""
+    after: Text = ""  # only names behind this one
     limit: int = 1_000
 
     rule = Rule(Right.READ)
@@ -100,7 +100,7 @@ class AccountList(Call, frozen=True, tag="account_list"):
 class AccountForget(Call, frozen=True, tag="account_forget"):
     """Forget an account's name. Its usage stays under its number."""
 
-    name: str
+    name: Text
 
     rule = Rule(Right.MANAGE)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tallymark_protocol.errors import NotAllowedError, WireError
 from tallymark_protocol.input_warnings import Warnings
-from tallymark_protocol.messages.base import Consistency, Message
+from tallymark_protocol.messages.base import Consistency, LongList, Message, ShortMap, Text
 from tallymark_protocol.messages.calls import Call, Change, KeyPrefix, Metrics, NodeCall, QueryCall, Rule
 from tallymark_protocol.periods.instants import Period
 from tallymark_protocol.periods.names import range_warnings
@@ -119,8 +119,8 @@ class QueryAlerts(Call, QueryCall, frozen=True, tag="query_alerts"):
     """Alert records raised in [start_ns, end_ns); `since` maps partition to the position to read from."""
 
     account_id: int | None = None
-    metric_code: str | None = None
-    since: dict[int, int] = {}
+    metric_code: Text | None = None
+    since: ShortMap[int, int] = {}
     limit: int = 1_000
     consistency: Consistency = Consistency.LEADER
     start_ns: int = 0  # bounds the append time of the crossing event
@@ -143,10 +143,10 @@ class AlertsFetch(Call, frozen=True, tag="alerts_fetch"):
     The caller keeps the cursor, so any instance can answer: it goes on from `since`.
     """
 
-    account_ids: list[int] = []  # empty: all
-    metric_codes: list[str] = []  # empty: all
+    account_ids: LongList[int] = []  # empty: all
+    metric_codes: LongList[Text] = []  # empty: all
     # By partition; a missing one starts at its first alert; None: from now on.
-    since: dict[int, int] | None = None
+    since: ShortMap[int, int] | None = None
     limit: int = 64
     wait_ms: int = 0
 
@@ -183,13 +183,13 @@ class AlertsBatch(Message, frozen=True):
 class WebhookCreate(Call, frozen=True, tag="webhook_create"):
     """Have matching alerts posted to a URL, from now on, or from the first one."""
 
-    url: str
-    secret: str = ""  # "whsec_" and base64 of 24 to 64 bytes; "": the service makes one
-    account_ids: list[int] = []  # empty: all
-    metric_codes: list[str] = []  # empty: all
-    description: str = ""
+    url: Text
+    secret: Text = ""  # "whsec_" and base64 of 24 to 64 bytes; "": the service makes one
+    account_ids: LongList[int] = []  # empty: all
+    metric_codes: LongList[Text] = []  # empty: all
+    description: Text = ""
     from_start: bool = False
-    accounts: list[str] = []  # the accounts as the caller named them
+    accounts: LongList[Text] = []  # the accounts as the caller named them
 
     rule = Rule(Right.MANAGE)
 
@@ -206,7 +206,7 @@ class WebhookList(Call, frozen=True, tag="webhook_list"):
 class WebhookDelete(Call, frozen=True, tag="webhook_delete"):
     """Delete a webhook, its pending alerts and its dead letters."""
 
-    webhook_id: str
+    webhook_id: Text
     as_of: int = 0
 
     rule = Rule(Right.MANAGE)
@@ -218,7 +218,7 @@ class WebhookDelete(Call, frozen=True, tag="webhook_delete"):
 class WebhookDeadLetters(Call, frozen=True, tag="webhook_dead_letters"):
     """Ask for the alerts that could not be delivered to a webhook, the oldest first."""
 
-    webhook_id: str
+    webhook_id: Text
     limit: int = 100
 
     rule = Rule(Right.MANAGE)
@@ -227,8 +227,8 @@ class WebhookDeadLetters(Call, frozen=True, tag="webhook_dead_letters"):
 class WebhookRedeliver(Call, frozen=True, tag="webhook_redeliver"):
     """Try dead letters again as new deliveries."""
 
-    webhook_id: str
-    alert_ids: list[str] = []  # empty: all
+    webhook_id: Text
+    alert_ids: LongList[Text] = []  # empty: all
 
     rule = Rule(Right.MANAGE)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_protocol.errors import WireError
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import Message, Text
 from tallymark_protocol.messages.calls import Call, Metrics, Rule
 from tallymark_protocol.permissions import Permissions, Right, check_accounts
 
@@ -32,9 +32,9 @@ class AuditList(Call, frozen=True, tag="audit_list"):
     """Ask for a page of the audit log, the newest entry first. The answer is an AuditPage."""
 
     account_id: int | None = None
-    key: str | None = None
+    key: Text | None = None
     only_running: bool = False
-    before: tuple[int, str] | None = None  # only entries with a lower `requested_ns` and `name`
+    before: tuple[int, Text] | None = None  # only entries with a lower `requested_ns` and `name`
     limit: int = 100
 
     rule = Rule(Right.MANAGE, Right.ADMIN, metrics=Metrics.UNCHECKED)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import LongList, Message, Text
 from tallymark_protocol.messages.calls import Call, Metrics, NodeCall, Rule
 from tallymark_protocol.messages.features import FeatureUpdate
 from tallymark_protocol.messages.metrics import Found
@@ -17,7 +17,7 @@ class BackdateRequest(Message, frozen=True, tag="backdate_rates"):
     found: Found  # the version that the update replaces
     since_ns: int
     is_preview: bool = False
-    only: list[str] | None = None  # the names of the rates to date back; None: all
+    only: LongList[Text] | None = None  # the names of the rates to date back; None: all
 
 
 class BackdatingStep(Call, frozen=True, tag="backdating_step"):
@@ -33,7 +33,7 @@ class BackdatingStep(Call, frozen=True, tag="backdating_step"):
     found: Found  # the version that has these rates; a preview reads only its uid
     since_ns: int
     is_preview: bool = False
-    only: list[str] | None = None  # the names of the rates to date back; None: all
+    only: LongList[Text] | None = None  # the names of the rates to date back; None: all
 
     rule = Rule(Right.MANAGE, metrics=Metrics.UNCHECKED)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import Message, Text
 from tallymark_protocol.messages.calls import Accounts, Call, Metrics, QueryCall, Rule
 from tallymark_protocol.periods.names import PeriodSpec
 from tallymark_protocol.permissions import Right
@@ -82,10 +82,10 @@ class BalanceRow(Message, frozen=True, gc=False):
 class QueryBalances(Call, QueryCall, frozen=True, tag="query_balances"):
     """Ask for the history of balances in the months that a period names. The answer is a BalancesPage."""
 
-    feature: str
+    feature: Text
     period: PeriodSpec
     account_id: int | None = None  # None: a page of all accounts; the period must name a month
-    cursor: str = ""
+    cursor: Text = ""
     has_plans: bool = True  # whether entries name their plans; never for a key that is bound to metrics
 
     rule = Rule(Right.READ, accounts=Accounts.ONE, metrics=Metrics.FEATURE, for_customers=True)
@@ -104,9 +104,9 @@ class BalancesPage(Message, frozen=True):
 class QueryPaidCredits(Call, QueryCall, frozen=True, tag="query_paid_credits"):
     """Ask what all accounts have left of paid grants. The answer is a PaidCreditsResult."""
 
-    feature: str
+    feature: Text
     month: PeriodSpec | None = None  # at the end of this calendar month; None: now
-    cursor: str = ""
+    cursor: Text = ""
 
     rule = Rule(Right.READ, metrics=Metrics.FEATURE)
 

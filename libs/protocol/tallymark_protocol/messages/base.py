@@ -1,9 +1,9 @@
-"""The protocol version, the frame types, and the base class of all messages."""
+"""The protocol version, the frame types, the base class of all messages, and the bounds of their fields."""
 
 from __future__ import annotations
 
 import enum
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -11,6 +11,29 @@ from tallymark_protocol import limits
 
 PROTOCOL_VERSION: Final = 1
 PROTOCOL_VERSION_MIN: Final = 1
+
+_Key = TypeVar("_Key")
+_Entry = TypeVar("_Entry")
+
+
+class AtMost(NamedTuple):
+    """The bound of a list, a map, a text or bytes, as in `Annotated[str, AtMost(64)]` (ADR 76).
+
+    `wire.bounds` checks it in a request. Decoders ignore it, so it never applies to a stored record or a
+    response with the same struct.
+    """
+
+    length: int
+
+
+# These bounds protect memory. They are far above what a field's own rule allows, so that the rule's error
+# names an ordinary mistake.
+Text = Annotated[str, AtMost(limits.TEXT_CHARACTERS_MAX)]
+Blob = Annotated[bytes, AtMost(limits.TEXT_CHARACTERS_MAX)]
+ShortList = Annotated[list[_Entry], AtMost(limits.SHORT_LIST_MAX)]
+LongList = Annotated[list[_Entry], AtMost(limits.LONG_LIST_MAX)]
+ShortMap = Annotated[dict[_Key, _Entry], AtMost(limits.SHORT_LIST_MAX)]
+LongMap = Annotated[dict[_Key, _Entry], AtMost(limits.LONG_LIST_MAX)]
 
 AccountsOfBatch = Annotated[list[int], msgspec.Meta(min_length=1, max_length=limits.BATCHED_CALLS_MAX)]
 

@@ -10,7 +10,7 @@ from typing import Literal
 
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages.balances import BalancesRead, BillState
-from tallymark_protocol.messages.base import Consistency, Message
+from tallymark_protocol.messages.base import Consistency, LongList, Message, ShortList, ShortMap, Text
 from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, QueryCall, Rule
 from tallymark_protocol.messages.corrections import AdjustmentLine, LineSource
 from tallymark_protocol.messages.feature_lines import FeatureLine, PlanLine
@@ -93,15 +93,16 @@ class QueryBills(Call, QueryCall, frozen=True, tag="query_bills"):
 
     period: PeriodSpec
     account_id: int | None = None  # None: a page of the accounts that have a line or an adjustment
-    metrics: list[str] | None = None  # None: all
-    features: list[str] | None = None
-    group_by: list[str] = []  # each metric is grouped by those of the keys that it has
+    metrics: LongList[Text] | None = None  # None: all
+    features: LongList[Text] | None = None
+    group_by: ShortList[Text] = []  # each metric is grouped by those of the keys that it has
     # Open adjustments are left out. For one metric or feature, a period that is no month's name is its own,
     # as in a query. With an account, empty lines are there, too.
     by_line: bool = False
-    cursor: str = ""
+    cursor: Text = ""
     limit: int = 2_000  # of accounts
-    covered: list[str] | None = None  # the only metrics that the caller may read; a key narrows them further
+    # The only metrics that the caller may read; a key narrows them further.
+    covered: LongList[Text] | None = None
 
     rule = Rule(Right.READ, accounts=Accounts.ONE, for_customers=True)
 
@@ -129,7 +130,7 @@ class BillsReview(Call, QueryCall, frozen=True, tag="bills_review"):
 
     account_id: int | None = None
     partition: int = -1  # where no account is named; -1: all
-    operation: str = ""  # that asks, and has no half state at present; only nodes may name one
+    operation: Text = ""  # that asks, and has no half state at present; only nodes may name one
 
     rule = Rule(Right.READ, Right.MANAGE, accounts=Accounts.ONE, metrics=Metrics.UNCHECKED)
 
@@ -144,9 +145,9 @@ class ClosingStep(Call, QueryCall, frozen=True, tag="closing_step"):
     partition: int = 0
     after: int = -1  # the last account of the page before
     end: ClosingEnd | None = None
-    operation: str = ""
+    operation: Text = ""
     # As `begin` has answered: an earlier attempt has closed the bills that were closed later.
-    began_ns: dict[int, int] = {}
+    began_ns: ShortMap[int, int] = {}
 
     # An operation makes the step on behalf of a key.
     rule = Rule(Right.MANAGE, accounts=Accounts.ONE)
@@ -281,9 +282,9 @@ class ClosingEnd(Message, frozen=True, tag="closing_end"):
     month: int
     ended_ns: int
     has_calendar: bool  # whether the bills of accounts without a billing day had ended
-    skipped: list[int]  # accounts whose bills stay open
+    skipped: LongList[int]  # accounts whose bills stay open
     began: int  # the offset from which on the closing has read the partition
-    joined: list[int] = []
+    joined: LongList[int] = []
 
 
 class BillsAdjust(Message, frozen=True, tag="bills_adjust"):

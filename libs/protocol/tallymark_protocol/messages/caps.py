@@ -6,7 +6,7 @@ from typing import Literal
 
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages.audit import AuditEntry
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import Message, Text
 from tallymark_protocol.messages.calls import Accounts, Call, CallOrder, Change, Metrics, NodeCall, Rule
 from tallymark_protocol.model import Cap
 from tallymark_protocol.permissions import Permissions, Right, check_metrics, check_sets_caps
@@ -18,8 +18,8 @@ class CapSet(Call, frozen=True, tag="cap_set"):
     """Set one of an account's own caps, or remove it. The answer is a CapsResult with the feature's caps."""
 
     account_id: int
-    feature: str
-    code: str
+    feature: Text
+    code: Text
     cap: Cap | None  # None: remove it
     expires_ns: int = 0  # 0: never; any future instant in a removal: remove only a cap that expires
     by_customer: bool = False
@@ -41,9 +41,9 @@ class CapList(Call, frozen=True, tag="cap_list"):
     """Ask for the caps that hold for an account. The answer is a CapsResult."""
 
     account_id: int
-    feature: str = ""  # "": of all features
+    feature: Text = ""  # "": of all features
     # Only this value of the dimensions that caps count by; None: those with the most usage.
-    value: str | None = None
+    value: Text | None = None
     limit: int = 100  # of values, for each cap
 
     rule = Rule(Right.READ, accounts=Accounts.ONE, for_customers=True)

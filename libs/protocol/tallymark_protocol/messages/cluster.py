@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import Message, Text
 from tallymark_protocol.messages.calls import Call, NodeCall, Rule
 from tallymark_protocol.permissions import Right
 
@@ -158,7 +158,7 @@ class ClusterStatus(Call, frozen=True, tag="cluster_status"):
 class ClusterDrain(Call, frozen=True, tag="cluster_drain"):
     """Move all replicas off a store and place no more on it. With `undo`, allow new replicas on it again."""
 
-    node_id: str
+    node_id: Text
     undo: bool = False
 
     rule = Rule(Right.ADMIN)
@@ -178,8 +178,8 @@ class ClusterRebalance(Call, frozen=True, tag="cluster_rebalance"):
 class ClusterReplace(Call, frozen=True, tag="cluster_replace"):
     """Drain a store, and move its replicas to a successor or to the stores that suit them best."""
 
-    node_id: str
-    successor: str = ""
+    node_id: Text
+    successor: Text = ""
 
     rule = Rule(Right.ADMIN)
 

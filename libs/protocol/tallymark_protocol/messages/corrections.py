@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tallymark_protocol.errors import NotAllowedError
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import LongList, Message, ShortList, ShortMap, Text
 from tallymark_protocol.messages.calls import Call, Change, Metrics, NodeCall, Rule
 from tallymark_protocol.messages.events import EventRecord
 from tallymark_protocol.messages.feature_lines import PlanLine
@@ -24,9 +24,9 @@ class EventChoice(Message, frozen=True):
     start_ns: int
     end_ns: int
     account_id: int | None = None  # None: all accounts
-    where: list[Filter] = []  # of any properties, declared or not
-    id_prefix: str = ""  # of the id as lists show it
-    load: str | None = None  # the load that has the events; "": no load; None: any or none
+    where: ShortList[Filter] = []  # of any properties, declared or not
+    id_prefix: Text = ""  # of the id as lists show it
+    load: Text | None = None  # the load that has the events; "": no load; None: any or none
     repeats: bool = False  # only events that equal an earlier one of the range in all but their ids
     offset: int = -1  # only the event at this offset; needs an account
 
@@ -37,20 +37,20 @@ class Amendment(Message, frozen=True):
     value: int | None = None
     factor: tuple[int, int] | None = None  # by which the value is multiplied: numerator and denominator
     time_ns: int | None = None  # needs a choice of one event
-    properties: dict[str, str | None] = {}  # None takes a property away
+    properties: ShortMap[Text, Text | None] = {}  # None takes a property away
 
 
 class CorrectionTerms(Message, frozen=True):
     """A correction, as its author has asked for it."""
 
-    metric_code: str
+    metric_code: Text
     choice: EventChoice
     amendment: Amendment | None = None  # None: the events are voided
-    name: str = ""
-    reason: str = ""
-    author: str = ""
-    until: dict[int, int] = {}  # by each partition concerned, the offset below which events are covered
-    with_load: str = ""  # the load whose events take the place of the voided ones
+    name: Text = ""
+    reason: Text = ""
+    author: Text = ""
+    until: ShortMap[int, int] = {}  # by each partition concerned, the offset below which events are covered
+    with_load: Text = ""  # the load whose events take the place of the voided ones
     may_adjust: bool = True  # False: the correction is refused if it concerns a sealed period
 
 
@@ -127,9 +127,9 @@ class CorrectionList(Call, frozen=True, tag="correction_list"):
     """Ask for a page of a partition's corrections of a metric, the oldest first."""
 
     partition: int
-    metric_code: str
+    metric_code: Text
     account_id: int | None = None  # only corrections that cover events of this account
-    name: str = ""  # only this correction
+    name: Text = ""  # only this correction
     cursor: int = 0  # -1: no page is wanted, only `steps`
 
     rule = Rule(Right.READ, Right.MANAGE, metrics=Metrics.ONE)
@@ -162,8 +162,8 @@ class CorrectionsPage(Message, frozen=True):
 class Settlement(Message, frozen=True):
     """How an adjustment was settled."""
 
-    way: str  # "credit_note" or "invoice"; from the server also "bill" or "sender"
-    reference: str  # names the credit note, the invoice, the bill's month or the sender
+    way: Text  # "credit_note" or "invoice"; from the server also "bill" or "sender"
+    reference: Text  # names the credit note, the invoice, the bill's month or the sender
 
 
 class AdjustmentInfo(Message, frozen=True):
@@ -238,7 +238,7 @@ class AdjustmentList(Call, frozen=True, tag="adjustment_list"):
     """Ask for a page of a partition's adjustments of a metric, the oldest first."""
 
     partition: int
-    metric_code: str
+    metric_code: Text
     account_id: int | None = None
     cursor: int = 0
     only_open: bool = False  # whether the answer may leave out settled adjustments, which lie in files
@@ -253,9 +253,9 @@ class AdjustmentSettle(Call, frozen=True, tag="adjustment_settle"):
     """Settle adjustments of a partition, all or none. The answer is an AdjustmentsPage with them."""
 
     partition: int
-    metric_code: str
+    metric_code: Text
     account_id: int | None  # whose adjustments these are; None: anybody's
-    ids: list[str]
+    ids: LongList[Text]
     settlement: Settlement
 
     rule = Rule(Right.MANAGE, metrics=Metrics.ONE)

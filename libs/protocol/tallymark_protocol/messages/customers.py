@@ -5,7 +5,7 @@ A gateway asks each partition's leader, and merges the first rows (ADR 57).
 
 from __future__ import annotations
 
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import Message, Text
 from tallymark_protocol.messages.calls import Call, Metrics, NodeCall, Rule
 from tallymark_protocol.messages.features import EntitlementResult
 from tallymark_protocol.permissions import Right
@@ -14,8 +14,8 @@ from tallymark_protocol.permissions import Right
 class CustomerFilter(Message, frozen=True):
     """The conditions that each listed account meets. A default value is no condition."""
 
-    search: str = ""  # words that the account's name has
-    plan: str = ""  # the code of a base plan
+    search: Text = ""  # words that the account's name has
+    plan: Text = ""  # the code of a base plan
     min_share: float | None = None  # the least fraction of its amount that an account has used; 1 is all
     has_overage: bool | None = None
     was_refused: bool | None = None
@@ -30,15 +30,15 @@ class CustomerPosition(Message, frozen=True, gc=False):
 
     key: float
     second_key: float
-    account: str  # its name, or its number as text
+    account: Text  # its name, or its number as text
     account_id: int
 
 
 class CustomerList(Call, frozen=True, tag="customer_list"):
     """Ask for a page of the accounts that have, or have used, a feature. The answer is a CustomersPage."""
 
-    feature: str
-    order: str  # one of `rules.customers.ORDERS`; with "-" before it, the largest comes first
+    feature: Text
+    order: Text  # one of `rules.customers.ORDERS`; with "-" before it, the largest comes first
     where: CustomerFilter
     limit: int
     after: CustomerPosition | None = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import Message, Text
 from tallymark_protocol.messages.calls import Call, NodeCall, Rule
 from tallymark_protocol.permissions import Right
 
@@ -10,7 +10,7 @@ from tallymark_protocol.permissions import Right
 class AccountErase(Call, frozen=True, tag="account_erase"):
     """Begin to erase an account. The answer comes once the account takes no events and has no name."""
 
-    account: str  # a name, or a number in decimal
+    account: Text  # a name, or a number in decimal
 
     rule = Rule(Right.MANAGE)
 
@@ -18,7 +18,7 @@ class AccountErase(Call, frozen=True, tag="account_erase"):
 class ErasureGet(Call, frozen=True, tag="erasure_get"):
     """Ask what is left of an account whose erasure was begun."""
 
-    account: str  # as in AccountErase
+    account: Text  # as in AccountErase
 
     rule = Rule(Right.MANAGE)
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
+from tallymark_protocol import limits
 from tallymark_protocol.errors import WireError
 from tallymark_protocol.input_warnings import SeenWarning, Warnings
-from tallymark_protocol.messages.base import Consistency, Message
+from tallymark_protocol.messages.base import AtMost, Blob, Consistency, LongList, Message, Text
 from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, QueryCall, Rule
 from tallymark_protocol.periods.instants import Period
 from tallymark_protocol.periods.names import range_warnings
@@ -217,10 +218,10 @@ class QueryLatest(Call, QueryCall, frozen=True, tag="query_latest"):
     """
 
     account_id: int | None = None
-    metric_code: str | None = None
+    metric_code: Text | None = None
     limit: int = 100
     only_refused: bool = False
-    event_ids: list[bytes] = []  # as in StoreEvents
+    event_ids: LongList[Blob] = []  # as in StoreEvents
 
     rule = Rule(Right.READ, metrics=Metrics.ONE)
 
@@ -234,15 +235,15 @@ class QueryEvents(Call, QueryCall, frozen=True, tag="query_events"):
     account_id: int
     start_ns: int
     end_ns: int
-    metric_code: str | None = None
-    cursor: str = ""
+    metric_code: Text | None = None
+    cursor: Text = ""
     limit: int = 1_000
     consistency: Consistency = Consistency.LEADER
     refused: bool = False  # as in StoreEvents
     end_offset: int = 2**63 - 1  # as in StoreEvents
     voided: bool = False  # the copies that void the metric's events, in place of events
     first_offset: int = 0  # only events from this offset on; an older query node passes over the choice
-    event_ids: list[bytes] = []  # as in StoreEvents
+    event_ids: LongList[Blob] = []  # as in StoreEvents
     corrected: bool = False  # as in StoreEvents
 
     # A caller that corrects an event has to find it.
@@ -282,7 +283,7 @@ class TakeWithdraw(Call, frozen=True, tag="take_withdraw"):
     The answer is a Withdrawn.
     """
 
-    chunk: bytes  # as it was sent
+    chunk: Annotated[bytes, AtMost(limits.CALL_BYTES_MAX)]  # as it was sent
 
     # `auth.access.check_call` also checks the events of the chunk, which needs the native core.
     rule = Rule(Right.INGEST, accounts=Accounts.UNCHECKED, metrics=Metrics.UNCHECKED)
@@ -314,7 +315,7 @@ class Withdrawn(Message, frozen=True):
 class IngestCheck(Call, frozen=True, tag="ingest_check"):
     """Ask which events the caller's key may store. The answer is an IngestChecked."""
 
-    subjects: list[tuple[int | str, str]]  # an account and a metric each
+    subjects: LongList[tuple[int | Text, Text]]  # an account and a metric each
 
     rule = Rule(Right.INGEST, accounts=Accounts.UNCHECKED, metrics=Metrics.UNCHECKED)
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages.audit import AuditEntry
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import Message, Text
 from tallymark_protocol.messages.calls import Accounts, Call, CallOrder, Change, Metrics, NodeCall, Rule
 from tallymark_protocol.periods.names import PeriodSpec
 from tallymark_protocol.permissions import Permissions, Right, check_metrics
@@ -56,7 +56,7 @@ class BillingSet(Call, frozen=True, tag="billing_set"):
 
     account_id: int
     day: int
-    zone: str
+    zone: Text
     since: PeriodSpec | None = None  # begins when the account's first billing does; None: now
     order: CallOrder = CallOrder()
 
@@ -90,7 +90,7 @@ class BillingMonths(Call, frozen=True, tag="billing_months"):
     """
 
     partition: int
-    metric_code: str  # whose periods the accounts had before their billing days
+    metric_code: Text  # whose periods the accounts had before their billing days
     period: PeriodSpec
     cursor: int = 0
     account_id: int | None = None  # only this account; a store that doesn't know the field lists all
@@ -105,7 +105,7 @@ class FeatureMonths(Call, frozen=True, tag="feature_months"):
     """
 
     account_id: int
-    feature: str
+    feature: Text
     period: PeriodSpec
 
     rule = Rule(Right.READ, accounts=Accounts.ONE, metrics=Metrics.FEATURE, for_customers=True)
@@ -115,7 +115,7 @@ class FeatureMonthsList(Call, frozen=True, tag="feature_months_list"):
     """Ask as FeatureMonths does, for a partition's accounts; only months with usage are listed."""
 
     partition: int
-    feature: str
+    feature: Text
     period: PeriodSpec
     cursor: int = 0
 
@@ -144,7 +144,7 @@ class UnpaidList(Call, frozen=True, tag="unpaid_list"):
     """Ask what a partition's accounts have used of a feature without paying. The answer is an UnpaidPage."""
 
     partition: int
-    feature: str
+    feature: Text
     period: PeriodSpec  # selects billing months
     cursor: int = 0
 
@@ -178,8 +178,8 @@ class RefusalList(Call, frozen=True, tag="refusal_list"):
     """Ask for an account's refused takes and reservations. The answer is a RefusalsResult."""
 
     account_id: int
-    feature: str = ""
-    metric_code: str = ""  # in place of a feature: a metric that may draw on one
+    feature: Text = ""
+    metric_code: Text = ""  # in place of a feature: a metric that may draw on one
 
     rule = Rule(Right.READ, accounts=Accounts.ONE)
 

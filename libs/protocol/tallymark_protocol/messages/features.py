@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tallymark_protocol.definitions.features import grants_metric
-from tallymark_protocol.messages.base import AccountsOfBatch, Message
+from tallymark_protocol.messages.base import AccountsOfBatch, LongList, Message, Text
 from tallymark_protocol.messages.calls import Accounts, Call, Change, KeyPrefix, Metrics, NodeCall, Rule
 from tallymark_protocol.messages.metrics import Found
 from tallymark_protocol.model import Feature
@@ -107,7 +107,7 @@ class FeatureUpdate(_FeatureChange, frozen=True, tag="feature_update"):
 class FeatureDelete(Call, frozen=True, tag="feature_delete"):
     """Delete a feature, and its grants with it."""
 
-    code: str
+    code: Text
     found: Found | None = None  # as in MetricDelete
     knows_prices: bool = False  # as in FeatureList
     knows_books: bool = False
@@ -147,7 +147,7 @@ class FeaturesResult(Message, frozen=True):
 class FeatureUnitsGet(Call, frozen=True, tag="feature_units_get"):
     """Ask how the amounts of some features are scaled. The answer is a FeatureUnits."""
 
-    features: list[str]
+    features: LongList[Text]
     with_names: bool = False  # whether the answer includes the units' names
 
     rule = Rule(*Right, accounts=Accounts.UNCHECKED, for_customers=True)
@@ -177,7 +177,7 @@ class Entitlement(Call, frozen=True, tag="entitlement"):
     """Ask what an account may use of a feature. The answer is an EntitlementResult."""
 
     account_id: int
-    feature: str
+    feature: Text
 
     rule = Rule(Right.READ, accounts=Accounts.ONE, metrics=Metrics.FEATURE, for_customers=True)
 
@@ -211,10 +211,10 @@ class ShareGet(Call, frozen=True, tag="share_get"):
     """
 
     account_id: int
-    metric_code: str
-    id: str  # of the reservation
+    metric_code: Text
+    id: Text  # of the reservation
     wanted: int  # in the metric's values; for a COUNT metric in events
-    covered: list[str] | None = None  # the only metrics of the key for which a node asks; None: all
+    covered: LongList[Text] | None = None  # the only metrics of the key for which a node asks; None: all
 
     rule = Rule(Right.INGEST, accounts=Accounts.ONE, metrics=Metrics.ONE)
 
@@ -238,15 +238,15 @@ class SharesInUse(Message, frozen=True):
     """A client's shares of one account and metric. The last two fields are those of their `Share`."""
 
     account_id: int
-    metric_code: str
-    feature: str
+    metric_code: Text
+    feature: Text
     rate: int
 
 
 class SharesCheck(Call, frozen=True, tag="shares_check"):
     """Ask which shares their accounts' terms no longer cover. The answer is a SharesEnded."""
 
-    shares: list[SharesInUse]
+    shares: LongList[SharesInUse]
 
     rule = Rule(Right.INGEST)
 

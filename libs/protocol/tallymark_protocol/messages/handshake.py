@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final
 
 from tallymark_protocol import limits
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import AtMost, Message
 from tallymark_protocol.messages.calls import Call, Callers
 
 DISPLAY_NAMES: Final = "display_names"  # in `Hello.features`: the client reads them, and `alert_on_pace`
@@ -14,14 +14,19 @@ REVENUE_SETTINGS: Final = "revenue_settings"
 
 
 class Hello(Message, frozen=True):
-    """The first frame of a client (or of a node that connects to another)."""
+    """The first frame of a client (or of a node that connects to another).
+
+    Its bounds are tight: a server keeps it for each connection, also for those without a key.
+    """
 
     version_min: int
     version_max: int
-    software: str = ""  # name and version, for logs only
-    features: list[str] = []
-    credential: str = ""  # a key, a customer token, or from nodes the cluster's secret
-    acts_for: bytes = b""  # of a node: the digest of the key for which it calls, or `audit.OPERATION`
+    software: Annotated[str, AtMost(256)] = ""  # name and version, for logs only
+    features: Annotated[list[Annotated[str, AtMost(64)]], AtMost(64)] = []
+    # A key, a customer token, or from nodes the cluster's secret.
+    credential: Annotated[str, AtMost(4_096)] = ""
+    # Of a node: the digest of the key for which it calls, or `audit.OPERATION`.
+    acts_for: Annotated[bytes, AtMost(256)] = b""
 
 
 class Topology(Message, frozen=True):

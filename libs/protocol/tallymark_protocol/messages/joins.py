@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import LongList, Message, ShortMap, Text
 from tallymark_protocol.messages.calls import Call, Change, KeyPrefix, Metrics, NodeCall, Rule
 from tallymark_protocol.permissions import Permissions, Right, check_right
 
@@ -10,7 +10,7 @@ from tallymark_protocol.permissions import Permissions, Right, check_right
 class JoinCredit(Message, frozen=True):
     """A grant of the joined account, whose remainder moves to the account that it is joined into."""
 
-    feature: str
+    feature: Text
     offset: int  # of the event that made the grant; DEBT_OFFSET: the account's debt
 
 
@@ -23,7 +23,7 @@ class AccountJoin(Call, frozen=True, tag="account_join"):
     account_id: int
     into_id: int
     found: int = 0  # `JoinInfo.changes` as the caller has read it
-    credits: list[JoinCredit] = []
+    credits: LongList[JoinCredit] = []
 
     rule = Rule(Right.MANAGE)
 
@@ -58,7 +58,7 @@ class JoinSettle(Call, frozen=True, tag="join_settle"):
 
     account_id: int
     found: int  # as in AccountJoin
-    moved: dict[str, int] = {}  # by feature
+    moved: ShortMap[Text, int] = {}  # by feature
 
     rule = Rule(Right.MANAGE)
 
@@ -70,7 +70,7 @@ class JoinList(Call, frozen=True, tag="join_list"):
     """Ask for the last join of each account, ended ones included. The answer is a JoinsResult."""
 
     account_id: int | None = None  # only that of this account
-    metric_code: str = ""  # the answer also has the terms of this metric
+    metric_code: Text = ""  # the answer also has the terms of this metric
 
     rule = Rule(Right.READ, Right.MANAGE, metrics=Metrics.UNCHECKED)
 

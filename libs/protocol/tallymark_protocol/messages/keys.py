@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_protocol.errors import NotAllowedError
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import Blob, LongList, Message, ShortList, Text
 from tallymark_protocol.messages.calls import Call, CallOrder, Change, KeyPrefix, Metrics, Rule
 from tallymark_protocol.permissions import OTHER_ACCOUNTS, Permissions, Right, check_right
 
@@ -11,11 +11,11 @@ from tallymark_protocol.permissions import OTHER_ACCOUNTS, Permissions, Right, c
 class KeyCreate(Call, frozen=True, tag="key_create"):
     """Create a key. The caller generates the secret, and sends only its digest."""
 
-    name: str
-    digest: bytes  # as `keys.digest_of` makes it
-    rights: list[str]
-    accounts: list[str] = []  # the accounts that the key is restricted to, by name or number; empty: all
-    metrics: list[str] = []  # the metrics that the key is restricted to; empty: all
+    name: Text
+    digest: Blob  # as `keys.digest_of` makes it
+    rights: ShortList[Text]
+    accounts: LongList[Text] = []  # the accounts that the key is restricted to, by name or number; empty: all
+    metrics: LongList[Text] = []  # the metrics that the key is restricted to; empty: all
     expires_ns: int = 0  # 0: never
 
     rule = Rule(Right.ADMIN)
@@ -33,7 +33,7 @@ class KeyList(Call, frozen=True, tag="key_list"):
 class KeyRevoke(Call, frozen=True, tag="key_revoke"):
     """Revoke a key."""
 
-    name: str
+    name: Text
     as_of: int = 0
 
     rule = Rule(Right.ADMIN)
@@ -82,8 +82,8 @@ class KeyToken(Call, frozen=True, tag="key_token"):
 
     account_id: int
     seconds: int
-    issuer: bytes = b""  # from a node: the digest of the key on whose behalf it calls
-    account: str = ""  # the account's name
+    issuer: Blob = b""  # from a node: the digest of the key on whose behalf it calls
+    account: Text = ""  # the account's name
     sets_caps: bool = False  # whether the customer may set caps on the account
 
     rule = Rule(Right.READ, metrics=Metrics.UNCHECKED)

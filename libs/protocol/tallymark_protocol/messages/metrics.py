@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tallymark_protocol.arithmetic.aggregations import FIRST_AGGREGATIONS
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import LongList, Message, Text
 from tallymark_protocol.messages.calls import (
     Accounts,
     Call,
@@ -82,7 +82,7 @@ class MetricUpdate(_MetricChange, frozen=True, tag="metric_update"):
 class MetricDelete(Call, frozen=True, tag="metric_delete"):
     """Delete a metric. Its events stay; its code can be reused, with a new uid."""
 
-    code: str
+    code: Text
     found: Found | None = None  # None: whichever has the code. Its version doesn't matter
 
     rule = Rule(Right.MANAGE)
@@ -100,10 +100,10 @@ class MetricDelete(Call, frozen=True, tag="metric_delete"):
 class MetricList(Call, frozen=True, tag="metric_list"):
     """All metrics."""
 
-    zones_of: list[str] = []  # codes of the metrics whose clock changes to return as well
+    zones_of: LongList[Text] = []  # codes of the metrics whose clock changes to return as well
     # Types of CloudEvents that the caller is about to store: refuse a caller whose key doesn't cover all
     # metrics that count them.
-    types: list[str] = []
+    types: LongList[Text] = []
     # How many aggregations the caller's release knows. The answer leaves out metrics with later ones, which
     # the caller couldn't read.
     aggregations: int = FIRST_AGGREGATIONS
@@ -131,11 +131,11 @@ class LoadCreate(Call, frozen=True, tag="load_create"):
     version is incomplete, and no call applies it, until a call without `replaces` names the code.
     """
 
-    metric_code: str
-    name: str
+    metric_code: Text
+    name: Text
     replaces: bool = False
-    code: str = ""  # `loads.version_code`
-    mark: str = ""  # of the load's first version, if this call begins it without a code; "": random
+    code: Text = ""  # `loads.version_code`
+    mark: Text = ""  # of the load's first version, if this call begins it without a code; "": random
 
     rule = Rule(Right.MANAGE, metrics=Metrics.ONE)
 
@@ -143,9 +143,9 @@ class LoadCreate(Call, frozen=True, tag="load_create"):
 class _LoadSwitch(Call, frozen=True):
     """Base of the calls that change whether a load counts."""
 
-    metric_code: str
-    name: str
-    code: str = ""
+    metric_code: Text
+    name: Text
+    code: Text = ""
     found_ns: int = -1
     order: CallOrder = CallOrder()
 
@@ -166,9 +166,9 @@ class LoadRevert(_LoadSwitch, frozen=True, tag="load_revert"):
 class LoadDiscard(Call, frozen=True, tag="load_discard"):
     """Forget a version and all earlier ones, except the version that counts; without a code: all."""
 
-    metric_code: str
-    name: str
-    code: str = ""
+    metric_code: Text
+    name: Text
+    code: Text = ""
     found_ns: int = -1
 
     rule = Rule(Right.MANAGE, metrics=Metrics.ONE)
@@ -180,7 +180,7 @@ class LoadDiscard(Call, frozen=True, tag="load_discard"):
 class LoadList(Call, frozen=True, tag="load_list"):
     """Ask for the loads of a metric, the oldest first. Voided events are one without a name."""
 
-    metric_code: str
+    metric_code: Text
 
     rule = Rule(Right.READ, Right.MANAGE, metrics=Metrics.ONE)
 
@@ -191,7 +191,7 @@ class VoidsOpen(Call, frozen=True, tag="voids_open"):
     The answer has a load without a name, whose `code` takes their copies.
     """
 
-    metric_code: str
+    metric_code: Text
 
     rule = Rule(Right.MANAGE, accounts=Accounts.UNCHECKED, metrics=Metrics.ONE)
 
@@ -242,7 +242,7 @@ class MetricBegins(Call, frozen=True, tag="metric_begins"):
     Without a code, ask for nothing but that all totals go by the metrics as of a revision.
     """
 
-    code: str
+    code: Text
     revision: int = 0  # of the coordinator
     # Whether the caller goes by `source_offsets`. Early clients don't; a gateway makes their backfills
     # itself.

@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import NotAllowedError, WireError
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import LongList, Message, ShortMap, Text
 from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, Rule
 from tallymark_protocol.permissions import OTHER_ACCOUNTS, Permissions, Right, account_names
 
@@ -42,10 +42,10 @@ class Outline(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
 class _ModelCallStep(Call, frozen=True):
     """Base of the calls that reserve and settle."""
 
-    account: int | str  # a name saves the round trip for its number
-    feature: str
-    id: str  # of the reservation
-    properties: dict[str, str]  # of the usage
+    account: int | Text  # a name saves the round trip for its number
+    feature: Text
+    id: Text  # of the reservation
+    properties: ShortMap[Text, Text]  # of the usage
 
     rule = Rule(Right.INGEST, metrics=Metrics.FEATURE)
 
@@ -57,14 +57,14 @@ class _ModelCallStep(Call, frozen=True):
 class ModelCallReserve(_ModelCallStep, frozen=True, tag="model_call_reserve"):
     """Reserve the most that a request can cost. The answer is a ModelCallReserved."""
 
-    host: str  # of the provider
-    path: str
+    host: Text  # of the provider
+    path: Text
     request: Outline
     unmeasured_tokens: _Number  # as in `meter`
     output_tokens: _Number
     seconds: float
     # If a node calls on behalf of a key: the metrics that the key is restricted to. None: all metrics.
-    covered: list[str] | None = None
+    covered: LongList[Text] | None = None
 
 
 class ModelCallReserved(Message, frozen=True):
@@ -94,11 +94,11 @@ class ModelCallsReserved(Message, frozen=True):
 class ModelCallSettle(_ModelCallStep, frozen=True, tag="model_call_settle"):
     """Store the usage of a response, and end its reservation. The answer is a ModelCallSettled."""
 
-    terms: str
+    terms: Text
     response: Outline
     is_whole: bool  # whether the response was read to its end
     ended_ns: int | None = None  # when the call ended; only for a settlement that has waited in a queue
-    covered: list[str] | None = None  # as in ModelCallReserve
+    covered: LongList[Text] | None = None  # as in ModelCallReserve
 
 
 class ModelCallSettled(Message, frozen=True):
@@ -108,11 +108,12 @@ class ModelCallSettled(Message, frozen=True):
 class ModelQuoteGet(Call, frozen=True, tag="model_quote_get"):
     """Ask what a call of a language model can cost of a feature. The answer is a ModelQuote."""
 
-    feature: str
-    model: str
-    most: dict[str, int]  # by kind of usage, the most that the call can use; `input_tokens` is all its input
-    tier: str = ""  # the service tier, such as "priority"; "": the standard tier
-    properties: dict[str, str] = {}  # of the usage, on which rates may depend
+    feature: Text
+    model: Text
+    # By kind of usage, the most that the call can use; `input_tokens` is all its input.
+    most: ShortMap[Text, int]
+    tier: Text = ""  # the service tier, such as "priority"; "": the standard tier
+    properties: ShortMap[Text, Text] = {}  # of the usage, on which rates may depend
 
     rule = Rule(Right.INGEST, accounts=Accounts.UNCHECKED, metrics=Metrics.FEATURE)
 

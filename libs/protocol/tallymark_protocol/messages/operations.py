@@ -6,7 +6,7 @@ from typing import Literal, assert_never
 
 from tallymark_protocol.messages.audit import AuditEntry
 from tallymark_protocol.messages.backdating import BackdateRequest
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import LongList, LongMap, Message, Text
 from tallymark_protocol.messages.bills import ClosingStep
 from tallymark_protocol.messages.calls import Accounts, Call, Metrics, Rule
 from tallymark_protocol.messages.corrections import (
@@ -28,14 +28,14 @@ class CorrectRequest(Message, frozen=True, tag="correct"):
     """Put a correction in force, and apply its load. The result is a CorrectionResult."""
 
     terms: CorrectionTerms
-    load_version: str = ""  # "": the newest complete version
+    load_version: Text = ""  # "": the newest complete version
 
 
 class RevertRequest(Message, frozen=True, tag="revert"):
     """End a correction, and revert its load. The result is a CorrectionResult."""
 
-    metric_code: str
-    name: str
+    metric_code: Text
+    name: Text
     account_id: int | None = None
 
 
@@ -65,20 +65,20 @@ class SeparateRequest(Message, frozen=True, tag="separate"):
 class BackfillRequest(Message, frozen=True, tag="backfill"):
     """Have a metric count the earlier events of its source. The result is a BackfillResult."""
 
-    metric_code: str
+    metric_code: Text
 
 
 class LoadsRequest(Message, frozen=True, tag="apply_loads"):
     """Apply the loads that one file has made for several metrics. There is no result."""
 
-    name: str
-    versions: dict[str, str]  # by metric
+    name: Text
+    versions: LongMap[Text, Text]  # by metric
 
 
 class SettleRequest(Message, frozen=True, tag="settle"):
     """Settle adjustments. There is no result."""
 
-    ids: dict[str, list[str]]  # by metric
+    ids: LongMap[Text, LongList[Text]]  # by metric
     account_id: int | None  # whose adjustments these are; None: anybody's
     settlement: Settlement
 
@@ -103,7 +103,7 @@ class MigrateRequest(Message, frozen=True, tag="migrate"):
     The fields are those of MigrationStep. The result is a MigrationResult.
     """
 
-    plan: str
+    plan: Text
     version: int
     from_version: int | None = None
     when: Literal["now", "month_end", "term_end"] | None = None
@@ -132,7 +132,7 @@ class OperationSubmit(Call, frozen=True, tag="operation_submit"):
     an equal operation may have been running already.
     """
 
-    name: str
+    name: Text
     request: OperationRequest
     wait_ms: int = 0
 
@@ -177,7 +177,7 @@ class OperationsCheck(Call, frozen=True, tag="operations_check"):
     error CHANGED then says that it has to read again.
     """
 
-    metric_codes: list[str]
+    metric_codes: LongList[Text]
     account_id: int | None = None  # None: all accounts
     since: int = -1  # the revision in the first answer
     waits: bool = True  # whether the first answer waits for the end of the operations concerned

@@ -6,7 +6,7 @@ from typing import Literal
 
 from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.messages.audit import AuditEntry
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import Message, ShortMap, Text
 from tallymark_protocol.messages.calls import (
     Accounts,
     Call,
@@ -66,7 +66,7 @@ class PlanPreview(Call, frozen=True, tag="plan_preview"):
 class PlanDelete(Call, frozen=True, tag="plan_delete"):
     """Delete a plan that has no subscribers."""
 
-    code: str
+    code: Text
     version: int  # the current one
 
     rule = Rule(Right.MANAGE)
@@ -78,7 +78,7 @@ class PlanDelete(Call, frozen=True, tag="plan_delete"):
 class PlanList(Call, frozen=True, tag="plan_list"):
     """Ask for the current version of each plan, or for all versions of one plan."""
 
-    code: str = ""
+    code: Text = ""
 
     rule = Rule(Right.READ, Right.MANAGE, Right.CREDIT, accounts=Accounts.UNCHECKED)
 
@@ -109,18 +109,18 @@ class Subscribe(Call, frozen=True, tag="subscribe"):
     """
 
     account_id: int
-    plan: str
+    plan: Text
     version: int | None = None  # None: the account's version if it is on the plan, else the current version
     quantity: int | None = None  # None: the quantity stays
-    overrides: dict[str, Allowance] | None = None  # None: the overrides stay, unless the plan changes
+    overrides: ShortMap[Text, Allowance] | None = None  # None: the overrides stay, unless the plan changes
     when: When = None
     first_month: FirstMonth = "whole"
     trial_days: int | None = None
     trial_ends_ns: int | None = None
     after_trial: AfterTrial = "end"
     ends_ns: int | None = None
-    zone: str | None = None  # the time zone, for an account without a billing day
-    source: str | None = None  # None: the source stays, unless the plan changes
+    zone: Text | None = None  # the time zone, for an account without a billing day
+    source: Text | None = None  # None: the source stays, unless the plan changes
     # Used if the call sets a billing day. None: the day on which the call takes effect.
     billing_day: int | None = None
     order: CallOrder = CallOrder()
@@ -147,9 +147,9 @@ class SubscriptionUpdate(Call, frozen=True, tag="change_subscription"):
     """Change the quantity or the overrides of a subscription, and nothing else."""
 
     account_id: int
-    plan: str
+    plan: Text
     quantity: int | None = None
-    overrides: dict[str, Allowance] | None = None
+    overrides: ShortMap[Text, Allowance] | None = None
     when: When = None
     first_month: Literal["whole", "prorated"] = "whole"
     order: CallOrder = CallOrder()
@@ -165,7 +165,7 @@ class _StateChange(Call, frozen=True):
     """Base of the calls that change the state of one of an account's subscriptions, or of all of them."""
 
     account_id: int
-    plan: str = ""
+    plan: Text = ""
     when: When = None
     order: CallOrder = CallOrder()
 
@@ -191,7 +191,7 @@ class SubscriptionWithdraw(Call, frozen=True, tag="withdraw_change"):
     """Withdraw the scheduled changes of one of an account's subscriptions, or of all of them."""
 
     account_id: int
-    plan: str = ""
+    plan: Text = ""
     order: CallOrder = CallOrder()
     kind: ChangeKind | None = None  # None: all but "end"
 
@@ -217,7 +217,7 @@ class SubscriberList(Call, frozen=True, tag="subscriber_list"):
     """Ask for a page of a partition's subscriptions, to one plan or to all."""
 
     partition: int
-    plan: str = ""
+    plan: Text = ""
     cursor: int = 0
 
     rule = Rule(Right.READ)
@@ -272,7 +272,7 @@ class MigrationStep(Call, frozen=True, tag="migration_step"):
     """
 
     partition: int
-    plan: str
+    plan: Text
     version: int
     from_version: int | None = None  # None: every earlier version
     when: Literal["now", "month_end", "term_end"] | None = None

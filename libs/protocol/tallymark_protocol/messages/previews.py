@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_protocol.messages.alerts import WebhookCreate, WebhookDelete
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import LongList, Message
 from tallymark_protocol.messages.calls import Call, NodeCall, Rule
 from tallymark_protocol.messages.features import FeatureCreate, FeatureDelete, FeatureUpdate
 from tallymark_protocol.messages.metrics import MetricCreate, MetricDelete, MetricUpdate
@@ -32,7 +32,7 @@ class DefinitionsPreview(Call, frozen=True, tag="definitions_preview"):
     The calls about senders and webhooks are tried last.
     """
 
-    calls: list[DefinitionChange]
+    calls: LongList[DefinitionChange]
 
     rule = Rule(Right.MANAGE)
 

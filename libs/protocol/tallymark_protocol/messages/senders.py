@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import LongList, LongMap, Message, Text
 from tallymark_protocol.messages.calls import Call, CallOrder, Change, KeyPrefix, Rule
 from tallymark_protocol.permissions import Right
 
@@ -10,22 +10,22 @@ from tallymark_protocol.permissions import Right
 class SenderCreate(Call, frozen=True, tag="sender_create"):
     """Have a metric's usage reported to Stripe, or to an HTTPS address."""
 
-    kind: str  # "stripe" or "cloudevents"
-    metric_code: str
-    url: str = ""  # "": Stripe's address
-    secret: str = ""  # Stripe's key; for other addresses a bearer token, or ""
-    event_name: str = ""  # of Stripe's meter; the type of CloudEvents
-    name: str = ""  # a different name creates a separate sender, with its own report log
-    account_ids: list[int] = []  # empty: all
-    accounts: list[str] = []  # the accounts as the caller named them
+    kind: Text  # "stripe" or "cloudevents"
+    metric_code: Text
+    url: Text = ""  # "": Stripe's address
+    secret: Text = ""  # Stripe's key; for other addresses a bearer token, or ""
+    event_name: Text = ""  # of Stripe's meter; the type of CloudEvents
+    name: Text = ""  # a different name creates a separate sender, with its own report log
+    account_ids: LongList[int] = []  # empty: all
+    accounts: LongList[Text] = []  # the accounts as the caller named them
     start_ns: int = 0  # 0: from now on
     as_of: int = 0
     # Which second of an hour reports carry: "start" or "end". "": an existing sender keeps its setting, and a
     # new sender gets "end".
-    report_time: str = ""
+    report_time: Text = ""
     in_units: bool = False  # whether Stripe gets decimal values, rather than scaled integers
     # "list" or "next_invoice". None: an existing sender keeps its setting, and a new sender has none.
-    late: str | None = None
+    late: Text | None = None
 
     rule = Rule(Right.MANAGE)
 
@@ -42,8 +42,8 @@ class SenderList(Call, frozen=True, tag="sender_list"):
 class SenderUpdate(Call, frozen=True, tag="sender_update"):
     """Set what a sender does with usage that has missed its invoice."""
 
-    sender_id: str
-    late: str | None  # "list" or "next_invoice"; None: not stated
+    sender_id: Text
+    late: Text | None  # "list" or "next_invoice"; None: not stated
     as_of: int = 0
 
     rule = Rule(Right.MANAGE)
@@ -55,7 +55,7 @@ class SenderUpdate(Call, frozen=True, tag="sender_update"):
 class SenderPause(Call, frozen=True, tag="sender_pause"):
     """Have a sender send nothing until it is resumed."""
 
-    sender_id: str
+    sender_id: Text
     as_of: int = 0
 
     rule = Rule(Right.MANAGE)
@@ -67,7 +67,7 @@ class SenderPause(Call, frozen=True, tag="sender_pause"):
 class SenderResume(Call, frozen=True, tag="sender_resume"):
     """Resume a paused sender, and retry refused accounts."""
 
-    sender_id: str
+    sender_id: Text
     start_ns: int = 0  # report no usage before that time; 0: as before
     as_of: int = 0
     order: CallOrder = CallOrder()
@@ -81,7 +81,7 @@ class SenderResume(Call, frozen=True, tag="sender_resume"):
 class SenderDelete(Call, frozen=True, tag="sender_delete"):
     """Delete a sender. Its report log is kept."""
 
-    sender_id: str
+    sender_id: Text
     as_of: int = 0
 
     rule = Rule(Right.MANAGE)
@@ -96,8 +96,8 @@ class SenderSettle(Call, frozen=True, tag="sender_settle"):
     The call can also say that the endpoint lacks a report that it had accepted.
     """
 
-    sender_id: str
-    identifier: str
+    sender_id: Text
+    identifier: Text
     is_taken: bool
 
     rule = Rule(Right.MANAGE)
@@ -106,7 +106,7 @@ class SenderSettle(Call, frozen=True, tag="sender_settle"):
 class SenderCustomers(Call, frozen=True, tag="sender_customers"):
     """Set the Stripe customers of accounts. No accounts: ask for the customers of all."""
 
-    customers: dict[int, str] = {}  # by account; "": none any more
+    customers: LongMap[int, Text] = {}  # by account; "": none any more
     as_of: int = 0
     is_followed: bool = False  # whether the follower of Stripe sets them; otherwise somebody loads them
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from tallymark_protocol.input_warnings import Warnings
 from tallymark_protocol.messages.audit import AuditEntry
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import Blob, LongList, Message, ShortMap, Text
 from tallymark_protocol.messages.calls import Accounts, Call, CallOrder, Change, Metrics, NodeCall, Rule
 from tallymark_protocol.messages.corrections import Amendment, CorrectionTerms
 from tallymark_protocol.messages.events import EventRecord
@@ -24,8 +24,8 @@ class EventName(Message, frozen=True):
     """Names a stored event by its id, or else by its place."""
 
     account_id: int
-    metric_code: str
-    event_ids: list[bytes] = []  # the canonical id, then the other ids that are shown as the same text
+    metric_code: Text
+    event_ids: LongList[Blob] = []  # the canonical id, then the other ids that are shown as the same text
     place: tuple[int, int] | None = None
 
 
@@ -60,7 +60,7 @@ class EventVoid(_EventCall, frozen=True, tag="event_void"):
     """
 
     amendment: Amendment | None = None
-    reason: str = ""
+    reason: Text = ""
     order: CallOrder = CallOrder()
     until: int = 2**63 - 1  # an id stands for no new usage from this offset on
 
@@ -78,8 +78,8 @@ class TakeRefund(Call, frozen=True, tag="take_refund"):
     """Void the take whose id is made of a secret (`rules.refunds`). The answer is a TakeRefunded."""
 
     account_id: int
-    metric_code: str
-    secret: str
+    metric_code: Text
+    secret: Text
 
     rule = Rule(Right.INGEST, accounts=Accounts.ONE, metrics=Metrics.ONE)
 
@@ -121,10 +121,10 @@ class LevelSet(Call, frozen=True, tag="level_set"):
     """Set the amount of a metric over time. The answer is a LevelResult."""
 
     account_id: int
-    metric_code: str
+    metric_code: Text
     level: int
     time_ns: int
-    properties: dict[str, str] = {}
+    properties: ShortMap[Text, Text] = {}
     order: CallOrder = CallOrder()
     # `time_ns` is the client's estimate of the present, which may be ahead of the leader's clock.
     is_now: bool = False

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_protocol.input_warnings import Warnings
-from tallymark_protocol.messages.base import Consistency, Message
+from tallymark_protocol.messages.base import Consistency, LongList, Message, ShortList, Text
 from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, QueryCall, Rule
 from tallymark_protocol.messages.totals import Filter
 from tallymark_protocol.periods.names import PeriodSpec, range_warnings
@@ -13,16 +13,16 @@ from tallymark_protocol.permissions import Right
 class QuerySpend(Call, QueryCall, frozen=True, tag="query_spend"):
     """Ask for the spend of an account, or of all. The answer is a SpendResult."""
 
-    feature: str
+    feature: Text
     period: PeriodSpec
     account_id: int | None = None
-    group_by: list[str] = []
-    filters: list[Filter] = []
-    unit: str | None = None  # "day" or "month"
-    zone: str = ""  # of the days or months; "": the feature's
+    group_by: ShortList[Text] = []
+    filters: ShortList[Filter] = []
+    unit: Text | None = None  # "day" or "month"
+    zone: Text = ""  # of the days or months; "": the feature's
     limit: int | None = None  # of rows
     is_billed: bool = False  # the period names bills
-    covered: list[str] | None = None  # as in QueryBills
+    covered: LongList[Text] | None = None  # as in QueryBills
     # Count only the paying accounts for which `account_id % parts == part`.
     part: int = 0
     parts: int = 1

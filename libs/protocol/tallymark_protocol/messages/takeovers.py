@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_protocol.definitions.features import grants_metric
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import LongList, Message, ShortMap, Text
 from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, Rule
 from tallymark_protocol.permissions import Permissions, Right, check_accounts, check_metrics
 
@@ -12,15 +12,15 @@ class LivingBlock(Message, frozen=True):
     """A block that is running."""
 
     account_id: int
-    feature: str
-    id: str  # of the event that made the reservation
-    attempt: str
+    feature: Text
+    id: Text  # of the event that made the reservation
+    attempt: Text
 
 
 class SignsOfLife(Call, frozen=True, tag="signs_of_life"):
     """Say that some blocks are still running. The answer is a SignsNoted."""
 
-    blocks: list[LivingBlock]
+    blocks: LongList[LivingBlock]
 
     rule = Rule(Right.INGEST)
 
@@ -46,10 +46,10 @@ class TakeoverAsk(Call, frozen=True, tag="takeover_ask"):
     """Ask whether a block may take a reservation over. The answer is a TakeoverWait."""
 
     account_id: int
-    feature: str
-    id: str  # of the event that made the reservation
-    terms: dict[str, str]  # the properties of the asking block's own event, which was refused
-    ticket: str  # of the last answer to this block; empty at first
+    feature: Text
+    id: Text  # of the event that made the reservation
+    terms: ShortMap[Text, Text]  # the properties of the asking block's own event, which was refused
+    ticket: Text  # of the last answer to this block; empty at first
     is_hurried: bool  # whether the block's timeout is about to end
 
     rule = Rule(Right.INGEST, accounts=Accounts.ONE, metrics=Metrics.FEATURE)

@@ -9,7 +9,7 @@ from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.arithmetic.quotients import held_of
 from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.input_warnings import Warnings
-from tallymark_protocol.messages.base import AccountsOfBatch, Consistency, Message
+from tallymark_protocol.messages.base import AccountsOfBatch, Consistency, LongList, Message, ShortList, Text
 from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, QueryCall, Rule
 from tallymark_protocol.periods.boundaries import Period, PeriodSpec
 from tallymark_protocol.periods.names import range_warnings
@@ -84,8 +84,8 @@ class GroupValue(Message, frozen=True, gc=False, order=True):
 class Filter(Message, frozen=True):
     """A dimension must have one of these values."""
 
-    key: str
-    values: list[str]
+    key: Text
+    values: LongList[Text]
 
 
 ChangeOrder = Literal["total", "rise", "fall", "change"]  # "change": the largest rises and falls together
@@ -99,7 +99,7 @@ class Comparison(Message, frozen=True):
 
     period: PeriodSpec | Period  # the earlier range; a store always gets a Period
     order: ChangeOrder = "change"
-    search: str = ""  # only accounts whose names contain all of these words
+    search: Text = ""  # only accounts whose names contain all of these words
 
 
 class ComparedCounts(Message, frozen=True):
@@ -224,14 +224,14 @@ class QueryTotals(Call, QueryCall, frozen=True, tag="query_totals"):
     """One account's usage of a metric in a period, filtered."""
 
     account_id: int
-    metric_code: str
+    metric_code: Text
     period: PeriodSpec | Period
-    filters: list[Filter] = []
-    group_by: list[str] = []
-    unit: str | None = None  # "minute", "hour", "day", "month": a time series
+    filters: ShortList[Filter] = []
+    group_by: ShortList[Text] = []
+    unit: Text | None = None  # "minute", "hour", "day", "month": a time series
     consistency: Consistency = Consistency.LEADER
     by_part: bool = False  # as in StoreTotals
-    zone: str = ""  # whose clocks cut a series; "": the metric's
+    zone: Text = ""  # whose clocks cut a series; "": the metric's
     # Whether the events count that were sent to the account, whatever is joined. None: the caller's release
     # knows no joins.
     alone: bool | None = None
@@ -247,7 +247,7 @@ class QueryStatement(Call, QueryCall, frozen=True, tag="query_statement"):
     """One account's totals in a sealed period. The answer is a StatementResult."""
 
     account_id: int
-    metric_code: str
+    metric_code: Text
     period: PeriodSpec | Period
 
     # The scope is that of the QueryTotals in `_check_further`.
@@ -267,7 +267,7 @@ class QueryRealtime(Call, QueryCall, frozen=True, tag="query_realtime"):
     """One account's running total in the current billing period."""
 
     account_id: int
-    metric_code: str
+    metric_code: Text
     consistency: Consistency = Consistency.LEADER
 
     rule = Rule(Right.READ, accounts=Accounts.ONE_WITHOUT_LOADS, metrics=Metrics.ONE, for_customers=True)
@@ -289,10 +289,10 @@ class QueryResults(Message, frozen=True):
 class QueryTop(Call, QueryCall, frozen=True, tag="query_top"):
     """The accounts with the highest aggregate."""
 
-    metric_code: str
+    metric_code: Text
     period: PeriodSpec | Period
     limit: int = 10
-    filters: list[Filter] = []
+    filters: ShortList[Filter] = []
     consistency: Consistency = Consistency.LEADER
     # If the query node or a store runs a release without comparisons, `QueryResult.compared` is None, and the
     # rows mean nothing.
@@ -309,13 +309,13 @@ class QueryTop(Call, QueryCall, frozen=True, tag="query_top"):
 class QuerySums(Call, QueryCall, frozen=True, tag="query_sums"):
     """The totals of all accounts, added up. Fields as in QueryTotals."""
 
-    metric_code: str
+    metric_code: Text
     period: PeriodSpec | Period
-    filters: list[Filter] = []
-    group_by: list[str] = []
-    unit: str | None = None
+    filters: ShortList[Filter] = []
+    group_by: ShortList[Text] = []
+    unit: Text | None = None
     consistency: Consistency = Consistency.LEADER
-    zone: str = ""
+    zone: Text = ""
 
     rule = Rule(Right.READ, metrics=Metrics.ONE)
 
@@ -326,13 +326,13 @@ class QuerySums(Call, QueryCall, frozen=True, tag="query_sums"):
 class QueryAccounts(Call, QueryCall, frozen=True, tag="query_accounts"):
     """The totals of a partition's accounts, page by page, by account number. Fields as in QueryTotals."""
 
-    metric_code: str
+    metric_code: Text
     period: PeriodSpec | Period
     partition: int
     after: int = -1  # the last account of the page before
     limit: int = 10_000  # accounts
-    filters: list[Filter] = []
-    group_by: list[str] = []
+    filters: ShortList[Filter] = []
+    group_by: ShortList[Text] = []
     consistency: Consistency = Consistency.LEADER
     alone: bool = False
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import LongList, Message, Text
 from tallymark_protocol.messages.calls import Call, Rule
 from tallymark_protocol.model import Plan
 from tallymark_protocol.permissions import Right
@@ -24,8 +24,8 @@ class WhatIfStep(Call, frozen=True, tag="what_if_step"):
 
     partition: int
     plan: Plan
-    instead_of: str  # the code of the plan whose accounts are replayed
-    versions: list[int] | None  # only the subscribers of these versions; None: all
+    instead_of: Text  # the code of the plan whose accounts are replayed
+    versions: LongList[int] | None  # only the subscribers of these versions; None: all
     months: int  # whole months of each account before its current month
     cursor: int = 0
 

@@ -22,13 +22,14 @@ no requests, but the server still receives requests that crossed its GOAWAY, and
 discard data that arrives while CLOSED.
 
 Memory use is limited by the bytes received and by the frame size limit: an announced length allocates
-nothing. Data is copied a constant number of times, however it is fragmented.
+nothing. Data is copied a constant number of times, however it is fragmented. A server may `screen` large
+frames: it then refuses them by their header, and their bodies are discarded as they arrive.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from tallymark_protocol import limits
@@ -37,10 +38,12 @@ from tallymark_protocol.errors import (
     InvalidRequestError,
     LocalProtocolError,
     RemoteProtocolError,
+    TallymarkError,
     WireError,
     to_wire,
 )
 from tallymark_protocol.messages import PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, FrameType, Hello, Welcome
+from tallymark_protocol.wire.bounds import check_bounds
 from tallymark_protocol.wire.codec import decode, encode
 from tallymark_protocol.wire.frames import (
     BODY_BYTES_MAX,
@@ -183,6 +186,7 @@ def _sendable(role: Role, state: State) -> bytes:
 _ACTIONS: Final = {(role, state): _actions(role, state) for role in Role for state in State}
 _SENDABLE: Final = {(role, state): _sendable(role, state) for role in Role for state in State}
 _HANDSHAKE_LIMITS: Final = tuple(min(limits.HANDSHAKE_BYTES_MAX, most) for most in BODY_BYTES_MAX)
+_SMALL_LIMITS: Final = tuple(min(limits.SMALL_FRAME_BYTES, most) for most in BODY_BYTES_MAX)
 # A tuple, because a set would call the enum's Python `__hash__` for each membership test.
 _ENDED: Final[tuple[State, ...]] = (State.CLOSED, State.BROKEN)
 # The buffer of incomplete frames keeps its memory up to this size; a larger buffer is freed when its frame is
@@ -210,8 +214,10 @@ class Connection:
         "_actions",
         "_limits",
         "_needed",
+        "_screen",
         "_sendable",
         "_skipped_bytes",
+        "_unasked",
         "buffer",
         "hello",
         "is_relayed",
@@ -236,6 +242,8 @@ class Connection:
         self._skipped_bytes = 0  # the bytes of a skipped frame that have yet to arrive
         self.output: list[bytes] = []
         self._limits = _HANDSHAKE_LIMITS
+        self._screen: Callable[[int, int], None] | None = None
+        self._unasked = _HANDSHAKE_LIMITS  # by type, the largest body that is read without asking `_screen`
         self._actions = _ACTIONS[role, State.START]
         self._sendable = _SENDABLE[role, State.START]
 
@@ -251,6 +259,17 @@ class Connection:
         self._actions = _ACTIONS[self.role, state]
         self._sendable = _SENDABLE[self.role, state]
         self._limits = BODY_BYTES_MAX if state in (State.OPEN, State.DRAINING) else _HANDSHAKE_LIMITS
+        self.screen(self._screen)
+
+    def screen(self, check: Callable[[int, int], None] | None) -> None:
+        """Have a server read a frame over `SMALL_FRAME_BYTES` only if `check(type, length)` doesn't raise.
+
+        The TallymarkError that it raises answers the request, and the connection goes on. A refused one-way
+        frame breaks the connection. None: all frames are read.
+        """
+        self._screen = check
+        is_screened = check is not None and self._limits is BODY_BYTES_MAX
+        self._unasked = _SMALL_LIMITS if is_screened else self._limits
 
     def _poison(self, message: str, code: ErrorCode = ErrorCode.MALFORMED) -> RemoteProtocolError:
         self._become(State.BROKEN)
@@ -283,7 +302,7 @@ class Connection:
         unpack = HEADER.unpack_from
         new = tuple.__new__
         actions = self._actions
-        sizes = self._limits
+        sizes = self._unasked
         position = 0
         end = len(data)
         while end - position >= HEADER_BYTES:
@@ -291,9 +310,14 @@ class Connection:
             action = actions[kind]
             # The header alone is checked, so that a bad frame is refused before its body arrives.
             if length > sizes[kind] or reserved or not action:
-                if self.state is State.START and not self.is_relayed:
-                    self.strange = data
-                raise self._bad_header(length, kind, reserved)
+                if length > self._limits[kind] or reserved or not action:
+                    if self.state is State.START and not self.is_relayed:
+                        self.strange = data
+                    raise self._bad_header(length, kind, reserved)
+                if not self._admits(action, kind, length, request_id):
+                    position += HEADER_BYTES + length
+                    self._skipped_bytes = max(position - end, 0)
+                    continue
             body_start = position + HEADER_BYTES
             stop = body_start + length
             if stop > end:
@@ -316,23 +340,25 @@ class Connection:
                 if self.state is _CLOSED:
                     return frames
                 actions = self._actions
-                sizes = self._limits
+                sizes = self._unasked
         if position < end:
             self._needed = HEADER_BYTES
             self.buffer += memoryview(data)[position:]
         return frames
 
-    def incomplete_request(self) -> Frame | None:
-        """Return the request whose body is arriving, without its body; None if there is none."""
-        if len(self.buffer) < HEADER_BYTES:
-            return None
-        _, kind, flags, _, request_id, timeout_ms = HEADER.unpack_from(self.buffer)
-        return Frame(kind, flags, request_id, timeout_ms, b"") if kind in _REQUESTS and request_id else None
-
-    def skip_request(self) -> None:
-        """Discard the body of the `incomplete_request`, also the part that has yet to arrive."""
-        self._skipped_bytes = self._needed - len(self.buffer)
-        self.buffer = bytearray()
+    def _admits(self, action: int, kind: int, length: int, request_id: int) -> bool:
+        """Return whether a large frame is to be read. Otherwise answer it, if it is a request."""
+        assert self._screen is not None, "only a screen lowers the limits"
+        if action in (_SKIP, _UNKNOWN_REQUEST):
+            return self._take(action, Frame(kind, 0, request_id, 0, b""))
+        try:
+            self._screen(kind, length)
+        except TallymarkError as error:
+            if action != _EXCHANGE or not request_id:
+                raise self._poison(error.message) from None
+            self._answer(request_id, to_wire(error))
+            return False
+        return True
 
     def _with_rest(self, data: bytes) -> bytes:
         """Return `data` appended to the incomplete frame; nothing while the frame is still incomplete."""
@@ -383,8 +409,7 @@ class Connection:
                 retriable=False,
                 message=f"frames of {type_name(frame.type)} are not known to version {PROTOCOL_VERSION}",
             )
-            body = encode(error)
-            self.output.append(HEADER.pack(len(body), FrameType.ERROR, 0, 0, frame.request_id, 0) + body)
+            self._answer(frame.request_id, error)
             return False
         if action == _GOAWAY:
             self._become(State.DRAINING)
@@ -392,15 +417,21 @@ class Connection:
             self._take_handshake(frame)
         return True
 
+    def _answer(self, request_id: int, error: WireError) -> None:
+        body = encode(error)
+        self.output.append(HEADER.pack(len(body), FrameType.ERROR, 0, 0, request_id, 0) + body)
+
     def _take_handshake(self, frame: Frame) -> None:
         try:
             if frame.type == FrameType.HELLO:
                 self.hello = decode(Hello, frame.body)
+                check_bounds(self.hello)
             elif frame.type == FrameType.WELCOME:
                 self.welcome = decode(Welcome, frame.body)
             else:
                 self.refusal = decode(WireError, frame.body)
-        except RemoteProtocolError as error:
+        except (RemoteProtocolError, InvalidRequestError) as error:
+            self.hello = None
             raise self._poison(error.message) from error
         welcome = self.welcome
         if welcome is not None and not PROTOCOL_VERSION_MIN <= welcome.version <= PROTOCOL_VERSION:

@@ -57,7 +57,7 @@ from tallymark_protocol.errors import (
     TallymarkError,
     UnavailableError,
 )
-from tallymark_protocol.limits import RESERVING_EVENTS_MAX
+from tallymark_protocol.limits import RESERVING_EVENTS_MAX, TOKEN_CALL_BYTES_MAX
 from tallymark_protocol.messages import Call, ClusterRecover, FrameType, KeyPrefix, TakeWithdraw
 from tallymark_protocol.metric_kinds import UNRATED_CODE, MetricKind, kind_of
 from tallymark_protocol.permissions import (
@@ -93,6 +93,7 @@ SECRETS: Final = ACCESS + b"secrets"
 REQUIRED: Final = ACCESS + b"required"
 OUTDATED: Final = ACCESS + b"outdated"
 
+_ONLY_NODES_SEND: Final = "only nodes of the cluster may send this"
 _CORRECTING_MAX: Final = 64  # events of a chunk that are looked at one by one
 # The beginnings of metrics whose events need another right than `ingest`.
 _PREFIXES: Final = (
@@ -417,16 +418,26 @@ class Access:
             self._recorded_permissions(caller or ANYBODY) if is_remedy else self.permissions(caller), call
         )
 
-    def check_frame_type(self, caller: Caller | None, kind: int) -> None:
-        """Refuse a request that its caller may not make, whatever its body says.
+    def check_large_frame(self, caller: Caller | None, kind: int, length: int) -> None:
+        """Refuse a large frame that its caller may not send, whatever its body says.
 
-        Raises as `permissions` does.
+        Raises as `permissions` does, and InvalidRequestError for a token's call that is too large.
         """
+        if kind == FrameType.REPLICATE and self.takes_bundles_of(caller):
+            return
         permissions = self.permissions(caller)
-        if kind != FrameType.CALL and permissions.is_customer:
-            raise NotAllowedError(ONLY_TOTALS)
-        if kind in {FrameType.INGEST, FrameType.TAKE}:
+        if permissions.is_customer:
+            if kind != FrameType.CALL:
+                raise NotAllowedError(ONLY_TOTALS)
+            if length > TOKEN_CALL_BYTES_MAX:
+                raise InvalidRequestError(
+                    f"a call of {length} bytes: a customer token may send at most {TOKEN_CALL_BYTES_MAX}",
+                    code=ErrorCode.TOO_LARGE,
+                )
+        elif kind in {FrameType.INGEST, FrameType.TAKE}:
             check_right(permissions, Right.INGEST, Right.CREDIT, Right.MANAGE)
+        elif kind not in {FrameType.CALL, FrameType.LOOK_UP} and permissions is not EVERYTHING:
+            raise NotAllowedError(_ONLY_NODES_SEND)
 
     def check_frame(self, caller: Caller | None, frame: Frame) -> None:
         """Refuse events that their sender may not store. Raises as `permissions` does."""
@@ -445,7 +456,7 @@ def check_events(permissions: Permissions, kind: int, body: bytes) -> None:
     if permissions is EVERYTHING:
         return
     if kind not in {FrameType.INGEST, FrameType.TAKE, FrameType.LOOK_UP}:
-        raise NotAllowedError("only nodes of the cluster may send this")
+        raise NotAllowedError(_ONLY_NODES_SEND)
     if kind == FrameType.LOOK_UP:
         _check_look_up(permissions, body)
         return

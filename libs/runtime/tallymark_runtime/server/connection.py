@@ -27,9 +27,11 @@ from tallymark_protocol.errors import (
     WireError,
     to_wire,
 )
+from tallymark_protocol.limits import CALL_BYTES_MAX, CALL_VALUES_MAX
 from tallymark_protocol.messages import Call, FrameType, Message, Welcome
 from tallymark_protocol.messages.calls import Callers
 from tallymark_protocol.permissions import EVERYTHING, ONLY_NODES, UNKNOWN_KEY
+from tallymark_protocol.wire.bounds import ENTRY_BYTES, UNCHECKED_BYTES, check_bounds, check_values
 from tallymark_protocol.wire.codec import decode_call, encode
 from tallymark_protocol.wire.connection import Connection, Role, State
 from tallymark_protocol.wire.frames import Frame
@@ -51,7 +53,6 @@ _ERROR: Final = int(FrameType.ERROR)
 _PONG: Final = int(FrameType.PONG)
 _REPLICATE: Final = int(FrameType.REPLICATE)
 _COPY_BYTES: Final = 16 * 1024  # bodies up to this size are joined with their header at once
-_UNCHECKED_BYTES: Final = 64 * 1024  # of an incomplete request, beyond which its caller's rights are checked
 _CALLER_WRITE_BUFFER_BYTES: Final = 64 * 1024  # unread responses of keys and tokens are counted from here on
 _CALL_S: Final = 0.000_25  # charged to the caller for each call, for the work that stores do for it
 _PONG_S: Final = 1.0  # between two signs of life while a relayed frame is arriving
@@ -213,29 +214,15 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         self._server.on_lost(self)
 
     def on_partial(self, size: int) -> None:
-        """Count the bytes of an incomplete frame, unless its caller has no right to send it."""
+        """Count the bytes of an incomplete frame."""
         if self._transport is not None:
             is_due = size and self.connection.is_relayed and self.last_received >= self._pong_at
             if is_due and self.connection.is_open:
                 # On a slow line the client's PING waits behind this frame, in buffers that it can't see.
                 self._pong_at = self.last_received + _PONG_S
                 self.write(self.connection.send(FrameType.PONG))
-            self._partial_bytes = 0 if size > _UNCHECKED_BYTES and self._skip_if_forbidden() else size
-            self.count_buffers(self._partial_bytes)
-
-    def _skip_if_forbidden(self) -> bool:
-        """Refuse the incomplete request if no body could make it allowed; return whether it is refused."""
-        access, request = self._server.access, self.connection.incomplete_request()
-        if access is None or request is None:
-            return False
-        try:
-            access.check_frame_type(self.caller, request.type)
-        except TallymarkError as error:
-            self.connection.skip_request()
-            self.in_flight += 1
-            self.respond_error(request.request_id, error)
-            return True
-        return False
+            self._partial_bytes = size
+            self.count_buffers(size)
 
     def evict(self, reason: str) -> None:
         """Tell the client why the connection ends. It may connect again."""
@@ -342,11 +329,14 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
             self.hold(PauseReason.SERVER)
 
     def _identify(self, access: Access) -> None:
-        """Count the connection for its caller.
+        """Count the connection for its caller, and hold its frames to the caller's sizes.
 
         That changes when a key is revoked, or when keys become required.
         """
         self.caller_id = access.caller_id(self.caller)
+        self.connection.screen(
+            None if self.caller_id is NODES else functools.partial(access.check_large_frame, self.caller)
+        )
         if self._admitted is not None:
             self._admitted.is_new = False
             if self.caller_id.kind >= CallerKind.KEY:
@@ -379,19 +369,24 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         if frame.timeout_ms:
             timeout_s = min(timeout_s, frame.timeout_ms / 1000)
         deadline = self._loop.time() + timeout_s
-        request_id = frame.request_id
+        request_id, size = frame.request_id, len(frame.body)
         try:
+            if size > CALL_VALUES_MAX and server.access is not None and self.caller_id is not NODES:
+                check_values(frame.body)
             call = decode_call(frame.body)
             if self.connection.is_relayed and call.rule is Callers.NODES:
                 raise NotAllowedError(ONLY_NODES)
             if server.access is not None:
                 server.access.check(self.caller, call)
+            if size > UNCHECKED_BYTES and call.rule is not Callers.NODES:
+                # The quota counts what the decoded call takes, but has room for any single call.
+                size = min(size + ENTRY_BYTES * check_bounds(call), CALL_BYTES_MAX)
             taken = server.handler.on_call_now(self, request_id, call, deadline)
         except Exception as error:
             self._call_failed(request_id, error)
         else:
             if not taken:
-                self.run_call(request_id, call, deadline, len(frame.body))
+                self.run_call(request_id, call, deadline, size)
 
     def shared_clock(self) -> Callable[[], int] | None:
         """Return the function that reads the server's time, if the server shares it."""
