@@ -3,7 +3,7 @@
 import pytest
 
 from tallymark_protocol.errors import NotAllowedError
-from tallymark_protocol.messages import CALLS, Accounts, Call, Callers, Metrics, Rule
+from tallymark_protocol.messages import CALLS, Accounts, Call, Callers, ManyRows, Metrics, Rule
 from tallymark_protocol.permissions import Permissions, Right
 
 
@@ -61,3 +61,21 @@ def test_every_call_has_the_fields_that_its_scope_reads():
         if isinstance(kind.rule, Rule):
             needed = {*read.get(kind.rule.accounts, ()), *read.get(kind.rule.metrics, ())}
             assert needed <= set(kind.__struct_fields__), kind
+
+
+def test_only_these_reads_never_pass_the_guard_for_memory():
+    """A new read says when it has many rows, or is added here because its answer is always small."""
+    unguarded = {
+        kind.__name__
+        for kind in CALLS
+        if Right.READ in getattr(kind.rule, "rights", ())
+        and not issubclass(kind, ManyRows)
+        and kind.has_many_rows is Call.has_many_rows
+    }
+    of_definitions = "MetricList LoadList FeatureList FeatureUnitsGet PlanList SubscriberCount JoinList"
+    of_one_account = (
+        "Entitlement EntitlementList QueryRealtime CapSet BillingGet BillingZoneGet FeatureMonths "
+        "RefusalList KeyToken SubscriptionList EventFind"
+    )
+    others = "AccountNumbers AlertsFetch BillsReview OperationsCheck"
+    assert unguarded == set(f"{of_definitions} {of_one_account} {others}".split())

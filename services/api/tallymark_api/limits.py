@@ -5,6 +5,7 @@ A request over a limit is refused quickly, so other requests are still served.
 
 from typing import Final
 
+from tallymark_protocol.limits import FEW_ROWS
 from tallymark_runtime.system.memory import MIB, by_memory, size_by_memory
 
 # Of a request with events, a file or a metric, unpacked.
@@ -61,7 +62,7 @@ LONG_BYTES: Final = 64 * 1024  # from which on an answer waits for its reader in
 # Of such answers, half of it for one caller; others wait, or get the status 429.
 UNREAD_BYTES_MAX: Final = by_memory(16 * MIB, 64 * MIB)
 PAGE_MAX: Final = 10_000  # rows of a page
-SHORT_PAGE: Final = 1_000  # up to which a page doesn't wait for long answers
+SHORT_PAGE: Final = FEW_ROWS  # up to which a page doesn't wait for long answers
 VIEW_METRICS_MAX: Final = 50  # of a customer's view
 VIEW_CAP_VALUES_MAX: Final = 10  # members or other values that it lists for each cap
 KEY_BYTES_MAX: Final = 255  # of an `Idempotency-Key`

@@ -380,7 +380,10 @@ class Gateways(LinkOwner):
                 reply = Reply(self._loop)
                 link.request(reply, _CALL, body, timeout_s=deadline - self._loop.time())
                 sent = True
-                found = (await reply.future).body
+                try:
+                    found = (await reply.future).body
+                finally:
+                    del reply  # its error's traceback leads back here, and would keep the call in a cycle
                 answer = (
                     decode(kind, found) if len(found) <= LONG_BYTES else await decode_in_turns(kind, found)
                 )
@@ -395,7 +398,7 @@ class Gateways(LinkOwner):
                 # The last try before the deadline is cut short, here or behind the gateway: its timeout is no
                 # cause.
                 if last is None or (error.code != ErrorCode.TIMEOUT and self._loop.time() < deadline):
-                    last = error
+                    last = error.with_traceback(None)
             else:
                 if isinstance(message, Call) and (warnings := message.warnings(answer)):
                     self.on_warnings(warnings)

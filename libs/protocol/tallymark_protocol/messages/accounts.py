@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tallymark_protocol import limits
 from tallymark_protocol.errors import NotAllowedError, WireError
 from tallymark_protocol.messages.base import Consistency, LongList, Message, Text
 from tallymark_protocol.messages.calls import Call, Metrics, NodeCall, Rule
@@ -95,6 +96,10 @@ class AccountList(Call, frozen=True, tag="account_list"):
     limit: int = 1_000
 
     rule = Rule(Right.READ)
+
+    def has_many_rows(self) -> bool:
+        """Return whether the page is long."""
+        return self.limit > limits.FEW_ROWS
 
 
 class AccountForget(Call, frozen=True, tag="account_forget"):

@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
+from tallymark_protocol import limits
 from tallymark_protocol.errors import NotAllowedError, WireError
 from tallymark_protocol.input_warnings import Warnings
 from tallymark_protocol.messages.base import Consistency, LongList, Message, ShortMap, Text
-from tallymark_protocol.messages.calls import Call, Change, KeyPrefix, Metrics, NodeCall, QueryCall, Rule
+from tallymark_protocol.messages.calls import (
+    Call,
+    Change,
+    KeyPrefix,
+    ManyRows,
+    Metrics,
+    NodeCall,
+    QueryCall,
+    Rule,
+)
 from tallymark_protocol.periods.instants import Period
 from tallymark_protocol.periods.names import range_warnings
 from tallymark_protocol.permissions import (
@@ -129,6 +139,10 @@ class QueryAlerts(Call, QueryCall, frozen=True, tag="query_alerts"):
 
     rule = Rule(Right.READ, metrics=Metrics.ONE)
 
+    def has_many_rows(self) -> bool:
+        """Return whether the page is long."""
+        return self.limit > limits.FEW_ROWS
+
     def _check_accounts(self, permissions: Permissions) -> None:
         check_one_account(permissions, self.account_id, self.metric_code, "alerts")
 
@@ -215,7 +229,7 @@ class WebhookDelete(Call, frozen=True, tag="webhook_delete"):
         return Change(KeyPrefix.WEBHOOKS, self.webhook_id)
 
 
-class WebhookDeadLetters(Call, frozen=True, tag="webhook_dead_letters"):
+class WebhookDeadLetters(Call, ManyRows, frozen=True, tag="webhook_dead_letters"):
     """Ask for the alerts that could not be delivered to a webhook, the oldest first."""
 
     webhook_id: Text

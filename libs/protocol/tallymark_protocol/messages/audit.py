@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tallymark_protocol.errors import WireError
 from tallymark_protocol.messages.base import Message, Text
-from tallymark_protocol.messages.calls import Call, Metrics, Rule
+from tallymark_protocol.messages.calls import Call, ManyRows, Metrics, Rule
 from tallymark_protocol.permissions import Permissions, Right, check_accounts
 
 
@@ -28,7 +28,7 @@ class AuditEntry(Message, frozen=True):
     heartbeats: int = 0  # grows about once a second while the operation makes progress
 
 
-class AuditList(Call, frozen=True, tag="audit_list"):
+class AuditList(Call, ManyRows, frozen=True, tag="audit_list"):
     """Ask for a page of the audit log, the newest entry first. The answer is an AuditPage."""
 
     account_id: int | None = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from tallymark_protocol.messages.base import Message, Text
-from tallymark_protocol.messages.calls import Accounts, Call, Metrics, QueryCall, Rule
+from tallymark_protocol.messages.calls import Accounts, Call, ManyRows, Metrics, QueryCall, Rule
 from tallymark_protocol.periods.names import PeriodSpec
 from tallymark_protocol.permissions import Right
 
@@ -79,7 +79,7 @@ class BalanceRow(Message, frozen=True, gc=False):
     outstanding: bytes | None = None
 
 
-class QueryBalances(Call, QueryCall, frozen=True, tag="query_balances"):
+class QueryBalances(Call, QueryCall, ManyRows, frozen=True, tag="query_balances"):
     """Ask for the history of balances in the months that a period names. The answer is a BalancesPage."""
 
     feature: Text
@@ -101,7 +101,7 @@ class BalancesPage(Message, frozen=True):
     decimals: int | None = None
 
 
-class QueryPaidCredits(Call, QueryCall, frozen=True, tag="query_paid_credits"):
+class QueryPaidCredits(Call, QueryCall, ManyRows, frozen=True, tag="query_paid_credits"):
     """Ask what all accounts have left of paid grants. The answer is a PaidCreditsResult."""
 
     feature: Text

@@ -11,7 +11,7 @@ from typing import Literal
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages.balances import BalancesRead, BillState
 from tallymark_protocol.messages.base import Consistency, LongList, Message, ShortList, ShortMap, Text
-from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, QueryCall, Rule
+from tallymark_protocol.messages.calls import Accounts, Call, ManyRows, Metrics, NodeCall, QueryCall, Rule
 from tallymark_protocol.messages.corrections import AdjustmentLine, LineSource
 from tallymark_protocol.messages.feature_lines import FeatureLine, PlanLine
 from tallymark_protocol.messages.line_fields import Description, LineKey, Quantity
@@ -88,7 +88,7 @@ class Unanswered(Message, frozen=True):
     is_damaged: bool = False  # the bill needs a damaged file
 
 
-class QueryBills(Call, QueryCall, frozen=True, tag="query_bills"):
+class QueryBills(Call, QueryCall, ManyRows, frozen=True, tag="query_bills"):
     """Ask for the bills whose last instants lie in a period. The answer is a BillsPage."""
 
     period: PeriodSpec

@@ -165,6 +165,10 @@ class Call(Message, frozen=True):
         if AUDIT_CODE in self._named_metrics():
             raise NotAllowedError(ONLY_THE_CLUSTER)
 
+    def has_many_rows(self) -> bool:
+        """Return whether the answer may have many rows. Such a call passes the guard for memory (ADR 76)."""
+        return isinstance(self, ManyRows)
+
     def audited_change(self) -> Change | None:
         """Return what the call changes; None for a call that gets no entry in the audit log."""
         change = self._change()
@@ -226,6 +230,12 @@ class NodeCall(Call, frozen=True):
 
 class QueryCall:
     """Marks the calls that clients send to a query node."""
+
+    __slots__ = ()
+
+
+class ManyRows:
+    """Marks the calls whose answers may have many rows, whatever their fields say."""
 
     __slots__ = ()
 

@@ -7,7 +7,16 @@ from typing import Literal
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages.audit import AuditEntry
 from tallymark_protocol.messages.base import Message, Text
-from tallymark_protocol.messages.calls import Accounts, Call, CallOrder, Change, Metrics, NodeCall, Rule
+from tallymark_protocol.messages.calls import (
+    Accounts,
+    Call,
+    CallOrder,
+    Change,
+    ManyRows,
+    Metrics,
+    NodeCall,
+    Rule,
+)
 from tallymark_protocol.model import Cap
 from tallymark_protocol.permissions import Permissions, Right, check_metrics, check_sets_caps
 
@@ -37,7 +46,7 @@ class CapSet(Call, frozen=True, tag="cap_set"):
         return Change(None, subject, [grants_metric(self.feature)], [self.account_id], kind, order=self.order)
 
 
-class CapList(Call, frozen=True, tag="cap_list"):
+class CapList(Call, ManyRows, frozen=True, tag="cap_list"):
     """Ask for the caps that hold for an account. The answer is a CapsResult."""
 
     account_id: int

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from tallymark_protocol.errors import NotAllowedError
 from tallymark_protocol.messages.base import LongList, Message, ShortList, ShortMap, Text
-from tallymark_protocol.messages.calls import Call, Change, Metrics, NodeCall, Rule
+from tallymark_protocol.messages.calls import Call, Change, ManyRows, Metrics, NodeCall, Rule
 from tallymark_protocol.messages.events import EventRecord
 from tallymark_protocol.messages.feature_lines import PlanLine
 from tallymark_protocol.messages.line_fields import Added, Description, LineKey, Quantity
@@ -123,7 +123,7 @@ class CorrectionEffect(Message, frozen=True):
     joined: list[str] = []  # of a preview: accounts whose events count for the chosen one, and aren't covered
 
 
-class CorrectionList(Call, frozen=True, tag="correction_list"):
+class CorrectionList(Call, ManyRows, frozen=True, tag="correction_list"):
     """Ask for a page of a partition's corrections of a metric, the oldest first."""
 
     partition: int
@@ -234,7 +234,7 @@ class AdjustmentLine(AdjustmentInfo, frozen=True):
         return self.details.hard if self.details is not None and self.is_after_terms else 0
 
 
-class AdjustmentList(Call, frozen=True, tag="adjustment_list"):
+class AdjustmentList(Call, ManyRows, frozen=True, tag="adjustment_list"):
     """Ask for a page of a partition's adjustments of a metric, the oldest first."""
 
     partition: int

@@ -6,7 +6,7 @@ A gateway asks each partition's leader, and merges the first rows (ADR 57).
 from __future__ import annotations
 
 from tallymark_protocol.messages.base import Message, Text
-from tallymark_protocol.messages.calls import Call, Metrics, NodeCall, Rule
+from tallymark_protocol.messages.calls import Call, ManyRows, Metrics, NodeCall, Rule
 from tallymark_protocol.messages.features import EntitlementResult
 from tallymark_protocol.permissions import Right
 
@@ -34,7 +34,7 @@ class CustomerPosition(Message, frozen=True, gc=False):
     account_id: int
 
 
-class CustomerList(Call, frozen=True, tag="customer_list"):
+class CustomerList(Call, ManyRows, frozen=True, tag="customer_list"):
     """Ask for a page of the accounts that have, or have used, a feature. The answer is a CustomersPage."""
 
     feature: Text

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_protocol.messages.base import Message, Text
-from tallymark_protocol.messages.calls import Call, NodeCall, Rule
+from tallymark_protocol.messages.calls import Call, ManyRows, NodeCall, Rule
 from tallymark_protocol.permissions import Right
 
 
@@ -23,7 +23,7 @@ class ErasureGet(Call, frozen=True, tag="erasure_get"):
     rule = Rule(Right.MANAGE)
 
 
-class ErasureList(Call, frozen=True, tag="erasure_list"):
+class ErasureList(Call, ManyRows, frozen=True, tag="erasure_list"):
     """Ask for all erasures. No store is asked what is left."""
 
     rule = Rule(Right.MANAGE)

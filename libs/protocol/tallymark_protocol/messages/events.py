@@ -8,7 +8,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import WireError
 from tallymark_protocol.input_warnings import SeenWarning, Warnings
 from tallymark_protocol.messages.base import AtMost, Blob, Consistency, LongList, Message, Text
-from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, QueryCall, Rule
+from tallymark_protocol.messages.calls import Accounts, Call, ManyRows, Metrics, NodeCall, QueryCall, Rule
 from tallymark_protocol.periods.instants import Period
 from tallymark_protocol.periods.names import range_warnings
 from tallymark_protocol.permissions import Permissions, Right, check_one_account
@@ -175,6 +175,10 @@ class StoreEvents(NodeCall, frozen=True, tag="store_events"):
     only_refused: bool = False  # of the latest events
     unsealed: bool = False  # as in StoreTotals
 
+    def has_many_rows(self) -> bool:
+        """Return whether the page is long."""
+        return self.limit > limits.FEW_ROWS
+
 
 class EventRecord(Message, frozen=True):
     """One stored event in an answer."""
@@ -211,7 +215,7 @@ class EventsResult(Message, frozen=True):
     seen: tuple[SeenWarning, ...] = ()  # with the latest events of all accounts: the leader's recent warnings
 
 
-class QueryLatest(Call, QueryCall, frozen=True, tag="query_latest"):
+class QueryLatest(Call, QueryCall, ManyRows, frozen=True, tag="query_latest"):
     """The newest events of all partitions, the newest first, also refused ones.
 
     The answer is an EventsPage.
@@ -248,6 +252,10 @@ class QueryEvents(Call, QueryCall, frozen=True, tag="query_events"):
 
     # A caller that corrects an event has to find it.
     rule = Rule(Right.READ, Right.MANAGE, accounts=Accounts.ONE_WITHOUT_LOADS, metrics=Metrics.ONE)
+
+    def has_many_rows(self) -> bool:
+        """Return whether the page is long."""
+        return self.limit > limits.FEW_ROWS
 
     def warnings(self, _answer: object, /) -> Warnings:
         """Return the warnings about the call's ranges."""

@@ -10,7 +10,16 @@ from collections.abc import Sequence
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages.audit import AuditEntry
 from tallymark_protocol.messages.base import Message, Text
-from tallymark_protocol.messages.calls import Accounts, Call, CallOrder, Change, Metrics, NodeCall, Rule
+from tallymark_protocol.messages.calls import (
+    Accounts,
+    Call,
+    CallOrder,
+    Change,
+    ManyRows,
+    Metrics,
+    NodeCall,
+    Rule,
+)
 from tallymark_protocol.periods.names import PeriodSpec
 from tallymark_protocol.permissions import Permissions, Right, check_metrics
 
@@ -83,7 +92,7 @@ class BillingResult(Message, frozen=True):
     next_clock_ns: int = 0
 
 
-class BillingMonths(Call, frozen=True, tag="billing_months"):
+class BillingMonths(Call, ManyRows, frozen=True, tag="billing_months"):
     """Ask for the months that a period stands for, of a partition's accounts with a billing day.
 
     The answer is a MonthsPage.
@@ -111,7 +120,7 @@ class FeatureMonths(Call, frozen=True, tag="feature_months"):
     rule = Rule(Right.READ, accounts=Accounts.ONE, metrics=Metrics.FEATURE, for_customers=True)
 
 
-class FeatureMonthsList(Call, frozen=True, tag="feature_months_list"):
+class FeatureMonthsList(Call, ManyRows, frozen=True, tag="feature_months_list"):
     """Ask as FeatureMonths does, for a partition's accounts; only months with usage are listed."""
 
     partition: int
@@ -140,7 +149,7 @@ class MonthsPage(Message, frozen=True):
     cursor: int = -1  # of the next page; -1: there is none
 
 
-class UnpaidList(Call, frozen=True, tag="unpaid_list"):
+class UnpaidList(Call, ManyRows, frozen=True, tag="unpaid_list"):
     """Ask what a partition's accounts have used of a feature without paying. The answer is an UnpaidPage."""
 
     partition: int

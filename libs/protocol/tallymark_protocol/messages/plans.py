@@ -13,6 +13,7 @@ from tallymark_protocol.messages.calls import (
     CallOrder,
     Change,
     KeyPrefix,
+    ManyRows,
     Metrics,
     NodeCall,
     Rule,
@@ -213,7 +214,7 @@ class SubscriptionList(Call, frozen=True, tag="subscription_list"):
     rule = Rule(Right.READ, Right.CREDIT, accounts=Accounts.ONE, for_customers=True)
 
 
-class SubscriberList(Call, frozen=True, tag="subscriber_list"):
+class SubscriberList(Call, ManyRows, frozen=True, tag="subscriber_list"):
     """Ask for a page of a partition's subscriptions, to one plan or to all."""
 
     partition: int

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from tallymark_protocol.input_warnings import Warnings
 from tallymark_protocol.messages.base import Consistency, LongList, Message, ShortList, Text
-from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, QueryCall, Rule
+from tallymark_protocol.messages.calls import Accounts, Call, ManyRows, Metrics, NodeCall, QueryCall, Rule
 from tallymark_protocol.messages.totals import Filter
 from tallymark_protocol.periods.names import PeriodSpec, range_warnings
 from tallymark_protocol.permissions import Right
 
 
-class QuerySpend(Call, QueryCall, frozen=True, tag="query_spend"):
+class QuerySpend(Call, QueryCall, ManyRows, frozen=True, tag="query_spend"):
     """Ask for the spend of an account, or of all. The answer is a SpendResult."""
 
     feature: Text
@@ -54,6 +54,10 @@ class StoreSpend(NodeCall, frozen=True, tag="store_spend"):
     payers: list[SpendPayer] = []
     wants_payers: bool = False  # answer only with a SpendPayer for each of `accounts`
     consistency: Consistency = Consistency.LEADER
+
+    def has_many_rows(self) -> bool:
+        """Return whether the call asks for rows at all."""
+        return not self.wants_payers
 
 
 class SpendInfo(Message, frozen=True, gc=False):

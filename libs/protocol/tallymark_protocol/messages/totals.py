@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Literal
 
+from tallymark_protocol import limits
 from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.arithmetic.quotients import held_of
 from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.input_warnings import Warnings
 from tallymark_protocol.messages.base import AccountsOfBatch, Consistency, LongList, Message, ShortList, Text
-from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, QueryCall, Rule
+from tallymark_protocol.messages.calls import Accounts, Call, ManyRows, Metrics, NodeCall, QueryCall, Rule
 from tallymark_protocol.periods.boundaries import Period, PeriodSpec
 from tallymark_protocol.periods.names import range_warnings
 from tallymark_protocol.permissions import Permissions, Right
@@ -147,6 +148,10 @@ class StoreTotals(NodeCall, frozen=True, tag="store_totals"):
     unsealed: bool = False  # for one account's whole totals: include the corrections of sealed periods
     compared: Comparison | None = None  # with `top`; an older store ignores it: see `TotalsResult.compared`
 
+    def has_many_rows(self) -> bool:
+        """Return whether the call is about all accounts, groups, or a long series."""
+        return self.account_id is None or bool(self.group_by) or len(self.buckets) > limits.FEW_ROWS
+
 
 class TotalsResult(Message, frozen=True):
     """The rows that have an event, an operation, or a level other than 0.
@@ -238,12 +243,16 @@ class QueryTotals(Call, QueryCall, frozen=True, tag="query_totals"):
 
     rule = Rule(Right.READ, accounts=Accounts.ONE_WITHOUT_LOADS, metrics=Metrics.ONE, for_customers=True)
 
+    def has_many_rows(self) -> bool:
+        """Return whether the call asks for groups or a series."""
+        return bool(self.group_by or self.unit)
+
     def _other_rights(self) -> Sequence[Right]:
         # A correction asks by part where an event has counted.
         return [Right.MANAGE] if self.by_part else _load_rights(self.metric_code)
 
 
-class QueryStatement(Call, QueryCall, frozen=True, tag="query_statement"):
+class QueryStatement(Call, QueryCall, ManyRows, frozen=True, tag="query_statement"):
     """One account's totals in a sealed period. The answer is a StatementResult."""
 
     account_id: int
@@ -286,7 +295,7 @@ class QueryResults(Message, frozen=True):
     results: list[QueryResult | None]  # None: ask for the account with a single QueryRealtime
 
 
-class QueryTop(Call, QueryCall, frozen=True, tag="query_top"):
+class QueryTop(Call, QueryCall, ManyRows, frozen=True, tag="query_top"):
     """The accounts with the highest aggregate."""
 
     metric_code: Text
@@ -306,7 +315,7 @@ class QueryTop(Call, QueryCall, frozen=True, tag="query_top"):
         return super().warnings(answer) or range_warnings(compared)
 
 
-class QuerySums(Call, QueryCall, frozen=True, tag="query_sums"):
+class QuerySums(Call, QueryCall, ManyRows, frozen=True, tag="query_sums"):
     """The totals of all accounts, added up. Fields as in QueryTotals."""
 
     metric_code: Text
@@ -323,7 +332,7 @@ class QuerySums(Call, QueryCall, frozen=True, tag="query_sums"):
         return _load_rights(self.metric_code)
 
 
-class QueryAccounts(Call, QueryCall, frozen=True, tag="query_accounts"):
+class QueryAccounts(Call, QueryCall, ManyRows, frozen=True, tag="query_accounts"):
     """The totals of a partition's accounts, page by page, by account number. Fields as in QueryTotals."""
 
     metric_code: Text

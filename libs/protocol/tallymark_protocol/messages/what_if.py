@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Literal
 
 from tallymark_protocol.messages.base import LongList, Message, Text
-from tallymark_protocol.messages.calls import Call, Rule
+from tallymark_protocol.messages.calls import Call, ManyRows, Rule
 from tallymark_protocol.model import Plan
 from tallymark_protocol.permissions import Right
 
@@ -19,7 +19,7 @@ GapKind = Literal["refused", "cap", "months", "events", "window"]
 WhatIfEffect = Literal["worse", "same", "better"]
 
 
-class WhatIfStep(Call, frozen=True, tag="what_if_step"):
+class WhatIfStep(Call, ManyRows, frozen=True, tag="what_if_step"):
     """Replay some of a partition's accounts under a plan, and store nothing. The answer is a WhatIfPage."""
 
     partition: int

@@ -51,7 +51,7 @@ def actor_of(access: Access | None, connection: ServerConnection) -> Actor:
     """
     hello, caller = connection.connection.hello, connection.caller
     if hello is not None and hello.acts_for and connection.may_act_as_node:
-        if hello.acts_for == audit.OPERATION:
+        if connection.is_of_operation:
             return Actor("", EVERYTHING, is_operation=True)
         caller = Caller(digest=hello.acts_for)
     if access is None:

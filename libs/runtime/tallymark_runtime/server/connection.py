@@ -31,17 +31,20 @@ from tallymark_protocol.limits import CALL_BYTES_MAX, CALL_VALUES_MAX
 from tallymark_protocol.messages import Call, FrameType, Message, Welcome
 from tallymark_protocol.messages.calls import Callers
 from tallymark_protocol.permissions import EVERYTHING, ONLY_NODES, UNKNOWN_KEY
+from tallymark_protocol.rules.audit import OPERATION
 from tallymark_protocol.wire.bounds import ENTRY_BYTES, UNCHECKED_BYTES, check_bounds, check_values
 from tallymark_protocol.wire.codec import decode_call, encode
 from tallymark_protocol.wire.connection import Connection, Role, State
 from tallymark_protocol.wire.frames import Frame
 from tallymark_runtime.admission.callers import NODES, OPEN_CALLERS, CallerId, CallerKind
+from tallymark_runtime.admission.large_reads import LargeReads
 from tallymark_runtime.admission.quotas import Quota
 from tallymark_runtime.auth.access import Access, Caller
 from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.cluster.backup_port import BackupPort
 from tallymark_runtime.server.endpoint import PauseReason, ServedEndpoint, Server
 from tallymark_runtime.server.other_protocols import FIRST_BYTES, OtherConnection, OtherFactory
+from tallymark_runtime.system.tasks import drop_tracebacks
 
 _log = logging.getLogger(__name__)
 
@@ -190,6 +193,12 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         """Whether the client is a node, or can't be told from one because the cluster requires no keys."""
         access = self._server.access
         return not self.connection.is_relayed and (access is None or access.is_open_to(self.caller))
+
+    @property
+    def is_of_operation(self) -> bool:
+        """Whether the calls are the steps of operations. Reads wait for those, so they wait for no read."""
+        hello = self.connection.hello
+        return hello is not None and hello.acts_for == OPERATION and self.may_act_as_node
 
     def pause(self) -> None:
         """Read nothing more from this connection until `resume`."""
@@ -450,6 +459,8 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
             # This node has closed its own client. The call may be half done, so its caller must repeat it.
             wire = WireError(wire.code, True, f"the server is stopping: {wire.message}")
         self.respond_error(request_id, wire)
+        if wire.code != ErrorCode.INTERNAL:  # the log may still need its traceback
+            drop_tracebacks(error)
 
     async def _run_call(self, request_id: int, call: Call, deadline: float) -> None:
         begun = self._loop.time()
@@ -458,9 +469,12 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
             # A frame from this process comes with the context of whichever caller of the API wrote first.
             with on_behalf_of(EVERYTHING):
                 async with asyncio.timeout_at(deadline):
-                    result = await self._server.handler.on_call(self, call)
-            body = encode(result)
-        except TimeoutError:
+                    if call.has_many_rows() and not self.is_of_operation:
+                        body = await self._answer_large(call)
+                    else:
+                        body = encode(await self._server.handler.on_call(self, call))
+        except TimeoutError as error:
+            drop_tracebacks(error)
             self.respond_error(
                 request_id,
                 UnavailableError(
@@ -471,6 +485,14 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
             self._call_failed(request_id, error)
         else:
             self.respond(request_id, _RESULT, body)
+
+    async def _answer_large(self, call: Call) -> bytes:
+        guard = self._server.large_reads
+        async with guard.turn(self.caller_id):
+            answer = await self._server.handler.on_call(self, call)
+            if call.rule is Callers.NODES:
+                guard.check_passed_on(answer)
+            return encode(answer)
 
     # ------------------------------------------------------------ for the server
 
@@ -559,6 +581,7 @@ class NativeServer(Server, Protocol):
     access: Access | None
     backup: BackupPort
     calls: Quota  # in progress, of all callers but nodes
+    large_reads: LargeReads
     is_closing: bool
     make_welcome: Callable[[], Welcome]
     shared_clock: Callable[[], int] | None

@@ -10,6 +10,8 @@ The limits, and what happens at each:
 
 - connections, incomplete frames and unread responses: `admission` evicts a connection, with OVERLOADED;
 - calls in flight, per connection, per caller and in total: an additional call fails with OVERLOADED;
+- a frame that its caller may not send, and a call beyond its bounds: the request fails (ADR 76);
+- calls with many rows: they wait for their turn, and fail with OVERLOADED if memory is short;
 - INGEST and APPEND requests: the handler limits them, and pauses one connection, one caller or the whole
   server;
 - responses that a client doesn't read: reading pauses while they accumulate, and the connection is closed
@@ -32,6 +34,7 @@ from tallymark_protocol.messages import PROTOCOL_VERSION, Call, FrameType, Messa
 from tallymark_protocol.wire.codec import encode
 from tallymark_protocol.wire.frames import Frame
 from tallymark_runtime.admission.connections import Admission
+from tallymark_runtime.admission.large_reads import LargeReads
 from tallymark_runtime.admission.listener import Listener
 from tallymark_runtime.admission.quotas import Quota
 from tallymark_runtime.auth.access import OPEN, Guard
@@ -121,6 +124,7 @@ class FrameServer:
         admission: counts the connections.
         backup: while it refuses, the server has no connections, so that clients look for another server.
         calls: the CALLs under way, of all callers but nodes.
+        large_reads: guards the calls with many rows.
         is_closing: whether `close` has been called.
     """
 
@@ -146,6 +150,7 @@ class FrameServer:
         self.limits = limits
         self.addresses: list[str] = []
         self.calls = Quota("calls in flight", count_max=limits.calls_max, size_max=limits.call_bytes_max)
+        self.large_reads = LargeReads()
         self.is_closing = False
         self.make_welcome = welcome
         self._connections: dict[int, ServedEndpoint] = {}

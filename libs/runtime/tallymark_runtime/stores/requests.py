@@ -183,7 +183,7 @@ class Asking:
                     may_pass = failure.retriable or failure.code in _MAY_PASS[is_stale]
                     if not may_pass:
                         raise
-                    error = failure
+                    error = failure.with_traceback(None)  # which would keep this function's values in a cycle
                 left = deadline - loop.time()
             self._stores.doubt(error)
             wait = min(delay * (0.5 + self._rng.random()), left)
@@ -279,14 +279,12 @@ class Asking:
             raise UnavailableError(f"there is no store at {address!r:.60}", code=ErrorCode.CLOSED)
         timeout_s = min(left, STALE_ATTEMPT_S) if is_stale else left
         future = peer.submit(FrameType.CALL, body, timeout_s=timeout_s)
-        if is_stale:
-            return (await future).body
-        out = self._out.setdefault(partition, {})
+        out = {} if is_stale else self._out.setdefault(partition, {})  # a new leader ends no stale read
         out[future] = address
         try:
             return (await future).body
         finally:
-            del out[future]
+            del out[future], future  # its error's traceback leads back here, and would keep the question
 
     async def _wait_news(self, partition: int, seconds: float) -> None:
         """Wait for news of a partition, at most for `seconds`."""

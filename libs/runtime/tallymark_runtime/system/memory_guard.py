@@ -18,7 +18,6 @@ from tallymark_runtime.system.memory import IS_SMALL, MIB, TOTAL_BYTES
 from tallymark_runtime.system.system_calls import process_facts, release_memory
 
 BATCH_BYTES_MIN: Final = 4 * 1024  # from which on a chunk is heavy work
-READ_BYTES: Final = 32 * MIB  # what a query with many rows may need
 _MARGIN_BYTES: Final = 128 * MIB  # for code, sockets, the page cache, checkpoints and archiving
 _BATCH_COPIES: Final = 4  # of a chunk, on its way to the log
 _SECOND_NS: Final = 10**9

@@ -75,3 +75,17 @@ class Interruptions:
         running, self._running = self._running, {}
         for timeout in running:
             timeout.reschedule(0)
+
+
+def drop_tracebacks(error: BaseException) -> None:
+    """Free what the functions held through which an error, or its causes, have passed.
+
+    A function that holds the error's future forms a cycle with its traceback, and a server seldom collects
+    those. Call this once the error is answered.
+    """
+    waiting: list[BaseException | None] = [error]
+    while waiting:
+        one = waiting.pop()
+        if one is not None and one.__traceback__ is not None:
+            one.__traceback__ = None
+            waiting += one.__cause__, one.__context__

@@ -1,6 +1,7 @@
 """Builds large responses row by row, a few at a time, and limits the memory held for slow readers.
 
-Requests with short responses never wait for large ones.
+Requests with short responses never wait for large ones. The calls that read the rows pass the guard for
+memory at their role, as the SDK's calls do (`admission.large_reads`).
 """
 
 from __future__ import annotations
@@ -16,10 +17,9 @@ import msgspec
 from tallymark_api import limits
 from tallymark_documents.problems import problem
 from tallymark_framing.turns import Turns
-from tallymark_protocol.errors import BackpressureError
+from tallymark_protocol.errors import BackpressureError, TallymarkError, UnavailableError, is_overload
 from tallymark_runtime.admission.fair_semaphore import FairSemaphore
 from tallymark_runtime.http import limits as http_limits
-from tallymark_runtime.system.memory_guard import GUARD, READ_BYTES
 
 _encoder: Final = msgspec.json.Encoder()
 _ROWS: Final = 128  # of a piece
@@ -92,7 +92,7 @@ class LongAnswers:
         """Wait until an answer may be made, which the block does.
 
         Raises:
-            BackpressureError: others take too long, or memory is short.
+            BackpressureError: others take too long, or the cluster has no memory for the rows.
         """
         try:
             async with asyncio.timeout(limits.ANSWER_WAIT_SECONDS):
@@ -100,8 +100,12 @@ class LongAnswers:
         except TimeoutError:
             raise BackpressureError("too many large responses are being built or read") from None
         try:
-            GUARD.check(READ_BYTES)
             yield
+        except UnavailableError as error:
+            # The client has repeated a call that the guard for memory refuses, until its time was over.
+            if isinstance(cause := error.__cause__, TallymarkError) and is_overload(cause):
+                raise BackpressureError(cause.message) from None
+            raise
         finally:
             self._slots.release(caller)
 

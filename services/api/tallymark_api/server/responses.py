@@ -13,6 +13,7 @@ from tallymark_documents.problems import ProblemError, headers_of, problem, prob
 from tallymark_protocol.errors import TallymarkError
 from tallymark_runtime.http.connection import header_lines
 from tallymark_runtime.http.request import Request
+from tallymark_runtime.system.tasks import drop_tracebacks
 
 _log = logging.getLogger(__name__)
 
@@ -35,6 +36,7 @@ def refusal(error: Exception, request: Request, headers: dict[str, str]) -> Answ
     """
     if isinstance(error, ProblemError | TallymarkError):
         found = problem_of(error)
+        drop_tracebacks(error)
     else:
         _log.error("a request failed with an internal error", exc_info=error)
         found = problem(500, "internal", "the server failed: its log says why").problem

@@ -8,7 +8,6 @@ stale    any undamaged replica responds, and reports its lag
 from __future__ import annotations
 
 import asyncio
-from typing import Final
 
 import msgspec
 
@@ -21,7 +20,6 @@ from tallymark_protocol.messages import (
     Message,
     RealtimeResult,
     RealtimeResults,
-    StoreEvents,
     StoreRealtime,
     StoreRealtimeEach,
     StoreTotals,
@@ -30,8 +28,6 @@ from tallymark_protocol.messages import (
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.loops import shared_task
-from tallymark_runtime.system.memory import IS_SMALL, by_memory
-from tallymark_runtime.system.memory_guard import GUARD, READ_BYTES
 from tallymark_store.calls.checks import check_still_leading
 from tallymark_store.calls.partition_reads import PartitionReads, Read
 from tallymark_store.calls.spilled_reads import check_spilled_cells
@@ -42,16 +38,6 @@ from tallymark_store.replication.effects import Role
 from tallymark_store.wal import DamagedError
 from tallymark_store.wal.errors import WouldWaitError
 
-_LARGE_READS_AT_ONCE: Final = by_memory(2, 16)
-_FEW_ROWS: Final = 1_000
-_ROW_BYTES: Final = 1_200  # that a query node and the API, which may be in this process, need for a row
-
-
-def _may_be_large(call: Read) -> bool:
-    if isinstance(call, StoreTotals):
-        return call.account_id is None or bool(call.group_by) or len(call.buckets) > _FEW_ROWS
-    return isinstance(call, StoreEvents) and call.limit > _FEW_ROWS
-
 
 class ReadCalls:
     """Answers reads, whose results `reads` computes."""
@@ -60,7 +46,6 @@ class ReadCalls:
         self._store = store
         self._reads = reads
         self._lease = lease
-        self._large_reads = asyncio.Semaphore(_LARGE_READS_AT_ONCE)
         # By partition and generation: the leadership confirmations that haven't written their log record yet.
         self._confirmations: dict[tuple[int, int], asyncio.Task[None]] = {}
         self._confirming: dict[int, asyncio.Lock] = {}  # by partition: one confirmation at a time
@@ -126,18 +111,6 @@ class ReadCalls:
             return None  # raw events have to be read
         return answer if is_folded else msgspec.structs.replace(answer, as_of=partition.high_watermark)
 
-    async def _compute(self, partition: Partition, call: Read) -> Message:
-        """Compute a result. A small machine computes few large results at once, and only with free memory."""
-        if not IS_SMALL or not _may_be_large(call):
-            return await self._reads.compute(partition, call)
-        async with self._large_reads:
-            self._store.folding.check_not_discarded(partition)
-            GUARD.check(READ_BYTES if call.account_id is None else 0)  # most results of one account are small
-            found = await self._reads.compute(partition, call)
-        if isinstance(found, TotalsResult) and len(found.rows) > _FEW_ROWS:
-            GUARD.check(_ROW_BYTES * len(found.rows))
-        return found
-
     def _check_lease(self) -> None:
         if not self._lease.is_valid:
             raise UnavailableError("this store's lease has expired", code=ErrorCode.NOT_LEADER)
@@ -159,7 +132,7 @@ class ReadCalls:
         await store.wait_applied(partition)
         try:
             try:
-                answer = await self._compute(partition, call)
+                answer = await self._reads.compute(partition, call)
             except InvalidRequestError as error:
                 if error.code == ErrorCode.TOO_LARGE:
                     raise
@@ -168,7 +141,7 @@ class ReadCalls:
                 await self._store.catalog.catch_up()
                 await store.wait_committed(partition, partition.log_end, generation)
                 await store.wait_applied(partition)
-                answer = await self._compute(partition, call)
+                answer = await self._reads.compute(partition, call)
         except DamagedError as error:
             refuse_damaged(store, partition, error)
             raise
@@ -216,7 +189,7 @@ class ReadCalls:
         silence_ms = 0 if replica.role is Role.LEADER else self._silence_ms(call.partition)
         known = partition.high_watermark
         try:
-            answer = await self._compute(partition, call)
+            answer = await self._reads.compute(partition, call)
         except DamagedError as error:
             refuse_damaged(store, partition, error)
             raise

@@ -1,0 +1,63 @@
+"""The guard for memory that every call with many rows passes, whichever port it came through (ADR 76).
+
+Each role has its own slots. A call holds one while it waits for the role behind it, so shared slots could all
+be held by calls that wait for another.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Sized
+from typing import Final
+
+from tallymark_protocol.errors import BackpressureError
+from tallymark_protocol.limits import FEW_ROWS
+from tallymark_protocol.messages import Message
+from tallymark_runtime.admission.callers import CallerId, CallerKind
+from tallymark_runtime.admission.fair_semaphore import FairSemaphore
+from tallymark_runtime.system.memory import MIB, TOTAL_BYTES
+from tallymark_runtime.system.memory_guard import GUARD, MemoryGuard
+
+BYTES_PER_SLOT: Final = 256 * MIB  # of the machine's memory
+AT_ONCE: Final = max(2, TOTAL_BYTES // BYTES_PER_SLOT)
+WAIT_SECONDS: Final = 20.0  # for a slot
+_READ_BYTES: Final = 32 * MIB  # that must be free before a call begins
+_ROW_BYTES: Final = 1_200  # that a query node and the API, which may be in this process, need for a row
+
+
+class LargeReads:
+    """Lets a role answer a few calls with many rows at once, while there is memory for them.
+
+    A free slot goes to the caller that has the fewest. A token's account has an eighth of them, or one.
+    """
+
+    def __init__(self, slots: int = AT_ONCE, memory: MemoryGuard = GUARD) -> None:
+        self._memory = memory
+        self._slots: FairSemaphore[CallerId] = FairSemaphore(
+            slots, lambda caller, held: caller.kind is not CallerKind.TOKEN or held < max(slots // 8, 1)
+        )
+
+    @contextlib.asynccontextmanager
+    async def turn(self, caller: CallerId) -> AsyncIterator[None]:
+        """Wait until a call may be answered, which the block does.
+
+        Raises:
+            BackpressureError: other calls take too long, or memory is short.
+        """
+        try:
+            async with asyncio.timeout(WAIT_SECONDS):
+                await self._slots.acquire(caller)
+        except TimeoutError:
+            raise BackpressureError("too many calls with many rows are being answered") from None
+        try:
+            self._memory.check(_READ_BYTES)
+            yield
+        finally:
+            self._slots.release(caller)
+
+    def check_passed_on(self, answer: Message) -> None:
+        """Refuse a store's rows if the roles before it would lack memory. Raises BackpressureError."""
+        rows: Sized = getattr(answer, "rows", ())
+        if len(rows) > FEW_ROWS:
+            self._memory.check(_ROW_BYTES * len(rows))
