@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from tallymark import AggType, Allowance, DimensionFilter, Draw, Event, Feature, MetricSchema, Unit
 from tallymark_api.routes.billing import bill_totals
 from tallymark_protocol.values.units import amount_in_words
+from tallymark_store.calls.spend import calls as spend_calls
 
 from .browser import SAVED, browser
 from .customer_scene import SCRIPT, USAGE, press, serving, settings_of, shown
@@ -99,6 +100,18 @@ async def test_last_month_is_split_by_model_and_by_customer(world):
     await page.run("document.querySelector('a[href$=small]').click()")
     has(await page.text_with("model: small"), "By customer", "globex $3.00", "acme $1.50")
     has(await page.click("acme"), "January 2040 $1.50", "bob $1.50")
+
+
+@pytest.mark.long
+async def test_a_chart_by_member_has_the_largest_members_and_the_others(world, monkeypatch):
+    client, page, base = world
+    members = [call("acme", "large", 100_000 * size, noon(2, 4), f"m{size}") for size in range(1, 10)]
+    assert (await client.ingest(members)).ok
+    monkeypatch.setattr(spend_calls, "GROUPED_ROWS_MAX", 0)  # as if there were thousands of them
+    await page.go(f"{base}#/spend")
+    await page.click("by member")
+    text = await page.text_with("5 others")
+    has(text, "$49.58", "m9 $9.00", "m5 $5.00", "5 others $14.58", "By member", "m9 $9.00", "m1 $1.00")
 
 
 async def test_a_balance_explains_itself_to_finance_and_to_the_customer(world):

@@ -68,6 +68,10 @@ func TestSpendIsSplitFilteredAndRanked(t *testing.T) {
 	must(t, err)
 	equal(t, []any{spend.Used, len(spend.Rows), spend.Rows[0].Group["account"], spend.Rows[0].Period.End.IsZero()}, []any{"0.12", 1, "go sketcher", false})
 
+	spend, err = client.Spend(ctx, billing.SpendRequest{Scope: all, Feature: feature, GroupBy: []string{"model"}, Top: 1})
+	must(t, err)
+	equal(t, []any{spend.OtherGroups, spend.Rows[0].Group, spend.Rows[1].IsOthers, spend.Rows[1].Used}, []any{int64(1), large, true, "0.12"})
+
 	for _, wrong := range []billing.SpendRequest{{Feature: feature}, {Scope: all, Feature: feature, Period: billing.LastMonth(), BillMonth: "last"}} {
 		if _, err := client.Spend(ctx, wrong); !errors.Is(err, billing.ErrInvalid) {
 			t.Fatalf("%+v: %v", wrong, err)

@@ -685,6 +685,8 @@ type Spend struct {
 	Rows []SpendRow
 	// As in a row.
 	Compared string
+	// The number of groups beyond "top", if there are any.
+	OtherGroups int64 `json:"other_groups"`
 	// Only if the request is probably a mistake.
 	Warnings []Warning
 }
@@ -699,6 +701,8 @@ type SpendRow struct {
 	Used   string
 	// The usage from "compare_from" to "compare_to".
 	Compared string
+	// True or absent: the row has the groups beyond "top". Its values are then "(others)".
+	IsOthers bool `json:"is_others"`
 }
 
 // StoredEvent: An event as it was stored. Amounts are text in units.

@@ -181,6 +181,7 @@ type SpendRequest struct {
 	TimeZone  string            // of these days or months; empty: the feature's
 	Filters   map[string]string // count only events with these values
 	Limit     int               // the most rows; 0: all
+	Top       int               // for a chart: the largest groups that have their own rows beside the others; 0: all
 }
 
 // Spend returns a feature's usage in its unit, such as dollars, with each event at the rate of its time.
@@ -206,6 +207,9 @@ func (c *Client) Spend(ctx context.Context, request SpendRequest) (Spend, error)
 	}
 	if request.Limit != 0 {
 		query.Set("limit", strconv.Itoa(request.Limit))
+	}
+	if request.Top != 0 {
+		query.Set("top", strconv.Itoa(request.Top))
 	}
 	var spend Spend
 	_, err = c.call(ctx, http.MethodGet, "/v1/spend", query, nil, &spend)

@@ -226,8 +226,8 @@ export class Client {
     return (await this.#get("/v1/usage", { metric, limit, ...usageQuery(options) })).rows;
   }
 
-  async spend(account, feature, { groupBy = [], unit, timeZone, limit, billed, ...options } = {}) {
-    return this.#get("/v1/spend", { account: named(account), feature, group_by: [groupBy].flat().join(",") || undefined, by: unit, time_zone: timeZone, limit, billed, ...usageQuery(options) });
+  async spend(account, feature, { groupBy = [], unit, timeZone, limit, top, billed, ...options } = {}) {
+    return this.#get("/v1/spend", { account: named(account), feature, group_by: [groupBy].flat().join(",") || undefined, by: unit, time_zone: timeZone, limit, top, billed, ...usageQuery(options) });
   }
 
   // Limits

@@ -114,6 +114,8 @@ export interface BreakdownRow extends Totals {
 }
 
 export interface SpendOptions extends Range {
+  /** For a chart: only so many groups, the largest of the whole range, have their own rows. The others share one row for each day or month. */
+  top?: number | undefined;
   /** Dimensions, "metric" and "account". */
   groupBy?: string | string[] | undefined;
   /** A row for each day or month. */

@@ -647,6 +647,8 @@ export interface Spend {
   rows: SpendRow[];
   /** As in a row. */
   compared?: Exact;
+  /** The number of groups beyond `top`, if there are any. */
+  otherGroups?: number;
   /** Only if the request is probably a mistake. */
   warnings?: Warning[];
 }
@@ -660,6 +662,8 @@ export interface SpendRow {
   used: Exact;
   /** The usage from `compare_from` to `compare_to`. */
   compared?: Exact;
+  /** True or absent: the row has the groups beyond `top`. Its values are then "(others)". */
+  isOthers?: boolean;
 }
 
 /** An event as it was stored. */

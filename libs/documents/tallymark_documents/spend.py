@@ -20,6 +20,8 @@ class SpendRowDocument(msgspec.Struct, frozen=True):
     period: Interval | None  # Null unless rows are by day or month, and where the time isn't known.
     used: Units
     compared: Units | msgspec.UnsetType = msgspec.UNSET  # The usage from `compare_from` to `compare_to`.
+    # True or absent: the row has the groups beyond `top`. Its values are then "(others)".
+    is_others: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class SpendDocument(msgspec.Struct, frozen=True):
@@ -29,6 +31,9 @@ class SpendDocument(msgspec.Struct, frozen=True):
     used: Units  # The sum of all rows, also of those beyond the limit.
     rows: list[SpendRowDocument]  # By period, then the largest first. There are no rows of 0.
     compared: Units | msgspec.UnsetType = msgspec.UNSET  # As in a row.
+    other_groups: int | msgspec.UnsetType = (
+        msgspec.UNSET
+    )  # The number of groups beyond `top`, if there are any.
 
 
 def _compared(amount: int | None, found: Spend) -> str | msgspec.UnsetType:
@@ -38,7 +43,11 @@ def _compared(amount: int | None, found: Spend) -> str | msgspec.UnsetType:
 def spend_document(found: Spend, rows: list[SpendRowDocument]) -> SpendDocument:
     """Return spend as documents have it, with some of its `spend_rows`."""
     return SpendDocument(
-        found.feature, values.shown(found.used, found.decimals), rows, _compared(found.compared, found)
+        found.feature,
+        values.shown(found.used, found.decimals),
+        rows,
+        _compared(found.compared, found),
+        found.other_groups or msgspec.UNSET,
     )
 
 
@@ -47,5 +56,9 @@ def spend_rows(found: Spend) -> Iterator[SpendRowDocument]:
     for row in found.rows:
         period = None if row.period is None else interval(row.period)
         yield SpendRowDocument(
-            row.group, period, values.shown(row.used, found.decimals), _compared(row.compared, found)
+            row.group,
+            period,
+            values.shown(row.used, found.decimals),
+            _compared(row.compared, found),
+            row.is_others or msgspec.UNSET,
         )

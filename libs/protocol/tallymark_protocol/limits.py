@@ -126,6 +126,7 @@ CLOSE_AFTER_DAYS_MAX = 365
 PAGE_EVENTS_MAX = 10_000
 QUERY_BUCKETS_MAX = 50_000
 QUERY_ROWS_MAX = 100_000
+SPEND_TOP_MAX = 1_000  # groups of spend that have their own rows beside the others
 FEW_ROWS = 1_000  # up to which a page or a series doesn't pass the guard for memory
 COMPARED_ACCOUNTS_MAX = 100_000  # with usage in one range of a comparison
 

@@ -17,6 +17,7 @@ from tallymark_protocol.messages import (
     QueryRealtime,
     QueryRealtimeEach,
     QuerySpend,
+    QuerySpendTop,
     QueryStatement,
     QuerySums,
     QueryTop,
@@ -39,6 +40,7 @@ KINDS: dict[type[Call], str] = {
     QueryAlerts: "alerts",
     QueryBills: "bills",
     QuerySpend: "spend",
+    QuerySpendTop: "spend",
     QueryBalances: "bills",
     QueryPaidCredits: "bills",
 }

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Generator, Iterable
 from typing import Final
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from tallymark_framing.turns import in_steps, listed, ordered
 from tallymark_protocol import limits
@@ -15,10 +15,11 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import grants_metric, overage_metric
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError, UnavailableError
-from tallymark_protocol.messages import QuerySpend, SpendResult, StoreSpend
+from tallymark_protocol.messages import QuerySpend, QuerySpendTop, SpendResult, StoreSpend, StoreSpendTop
 from tallymark_protocol.periods.account_months import NO_BILLINGS
 from tallymark_protocol.periods.names import OWN_KINDS
 from tallymark_protocol.periods.zones import UTC
+from tallymark_protocol.totals.spend_rankings import largest_groups
 from tallymark_protocol.totals.spend_rows import ACCOUNT, RowKey, SpendSums
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query.bills.dependencies import Surroundings
@@ -27,6 +28,7 @@ from tallymark_runtime.server.handlers import Origin, handles
 _BILLED_MONTHS_MAX: Final = 12  # in a query of all accounts' bills, as in a list of bills
 _PARTS_MAX: Final = 1 << 20
 _ROWS_PER_STEP: Final = 200
+_LIMIT_RANKED_MAX: Final = 10_000  # the highest `limit` for which the largest groups are found first
 
 
 class SpendCalls:
@@ -38,7 +40,8 @@ class SpendCalls:
         self._around, self._count, self._metric = around, partition_count, metric
 
     @handles
-    async def _answer(self, call: QuerySpend, origin: Origin) -> SpendResult:
+    async def _answer(self, call: QuerySpend | QuerySpendTop, origin: Origin) -> SpendResult:
+        call = QuerySpend(*astuple(call))  # as a StoreSpend has it
         if call.account_id is not None and call.period.kind in OWN_KINDS:
             call = replace(call, is_billed=True)
         if (covered := origin.permissions.metrics) is not None:
@@ -54,7 +57,9 @@ class SpendCalls:
             await self._ask(replace(question, wants_payers=True))
             raise
         questions = await self._questions(question, overage.uid)
-        answers = await asyncio.gather(*map(self._ask, questions))
+        answers, other_groups = await (
+            self._all_rows(questions) if call.top is None else self._largest(questions, call.top)
+        )
         if any(one.uid != grants.uid for one in answers):
             raise UnavailableError(f"the feature {call.feature!r} was created again meanwhile: call again")
         names = {one.account_id: one.account for one in questions[0].payers}
@@ -71,7 +76,34 @@ class SpendCalls:
             int128.to_bytes(sum(int128.from_bytes(one.used) for one in answers)),
             overage.schema.decimals or 0,
             compared=int128.to_bytes(sum(int128.from_bytes(one.compared) for one in answers)),
+            other_groups=other_groups,
         )
+
+    async def _all_rows(self, questions: list[StoreSpend]) -> tuple[list[SpendResult], int]:
+        """Return the leaders' answers, and 0. A ranking with too many groups finds its largest first."""
+        asked = questions[0].asked
+        limit = asked.limit or 0
+        try:
+            return await asyncio.gather(*map(self._ask, questions)), 0
+        except InvalidRequestError as error:
+            is_ranking = asked.group_by and not (asked.unit or asked.compared)
+            if error.code != ErrorCode.TOO_LARGE or not is_ranking or not 0 < limit <= _LIMIT_RANKED_MAX:
+                raise
+        answers, _ = await self._largest(questions, limit)
+        return [replace(one, rows=[row for row in one.rows if row.group]) for one in answers], 0
+
+    async def _largest(self, questions: list[StoreSpend], top: int) -> tuple[list[SpendResult], int]:
+        """Return the leaders' rows of the largest groups and of the others, and the number of the others."""
+        asked = replace(questions[0].asked, top=top, limit=None)
+        whole = replace(asked, unit=None, zone="", compared=None)
+        questions = [StoreSpendTop(*astuple(one)) for one in questions]
+        ranked = await asyncio.gather(*(self._ask(replace(one, asked=whole)) for one in questions))
+        kept, others = largest_groups((one.ranking for one in ranked), top)
+        del ranked
+        answers = await asyncio.gather(
+            *(self._ask(replace(one, asked=asked, kept=kept)) for one in questions)
+        )
+        return answers, others
 
     async def _ask(self, question: StoreSpend) -> SpendResult:
         return await self._around.asking.ask(question.partition, question, SpendResult)
@@ -145,6 +177,10 @@ def _check(call: QuerySpend, now_ns: int) -> None:
         raise InvalidRequestError("accounts can't be filtered: ask for one account, or split by account")
     if call.limit is not None and not 1 <= call.limit <= limits.QUERY_ROWS_MAX:
         raise InvalidRequestError(f"limit must be 1 to {limits.QUERY_ROWS_MAX}, not {call.limit}")
+    if call.top is not None and not 1 <= call.top <= limits.SPEND_TOP_MAX:
+        raise InvalidRequestError(f"top must be 1 to {limits.SPEND_TOP_MAX}, not {call.top}")
+    if call.top is not None and (not call.group_by or call.limit is not None):
+        raise InvalidRequestError("top chooses among groups: give it with group_by, and without a limit")
     if not 0 <= call.part < call.parts <= _PARTS_MAX:
         raise InvalidRequestError(f"there is no part {call.part} of {call.parts}")
     is_list = call.is_billed and call.account_id is None

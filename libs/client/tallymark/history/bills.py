@@ -124,6 +124,7 @@ class AsyncBillCalls(AsyncClusterCalls):
         time_zone: str | None = None,
         filters: Filters | None = None,
         limit: int | None = None,
+        top: int | None = None,
         billed: bool = False,
         compare: PeriodLike | str | None = None,
         timeout: float | None = None,
@@ -140,6 +141,8 @@ class AsyncBillCalls(AsyncClusterCalls):
             time_zone: of these days or months; by default the feature's.
             filters: by dimension key or "metric", as in `query`.
             limit: the most rows. With `group_by="account"`, the result is a ranking.
+            top: for a chart: only so many groups, the largest of the whole period, have their own rows. The
+                others share one row for each day or month.
             billed: whether the period names bills, as in `bills`. The rows then add up to their `used`, with
                 the adjustments of these lines.
             compare: a second range, whose amounts are in `compared`. `limit` then keeps the largest rows, and
@@ -162,6 +165,7 @@ class AsyncBillCalls(AsyncClusterCalls):
             limit=limit,
             is_billed=billed,
             compared=None if compare is None else months_of_argument(compare),
+            top=top,
         )
         return await read_spend(self, asked, timeout)
 

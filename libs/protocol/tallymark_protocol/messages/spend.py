@@ -27,12 +27,19 @@ class QuerySpend(Call, QueryCall, ManyRows, frozen=True, tag="query_spend"):
     part: int = 0
     parts: int = 1
     compared: PeriodSpec | None = None  # a second period; `limit` then keeps the largest changes too
+    # So many groups, the largest of the whole period, have their own rows. The others share one for each day
+    # or month. Send it as a QuerySpendTop.
+    top: int | None = None
 
     rule = Rule(Right.READ, accounts=Accounts.ONE, metrics=Metrics.FEATURE, for_customers=True)
 
     def warnings(self, _answer: object, /) -> Warnings:
         """Return the warnings about the call's ranges."""
         return range_warnings(self.period, self.compared)
+
+
+class QuerySpendTop(QuerySpend, frozen=True, tag="query_spend_top"):
+    """A QuerySpend with `top`. It has a tag of its own, because an older node would ignore that field."""
 
 
 class SpendPayer(Message, frozen=True):
@@ -54,10 +61,16 @@ class StoreSpend(NodeCall, frozen=True, tag="store_spend"):
     payers: list[SpendPayer] = []
     wants_payers: bool = False  # answer only with a SpendPayer for each of `accounts`
     consistency: Consistency = Consistency.LEADER
+    # With `asked.top`: the digests of the groups that have their own rows. None: answer only with `ranking`.
+    kept: list[int] | None = None
 
     def has_many_rows(self) -> bool:
         """Return whether the call asks for rows at all."""
         return not self.wants_payers
+
+
+class StoreSpendTop(StoreSpend, frozen=True, tag="store_spend_top"):
+    """A StoreSpend with `asked.top`, which an older store refuses."""
 
 
 class SpendInfo(Message, frozen=True, gc=False):
@@ -66,7 +79,8 @@ class SpendInfo(Message, frozen=True, gc=False):
     used: bytes  # 16 bytes
     period: tuple[int, int]  # (0, 0): the row has no period
     account_id: int  # 0 unless the rows are split by account
-    group: tuple[str, ...]  # the values of the keys in `group_by`, in order; "" for the key `account`
+    # The values of the keys in `group_by`, in order; "" for the key `account`. The others have none.
+    group: tuple[str, ...]
     account: str = ""  # its name, if it has one
     compared: bytes = b""  # 16 bytes if the query has a second period: the usage in that period
 
@@ -80,3 +94,5 @@ class SpendResult(Message, frozen=True):
     uid: int = 0  # of the feature
     compared: bytes = b""  # as in SpendInfo
     payers: list[SpendPayer] = []
+    ranking: bytes = b""  # of a leader's groups; see `totals.spend_rankings`
+    other_groups: int = 0  # the number of groups beyond `top`

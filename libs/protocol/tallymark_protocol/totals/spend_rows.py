@@ -13,6 +13,7 @@ ACCOUNT: Final = "account"
 METRIC: Final = "metric"
 UNSPLIT: Final = "(all)"  # the value of usage whose groups aren't known
 UNDECLARED: Final = "(other)"  # stands for all values that a dimension doesn't declare
+OTHERS: Final = "(others)"  # is shown for the groups beyond a query's `top`
 
 RowKey = tuple[tuple[int, int], int, tuple[str, ...]]  # the period, the account and the group of a SpendInfo
 
@@ -39,9 +40,9 @@ class SpendSums(NamedTuple):
         """Return the rows that have usage in either period."""
         return {key for amounts in self for key, amount in (amounts or {}).items() if amount}
 
-    def order(self, key: RowKey) -> tuple[tuple[int, int], int, RowKey]:
-        """Return the sort key of a row: by period, then the largest first."""
-        return key[0], -self.used.get(key, 0), key
+    def order(self, key: RowKey) -> tuple[tuple[int, int], bool, int, RowKey]:
+        """Return the sort key of a row: by period, then the largest first, and the others last."""
+        return key[0], not key[2], -self.used.get(key, 0), key
 
     def first(self, keys: set[RowKey], limit: int | None) -> set[RowKey]:
         """Return the first `limit` keys. A comparison adds the `limit` keys with the largest changes."""

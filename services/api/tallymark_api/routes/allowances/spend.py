@@ -15,7 +15,7 @@ from tallymark_api.requests.scopes import asked_account
 from tallymark_api.routes.allowances.entitlements import CUSTOMERS_READING
 from tallymark_documents.periods import RangeParams, period_of
 from tallymark_documents.spend import SpendDocument, spend_document, spend_rows
-from tallymark_protocol.limits import QUERY_ROWS_MAX
+from tallymark_protocol.limits import QUERY_ROWS_MAX, SPEND_TOP_MAX
 from tallymark_protocol.messages import QuerySpend
 
 
@@ -28,6 +28,9 @@ class SpendParams(RangeParams, frozen=True, kw_only=True):
     by: Literal["day", "month"] | None = None  # A row for each day or month.
     time_zone: str | None = None  # The time zone of the row boundaries for `by`. Default: the feature's.
     limit: Annotated[int, Meta(ge=1, le=QUERY_ROWS_MAX)] | None = None  # The maximum number of rows.
+    # For a chart: only so many groups, the largest of the whole range, have their own rows. The others share
+    # one row for each day or month.
+    top: Annotated[int, Meta(ge=1, le=SPEND_TOP_MAX)] | None = None
     billed: Literal["true", "false"] = "false"  # The period names bills, as in `/v1/bills`.
     # A second range, as `from` and `to`. `limit` then keeps as many rows with the largest changes too.
     compare_from: str | None = None
@@ -59,6 +62,7 @@ async def spend(context: ApiContext, call: Call) -> Answer:
         is_billed=params.billed == "true",
         covered=None if covered is None else sorted(covered),
         compared=None if second == RangeParams() else period_of_argument(period_of(second)),
+        top=params.top,
     )
     found = await read_spend(client, asked, limits.CALL_SECONDS)
     return Answer(200, await with_rows(spend_document(found, []), "rows", spend_rows(found)))

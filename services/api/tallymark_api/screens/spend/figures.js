@@ -4,7 +4,7 @@ import { ask, nullIfDropped } from "../common/api.js";
 import { chart } from "../common/chart.js";
 import { nowMs } from "../common/clock.js";
 import { address, amountCell, amountText, badge, barCell, figure, h, link, table } from "../common/elements.js";
-import { change, day, difference, sum } from "../common/format.js";
+import { change, day, difference, many, sum } from "../common/format.js";
 import { named, titleOf } from "../common/names.js";
 import { asked, before, boundsOf, later } from "../common/spans.js";
 
@@ -12,8 +12,8 @@ import { asked, before, boundsOf, later } from "../common/spans.js";
  * @typedef {{code: string, time_zone: string, unit?: {name: string}, draws: {metric: string, by?: string, else_by?: string}[]}} Feature
  * @typedef {{code: string, dimensions: {key: string}[]}} Metric
  * @typedef {{from: string, to: string, name: string, by: string, period?: string, zone?: ?string, settings: object, filters: Record<string, string>}} Span
- * @typedef {{group: Record<string, string>, used: string, compared?: string}} Row
- * @typedef {{used: string, rows: (Row & {period: ?{start: string}})[], compared?: string, isBilled?: boolean}} Spend
+ * @typedef {{group: Record<string, string>, used: string, compared?: string, is_others?: boolean}} Row
+ * @typedef {{used: string, rows: (Row & {period: ?{start: string}})[], compared?: string, other_groups?: number, isBilled?: boolean}} Spend
  * @typedef {{feature: Feature, span: Span, account?: string}} Scope
  */
 
@@ -131,15 +131,21 @@ export function barsOf({ feature, span, account }, { rows }) {
 }
 
 /**
- * Returns a chart whose bars have a colour for each of a key's largest values.
+ * Returns the spend that a chart shows: by `stepOf` the range, and by a key's largest values if there is a key.
  * @param {Scope} scope
- * @param {Spend} spend by `stepOf` the range, and by the key if there is one
+ * @param {string} [key]
+ */
+export const chartSpend = (scope, key) => spendOf(scope, { by: stepOf(scope.span), group_by: key, top: key && SERIES - 1 });
+
+/**
+ * Returns a chart whose bars have a colour for each of a key's largest values, and one for the others.
+ * @param {Scope} scope
+ * @param {Spend} spend from `chartSpend`
  */
 export function spendChart(scope, spend, key = "") {
-  const all = key ? summed(spend.rows, key).map(({ group }) => group[key]) : [];
-  const values = all.length > SERIES ? all.slice(0, SERIES - 1) : all;
-  const series = values.map((value) => (key === "metric" ? titleOf("metric", value) : valueName(value))).concat(all.length > SERIES ? [`${all.length - values.length} others`] : []);
-  const placeOf = (/** @type {Row} */ { group }) => (values.includes(group[key]) ? values.indexOf(group[key]) : values.length);
+  const values = key ? summed(spend.rows.filter((row) => !row.is_others), key).map(({ group }) => group[key]) : [];
+  const series = values.map((value) => (key === "metric" ? titleOf("metric", value) : valueName(value))).concat(spend.other_groups ? [many(spend.other_groups, "other")] : []);
+  const placeOf = (/** @type {Row} */ row) => (row.is_others ? values.length : values.indexOf(row.group[key]));
   const bars = barsOf(scope, spend).map((bar) => ({ ...bar, parts: series.map((_, place) => sum(bar.rows.filter((row) => placeOf(row) === place).map(({ used }) => used))) }));
   const [unit, undrawn] = [scope.feature.unit?.name, difference(spend.used, sum(bars.map(({ total }) => total)))];
   return [chart(bars, "used", stepOf(scope.span), fileOf(scope, stepOf(scope.span)), { unit, series }),

@@ -7,7 +7,7 @@ import { named, titleOf } from "../common/names.js";
 import { live } from "../common/parts.js";
 import { chosen, spanLinks } from "../common/spans.js";
 import { chips, choiceOf, withoutFeatures } from "./choices.js";
-import { fileOf, groupLink, headline, keysOf, settingsOf, spendBefore, spendChart, spendOf, splitTable, stepOf, valueName } from "./figures.js";
+import { chartSpend, fileOf, groupLink, headline, keysOf, settingsOf, spendBefore, spendChart, spendOf, splitTable, valueName } from "./figures.js";
 
 /** @import {Feature, Scope, Spend} from "./figures.js" */
 
@@ -40,7 +40,7 @@ export async function spend(_, settings) {
   const isTelling = (/** @type {string} */ one) => !isInternal(one) && !feature.draws.some((draw) => draw.else_by && draw.by === one);
   const tables = [...new Set([key, ...(account ? [] : ["account"]), ...keys.filter(isTelling)])].filter(Boolean);
   const course = live(`${titleOf("feature", feature.code)} in ${span.name}`, async () => {
-    const [now, then] = await Promise.all([spendOf(scope, { by: stepOf(span), group_by: key }), spendBefore(scope)]);
+    const [now, then] = await Promise.all([chartSpend(scope, key), spendBefore(scope)]);
     return [headline(scope, now, then), chips("Split the chart", keys, key, (by) => [["spend"], `by ${by}`, { ...settingsOf(scope), by }]), spendChart(scope, now, key)];
   }, { class: "wide" });
   return [account ? `Spend of ${account}` : "Spend",

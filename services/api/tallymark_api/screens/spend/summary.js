@@ -5,7 +5,7 @@ import { amountCell, h, link, table } from "../common/elements.js";
 import { change, difference } from "../common/format.js";
 import { named } from "../common/names.js";
 import { live } from "../common/parts.js";
-import { barsOf, comparedSpend, groupLink, headline, settingsOf, spendBefore, spendChart, spendOf, splitTable, stepOf } from "./figures.js";
+import { barsOf, chartSpend, comparedSpend, groupLink, headline, settingsOf, spendBefore, spendChart, spendOf, splitTable, stepOf } from "./figures.js";
 
 /** @import {Row, Scope} from "./figures.js" */
 
@@ -33,7 +33,7 @@ function movers(scope, compared) {
  */
 export const summary = (scope, key) => live(spendLink(scope), async () => {
   const { feature, span } = scope;
-  const [course, now] = await Promise.all([spendOf(scope, { by: stepOf(span), group_by: key }), comparedSpend(scope, { group_by: "account", limit: ROWS })]);
+  const [course, now] = await Promise.all([chartSpend(scope, key), comparedSpend(scope, { group_by: "account", limit: ROWS })]);
   const then = now.compared === undefined ? null : { used: now.compared, rows: [] };
   return [headline(scope, course, then), spendChart(scope, course, key),
     h("div", { class: "halves" },

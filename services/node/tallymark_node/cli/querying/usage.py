@@ -36,6 +36,7 @@ from tallymark_node.cli.period import (
 from tallymark_node.cli.querying.spend import period_text, show_spend
 from tallymark_node.cli.text.allowances import feature_decimals
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
+from tallymark_protocol.limits import SPEND_TOP_MAX
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, MetricSchema
@@ -89,6 +90,12 @@ _SELECTION = stacked(
 )
 @SCALED
 @click.option("--limit", type=click.IntRange(1, TOP_LIMIT_MAX), help="With --feature: the most rows to show.")
+@click.option(
+    "--top",
+    "largest",
+    type=click.IntRange(1, SPEND_TOP_MAX),
+    help="With --feature and --by: show so many groups, the largest of the period, and add up the others.",
+)
 @click.option("--billed", is_flag=True, help="With --feature: the period names bills, as in `bills show`.")
 @client_command
 async def usage(
@@ -107,6 +114,7 @@ async def usage(
     alone: bool,
     scaled: bool,
     limit: int | None,
+    largest: int | None,
     billed: bool,
 ) -> None:
     """Show ACCOUNT's usage of METRIC, or the spend of a feature.
@@ -129,13 +137,17 @@ async def usage(
             by, unit = tuple(key for key in by if key != "day"), "day"
         by = tuple("day" if key == "properties.day" else key for key in by)
         when = (period, start, end)
-        await _spend(options, account, feature, when, by, unit, filters=wanted, limit=limit, billed=billed)
+        await _spend(
+            options, account, feature, when, by, unit, filters=wanted, limit=limit, top=largest, billed=billed
+        )
         return
     if account is None or code is None:
         missing = "ACCOUNT" if account is None else "METRIC"
         raise click.UsageError(f"Missing argument '{missing}'. For spend, give --feature.")
     if limit is not None or billed:
         raise click.UsageError("--limit and --billed require --feature")
+    if largest is not None:
+        raise click.UsageError("--top requires --feature")
     if by and unit:
         raise InvalidRequestError("--by and --unit don't go together: give one or the other")
     if realtime and (alone or period or wanted or by or unit or start is not None or end is not None):

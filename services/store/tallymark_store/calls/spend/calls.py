@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from tallymark_framing.turns import Turns
 from tallymark_protocol import limits
 from tallymark_protocol.errors import NotAllowedError, UnavailableError
-from tallymark_protocol.messages import SpendPayer, SpendResult, StoreSpend
+from tallymark_protocol.messages import SpendPayer, SpendResult, StoreSpend, StoreSpendTop
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.totals.spend_rows import ACCOUNT, RowKey, SpendSums, needs_metrics
 from tallymark_runtime.server.handlers import handles
@@ -23,7 +23,7 @@ from tallymark_store.calls.bills.layouts import check_tracks_usage
 from tallymark_store.calls.checks import check_still_leading, find_feature_index
 from tallymark_store.calls.deleted_months import check_feature_months_kept
 from tallymark_store.calls.leader_parts import LeaderParts
-from tallymark_store.calls.spend.groups import check_keys
+from tallymark_store.calls.spend.groups import RANKED_MAX, check_keys
 from tallymark_store.calls.spend.ranges import Scope, line_bounds
 from tallymark_store.calls.spend.rows import Remainder, ResultRows, bounds_of_buckets, keeps_ranges, result_of
 from tallymark_store.calls.spend.splits import Split
@@ -49,7 +49,7 @@ class SpendCalls:
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     @handles
-    async def _answer(self, call: StoreSpend) -> SpendResult:
+    async def _answer(self, call: StoreSpend | StoreSpendTop) -> SpendResult:
         store, asked = self._store, call.asked
         partition, generation = store.serving(call.partition), store.generation(call.partition)
         check_tracks_usage(await store.features.fetch(asked.feature), asked.feature)
@@ -185,7 +185,8 @@ class _Query:
             is_unsplit[:] = [one in self._unsplit for one in ranges[["account", "end_ns"]].tolist()]
             is_unsplit &= ranges["has_total"]
         ranges, unsplit = ranges.compress(~is_unsplit), ranges.compress(is_unsplit)
-        sums = Sums(ranges, bounds, keeps_ranges=keeps_ranges(asked), rows_max=GROUPED_ROWS_MAX + len(ranges))
+        rows_max = (GROUPED_ROWS_MAX if asked.top is None else RANKED_MAX) + len(ranges)
+        sums = Sums(ranges, bounds, keeps_ranges=keeps_ranges(asked), rows_max=rows_max)
         split.add_cells(sums, times)
         return _Cells(ranges, unsplit, bounds, sums)
 

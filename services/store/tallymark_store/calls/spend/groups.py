@@ -9,9 +9,11 @@ import numpy as np
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.messages import QuerySpend
+from tallymark_protocol.messages import QuerySpend, StoreSpend
 from tallymark_protocol.model import MetricSchema
+from tallymark_protocol.totals.spend_rankings import digest_of_group
 from tallymark_protocol.totals.spend_rows import ACCOUNT, METRIC, UNDECLARED, dimension_of
+from tallymark_runtime.system.memory import size_by_memory
 from tallymark_store.corrections.event_costs import group_equal_events
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold
@@ -19,6 +21,7 @@ from tallymark_store.fold.metrics.dimensions import C_CODES, C_SLOT, OTHER
 from tallymark_store.fold.reads.account_totals import Ints
 from tallymark_store.queries.scan.raw_totals import too_many_rows
 
+RANKED_MAX: Final = size_by_memory(100_000, 500_000)  # groups of a partition, among which `top` chooses
 _FILTERED: Final = -1  # the number of all groups that a filter excludes
 
 
@@ -50,14 +53,21 @@ class Groups:
     """Numbers the combinations of a query's keys, other than the account. `metrics` is by slot.
 
     Attributes:
-        values: of each group, in the order of `group_by`. The account's is empty.
+        values: of each group, in the order of `group_by`. The account's is empty. The groups that the call
+            doesn't keep are one, without values.
     """
 
-    def __init__(self, asked: QuerySpend, metrics: Mapping[int, MetricSchema]) -> None:
+    def __init__(self, call: StoreSpend, metrics: Mapping[int, MetricSchema]) -> None:
+        asked = call.asked
         self.values: list[tuple[str, ...]] = []
         self._asked, self._metrics = asked, metrics
         self._numbers: dict[tuple[str, ...], int] = {}
         self._needed = {dimension_of(key) for key in (*asked.group_by, *(one.key for one in asked.filters))}
+        self._filters = [(one.key, set(one.values)) for one in asked.filters]
+        self._most = limits.QUERY_ROWS_MAX if asked.top is None else RANKED_MAX
+        # A group with the account is known only once its costs are in a range.
+        self._kept = None if call.kept is None or ACCOUNT in asked.group_by else set(call.kept)
+        self._places: dict[int, dict[str, int]] = {}  # by slot and key, as `_places_of` returns them
         self._of_combination = np.zeros(0, np.int64)  # group numbers plus two; 0: not known yet
 
     def dimensions(self, slot: int) -> dict[int, str]:
@@ -66,20 +76,29 @@ class Groups:
 
     def number_of(self, slot: int, values: Sequence[str]) -> int:
         """Return the group of a slot's events that have some values in its `dimensions`."""
-        properties = dict(zip(self.dimensions(slot).values(), values, strict=True))
-
-        def value_of(key: str) -> str:
-            return self._metrics[slot].code if key == METRIC else properties.get(dimension_of(key) or "", "")
-
-        if any(value_of(one.key) not in one.values for one in self._asked.filters):
-            return _FILTERED
-        group = tuple(map(value_of, self._asked.group_by))
+        places, texts = self._places_of(slot), (*values, self._metrics[slot].code, "")
+        for key, wanted in self._filters:
+            if texts[places[key]] not in wanted:
+                return _FILTERED
+        group = tuple([texts[places[key]] for key in self._asked.group_by])
+        if self._kept is not None and digest_of_group(0, group) not in self._kept:
+            group = ()
         if group not in self._numbers:
-            if len(self.values) == limits.QUERY_ROWS_MAX:
-                raise too_many_rows(limits.QUERY_ROWS_MAX)
+            if len(self.values) == self._most:
+                raise too_many_rows(self._most)
             self._numbers[group] = len(self.values)
             self.values.append(group)
         return self._numbers[group]
+
+    def _places_of(self, slot: int) -> dict[str, int]:
+        """Return where each key's value is among a slot's `dimensions`, its metric's code, and ""."""
+        if slot not in self._places:
+            own: dict[str | None, int] = {name: at for at, name in enumerate(self.dimensions(slot).values())}
+            keys = (*self._asked.group_by, *(key for key, _ in self._filters))
+            self._places[slot] = {
+                key: -2 if key == METRIC else own.get(dimension_of(key), -1) for key in keys
+            }
+        return self._places[slot]
 
     def of_cells(self, fold: Fold, combinations: Ints) -> Ints:
         """Return the groups of cells, given their `Cost.GROUP`. The fold must not change between calls."""

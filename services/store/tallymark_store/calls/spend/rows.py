@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from tallymark_protocol import limits
@@ -14,6 +14,7 @@ from tallymark_protocol.messages import QuerySpend, SpendResult, StoreSpend
 from tallymark_protocol.periods.boundaries import Period, bucket_bounds, day_of, month_of
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
+from tallymark_protocol.totals.spend_rankings import digest_of_group, ranking_of
 from tallymark_protocol.totals.spend_rows import ACCOUNT, UNSPLIT, RowKey, SpendSums
 from tallymark_store.fold.reads.account_totals import Ints
 from tallymark_store.ledger.storage.tables import Row, Rows
@@ -94,8 +95,25 @@ class ResultRows:
         self.rows[self._period_of(one.month, bucket) if has_period else (0, 0), payer, group] += one.amount
 
 
+def _with_others(amounts: Mapping[RowKey, int], kept: Container[int]) -> dict[RowKey, int]:
+    """Return the rows of some groups, and for each period one row of the others."""
+    found = defaultdict[RowKey, int](int)
+    for key, amount in amounts.items():
+        found[key if digest_of_group(*key[1:]) in kept else (key[0], 0, ())] += amount
+    return found
+
+
 def result_of(call: StoreSpend, sums: SpendSums) -> SpendResult:
-    """Return the rows, without those that can't be among the first `limit` of all partitions."""
+    """Return the rows, without those that can't be among the first `limit` of all partitions.
+
+    The first question of a query with `top` gets the partition's ranking instead.
+    """
+    if call.kept is not None:
+        kept = set(call.kept)
+        second = None if sums.compared is None else _with_others(sums.compared, kept)
+        sums = SpendSums(_with_others(sums.used, kept), second)
+    elif call.asked.top is not None:
+        return SpendResult([], ranking=ranking_of(sums.used))
     keys = sums.nonzero()
     if ACCOUNT in call.asked.group_by:
         payers = {one.account_id for one in call.payers}  # other partitions may add to their rows

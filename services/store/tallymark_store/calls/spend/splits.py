@@ -70,7 +70,7 @@ class Split:
             slot: self._schemas.record(self._schemas.slot_of_uid(one.usage.metric_uid))
             for slot, one in self._costs.slots.items()
         }
-        self.groups = Groups(call.asked, {slot: one.schema for slot, one in records.items()})
+        self.groups = Groups(call, {slot: one.schema for slot, one in records.items()})
         self._events = EventCosts(tools, partition, feature_index, self._costs.slots, self.groups)
         self._slots = {slot: one for slot, one in self._costs.slots.items() if not records[slot].deleted}
         self._has_grace = any(one.schema.grace_seconds is not None for one in records.values())
