@@ -3,9 +3,18 @@
 import pytest
 from tests.months import at, name_of
 
-from tallymark import AggType, AsyncClient, DimensionFilter, Event, MetricSchema, PeriodType
+from tallymark import (
+    AggType,
+    AsyncClient,
+    DimensionFilter,
+    Event,
+    InvalidRequestError,
+    MetricSchema,
+    PeriodType,
+)
 from tallymark_node import dev
 from tallymark_node.config import Settings
+from tallymark_store.calls.bills import pages
 
 pytestmark = pytest.mark.long
 
@@ -43,3 +52,24 @@ async def test_a_month_closes_and_is_adjusted_whatever_the_size_of_its_groups(tm
             )
             groups = [None if one.groups is None else len(one.groups) for one in (line, late)]
             assert groups == [None if account == "large" else count] * 2
+
+
+async def test_the_groups_of_all_lines_of_an_account_have_one_limit_that_no_closing_meets(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(pages, "GROUPS_MAX", 5)
+    settings = Settings(port=0, data_dir=str(tmp_path), partition_count=1)
+    async with dev.running(settings) as node, AsyncClient(node.address) as client:
+        for code in ("calls", "images"):
+            filters = [DimensionFilter(key="member")]
+            await client.metrics.create(
+                MetricSchema(code=code, period_type=PeriodType.CALENDAR, filters=filters)
+            )
+            events = [Event("acme", code, 1, at(-2), {"member": member}) for member in ("ann", "bob", "eve")]
+            assert (await client.ingest(events)).ok
+        for state in ("ended", "closed"):
+            with pytest.raises(InvalidRequestError, match="more than 5 groups: ask for fewer"):
+                await client.bill("acme", name_of(-2), group_by="member")
+            (bill,) = [one async for one in client.bills(name_of(-2), metrics=["calls"], group_by="member")]
+            assert (bill.state, len(bill.usage[0].groups)) == (state, 3)
+            await client.close_bills(name_of(-2))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -43,6 +43,7 @@ from tallymark_protocol.totals.bill_lines import (
     within_limit,
 )
 from tallymark_protocol.wire.codec import encode
+from tallymark_runtime.system.memory import size_by_memory
 from tallymark_store.calls.bills.damaged_accounts import DamagedAccounts
 from tallymark_store.calls.bills.histories import Histories
 from tallymark_store.calls.bills.layouts import Layout, Layouts, LineSpec, Subject, is_wanted
@@ -60,6 +61,10 @@ from tallymark_store.ledger.reads.plan_usage import PlanUsage
 from tallymark_store.ledger.recount.ended_months import EndedMonths, Month
 from tallymark_store.partition.partition import Partition
 
+_Line = TypeVar("_Line", bound=UsageLine | LineSpec)
+
+# In all lines of one account that a call shows. No frame would hold more than the larger number.
+GROUPS_MAX: Final = size_by_memory(100_000, 400_000)
 _BILLS_TOGETHER: Final = 3  # an account with more bills takes a step for each
 _PAGE_S: Final = 1.0  # a soft limit per page, checked between accounts
 _PAGE_BYTES: Final = 3 * 1024 * 1024  # a soft limit on a page's usage lines and adjustments
@@ -98,6 +103,7 @@ class BillsPage:
         self._accounts: list[int] = []
         self._months: dict[int, tuple[AccountMonths, list[Layout]]] = {}  # cached by account
         self._bytes = 0  # the page's size so far, for `_PAGE_BYTES`
+        self._groups = 0  # in the present account's lines so far
         self._turns = Turns()
         ledger = partition.judged.ledger
         self._ended = EndedMonths(ledger, partition.fold.month_records)
@@ -197,7 +203,7 @@ class BillsPage:
     async def _add_bills_of_account(
         self, account: int, bills: list[BillInfo], adjustments: list[AdjustmentLine]
     ) -> None:
-        fold, read = self._fold, self._read
+        fold, read, self._groups = self._fold, self._read, 0
         months, layouts = self._months[account] if account in self._months else self._layouts_of(account)
         if read.view is View.REVIEW and self._ends_before_review_flag(account, layouts):
             return
@@ -376,11 +382,11 @@ class BillsPage:
         if view is not View.REVIEW or closed is not None or is_joined or corrected:
             if layout.spilled_ranges:
                 await self._usage.load_spilled(layout.spilled_ranges, self._accounts, account)
-            for line in self._usage.lines_without_queries(layout.usage, account):
+            for line in [*map(self._counted, self._usage.lines_without_queries(layout.usage, account))]:
                 if not isinstance(line, LineSpec):
                     usage.append(line)
                 elif has_usage(queried := await self._usage.query_line(line, account)):
-                    usage.append(queried)
+                    usage.append(self._counted(queried))
             # A line without events may be due an adjustment too: events that were voided before the seal stay
             # out of the cells after a revert.
             if keeps_empty or corrected:
@@ -403,6 +409,17 @@ class BillsPage:
             is_joined or bool(corrected) or features != present or self._read.accounts is not None
         )
         return msgspec.structs.replace(bill, present=Lines(usage, present)) if is_compared else bill
+
+    def _counted(self, line: _Line) -> _Line:
+        """Return a line. Raises InvalidRequestError once an account's bills have too many groups to show."""
+        if self._read.view is View.SHOWN and isinstance(line, UsageLine) and line.groups:
+            self._groups += len(line.groups)
+            if self._groups > GROUPS_MAX:
+                raise InvalidRequestError(
+                    f"the account's bills have more than {GROUPS_MAX} groups: ask for fewer months, metrics "
+                    "or dimensions"
+                )
+        return line
 
     def _corrected_lines(self, account: int, layout: Layout) -> set[tuple[int, int]]:
         """Return the uids and starts of the lines that may have a postponed adjustment from a correction."""
@@ -444,6 +461,7 @@ class BillsPage:
                 only is None or line.start_ns in only
             ):
                 usage.append(regrouped(line, source.keys, self._group_by(source)) if line.groups else line)
+                self._counted(usage[-1])
         self._bytes += len(encode(usage))
         features = [
             one

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -174,9 +174,10 @@ class UsageLines:
 
     # ------------------------------------------------------------ one account
 
-    def lines_without_queries(self, specs: Sequence[LineSpec], account: int) -> list[UsageLine | LineSpec]:
-        """Return an account's non-empty lines; for a line that needs a query, its `LineSpec`."""
-        found: list[UsageLine | LineSpec] = []
+    def lines_without_queries(
+        self, specs: Sequence[LineSpec], account: int
+    ) -> Iterator[UsageLine | LineSpec]:
+        """Yield an account's non-empty lines; for a line that needs a query, its `LineSpec`."""
         for spec in specs:
             if spec.subject.number < 0:
                 continue
@@ -185,8 +186,7 @@ class UsageLines:
             else:
                 line = self._line_from_cells(spec, account)
             if line is not None:
-                found.append(line)
-        return found
+                yield line
 
     def _line_from_cells(self, spec: LineSpec, account: int) -> UsageLine | LineSpec | None:
         """Return a line from cells, its `LineSpec` if it needs a query, or None if it has no usage."""
