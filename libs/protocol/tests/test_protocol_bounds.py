@@ -27,7 +27,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.model import Cap, DimensionFilter, MetricSchema
 from tallymark_protocol.periods.names import PeriodKind, PeriodSpec
-from tallymark_protocol.wire.bounds import UNCHECKED_BYTES, check_bounds, check_values, checker_of
+from tallymark_protocol.wire.bounds import UNCHECKED_BYTES, check_bounds, check_values, checker_of, hints_of
 from tallymark_protocol.wire.codec import decode, decode_call, decode_error, encode
 from tallymark_protocol.wire.connection import Connection, Role
 
@@ -71,7 +71,7 @@ def test_no_bound_of_a_call_is_so_low_that_an_unchecked_body_could_exceed_it():
         yield from (one.length for one in getattr(hint, "__metadata__", ()) if isinstance(one, AtMost))
         inner = getattr(hint, "__args__", ())
         if hasattr(hint, "__struct_fields__"):
-            inner = [field.type for field in msgspec.structs.fields(hint)]
+            inner = hints_of(hint).values()
         for one in inner:
             yield from bounds(one)
 

@@ -132,11 +132,16 @@ def check_bounds(request: msgspec.Struct) -> int:
     raise InvalidRequestError(text)
 
 
+def hints_of(kind: type[msgspec.Struct]) -> dict[str, Any]:
+    """Return the types of a struct's fields, with their bounds."""
+    hints = {**get_type_hints(kind, include_extras=True), **_DEFINITIONS.get(kind, {})}
+    return {name: hints[name] for name in kind.__struct_fields__}
+
+
 @functools.cache
 def checker_of(kind: type[msgspec.Struct]) -> _Check:
     """Return the function that checks a struct. Raises TypeError if a field declares no bound."""
-    hints = {**get_type_hints(kind, include_extras=True), **_DEFINITIONS.get(kind, {})}
-    found = {name: _checker(hints[name], f"{kind.__name__}.{name}") for name in kind.__struct_fields__}
+    found = {name: _checker(hint, f"{kind.__name__}.{name}") for name, hint in hints_of(kind).items()}
     checks = [(name, check) for name, check in found.items() if check is not None]
 
     def check_struct(value: msgspec.Struct) -> int:
@@ -154,7 +159,7 @@ def checker_of(kind: type[msgspec.Struct]) -> _Check:
 
 def _checker(hint: Any, field: str) -> _Check | None:
     """Return the function that checks the values of a type; None if they all have a fixed size."""
-    kind, most = _unwrapped(hint)
+    kind, most = unwrapped(hint)
     origin, parts = get_origin(kind) or kind, get_args(kind)
     if origin in (Union, UnionType):
         return _union_checker(parts, field)
@@ -172,7 +177,7 @@ def _checker(hint: Any, field: str) -> _Check | None:
     return _sized_checker(most, [_checker(part, field) for part in parts])
 
 
-def _unwrapped(hint: Any) -> tuple[Any, int | None]:
+def unwrapped(hint: Any) -> tuple[Any, int | None]:
     """Return a type without its annotations, and the bound among them."""
     kind, *marks = get_args(hint) if get_origin(hint) is Annotated else (hint,)
     bounds = (one.length if isinstance(one, AtMost) else getattr(one, "max_length", None) for one in marks)
@@ -180,7 +185,7 @@ def _unwrapped(hint: Any) -> tuple[Any, int | None]:
 
 
 def _union_checker(parts: tuple[Any, ...], field: str) -> _Check:
-    kinds = (_unwrapped(part)[0] for part in parts)
+    kinds = (unwrapped(part)[0] for part in parts)
     by_type = {
         get_origin(kind) or kind: _checker(part, field) for kind, part in zip(kinds, parts, strict=True)
     }
