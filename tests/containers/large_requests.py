@@ -150,12 +150,17 @@ def _largest(field: _Field, measure: Callable[[Any], int], most: int) -> int:
 
 
 def _values_of(call) -> int:
-    return json_values(msgspec.json.encode(call)) * 2  # the key of an entry is a value, too
+    def count(value) -> int:
+        inner = [*value, *value.values()] if isinstance(value, dict) else value
+        return 1 + (sum(map(count, inner)) if isinstance(inner, list) else 0)
+
+    return count(msgspec.msgpack.decode(encode(call)))
 
 
 def calls(*, is_token: bool) -> Iterator[Request]:
     """Yield the frames: each field at its bound, beyond it, and as large as a frame of the caller allows."""
     frame_bytes = limits.TOKEN_CALL_BYTES_MAX if is_token else limits.CALL_BYTES_MAX
+    values_max = limits.TOKEN_CALL_VALUES_MAX if is_token else limits.CALL_VALUES_MAX
     for kind in CALLS:
         rule = kind.rule
         if isinstance(rule, Rule):
@@ -170,7 +175,7 @@ def calls(*, is_token: bool) -> Iterator[Request]:
                 _largest(field, lambda call: len(encode(call)), most)
                 for most in (limits.CALL_BYTES_MAX, frame_bytes)
             )
-            decoded = min(fitting, _largest(field, _values_of, limits.CALL_VALUES_MAX))
+            decoded = min(fitting, _largest(field, _values_of, values_max))
             for size in sorted(
                 {min(one, sent) for one in (field.bound, field.bound + 1, decoded, fitting, sent)}
             ):

@@ -183,6 +183,7 @@ CALL_BYTES_MAX = 4 * 1024 * 1024  # body of a CALL frame
 SMALL_FRAME_BYTES = 64 * 1024  # a larger frame is read only if its caller may send it
 TOKEN_CALL_BYTES_MAX = 320 * 1024  # of a call with a customer token; the largest cap fits
 CALL_VALUES_MAX = 320_000  # numbers, texts, lists and maps in a call, however they are nested
+TOKEN_CALL_VALUES_MAX = 12_000  # the same with a customer token; a filter with 10,000 values fits
 # The bounds of a request's fields (ADR 76).
 TEXT_CHARACTERS_MAX = 8_192  # of a text, or bytes; all that a URL can hold fits
 SHORT_LIST_MAX = 1_024  # entries of a list or a map of dimensions, properties or partitions

@@ -77,6 +77,15 @@ async def test_a_keys_call_with_too_many_values_is_refused_undecoded(door, token
         monkeypatch.undo()
 
 
+async def test_a_tokens_filter_may_have_many_values_but_fewer_than_a_keys(door, token):
+    members = ["ann", *map(str, range(limits.TOKEN_CALL_VALUES_MAX))]
+    async with AsyncClient(door, key=token) as client, AsyncClient(door, key=ADMIN) as owner:
+        assert (await client.spend("acme", "ai", filters={"member": members[:10_000]})).used == 3
+        assert (await owner.spend("acme", "ai", filters={"member": members})).used == 3
+        with pytest.raises(InvalidRequestError, match=f"over {limits.TOKEN_CALL_VALUES_MAX} values"):
+            await client.spend("acme", "ai", filters={"member": members})
+
+
 async def test_a_field_has_one_bound_at_all_doors(door, api, token):
     keys, text = ["k"] * 1_025, "`group_by` has 1025 entries: at most 1024 are allowed"
     async with AsyncClient(door, key=token) as client:

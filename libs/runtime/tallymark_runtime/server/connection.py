@@ -27,7 +27,7 @@ from tallymark_protocol.errors import (
     WireError,
     to_wire,
 )
-from tallymark_protocol.limits import CALL_BYTES_MAX, CALL_VALUES_MAX
+from tallymark_protocol.limits import CALL_BYTES_MAX, CALL_VALUES_MAX, TOKEN_CALL_VALUES_MAX
 from tallymark_protocol.messages import Call, FrameType, Message, Welcome
 from tallymark_protocol.messages.calls import Callers
 from tallymark_protocol.permissions import EVERYTHING, ONLY_NODES, UNKNOWN_KEY
@@ -380,8 +380,9 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         deadline = self._loop.time() + timeout_s
         request_id, size = frame.request_id, len(frame.body)
         try:
-            if size > CALL_VALUES_MAX and server.access is not None and self.caller_id is not NODES:
-                check_values(frame.body)
+            if size > TOKEN_CALL_VALUES_MAX and server.access is not None and self.caller_id is not NODES:
+                is_token = self.caller_id.kind is CallerKind.TOKEN
+                check_values(frame.body, TOKEN_CALL_VALUES_MAX if is_token else CALL_VALUES_MAX)
             call = decode_call(frame.body)
             if self.connection.is_relayed and call.rule is Callers.NODES:
                 raise NotAllowedError(ONLY_NODES)
