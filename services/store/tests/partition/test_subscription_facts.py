@@ -39,7 +39,10 @@ RECORDS = {
 
 
 def at(text):
-    return to_ns(dt.datetime.fromisoformat(f"2031-{text}").replace(tzinfo=dt.UTC))
+    """Return the instant of a date, which is in 2031 unless it has a year."""
+    return to_ns(
+        dt.datetime.fromisoformat(text if text[:4].isdigit() else f"2031-{text}").replace(tzinfo=dt.UTC)
+    )
 
 
 class Account:
@@ -194,6 +197,24 @@ def test_scheduled_changes_are_bounded(monkeypatch):
     with pytest.raises(InvalidRequestError, match="at most 3 scheduled changes"):
         account.call("03-02", SubscriptionUpdate(1, "small", 7, when=at("07-01")))
     assert account.call("03-02", SubscriptionCancel(1, when="now"))
+
+
+def test_only_the_changes_of_twelve_months_count_towards_their_limit(monkeypatch):
+    monkeypatch.setattr(limits, "SUBSCRIPTION_CHANGES_MAX", 4)
+    account = Account()
+    account.call("03-01", Subscribe(1, "small"))
+    for seats, day in enumerate(("03-02", "03-03", "09-01"), 2):
+        account.call(day, SubscriptionUpdate(1, "small", seats, when="now"))
+    with pytest.raises(InvalidRequestError, match="at most 4 changes in twelve months"):
+        account.call("2032-02-25", SubscriptionUpdate(1, "small", 5, when="now"))
+    for seats in (5, 6, 7):
+        account.call("2032-03-05", SubscriptionUpdate(1, "small", seats, when="now"))
+    assert [phase.quantity for phase in account.timeline] == [1, 2, 3, 4, 5, 6, 7]
+    with pytest.raises(InvalidRequestError, match="at most 4 changes in twelve months"):
+        account.call("2032-03-06", SubscriptionUpdate(1, "small", 8, when="now"))
+    with pytest.raises(InvalidRequestError, match="more than twelve months back"):
+        account.call("2033-06-01", SubscriptionUpdate(1, "small", 9, when=at("04-01")))
+    assert account.call("2032-03-07", SubscriptionCancel(1, when="now"))
 
 
 def test_facts_are_rolled_back_and_checkpointed_with_their_timeline():

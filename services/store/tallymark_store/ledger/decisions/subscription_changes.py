@@ -77,6 +77,7 @@ ALL_GROUPS: Final = "*"
 _CHANGE_KINDS: Final[tuple[Kind, ...]] = get_args(ChangeKind)
 _WITHDRAWN_BY_DEFAULT: Final = tuple(kind for kind in _CHANGE_KINDS if kind != "end")
 _FACTS_PER_CALL_MAX: Final = 5  # the most facts that one call states
+_COUNTED_NS: Final = 365 * DAY_NS  # older changes don't count towards the limit of changes
 
 NewFacts = dict[str, list[Fact]]  # by plan group
 _CommonFields = tuple[int, int, Due, str]  # the fields that all facts have
@@ -455,9 +456,8 @@ class Schedule:
             is_new = not _repeats_last_call(known, new) if from_ns < self.now_ns else is_scheduled
             if not is_new or not self.has_terms:
                 return None
-        _check_timeline_size(
-            old, timeline, len(known), ends=same < len(timeline) and not timeline[same].subscriptions()
-        )
+        if same == len(timeline) or timeline[same].subscriptions():  # a subscription can always end
+            _check_change_count(old, timeline, known, from_ns=from_ns, now_ns=self.now_ns)
         stored = self._ledger.subscriptions.facts_of(self._account, group)
         changed_ns = min(
             (one[same].start_ns for one in (old, timeline) if same < len(one)), default=TIME_END_NS
@@ -548,8 +548,23 @@ def _repeats_last_call(known: Sequence[Fact], new: list[Fact]) -> bool:
     ]
 
 
-def _check_timeline_size(old: Timeline, new: Timeline, fact_count: int, *, ends: bool) -> None:
-    """Raise if a timeline would grow beyond the limit of changes, unless the change ends the subscription."""
-    most = limits.SUBSCRIPTION_CHANGES_MAX
-    if (len(new) > max(len(old), most) or fact_count >= _FACTS_PER_CALL_MAX * most) and not ends:
-        raise InvalidRequestError(f"a subscription has at most {most:,} changes")
+def _check_change_count(
+    old: Timeline, new: Timeline, facts: Sequence[Fact], *, from_ns: int, now_ns: int
+) -> None:
+    """Raise if a change from `from_ns` on would exceed the limit of changes in twelve months.
+
+    A change that is dated back further counts all earlier changes, or such changes would have no limit.
+    """
+    most, since_ns = limits.SUBSCRIPTION_CHANGES_MAX, now_ns - _COUNTED_NS
+    is_recent = from_ns >= since_ns
+    phase_count = len(new) - (count_before(new, since_ns) if is_recent else 0)
+    fact_count = len(facts)
+    if is_recent and fact_count >= _FACTS_PER_CALL_MAX * most:
+        # Facts are in the order of their calls, so those after a recent fact are recent too.
+        fact_count -= next((at for at, one in enumerate(facts) if one.announced_ns >= since_ns), fact_count)
+    if (len(new) > len(old) and phase_count > most) or fact_count >= _FACTS_PER_CALL_MAX * most:
+        raise InvalidRequestError(
+            f"a subscription has at most {most:,} changes in twelve months"
+            if is_recent
+            else f"a subscription with {most:,} changes can't be changed more than twelve months back"
+        )
