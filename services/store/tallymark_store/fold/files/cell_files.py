@@ -34,6 +34,7 @@ import numpy.typing as npt
 from tallymark_core.layouts import Cell, CellFileStats, CellFileView, CellGroup, Cutoff
 from tallymark_core.library import core
 from tallymark_runtime.disk import File, mappings
+from tallymark_runtime.system.memory import by_memory
 from tallymark_store.fold.files import cell_months
 from tallymark_store.fold.files.cell_groups import BLOCK_BYTES, BLOCK_RECORDS, BLOCK_WORDS
 from tallymark_store.fold.files.cell_months import UNSORTED
@@ -47,7 +48,7 @@ VERSION = 1
 # The most records that a spilled cell group can have: enough for a set of about 130,000 entries.
 GROUP_RECORDS_MAX = 1 << 16
 BATCH_RECORDS = 1 << 18  # records per spill batch: 24 MiB
-_WRITTEN_RECORDS = 1 << 17  # records packed at a time
+_WRITTEN_RECORDS = by_memory(1 << 16, 1 << 17)  # records packed at a time
 _CHECKED_BLOCKS = 1 << 12  # blocks checked at a time
 _FILTER_BITS = 12  # bits of the file's filter for each cell group
 _HEADER = Header(b"TMKCELLS", VERSION, "QQQQqqqqII")
