@@ -78,7 +78,7 @@ function laterBills({ later: listed, later_count: count }, period) {
 
 /** Returns the sums of all bills of a month. */
 async function total(period) {
-  const found = await ask("/v1/bills/total", { period });
+  const found = await ask("/v1/bills/total", { period }, { waitMs: 900_000 }); // it reads each bill, which takes minutes for 100,000
   const isAdjusted = found.features.some((one) => Number(one.adjusted_used) || Number(one.adjusted_over));
   const parts = Object.entries({ used: "used", included: "of it included", over: "of it overage", ...(isAdjusted && { adjusted_used: "adjustments of used", adjusted_over: "adjustments of overage" }) });
   const features = found.features.map((one) => [named("feature", one.feature), ...parts.map(([field]) => amountCell(one[field], one.unit))]);

@@ -41,9 +41,9 @@ const silence = () => new Problem(0, "the server doesn't answer");
 const problemOf = (status, text) => new Problem(status, documentIn(text).detail ?? `the server answered ${status}`, documentIn(text));
 
 /** Returns the text at a path. Parameters without a value are left out. `document` is sent as the request's body. */
-export async function textOf(path, parameters = {}, { method = "GET", document: body } = {}) {
+export async function textOf(path, parameters = {}, { method = "GET", document: body, waitMs = ANSWER_MS } = {}) {
   const given = Object.fromEntries(Object.entries(parameters).filter(([, value]) => value !== ""));
-  const signal = method === "GET" ? AbortSignal.timeout(ANSWER_MS) : undefined;
+  const signal = method === "GET" ? AbortSignal.timeout(waitMs) : undefined;
   const answer = await fetch(addressOf(path, given), { method, headers: headers(), body: body && JSON.stringify(body), signal }).catch(() => Promise.reject(silence()));
   followClock(answer);
   if (answer.ok) open = answer.headers.has("Tallymark-Open");
