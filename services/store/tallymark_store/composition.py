@@ -333,6 +333,7 @@ def _make_checkpointing(
         aging=Aging(config.ages, ports.clock, checkpointer.request_after_shrink),
         offload=ports.offload,
         reserve_bytes=config.wal.segment_bytes,
+        folding=files.store.folding,
     )
     capacity = CapacityWatch(
         files,

@@ -12,6 +12,9 @@ until usage is down to 80 % of the budget, in steps of limited size (ADR 12):
 
 A spilled cell takes about 100 bytes of disk and 2 bytes of memory until its month is old.
 
+New cells use the freed rows again. If the budget has shrunk so far that they never will, a thread copies the
+other rows to new memory.
+
 Alert records have a separate budget. They never change, and readers want the newest, so the oldest are
 spilled. `spill_merger` merges the files. A file stays for as long as the fold, the newest checkpoint or a pin
 needs it (`Manifests.remove_unlisted`).
@@ -22,6 +25,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -34,6 +38,7 @@ from tallymark_runtime.system.clock import Clock
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.spill_merger import SpillMerger
 from tallymark_store.checkpoints.spill_writer import SpillWriter
+from tallymark_store.engine.fold_scheduler import Folding
 from tallymark_store.engine.poll_interval import PollInterval
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import Fold, cold_groups, rules
@@ -52,6 +57,7 @@ RETRY_S = 10.0  # the pause after a disk error
 SPILL_TO = 0.8  # the fraction of the budget to spill down to
 HOT_ALERTS = 1 << 16  # the most alert records of a partition that a spill leaves in memory
 _CELLS_FRACTION_MIN = 0.25  # cells may always use this fraction of the budget, whatever sets and files use
+_ROWS_FACTOR_MAX = 1.25  # cells and freed rows together may take this multiple of the budget
 GROWTH = 1.05  # if spilling couldn't reach the budget, retry once usage has grown by this factor
 WAITS_MAX = 240  # retry such a spill after this many polls at the latest: periods may have ended
 SLICE_ROWS = 1 << 15  # rows scanned per iteration of the event loop
@@ -81,6 +87,7 @@ class Spilling:
         on_damage: called when a partition's file is damaged.
         aging: the settings for spilling by age; None: spill only to meet the budgets.
         reserve_bytes: the disk space to leave free for other writers.
+        folding: pauses a fold; None: freed rows never return to the system.
 
     Attributes:
         merger: merges the files.
@@ -101,7 +108,9 @@ class Spilling:
         on_damage: Callable[[Partition, DamagedError], None],
         aging: Aging | None = None,
         reserve_bytes: int = 0,
+        folding: Folding | None = None,
     ) -> None:
+        self._folding = folding
         self.spilled_groups = self.spilled_alerts = 0
         self._writer = SpillWriter(
             partitions, disk, pins, token=token, reserve_bytes=reserve_bytes, offload=offload
@@ -128,6 +137,7 @@ class Spilling:
             has_failed = False
             for step in (
                 self.enforce_budget,
+                self.release_freed_rows,
                 self.enforce_alert_budget,
                 self._spill_by_age,
                 self._merge_files,
@@ -263,6 +273,30 @@ class Spilling:
         await self._for_each_partition(lambda partition: self.spill(partition, fraction))
         left = sum(self._memory_used())
         self._stuck_bytes = left if left > budget and not self._has_too_many_files else 0
+
+    async def release_freed_rows(self) -> None:
+        """Return the freed rows to the system if, with them, the cells take far more than their budget."""
+        folding, states = self._folding, [partition.fold.state for partition in self._served_partitions()]
+        if folding is None or self._budget_bytes is None:
+            return
+        if (
+            sum(self._memory_used()) + sum(one.freed_bytes() for one in states)
+            <= _ROWS_FACTOR_MAX * self._budget_bytes
+        ):
+            return
+
+        async def release(partition: Partition) -> None:
+            fold = partition.fold
+            if 2 * fold.state.freed_bytes() <= fold.state.cell_bytes() + fold.state.set_bytes():
+                return  # too few for the time that the fold would pause
+            async with folding.lock_totals(partition) as run:
+                self._writer.check(partition, fold)
+                counts = fold.schemas.count, fold.dimensions.combo_count
+                copy = await run(partial(fold.state.without_freed_rows, *counts))
+                if not fold.state.held:  # otherwise an erasure's scan is reading the rows
+                    fold.state.take_rows_of(copy)
+
+        await self._for_each_partition(release)
 
     def _memory_used(self) -> tuple[int, int]:
         """Return the bytes of memory used by cells, and by sets."""

@@ -242,6 +242,23 @@ class FoldState:
         new_rows = np.empty(self.cell_rows, dtype=np.uint32)
         return cells, members, rows[: core.copy_used_rows(self.arrays.native, cells, members, rows, new_rows)]
 
+    def without_freed_rows(self, metrics: int, combinations: int) -> FoldState:
+        """Return a copy of the cells, sets and thresholds in new memory, for `take_rows_of`."""
+        tables = *self.copy_used_rows(), self.alerts.array[:0]
+        saved = SavedTables(tables, None, metrics, combinations)
+        return FoldState(SpilledFiles(self.spilled.partition), seed=self._seed, saved=saved)
+
+    def take_rows_of(self, copy: FoldState) -> None:
+        """Give the memory of freed rows back to the system. Nothing may have changed since the copy."""
+        assert not self.held, HELD
+        self.cells, self.members, self.rows = copy.cells, copy.members, copy.rows
+        self.cell_index, self.member_index = copy.cell_index, copy.member_index
+        self._arenas, self._capacity = (self.cells, self.members, self.rows, self.alerts), (0, 0, 0, 0)
+        self.counters[: Counters.ALERTS] = copy.counters[: Counters.ALERTS]
+        self.counters[Counters.FREE_CELLS : Counters.SPILLED] = 0
+        self.counters[[Counters.FREE_MEMBERS, Counters.FREE_MEMBER]] = 0
+        self.arrays = self._build_arrays()
+
     # ------------------------------------------------------------ sizes
 
     @property
@@ -280,6 +297,11 @@ class FoldState:
     def cell_bytes(self) -> int:
         """Return the bytes of memory used by cells, including their index entries."""
         return (self.cell_count - self.spilled_cell_count) * (CELL_BYTES + _INDEX_BYTES)
+
+    def freed_bytes(self) -> int:
+        """Return the bytes of the rows that spilling has freed, which only new cells and set entries use."""
+        cells, members = self.counters[[Counters.FREE_CELLS, Counters.FREE_MEMBERS]].tolist()
+        return int(cells * (CELL_BYTES + _INDEX_BYTES) + members * (MEMBER_BYTES + _INDEX_BYTES))
 
     def set_bytes(self) -> int:
         """Return the bytes of memory used by set entries, including their index entries."""

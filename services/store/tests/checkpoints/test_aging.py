@@ -16,7 +16,7 @@ import pytest
 from tallymark_core.layouts import Cell, Counters
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import StoreBackup, StoreBackupRead
-from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, PeriodType
+from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, MetricSchema, PeriodType
 from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints import checkpoint, checkpointer, spill_writer, spiller
@@ -393,3 +393,29 @@ async def test_a_later_backup_reads_only_the_old_files_that_it_asks_for(cluster:
     assert not node.store.partitions[0].damaged_files, "the list is the manifest's, and no file was read"
     with pytest.raises(TallymarkError, match=name):
         await node.backups.read(StoreBackupRead(second.token, name, 0, 100))
+
+
+async def test_freed_rows_return_to_the_system_when_the_budget_has_shrunk(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Sets and thresholds go on in the new memory, as a replica that has never spilled shows."""
+    monkeypatch.setattr(spiller, "POLL_S", 0.01)
+    cluster = Cluster(lease_ttl_s=3.0)
+    await cluster.create(MetricSchema(code="sum", agg_type=AggType.SUM, thresholds=THRESHOLDS))
+    await cluster.create(MetricSchema(code="set", agg_type=AggType.COUNT_UNIQUE))
+    await cluster.start()
+    try:
+        events = [event(account, code, value=15) for account in range(1, 400) for code in ("sum", "set")]
+        await cluster.append_anywhere(events, (1, 1))
+        (short, *others) = cluster.nodes.values()
+        state = short.store.partitions[0].fold.state
+        await cluster.until(lambda: state.cell_rows >= 3 * 399)
+        short.capacity.limit_bytes = None
+        short.spilling.use_budgets(30_000, 1 << 20)
+        await cluster.until(lambda: state.cell_rows < 2 * 399)
+        await cluster.append_anywhere(events, (1, 2))
+        folds = [node.store.partitions[0].fold for node in (short, *others)]
+        await cluster.until(lambda: all(fold.alerts.count == 399 and not fold.state.held for fold in folds))
+        assert len({digest_of(fold) for fold in folds}) == 1
+    finally:
+        await cluster.close()
