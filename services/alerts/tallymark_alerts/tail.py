@@ -31,11 +31,12 @@ from tallymark_protocol.errors import ErrorCode, TallymarkError
 from tallymark_protocol.messages import AlertRecord, Consistency, StoreTail, TailPart, TailResult
 from tallymark_runtime.monitoring.instruments import count_in
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.memory import by_memory
 from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
 
-WINDOW_RECORDS: Final = 65_536  # of all partitions together
+WINDOW_RECORDS: Final = by_memory(8_192, 65_536)  # of all partitions together; each takes about 700 bytes
 WINDOW_RECORDS_MIN: Final = 1_024  # of one partition
 # How far before the end a window begins, so that readers of other instances find their positions in it.
 BEHIND_RECORDS: Final = 512
