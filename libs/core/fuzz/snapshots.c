@@ -56,8 +56,8 @@ static uint64_t query(const totals *state) {
             (uint64_t)tm_rank_period_cells(fold, cell->metric, cell->start, AGGREGATION_SUM, found, cells));
     }
     for (int64_t metric = 0; metric < METRICS; metric++)
-        digest = join(digest, (uint64_t)tm_scan_days(fold, state->dimensions.combinations, metric, INT64_MIN,
-                                  INT64_MAX, NULL, 0, found, 0));
+        digest = join(digest, (uint64_t)tm_scan_days(
+                                  fold, &state->dimensions, metric, INT64_MIN, INT64_MAX, NULL, 0, found, 0));
     return digest;
 }
 

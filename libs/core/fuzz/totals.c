@@ -76,6 +76,7 @@ static tm_dimensions new_dimensions(int64_t combinations, int64_t value_bytes, u
     *counters = (tm_dimension_counters){.combinations = 1, .pool_bytes = SIZE_END};
     tm_dimensions dimensions = {
         .dimensions = known,
+        .dimension_count = (int64_t)METRICS * DIMENSIONS_MAX,
         .combinations = allocate(1 + combinations, sizeof(tm_combination)),
         .combination_index = new_index(64),
         .values = allocate(1 + 2 * combinations, sizeof(tm_dimension_value)),
@@ -85,7 +86,7 @@ static tm_dimensions new_dimensions(int64_t combinations, int64_t value_bytes, u
         .seed = seed,
     };
     copy_bytes(dimensions.pool, TEXTS, SIZE_END);
-    must(tm_intern_value(&dimensions, TEXTS + SIZE_END, LARGE_END - SIZE_END, DIMENSIONS_MAX + 1, 0) == 0);
+    must(tm_add_value(&dimensions, TEXTS + SIZE_END, LARGE_END - SIZE_END, DIMENSIONS_MAX + 1, 0) == 0);
     return dimensions;
 }
 

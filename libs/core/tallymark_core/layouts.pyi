@@ -171,6 +171,66 @@ class PayloadMetrics:
     CALENDAR: int
     WORDS: int
 
+class Dimension:
+    KEY_START: int
+    KEY_END: int
+    ANY: int
+    WORDS: int
+
+class Combination:
+    METRIC: int
+    WORDS: int
+
+class DimensionValue:
+    OWNER: int
+    START: int
+    END: int
+    SINCE: int
+    WORDS: int
+
+class DimensionCounters:
+    COMBINATIONS: int
+    VALUES: int
+    POOL_BYTES: int
+    IS_STUCK: int
+    WORDS: int
+
+class FiledIndex:
+    AT: int
+    LINES: int
+    HOME_LINES: int
+    WORDS: int
+
+class DimensionFile:
+    DATA: int
+    COMBINATIONS_AT: int
+    VALUES_AT: int
+    TEXTS_AT: int
+    TEXT_BYTES: int
+    COMBINATION_INDEX: int
+    COMBINATION_INDEX_AT: int
+    COMBINATION_INDEX_LINES: int
+    COMBINATION_INDEX_HOME_LINES: int
+    VALUE_INDEX: int
+    VALUE_INDEX_AT: int
+    VALUE_INDEX_LINES: int
+    VALUE_INDEX_HOME_LINES: int
+    SALT: int
+    WORDS: int
+
+class FilterCode:
+    DIMENSION: int
+    CODE: int
+    WORDS: int
+
+class WantedSet:
+    METRIC: int
+    WIDTH: int
+    START: int
+    END: int
+    EVENT: int
+    WORDS: int
+
 class Cell:
     ACCOUNT: int
     START: int
@@ -306,34 +366,6 @@ class Floors:
     DAYS: int
     PERIODS: int
     OWN_MONTHS: int
-    WORDS: int
-
-class Dimension:
-    KEY_START: int
-    KEY_END: int
-    ANY: int
-    WORDS: int
-
-class Combination:
-    METRIC: int
-    WORDS: int
-
-class DimensionValue:
-    OWNER: int
-    START: int
-    END: int
-    SINCE: int
-    WORDS: int
-
-class DimensionCounters:
-    COMBINATIONS: int
-    VALUES: int
-    POOL_BYTES: int
-    WORDS: int
-
-class FilterCode:
-    DIMENSION: int
-    CODE: int
     WORDS: int
 
 class Memo:

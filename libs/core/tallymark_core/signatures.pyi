@@ -250,17 +250,74 @@ class Signatures:
         /,
     ) -> int: ...
     def find_value(self, dimensions: Pointer, text: Pointer, length: int, owner: int, /) -> int: ...
+    def find_erased_value(self, dimensions: Pointer, since: int, owner: int, /) -> int: ...
     def find_combination(
         self, dimensions: Pointer, metric: int, width: int, set: Pointer, length: int, offset: int, /
     ) -> int: ...
-    def intern_value(
+    def add_value(
         self, dimensions: Pointer, text: Pointer, length: int, owner: int, since: int, /
     ) -> int: ...
-    def reindex_combinations(self, dimensions: Pointer, row: int, /) -> int: ...
-    def reindex_values(self, dimensions: Pointer, row: int, /) -> int: ...
+    def reindex_combinations(self, dimensions: Pointer, number: int, /) -> int: ...
+    def reindex_values(self, dimensions: Pointer, number: int, /) -> int: ...
+    def read_combinations(
+        self, dimensions: Pointer, numbers: Pointer, count: int, found: Pointer, /
+    ) -> int: ...
+    def read_values(
+        self,
+        dimensions: Pointer,
+        numbers: Pointer,
+        count: int,
+        found: Pointer,
+        pool: Pointer,
+        capacity: int,
+        /,
+    ) -> int: ...
     def mask_combinations(
         self, combinations: Pointer, choices: Pointer, choice_count: int, mask: Pointer, count: int, /
     ) -> None: ...
+    def choose_erased_values(
+        self, dimensions: Pointer, is_used: Pointer, next_owners: Pointer, serial: int, serials: Pointer, /
+    ) -> int: ...
+    def pack_combinations(
+        self, combinations: Pointer, first: int, count: int, salt: int, rows: Pointer, /
+    ) -> None: ...
+    def pack_values(
+        self,
+        values: Pointer,
+        pool: Pointer,
+        first: int,
+        count: int,
+        text_position: int,
+        salt: int,
+        rows: Pointer,
+        /,
+    ) -> None: ...
+    def list_index_entries(
+        self, dimensions: Pointer, of_values: bool, first: int, end: int, entries: Pointer, /
+    ) -> int: ...
+    def seal_index_lines(self, lines: Pointer, count: int, position: int, salt: int, /) -> None: ...
+    def find_damaged_dimensions(self, file: Pointer, combinations: int, values: int, /) -> int: ...
+    def list_property_sets(
+        self,
+        data: Pointer,
+        columns: Pointer,
+        verdicts: Pointer,
+        slots: Pointer,
+        schemas: Pointer,
+        skips_repeats: bool,
+        sets: Pointer,
+        /,
+    ) -> int: ...
+    def read_property_sets(
+        self,
+        dimensions: Pointer,
+        reading: int,
+        data: Pointer,
+        sets: Pointer,
+        count: int,
+        is_unreadable: Pointer,
+        /,
+    ) -> int: ...
     def fold_events(
         self,
         data: Pointer,
@@ -320,6 +377,17 @@ class Signatures:
         memo_length: int,
         /,
     ) -> None: ...
+    def list_run_property_sets(
+        self,
+        data: Pointer,
+        batches: Pointer,
+        count: int,
+        columns: Pointer,
+        slots: Pointer,
+        schemas: Pointer,
+        sets: Pointer,
+        /,
+    ) -> int: ...
     def has_unknown_metric(
         self, data: Pointer, columns: Pointer, verdicts: Pointer, slots: Pointer, /
     ) -> bool: ...
@@ -839,7 +907,7 @@ class Signatures:
     def scan_days(
         self,
         fold: Pointer,
-        combinations: Pointer,
+        dimensions: Pointer,
         metric: int,
         first: int,
         end: int,

@@ -320,6 +320,7 @@ def _make_checkpointing(
         events_max=config.checkpoint_events,
         log_bytes_max=config.wal.log_bytes_max,
         id_budget=id_budget,
+        dimension_bytes=memory_budget.dimension_budget(config.memory_bytes),
         expire=pin_sets.expire,
     )
     spilling = Spilling(

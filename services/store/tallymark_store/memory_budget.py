@@ -10,7 +10,9 @@ eighth of the limit.
     a sixteenth  parsed footers of archive files, at most 256 MiB (`archive.reader`)
     the rest     work in progress: reads, merges, checkpoints
 
-Memory freed by spilling is reused for new data: the process stops growing, but does not shrink.
+Dimension values move to files once they take a thirty-second of the limit (`checkpoints.dimension_budget`).
+
+Memory freed by spilling is reused for new data. It returns to the system only when its budget shrinks.
 
 When the state that can't spill nears the limit, the store refuses new accounts and values (`capacity.rules`),
 because a process that ran out of memory would run out again at every start.
@@ -24,13 +26,16 @@ UNBOUNDED = -1  # the value of the setting that means no limit
 SMALL_BYTES = 16 * 1024 * 1024  # below this limit, state is constantly spilled and read back
 UNSPILLABLE_LEAST_BYTES = 64 * 1024 * 1024  # the lowest limit for unspillable state
 # Half of the machine, but a small machine needs most of its memory for code and for work in progress.
-_DEFAULT_BYTES = size_by_memory(80 * MIB, TOTAL_BYTES // 2)
+_DEFAULT_BYTES = size_by_memory(160 * MIB, TOTAL_BYTES // 2)
+# Spilling, merging and checkpoints copy what they move, so there the spillable state gets only half of that.
+_DEFAULT_SPILLABLE_BYTES = size_by_memory(80 * MIB, TOTAL_BYTES // 2)
 # Each budget is the spillable memory divided by its divisor.
 _CELLS_DIVISOR = 2
 _IDS_DIVISOR = 4
 _ALERTS_DIVISOR = 8
 _FOOTERS_DIVISOR = 16
 _SPILLABLE_MIN_DIVISOR = 8
+_DIMENSIONS_DIVISOR = 32  # of the whole limit
 _EXCESS_BYTES_MAX = by_memory(16 * MIB, 128 * MIB)  # over a budget, while a spill is under way
 
 
@@ -39,6 +44,11 @@ def limit_bytes_of(setting: int) -> int | None:
     if setting < 0:
         return None
     return setting or _DEFAULT_BYTES
+
+
+def spillable_max(setting: int) -> int | None:
+    """Return the spillable memory of a store that has no other state; None if there is no limit."""
+    return limit_bytes_of(setting) if setting else _DEFAULT_SPILLABLE_BYTES
 
 
 def small_limit_warning(setting: int) -> str:
@@ -55,7 +65,7 @@ def small_limit_warning(setting: int) -> str:
 
 def cell_budget(setting: int) -> int | None:
     """Return the budget for cells and sets; None if there is no limit."""
-    memory = limit_bytes_of(setting)
+    memory = spillable_max(setting)
     return None if memory is None else memory // _CELLS_DIVISOR
 
 
@@ -69,7 +79,7 @@ def spillable_bytes(memory_bytes: int, limit_bytes: int | None, other_bytes: int
     """Return the spillable memory, which the budgets divide.
 
     Args:
-        memory_bytes: the limit from the setting.
+        memory_bytes: the result of `spillable_max`.
         limit_bytes: the limit for all state together, or None.
         other_bytes: the memory of the state that has no budget.
     """
@@ -87,17 +97,23 @@ def is_spilling_behind(spillable: int, *, cell_bytes: int, id_bytes: int) -> boo
 
 def event_id_budget(setting: int) -> int | None:
     """Return the budget for remembered event ids; None if there is no limit."""
-    memory = limit_bytes_of(setting)
+    memory = spillable_max(setting)
     return None if memory is None else memory // _IDS_DIVISOR
 
 
 def alert_budget(setting: int) -> int | None:
     """Return the budget for alert records; None if there is no limit."""
-    memory = limit_bytes_of(setting)
+    memory = spillable_max(setting)
     return None if memory is None else memory // _ALERTS_DIVISOR
+
+
+def dimension_budget(setting: int) -> int | None:
+    """Return the memory from which dimension values move to files; None if there is no limit."""
+    memory = limit_bytes_of(setting)
+    return None if memory is None else memory // _DIMENSIONS_DIVISOR
 
 
 def footer_budget(setting: int) -> int | None:
     """Return the budget for parsed footers of archive files; None if there is no limit."""
-    memory = limit_bytes_of(setting)
+    memory = spillable_max(setting)
     return None if memory is None else memory // _FOOTERS_DIVISOR

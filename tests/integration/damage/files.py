@@ -68,6 +68,9 @@ KINDS = {
         is_mapped=True,
     ),
     "ids": Kind(_listed("ids-"), _asks("event", "repeat", "take"), is_mapped=True),
+    "dimensions": Kind(
+        _listed("dimensions-"), _asks("days", "bill", "event", "repeat", "take"), is_mapped=True
+    ),
     "alerts": Kind(_listed("alerts-"), _asks("alerts")),
     "state": Kind(_listed("state-"), stops="partition"),
     "manifest": Kind(_named("store/checkpoints/{}/MANIFEST"), stops="partition"),

@@ -178,7 +178,9 @@ class Simulation(Members):
             kinds += (DAMAGE_FILE,)
         self.faults = Faults(self, fault_rng, kinds=kinds, is_destructive=options.is_destructive)
         for model in self.checkers.models:
-            model.may_refuse = partial(self.faults.files.was_damaged, model.partition, "ids", "cells")
+            model.may_refuse = partial(
+                self.faults.files.was_damaged, model.partition, "ids", "cells", "dimensions"
+            )
         self.weather = Weather(
             loss=rng.choice((0.0, 0.0, 0.01, 0.05)),
             doubled=rng.choice((0.0, 0.0, 0.02, 0.1)),

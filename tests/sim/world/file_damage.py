@@ -39,6 +39,7 @@ FILE_KINDS: Final = {
     checkpoint.ALERTS: "alerts",
     checkpoint.MONTH: "months",
     checkpoint.TEXTS: "texts",
+    checkpoint.DIMENSIONS: "dimensions",
     checkpoint.STATE: "state",
     "events-": "archive",
     archives.NAME: "archive_manifest",

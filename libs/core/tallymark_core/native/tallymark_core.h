@@ -24,7 +24,8 @@
 #include "api/chunks.h"     /* validating chunks and payloads, and splitting them by partition */
 #include "api/metrics.h"    /* metric definitions, billing periods, billing days */
 #include "api/judge.h"      /* verdicts, and deduplication of event ids and chunks */
-#include "api/fold.h"       /* cells, sets, dimensions and thresholds */
+#include "api/dimensions.h" /* dimension values and their combinations */
+#include "api/fold.h"       /* cells, sets and thresholds */
 #include "api/cell_files.h" /* spilling cells to files, and reloading them */
 #include "api/ledger.h"     /* grants, monthly usage, overage and alerts of features */
 #include "api/caps.h"       /* counting and enforcing caps */

@@ -149,7 +149,7 @@ class ErasureCalls:
 
     async def _check_cell_files(self, partition: Partition) -> None:
         """Raise FileDamagedError if applying an erasure would need a damaged file."""
-        if not partition.fold.state.spilled.files:
+        if not partition.fold.state.spilled.files and partition.fold.dimensions.file is None:
             return
         number = partition.partition
         # The scan may outlast a call, whose retry then waits for the same scan.

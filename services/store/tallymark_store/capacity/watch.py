@@ -74,6 +74,7 @@ class CapacityWatch:
         self._manifests = files.manifests
         self._archiving = files.archiving
         self._memory_bytes = memory_budget.limit_bytes_of(memory_bytes)
+        self._spillable_max = memory_budget.spillable_max(memory_bytes)
         self._set_spillable_bytes = set_spillable_bytes
         self._spawn = spawn
         self._is_spilling_behind = False  # at the last count
@@ -158,9 +159,9 @@ class CapacityWatch:
             self._samples = msgspec.structs.replace(self._samples, has_fitted=True)
         if not self._free_memory_bytes and self._today() < self._samples.sets_day:
             self._samples = msgspec.structs.replace(self._samples, sets_day=self._today() + rules.SETS_DAYS)
-        if self._memory_bytes is not None:
+        if self._spillable_max is not None:
             limit = self._memory_bytes if self._samples.has_fitted else self._memory_limits().in_force
-            spillable = memory_budget.spillable_bytes(self._memory_bytes, limit, use.unbudgeted_bytes)
+            spillable = memory_budget.spillable_bytes(self._spillable_max, limit, use.unbudgeted_bytes)
             self._set_spillable_bytes(spillable)
             self._is_spilling_behind = memory_budget.is_spilling_behind(
                 spillable, cell_bytes=use.kinds["cells"], id_bytes=use.kinds["event_ids"]

@@ -9,6 +9,7 @@ On disk:
     id_files                files of event ids
     spilled_files           files of cells and alert records
     month_writer            files of month records
+    dimension_writer        the dimension file, when it is due (`dimension_budget`)
     legacy_record_bins      splits the cell files of earlier releases by month
     incoming_checkpoint     the files of an incoming snapshot
     wal_start               the saved log state at which recovery begins

@@ -8,6 +8,7 @@ A partition's folder holds::
     cells-...             spilled cells, of one month each (`spiller`)
     alerts-...            spilled alert records, which are the oldest
     month-..., texts-...  month records, such as closed bills (`month_writer`)
+    dimensions-...        the older dimension values (`dimension_writer`)
     in-...                files of an incoming snapshot (`incoming_checkpoint`)
 
 The manifest has each file's size, checksum and header (`immutable_files`).
@@ -39,6 +40,7 @@ FORMAT_VERSION = 3
 # The version of a manifest that lists cell files or alert files, so that releases without them refuse it.
 CELLS_FORMAT_VERSION = 4
 MONTHS_FORMAT_VERSION = 5  # the version of a manifest that lists month files
+DIMENSIONS_FORMAT_VERSION = 6  # the version of a manifest that lists a dimension file
 MONTH_FILES_MAX = 8_192  # the most month files in one partition's snapshot
 CELL_FILES_MAX = 8_192  # per partition; more than twice the number of month keys
 ALERT_FILES_MAX = 2_048  # per partition
@@ -57,6 +59,7 @@ ALERTS = "alerts-"
 SPILLED = (CELLS, ALERTS)
 MONTH = "month-"
 TEXTS = "texts-"
+DIMENSIONS = "dimensions-"
 INCOMING = "in-"
 _REPLACEMENT_SUFFIX = "-again"  # the suffix of a state file that replaces a damaged file of the same offset
 _MANIFEST = "MANIFEST"
@@ -87,6 +90,7 @@ class Manifest(msgspec.Struct, frozen=True):
     # damaged when they were to be removed. -1: no file has such texts.
     purged_end: int = -1
     archived_by: str = ""  # as in `Partition`
+    dimension_file: str = ""
 
 
 class CheckpointError(Exception):
@@ -105,6 +109,7 @@ def files_of(manifest: Manifest) -> list[str]:
         *manifest.cell_files,
         *manifest.alert_files,
         *manifest.month_files,
+        *([manifest.dimension_file] if manifest.dimension_file else []),
     ]
 
 
@@ -121,8 +126,14 @@ def with_entries(manifest: Manifest, entries: Mapping[str, FileEntry | None]) ->
 
 def with_month_files(manifest: Manifest, names: list[str]) -> Manifest:
     """Return a copy of the manifest that lists these month files."""
-    version = MONTHS_FORMAT_VERSION if names else manifest.format_version
+    version = max(MONTHS_FORMAT_VERSION if names else 0, manifest.format_version)
     return msgspec.structs.replace(manifest, format_version=version, month_files=names)
+
+
+def with_dimension_file(manifest: Manifest, name: str) -> Manifest:
+    """Return a copy of the manifest that lists this dimension file; "" stands for none."""
+    version = DIMENSIONS_FORMAT_VERSION if name else manifest.format_version
+    return msgspec.structs.replace(manifest, format_version=version, dimension_file=name)
 
 
 def state_name(offset: int) -> str:
@@ -154,6 +165,11 @@ def alerts_name(token: int, number: int) -> str:
 def month_file_name(month: int, offset: int, number: int, *, has_texts: bool) -> str:
     """Return the name of a month file written by the checkpoint at `offset`. `number` makes it unique."""
     return f"{TEXTS if has_texts else MONTH}{month_name(month)}-{offset:020d}-{number}"
+
+
+def dimensions_name(offset: int, number: int) -> str:
+    """Return the name of a dimension file written by the checkpoint at `offset`. `number` makes it unique."""
+    return f"{DIMENSIONS}{offset:020d}-{number}"
 
 
 # ------------------------------------------------------------ containers
@@ -232,10 +248,10 @@ def load_manifest(disk: Disk) -> Manifest | None:
         manifest = msgspec.msgpack.decode(raw if isinstance(raw, bytes) else b"", type=Manifest)
     except msgspec.DecodeError as error:
         raise CheckpointError(f"the manifest cannot be read: {error}") from None
-    if manifest.format_version not in range(FORMAT_VERSION, MONTHS_FORMAT_VERSION + 1):
+    if manifest.format_version not in range(FORMAT_VERSION, DIMENSIONS_FORMAT_VERSION + 1):
         raise OtherVersionError(
             f"the checkpoint has format version {manifest.format_version}; this software reads versions "
-            f"{FORMAT_VERSION} to {MONTHS_FORMAT_VERSION}"
+            f"{FORMAT_VERSION} to {DIMENSIONS_FORMAT_VERSION}"
         )
     return manifest
 

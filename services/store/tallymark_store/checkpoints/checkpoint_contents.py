@@ -54,7 +54,8 @@ def judge_parts(
         entries={file.name: file.entry for file in partition.fold.files() if file.entry is not None},
         archived_by=partition.archived_by,
     )
-    return manifest, parts
+    dimension_file = partition.fold.dimensions.file
+    return checkpoint.with_dimension_file(manifest, dimension_file.name if dimension_file else ""), parts
 
 
 def totals_parts(snapshot: Mapping[str, container.Section]) -> dict[str, container.Section]:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection
 
 from tallymark_runtime.disk import DiskError
 from tallymark_runtime.system.stop_deadline import within_deadline
+from tallymark_store.checkpoints.dimension_budget import DimensionBudget
 from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.id_merger import IdMerger
 from tallymark_store.checkpoints.id_spiller import IdSpilling
@@ -44,6 +45,7 @@ class Checkpointer:
             `schedule`.
         log_bytes_max: the size at which the log is full; None: only the disk limits it.
         id_budget: how much memory event ids may take.
+        dimension_bytes: how much memory dimension values may take outside their files; None: any.
         expire: releases the pins of idle readers.
 
     Attributes:
@@ -62,6 +64,7 @@ class Checkpointer:
         events_max: int,
         log_bytes_max: int | None,
         id_budget: IdBudget,
+        dimension_bytes: int | None,
         expire: Callable[[], None],
     ) -> None:
         self.merger = IdMerger(files)
@@ -74,7 +77,8 @@ class Checkpointer:
         self._events_max = events_max
         self._log_bytes_max = log_bytes_max
         self._ids = IdSpilling(files, id_budget)
-        self._partitions = PartitionCheckpoints(files, self._ids)
+        self._dimensions = DimensionBudget(files.store.partitions, dimension_bytes)
+        self._partitions = PartitionCheckpoints(files, self._ids, self._dimensions)
         self._recycler = Recycler(files)
         self._expire = expire
         self._started_ns = self._clock.monotonic_ns()
@@ -210,7 +214,12 @@ class Checkpointer:
             for number in self._manifests.pop_unpinned()
             if number in backlogs and not backlogs[number].events
         ]
-        return sorted({*needing_log, *requested, *usual, *unpinned})
+        with_many_values = [
+            number
+            for number, backlog in backlogs.items()
+            if backlog.events > 0 and self._dimensions.is_checkpoint_due(self._store.partitions[number])
+        ]
+        return sorted({*needing_log, *requested, *usual, *unpinned, *with_many_values})
 
     async def take(self, numbers: Collection[int] | None = None) -> None:
         """Take checkpoints of these partitions, or of all, and drop the log below them.

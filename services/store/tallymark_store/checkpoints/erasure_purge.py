@@ -124,11 +124,11 @@ class Purger:
             names = incoming + [name for name in unlisted if not name.startswith(checkpoint.SPILLED)]
         if names or (offset >= 0 and (manifest is None or manifest.offset <= offset)):
             locations.append("checkpoints")
-        elif manifest is not None and 0 <= manifest.purged_end <= offset:
+        elif manifest is not None and (kinds := self._unpurged_kinds(manifest, offset)):
             partition = self._store.partitions[number]
-            damaged = [name for name in partition.damaged_files if name.startswith(checkpoint.TEXTS)]
+            damaged = [name for name in partition.damaged_files if name.startswith(kinds)]
             partition.needs_log |= not damaged  # the files are back, and a checkpoint rewrites them
-            # A missing file has no data here. If it comes back, `purged_end` has it rewritten.
+            # A missing file has no data here. If it comes back, the next checkpoint rewrites it.
             present = [f"damaged file {name}" for name in damaged if name in present_names]
             locations += present[:1] if damaged else ["checkpoints"]
         if await self._offload(replaced_files.with_erased_data, self._disk, number, offset):
@@ -137,6 +137,12 @@ class Purger:
         return locations + (
             ["archive"] if archiver is None else await archiver.locations_awaiting_erasure(number, offset)
         )
+
+    def _unpurged_kinds(self, manifest: checkpoint.Manifest, offset: int) -> tuple[str, ...]:
+        """Return the prefixes of a checkpoint's files that still have texts which an erasure has removed."""
+        dimensions = self._store.partitions[manifest.partition].fold.dimensions
+        months = (checkpoint.TEXTS,) if 0 <= manifest.purged_end <= offset else ()
+        return (*months, checkpoint.DIMENSIONS) if dimensions.has_erased_texts(offset + 1) else months
 
     def _has_segment_up_to(self, segment: int) -> bool:
         """Return whether the log still has this segment or an older segment."""

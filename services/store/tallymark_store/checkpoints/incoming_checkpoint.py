@@ -31,7 +31,7 @@ from tallymark_store.whole_files import checksum, write_synced
 
 FILES_MAX = (
     2 * checkpoint.ID_FILES_MAX
-    + 2
+    + 3
     + checkpoint.CELL_FILES_MAX
     + checkpoint.ALERT_FILES_MAX
     + checkpoint.MONTH_FILES_MAX
@@ -42,6 +42,7 @@ _IDS = re.compile(r"ids-(\d{20})-(\d{20})")
 _CELLS = re.compile(r"cells-[0-9a-f]{16}-\d{8,19}")
 _ALERTS = re.compile(r"alerts-[0-9a-f]{16}-\d{8,19}")
 _MONTHS = re.compile(r"(month|texts)-\d{4}-\d\d-\d{20}-\d{1,6}")
+_DIMENSIONS = re.compile(r"dimensions-\d{20}-\d{1,6}")
 
 
 class _CompleteMarker(msgspec.Struct, frozen=True):
@@ -67,12 +68,13 @@ def manifest_of(offer: Offer) -> checkpoint.Manifest:
     (state, _, _), *others = offer.files
     if state not in checkpoint.state_names(offer.offset):
         raise RemoteProtocolError(f"a snapshot of offset {offer.offset} is offered without its state")
+    dimension_file = others.pop()[0] if others and _DIMENSIONS.fullmatch(others[-1][0]) else ""
     id_files = []
     since = 0
     cell_files: list[str] = []
     alert_files: list[str] = []
     month_files = list(dict.fromkeys(name for name, _, _ in others if _MONTHS.fullmatch(name)))
-    # Month files must come last. If one comes earlier, this loop refuses the offer.
+    # Month files must come after the others. If one comes earlier, this loop refuses the offer.
     for name, _, _ in others[: len(others) - len(month_files)]:
         if _CELLS.fullmatch(name) and not alert_files and name not in cell_files:
             cell_files.append(name)
@@ -102,7 +104,10 @@ def manifest_of(offer: Offer) -> checkpoint.Manifest:
         purged_end=offer.purged_end,
     )
     damaged = {name: FileEntry(*entry) for name, entry in offer.damaged.items()}
-    return checkpoint.with_entries(checkpoint.with_month_files(manifest, month_files), damaged)
+    manifest = checkpoint.with_dimension_file(
+        checkpoint.with_month_files(manifest, month_files), dimension_file
+    )
+    return checkpoint.with_entries(manifest, damaged)
 
 
 def _check_offer_limits(offer: Offer) -> None:
@@ -164,6 +169,7 @@ def with_temporary_names(manifest: checkpoint.Manifest) -> checkpoint.Manifest:
         cell_files=[next(names) for _ in manifest.cell_files],
         alert_files=[next(names) for _ in manifest.alert_files],
         month_files=[next(names) for _ in manifest.month_files],
+        dimension_file=next(names, ""),
     )
 
 

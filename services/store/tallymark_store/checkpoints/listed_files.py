@@ -11,6 +11,7 @@ from tallymark_store.checkpoints import checkpoint, container
 from tallymark_store.checkpoints.checkpoint import Manifest
 from tallymark_store.fold.files.alert_files import AlertFile
 from tallymark_store.fold.files.cell_files import SpilledFile
+from tallymark_store.fold.files.dimension_files import DimensionFile
 from tallymark_store.fold.files.month_files import MonthFile, UnidentifiedMonthFile
 from tallymark_store.fold.month_records import TEXT_KINDS, RecordKind
 from tallymark_store.immutable_files import FileDamagedError, FileEntry, ImmutableFile
@@ -90,6 +91,11 @@ class ListedFiles:
         ]
         return UnidentifiedMonthFile(self._folder, self._manifest.partition, name, month, kinds)
 
+    def dimensions(self) -> DimensionFile | None:
+        """Return the dimension file, if there is one."""
+        name = self._manifest.dimension_file
+        return DimensionFile(*self._arguments(name)) if name else None
+
     def named(self, name: str) -> ImmutableFile:
         """Return any listed file."""
         manifest = self._manifest
@@ -98,6 +104,8 @@ class ListedFiles:
         for listed in manifest.id_files:
             if listed[0] == name:
                 return self.ids(listed)
+        if name == manifest.dimension_file:
+            return DimensionFile(*self._arguments(name))
         if name in manifest.month_files:
             return self.month(name)
         return self.cells(name) if name in manifest.cell_files else self.alerts(name)

@@ -37,7 +37,7 @@ def restore(
 ) -> None:
     """Load a checkpoint into a new partition.
 
-    A damaged file of ids, cells, alerts or months is noted in `Partition.damaged_files`. Only the reads that
+    A damaged file other than the state file is noted in `Partition.damaged_files`. Only the reads that
     need it fail.
 
     Args:
@@ -60,7 +60,7 @@ def restore(
         return file
 
     files.state().open()
-    partition.archived_by = manifest.archived_by
+    partition.archived_by, dimension_file = manifest.archived_by, files.dimensions()
     with checkpoint.open_container(disk, manifest.state_file, later=_TABLES) as state:
         fold_parts = {
             name.removeprefix("fold."): part for name, part in state.items() if name.startswith("fold.")
@@ -71,6 +71,7 @@ def restore(
             hash_seed=partition.salt,
             spilled=[opened(files.cells(name)) for name in manifest.cell_files],
             alert_files=[opened(files.alerts(name)) for name in manifest.alert_files],
+            dimension_file=dimension_file and opened(dimension_file),
         )
     month_files = [opened(files.month(name)) for name in manifest.month_files]
     partition.fold.month_records = MonthRecords(month_files, partition.fold.erased, manifest.purged_end)

@@ -21,6 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol.errors import UnavailableError
+from tallymark_runtime.disk import DiskError
 from tallymark_runtime.system.system_calls import release_memory
 from tallymark_store.checkpoints import checkpoint, container, writer
 from tallymark_store.checkpoints.checkpoint_contents import (
@@ -29,11 +30,16 @@ from tallymark_store.checkpoints.checkpoint_contents import (
     with_flushed_months,
     without_resident_ids,
 )
+from tallymark_store.checkpoints.dimension_budget import DimensionBudget
+from tallymark_store.checkpoints.dimension_writer import write_dimensions
 from tallymark_store.checkpoints.id_spiller import IdSpilling
 from tallymark_store.checkpoints.month_writer import write_months
 from tallymark_store.checkpoints.snapshot_publisher import retry_snapshot_publish
 from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.fold import Fold
+from tallymark_store.fold.metrics import dimension_snapshots
+from tallymark_store.fold.metrics.dimension_tables import DimensionTables
+from tallymark_store.fold.metrics.dimensions import Dimensions
 from tallymark_store.fold.month_records import Flush, Flushed
 from tallymark_store.fold.snapshots import snapshot_of
 from tallymark_store.fold.tables.growing_arrays import transient_rows
@@ -60,12 +66,14 @@ class _CopiedState(NamedTuple):
     id_floor: int  # ids of events below this offset have left the dedup window
     fold: Fold  # the fold that was copied
     month_records: Flush
+    dimensions: DimensionTables | None  # what a new dimension file gets; None: no new file is due
 
 
 class PartitionCheckpoints:
     """Takes checkpoints of single partitions. Hold `Manifests.lock` meanwhile."""
 
-    def __init__(self, files: StoreFiles, ids: IdSpilling) -> None:
+    def __init__(self, files: StoreFiles, ids: IdSpilling, dimensions: DimensionBudget) -> None:
+        self._dimensions = dimensions
         self._store = files.store
         self._manifests = files.manifests
         self._ids = ids
@@ -110,8 +118,10 @@ class PartitionCheckpoints:
         if partition.error is not None:
             return
         state = await self._write_month_files(partition, state)
+        if partition.error is None and state.dimensions is not None:
+            state = await self._write_dimension_file(partition, state, state.dimensions)
         if partition.error is not None:
-            return  # a damaged month file has begun a recount
+            return  # a damaged file has begun a recount
         offset = state.manifest.offset
         ids = await self._copy_event_ids(partition, previous.offset if previous else 0, offset)
         seen = partition.judged.end
@@ -133,10 +143,11 @@ class PartitionCheckpoints:
             encode_outcomes = partition.judged.outcomes.encoder(manifest.offset)
             id_floor, fold = partition.dedup_floor(manifest.last_append_ns), partition.fold
             flush = fold.month_records.begin_flush()
+            dimensions = fold.dimensions.arrays.frozen() if self._dimensions.is_file_due(partition) else None
             parts |= totals_parts(await run(partial(snapshot_of, fold)))
         parts["outcomes"] = await self._offload(encode_outcomes)
         self._store.folding.check_not_discarded(partition)
-        return _CopiedState(manifest, parts, id_floor, fold, flush)
+        return _CopiedState(manifest, parts, id_floor, fold, flush, dimensions)
 
     async def _write_month_files(self, partition: Partition, state: _CopiedState) -> _CopiedState:
         """Write the new month records to files, and switch the fold to reading them from there.
@@ -153,6 +164,41 @@ class PartitionCheckpoints:
             for error in flushed.damage:
                 self._store.report_damage(partition, error)
         return state._replace(manifest=with_flushed_months(state.manifest, flush, flushed))
+
+    async def _write_dimension_file(
+        self, partition: Partition, state: _CopiedState, dimensions: DimensionTables
+    ) -> _CopiedState:
+        """Move the dimension values to a new file, and switch the fold to it. Return the state that lists it.
+
+        If the old file is damaged or the disk is too full, the state keeps the values that are in memory.
+        """
+        number, fold, manifest = partition.partition, state.fold, state.manifest
+        disk, previous = self._manifests.folder(number), self._manifests.get(number)
+        taken = [manifest.dimension_file, "" if previous is None else previous.dimension_file]
+        try:
+            file = await self._offload(write_dimensions, disk, number, manifest.offset, dimensions, taken)
+        except (DiskError, FileDamagedError) as error:
+            if isinstance(error, FileDamagedError) and error.file_name == manifest.dimension_file:
+                self._store.report_damage(partition, error)
+            else:
+                _log.warning("partition %d: its dimension values stay in memory: %s", number, error)
+            self._dimensions.note_failure(partition)
+            return state
+        await partition.totals_lock.wait()
+        if fold.erasure_result is None:  # otherwise the erasure is about to bring the old file back
+            newer = dimension_snapshots.snapshot_for_file(
+                fold.dimensions.arrays, file, dimensions, manifest.offset
+            )
+            fold.dimensions = Dimensions.restore(newer, file=file)
+        replaced = totals_parts(dimension_snapshots.snapshot_of(dimensions))
+        parts = {name: part for name, part in state.parts.items() if name not in replaced}
+        parts |= totals_parts(
+            dimension_snapshots.snapshot_for_file(dimensions, file, dimensions, manifest.offset)
+        )
+        manifest = checkpoint.with_entries(
+            checkpoint.with_dimension_file(manifest, file.name), {file.name: file.entry}
+        )
+        return state._replace(manifest=manifest, parts=parts, dimensions=None)
 
     async def _copy_event_ids(self, partition: Partition, since: int, offset: int) -> npt.NDArray[Any]:
         """Return the remembered ids of events in [since, offset)."""

@@ -61,7 +61,7 @@ def write_cells(
     reserve.check(disk, name, cell_files.file_bytes_max(record_count, group_count))
     salt = cell_files.salt_of(partition, name) if is_salted else 0
     buffers = cell_files.encode(partition, records, record_count, group_count, salt)
-    return _write_and_open(disk, name, partition, buffers, SpilledFile, reserve)
+    return write_and_open(disk, name, partition, buffers, SpilledFile, reserve)
 
 
 def write_alerts(
@@ -78,12 +78,12 @@ def write_alerts(
     Raises like `write_cells`.
     """
     reserve.check(disk, name, alert_files.file_bytes(count))
-    return _write_and_open(
+    return write_and_open(
         disk, name, partition, alert_files.encode(partition, start, parts, count), AlertFile, reserve
     )
 
 
-def _write_and_open(
+def write_and_open(
     disk: Disk,
     name: str,
     partition: int,
@@ -91,6 +91,7 @@ def _write_and_open(
     kind: type[F],
     reserve: DiskReserve,
 ) -> F:
+    """Write and sync a file of buffers with their positions, and open it. Raises like `write_cells`."""
     with reserve.removed_on_failure(disk, name):
         with contextlib.closing(disk.create(name)) as file:
             paced = PacedFile(file)

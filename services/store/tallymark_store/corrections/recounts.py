@@ -68,10 +68,10 @@ class Recount:
         known = sorted(set(self._combinations.values()) - {-1})
         self._groups = {combination: number for number, combination in enumerate(known)}
         self._group_keys = [
-            tuple(
-                (value.kind, value.value) for value in fold.dimensions.group(combination, list(range(width)))
+            tuple((value.kind, value.value) for value in values)
+            for values in fold.dimensions.groups(
+                np.array(known if width else [], np.int64), list(range(width))
             )
-            for combination in (known if width else ())
         ]
         self._scans: list[_BucketScan] = []  # a scan by period, then a scan by day if there are day cells
 
@@ -246,4 +246,7 @@ def _find_combination(fold: Fold, slot: int, width: int, values: CombinationKey)
     if not width:
         return NO_COMBO
     encoded = property_set(values[0])
-    return core.find_combination(fold.dimensions.arrays.native, slot, width, encoded, len(encoded), values[1])
+    native = fold.dimensions.arrays.native
+    return fold.dimensions.arrays.check(
+        core.find_combination(native, slot, width, encoded, len(encoded), values[1])
+    )

@@ -273,7 +273,9 @@ class Appends:
         """
         header, payload, values = request.header, request.payload, partition.new_values
         if checked is None and (
-            partition.damaged_files or (values is not None and len(payload) >= values.room.unchecked_bytes)
+            partition.damaged_files
+            or partition.fold.dimensions.file is not None
+            or (values is not None and len(payload) >= values.room.unchecked_bytes)
         ):
             return False
         number, admission = partition.partition, None
@@ -383,6 +385,7 @@ class Appends:
         was_skipped = (
             (values is not None and len(payload) >= values.room.unchecked_bytes)
             or bool(partition.damaged_files)
+            or partition.fold.dimensions.file is not None
             or (bool(partition.fold.state.spilled.files) and now_ns < partition.spilled_until_ns())
         )
         if was_skipped and without_memory is None and unreadable is None and may_be_fresh(request, checked):
@@ -422,7 +425,8 @@ class Appends:
         check: PageCheck | None,
     ) -> Unreadable | None:
         """Return the events that need damaged files. A payload of the leader's own is refused as a whole."""
-        if not partition.fold.state.spilled.files and not partition.damaged_files and checked.refused is None:
+        has_files = partition.fold.state.spilled.files or partition.fold.dimensions.file
+        if not has_files and not partition.damaged_files and checked.refused is None:
             return None
         append_ns = partition.judged.stamp(now_ns)
         found = find_unreadable(

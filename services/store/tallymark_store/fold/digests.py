@@ -13,6 +13,7 @@ from tallymark_protocol.definitions.metrics import encode_record
 from tallymark_store.fold.fold import Fold
 from tallymark_store.fold.rules import encode_rules
 from tallymark_store.fold.spilled_copies import spilled_copies
+from tallymark_store.fold.tables.cells import signed
 from tallymark_store.fold.tables.state_arrays import StateArrays
 
 Ints = npt.NDArray[np.int64]
@@ -47,7 +48,10 @@ def digest_of(fold: Fold) -> int:
 
 
 def _digest_arrays(fold: Fold, state: StateArrays) -> int:
-    return core.digest_state(state.native, fold.dimensions.arrays.native, fold.schemas.uids)
+    digest = core.digest_state(state.native, fold.dimensions.arrays.native, fold.schemas.uids)
+    if fold.dimensions.file is not None:
+        fold.dimensions.arrays.check(signed(digest))
+    return digest
 
 
 def rules_digest_of(fold: Fold) -> int:

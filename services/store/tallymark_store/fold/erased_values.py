@@ -1,12 +1,12 @@
-"""Erases accounts in a fold: replaces the values of free dimensions that only erased accounts used.
+"""Erases accounts in a fold: removes the texts of free dimensions' values that only erased accounts used.
 
 A free dimension declares no values, so the fold keeps every string that events supply. Cells refer to these
 strings by number, so the cells don't change, in memory or in files. A string that another account used under
 the same key is kept, because it is that account's data.
 
-A metric and its parts number their values independently. A string is therefore kept or replaced in all
-metrics at once, with the same replacement everywhere, so that a voided event is still subtracted from its
-group.
+A metric and its parts number their values independently. A string is therefore kept or erased in all
+metrics at once, with the same placeholder everywhere, so that a voided event is still subtracted from
+its group.
 
 Finding the kept strings reads the day cells of all months, so a running store scans in a thread while the
 fold pauses.
@@ -15,26 +15,31 @@ fold pauses.
 from __future__ import annotations
 
 import itertools
-from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.layouts import Cell, Counters, Dimension, DimensionCounters, DimensionValue
+from tallymark_core.layouts import Cell, Counters, Dimension
+from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.fold.erased_accounts import ERASED_TEXT, Erased, Ints
+from tallymark_store.fold.erased_accounts import Erased, Ints
 from tallymark_store.fold.files import cell_groups
 from tallymark_store.fold.fold import Fold
+from tallymark_store.fold.legacy_erased_values import with_replaced_texts
+from tallymark_store.fold.metrics.dimension_snapshots import snapshot_after_erasure
+from tallymark_store.fold.metrics.dimension_tables import in_batches
 from tallymark_store.fold.metrics.dimensions import C_CODES, VALUES, WIDTH, Dimensions
+from tallymark_store.fold.rules import V15_DIMENSION_FILES
 from tallymark_store.fold.spilled_copies import spilled_copies
 from tallymark_store.fold.state import HELD
 from tallymark_store.wal.errors import DamagedError, WouldWaitError
 
-REPLACED: Final = -1  # in the column `DimensionValue.SINCE`: the value's text is a placeholder
+Mask = npt.NDArray[np.bool_]
+
 _CELLS_MAX: Final = 1 << 20  # cells scanned per step
 
 
@@ -51,7 +56,7 @@ def erase(
     """Apply the record at `offset`, which erases accounts.
 
     Raises:
-        DamagedError: a cell file is damaged; the fold is unchanged.
+        DamagedError: a cell file or the dimension file is damaged; the fold is unchanged.
         WouldScanError: only without `may_wait`; the fold is unchanged. Call again after the error's `wait`.
     """
     assert not fold.state.held, HELD
@@ -59,14 +64,12 @@ def erase(
 
     def scan() -> None:
         try:
-            fold.erasure_result = without_erased_values(
-                fold.dimensions, fold.partition, lambda: _combos_still_in_use(fold, erased)
-            )
+            fold.erasure_result = _dimensions_after(fold, erased, offset)
         except DamagedError as error:
             fold.erasure_result = error
 
     if fold.erasure_result is None:
-        if not may_wait and _unerased_free_value_mask(fold.dimensions).any():
+        if not may_wait and _may_have_free_values(fold.dimensions):
             raise WouldScanError(scan)
         scan()
     result, fold.erasure_result = fold.erasure_result, None
@@ -87,59 +90,53 @@ def erase(
 
 
 def check_files_for_erasure(fold: Fold) -> None:
-    """Read the cell files that the next erasure will scan, in a thread. Raises FileDamagedError."""
-    if _unerased_free_value_mask(fold.dimensions).any():
+    """Read the files that the next erasure will scan, in a thread. Raises FileDamagedError."""
+    if fold.dimensions.file is not None:
+        fold.dimensions.file.check_mapping()
+    if _may_have_free_values(fold.dimensions):
         _combos_still_in_use(fold, fold.erased)
 
 
+def _dimensions_after(fold: Fold, erased: Erased, offset: int) -> Dimensions:
+    if not _may_have_free_values(fold.dimensions):
+        return fold.dimensions
+    is_kept = _combos_still_in_use(fold, erased)
+    return without_erased_values(fold.dimensions, is_kept, fold.partition, offset, fold.rules.version)
+
+
 def without_erased_values(
-    dimensions: Dimensions, partition: int, kept_combos: Callable[[], Ints]
+    dimensions: Dimensions, is_kept: Mask, partition: int, offset: int, rules_version: int
 ) -> Dimensions:
-    """Return the dimensions with placeholders for the free dimensions' values that only erased accounts use.
+    """Return the dimensions without the texts of the free dimensions' values that only erased accounts use.
 
-    `kept_combos` returns the combinations used by accounts that aren't erased. It is called only if there are
-    free values.
+    `is_kept` is a mask of the combinations that other accounts use. `offset` is the erasure's.
     """
-    arrays = dimensions.arrays
-    values = arrays.values[: int(dimensions.counters[DimensionCounters.VALUES])]
-    is_free = _unerased_free_value_mask(dimensions)
-    if not is_free.any():
+    is_used = np.zeros(VALUES + dimensions.arrays.value_count, np.bool_)
+    for numbers in in_batches(0, len(is_kept)):
+        is_used[dimensions.arrays.read_combinations(numbers[is_kept[numbers]])[:, C_CODES:]] = True
+    if rules_version < V15_DIMENSION_FILES:
+        return with_replaced_texts(dimensions, partition, is_used[VALUES:])
+    next_owners = np.arange(len(dimensions.arrays.dimensions))
+    for owners in dimensions.free_owners_by_key().values():
+        next_owners[owners] = np.roll(owners, 1)
+    serials, first = np.zeros(dimensions.arrays.value_count, np.uint32), dimensions.arrays.next_serial
+    native = dimensions.arrays.native
+    end = dimensions.arrays.check(
+        core.choose_erased_values(native, is_used[VALUES:], next_owners, first, serials)
+    )
+    if end == first:
         return dimensions
-    is_used = np.zeros(VALUES + len(values), np.bool_)
-    is_used[arrays.combos[kept_combos(), C_CODES:]] = True
-    is_used = is_used[VALUES:]
-    owners: defaultdict[bytes, list[int]] = defaultdict(list)  # the rows of the free dimensions, by key
-    keys = [arrays.pool[start:end].tobytes() for start, end, _ in arrays.dimensions.tolist()]
-    for owner in np.flatnonzero(arrays.dimensions[:, Dimension.ANY]).tolist():
-        owners[keys[owner]].append(owner)
-
-    def numbers_of(text: bytes, owner: int) -> list[int]:
-        found = (dimensions.number_of(text, other) for other in owners[keys[owner]])
-        return [number for number in found if number >= 0]
-
-    replacements: dict[int, bytes] = {}
-    for number in np.flatnonzero(is_free & ~is_used).tolist():
-        owner, start, end, _ = values[number].tolist()
-        equal = [] if number in replacements else numbers_of(arrays.pool[start:end].tobytes(), owner)
-        if equal and not is_used[equal].any():
-            text = f"{ERASED_TEXT}.{partition}.{number}".encode()
-            while numbers_of(text, owner):  # an event happens to use the placeholder as its value
-                text += b"+"
-            replacements |= dict.fromkeys(equal, text)
-    return _replace_value_texts(dimensions, replacements) if replacements else dimensions
+    parts = snapshot_after_erasure(dimensions.arrays, serials, partition, offset)
+    # Reads that are under way keep the old object.
+    return Dimensions.restore(parts, seed=dimensions.arrays.seed, file=dimensions.file)
 
 
-def _unerased_free_value_mask(dimensions: Dimensions) -> npt.NDArray[np.bool_]:
-    """Return a mask of the values of free dimensions that aren't replaced yet."""
-    arrays = dimensions.arrays
-    values = arrays.values[: int(dimensions.counters[DimensionCounters.VALUES])]
-    is_free: npt.NDArray[np.bool_] = arrays.dimensions[values[:, DimensionValue.OWNER], Dimension.ANY] != 0
-    is_free &= values[:, DimensionValue.SINCE] != REPLACED
-    return is_free
+def _may_have_free_values(dimensions: Dimensions) -> bool:
+    return dimensions.arrays.value_count > 0 and bool(dimensions.arrays.dimensions[:, Dimension.ANY].any())
 
 
-def _combos_still_in_use(fold: Fold, erased: Erased) -> Ints:
-    """Return the combinations used by accounts that aren't erased.
+def _combos_still_in_use(fold: Fold, erased: Erased) -> Mask:
+    """Return a mask of the combinations used by accounts that aren't erased.
 
     The result is complete only for metrics with free dimensions.
     """
@@ -152,7 +149,7 @@ def _combos_still_in_use(fold: Fold, erased: Erased) -> Ints:
             has_combo[
                 combos_of_unerased_accounts(state.cells[first : min(first + _CELLS_MAX, count)], erased)
             ] = True
-    return np.flatnonzero(has_combo)
+    return has_combo
 
 
 def combos_of_unerased_accounts(rows: Ints, erased: Erased) -> Ints:
@@ -161,21 +158,3 @@ def combos_of_unerased_accounts(rows: Ints, erased: Erased) -> Ints:
     days = np.flatnonzero(cell_groups.has_combo(combos))
     found: Ints = combos[days[erased.offsets_of(rows[days, Cell.ACCOUNT].view(np.uint64)) < 0]]
     return found
-
-
-def _replace_value_texts(dimensions: Dimensions, texts: dict[int, bytes]) -> Dimensions:
-    """Return a copy of the dimensions in which the values numbered in `texts` have these texts.
-
-    Reads that are under way keep the old object.
-    """
-    parts = dimensions.snapshot()
-    values, pool = parts["dimension_values"], parts["dimension_pool"]
-    end = len(pool)
-    for number, text in texts.items():
-        row = values[number]
-        pool[row[DimensionValue.START] : row[DimensionValue.END]] = 0
-        row[DimensionValue.START], row[DimensionValue.END] = end, end + len(text)
-        row[DimensionValue.SINCE] = REPLACED
-        end += len(text)
-    parts["dimension_pool"] = np.concatenate((pool, np.frombuffer(b"".join(texts.values()), np.uint8)))
-    return Dimensions.restore(parts, seed=dimensions.arrays.seed)

@@ -47,8 +47,10 @@ from tallymark_store.fold.files.cell_files import SpilledFiles
 from tallymark_store.fold.files.wanted_groups import GroupLister
 from tallymark_store.fold.level_cells import enable_level_cells
 from tallymark_store.fold.metrics.billing_days import BillingDays
+from tallymark_store.fold.metrics.dimension_tables import DIMENSIONS_DAMAGED
 from tallymark_store.fold.metrics.dimensions import Dimensions
 from tallymark_store.fold.metrics.schemas import SchemaTable
+from tallymark_store.fold.metrics.wanted_values import WantedValues, property_sets
 from tallymark_store.fold.month_records import MonthRecords
 from tallymark_store.fold.rules import (
     FIRST,
@@ -60,7 +62,7 @@ from tallymark_store.fold.rules import (
     LogRules,
 )
 from tallymark_store.fold.state import HELD, FoldState
-from tallymark_store.immutable_files import ImmutableFile
+from tallymark_store.immutable_files import FileDamagedError, ImmutableFile
 from tallymark_store.wal.errors import DamagedError
 from tallymark_store.wal.pages import PageCheck
 
@@ -205,7 +207,7 @@ class Fold:
                 self.bills.levels.loads |= {
                     one.uid: (record.uid, offset) for one in switched if not one.subtracts
                 }
-        self.dimensions.put(self.schemas, slot)
+        self.dimensions.put(self.schemas, slot, offset)
         self.schema_records.append((offset, encode_record(record)))
         self.applied = offset + 1
 
@@ -337,8 +339,8 @@ class Fold:
         Raises:
             RemoteProtocolError: an accepted event names a metric that the log doesn't have. Then no event is
                 applied.
-            WouldWaitError: raised by `check`, which is called with the cell groups that must be reloaded from
-                files. No event is applied then either.
+            WouldWaitError: raised by `check`, which is called with the cell groups and the dimension values
+                that must be read from files. No event is applied then either.
         """
         assert not self.state.held, HELD
         assert base_offset >= self.applied, "records are applied in log order, once"
@@ -353,6 +355,9 @@ class Fold:
             self._check_needed_groups(
                 check, core.list_event_reads, data, columns, verdicts, append_ns, metric_slots
             )
+        if check is not None and widest and self.dimensions.file is not None:
+            wanted = property_sets(self.schemas, (data, columns), verdicts, metric_slots)
+            check(WantedValues(self.dimensions, data, wanted))
         sets, property_bytes = _property_set_sizes(columns, len(metric_slots))
         self._reserve_capacity(n, per_event, widest, sets, property_bytes)
         position = 0
@@ -368,6 +373,7 @@ class Fold:
                 self.dimensions.make_room()
             if position == n:
                 break
+            self.dimensions.check_not_stuck()
             if self.state.counters[Counters.NEED]:
                 self.state.reload_group(self.dimensions.combo_count)
                 self._reserve_capacity(n, per_event, widest, sets, property_bytes)
@@ -448,6 +454,8 @@ class Fold:
             self._check_needed_groups(
                 check, core.list_run_reads, data, batches, len(batches), columns, metric_slots
             )
+        if check is not None and widest and self.dimensions.file is not None:
+            check(WantedValues.of_run(self.dimensions, self.schemas, (data, columns, batches), metric_slots))
         self.fold_batches(
             data, columns, batches, metric_slots, RunSizes(per_event, widest, sets, property_bytes)
         )
@@ -487,6 +495,7 @@ class Fold:
                 self.dimensions.make_room()
             if position[0] == count:
                 break
+            self.dimensions.check_not_stuck()
             if self.state.counters[Counters.NEED]:
                 self.state.reload_group(self.dimensions.combo_count)
                 self._reserve_capacity(events, *sizes)
@@ -517,8 +526,14 @@ class Fold:
     # ------------------------------------------------------------ memory
 
     def files(self) -> list[ImmutableFile]:
-        """Return the month, cell and alert files, which hold the state that has left memory."""
-        return [*self.month_records.files, *self.state.spilled.files, *self.alerts.files.files]
+        """Return the files that hold the state that has left memory."""
+        dimensions = [] if self.dimensions.file is None else [self.dimensions.file]
+        return [*self.month_records.files, *self.state.spilled.files, *self.alerts.files.files, *dimensions]
+
+    def damage_of(self, result: int) -> FileDamagedError:
+        """Return the error for a negative result of the core, which has read cells and their dimensions."""
+        file = self.dimensions.file
+        return file.failed_read() if file and result == DIMENSIONS_DAMAGED else self.state.spilled.damaged()
 
     def file_names(self) -> list[str]:
         """Return the names of `files`."""

@@ -21,6 +21,7 @@ from tallymark_store.fold.billing.corrections import Corrections
 from tallymark_store.fold.erased_accounts import NOBODY, Erased
 from tallymark_store.fold.files.alert_files import AlertFile, AlertFiles
 from tallymark_store.fold.files.cell_files import SpilledFile, SpilledFiles
+from tallymark_store.fold.files.dimension_files import DimensionFile
 from tallymark_store.fold.fold import Fold, FoldContent
 from tallymark_store.fold.metrics.dimensions import Dimensions
 from tallymark_store.fold.metrics.schemas import SchemaTable
@@ -123,6 +124,7 @@ def restore_fold(
     hash_seed: int = 0,
     spilled: Sequence[SpilledFile] = (),
     alert_files: Sequence[AlertFile] = (),
+    dimension_file: DimensionFile | None = None,
 ) -> Fold:
     """Restore the fold from a snapshot and the files that existed with it.
 
@@ -132,6 +134,7 @@ def restore_fold(
         hash_seed: as for a new fold.
         spilled: the files of cells, in the order of `SpilledFiles`.
         alert_files: the files of alert records, the oldest first.
+        dimension_file: the file of dimension values, if there is one.
 
     Raises:
         RemoteProtocolError: the parts aren't a snapshot of this partition.
@@ -177,7 +180,7 @@ def restore_fold(
         erased = Erased.of_table(parts["erased"]) if "erased" in parts else NOBODY
         amounts_end, changes_from_ns = _decode_amount_times(parts)
         floors, has_dropped = _decode_floors(parts, schemas.count)
-        dimensions = Dimensions.restore(parts, seed=hash_seed)
+        dimensions = Dimensions.restore(parts, seed=hash_seed, file=dimension_file)
         if not dimensions.is_consistent:
             raise ValueError("a combination refers to a missing value")
     except (KeyError, ValueError, TypeError, IndexError, msgspec.DecodeError) as error:

@@ -1,4 +1,4 @@
-"""Finds the events and changes that need damaged cells or event ids, before the leader logs them.
+"""Finds the events and changes that need a damaged file, before the leader logs them.
 
 A replica never skips a committed record, so a logged event whose cells can't be read would stop the
 partition. An id that can't be looked up may be a duplicate. The leader therefore refuses the chunk of such an
@@ -16,6 +16,7 @@ from tallymark_protocol.chunks.layout import PLAIN
 from tallymark_protocol.chunks.payload import C_EVENTS, C_ID_ENCODING
 from tallymark_protocol.chunks.single_events import account_numbers
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.fold.metrics.wanted_values import WantedValues, property_sets
 from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.event_ids import hash_event_ids
 from tallymark_store.partition.judge import sealed_or_memory_full
@@ -36,8 +37,8 @@ def find_unreadable(
 ) -> Unreadable | None:
     """Return the events of a validated payload that need damaged bytes; None if there are none.
 
-    The blocks of cells are always verified. Event ids are checked here only while an id file is known to be
-    damaged: the judge verifies the blocks that it reads.
+    Cells and dimension values are always verified. Event ids are checked here only while an id file is
+    known to be damaged: the judge verifies the blocks that it reads.
 
     Args:
         partition: a partition that this store leads.
@@ -45,16 +46,18 @@ def find_unreadable(
         slots: the slots of its metrics.
         derived: pairs of an index in its metric table and the code of a derived metric.
         append_ns: the record's append time.
-        check: is called with the blocks of cells before they are read, and may raise WouldWaitError.
+        check: is called with the parts of files before they are read, and may raise WouldWaitError.
     """
     judged = partition.judged
     found = [
         _with_unreadable_cells(partition, payload, slots, append_ns, check),
+        _with_unreadable_values(partition, payload, slots, check),
         with_unreadable_months(partition, payload, slots),
     ]
     for metric_index, code in derived:
         own = np.where(np.arange(len(slots)) == metric_index, judged.schemas.slot_of(code), -1)
         found.append(_with_unreadable_cells(partition, payload, own, append_ns, check))
+        found.append(_with_unreadable_values(partition, payload, own, check))
         found.append(with_unreadable_months(partition, payload, own))
     data, columns = payload
     has_ids = bool(partition.damaged_files) and columns[C_ID_ENCODING] == PLAIN
@@ -131,3 +134,18 @@ def _with_unreadable_cells(
     if not core.find_unreadable_events(*payload, append_ns, slots, *natives, events):
         return None
     return Unreadable(events, state.spilled.damaged())
+
+
+def _with_unreadable_values(
+    partition: Partition, payload: tuple[Bytes, Ints], slots: Ints, check: PageCheck | None
+) -> Unreadable | None:
+    dimensions, schemas, (data, columns) = partition.fold.dimensions, partition.judged.schemas, payload
+    if dimensions.file is None:
+        return None
+    wanted = WantedValues(dimensions, data, property_sets(schemas, payload, None, slots))
+    if check is not None:
+        check(wanted)
+    if wanted.are_readable():
+        return None
+    wanted = WantedValues(dimensions, data, property_sets(schemas, payload, None, slots, skips_repeats=False))
+    return Unreadable(wanted.unreadable_events(columns.item(C_EVENTS)), dimensions.file.failed_read())

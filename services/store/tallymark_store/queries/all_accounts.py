@@ -23,7 +23,7 @@ from tallymark_protocol.messages import Row, StoreTotals, TotalsResult
 from tallymark_protocol.model import AggType
 from tallymark_runtime.system.memory import size_by_memory
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.fold.metrics.dimensions import C_CODES, C_SLOT
+from tallymark_store.fold.metrics.dimensions import C_CODES, C_SLOT, passes_filters
 from tallymark_store.fold.metrics.schemas import SlotPart
 from tallymark_store.fold.reads.day_cells import NO_SELECTION, memory_and_spilled, period_cells, scan_days
 from tallymark_store.fold.reads.rankings import top_period
@@ -282,25 +282,26 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         Raises:
             InvalidRequestError: the days that start in [first, end) have more groups than a result may have.
         """
-        dimensions = self._fold.dimensions
-        combos = dimensions.arrays.combos[: dimensions.combo_count]
-        own = combos[:, C_SLOT] == slot.number
-        if len(slot.selection):
-            is_selected = dimensions.mask(slot.selection)
-            groups[own & ~is_selected] = -1
-            own &= is_selected
-        if not self._query.group_by:
+        dimensions, group_by = self._fold.dimensions, self._query.group_by
+        if not len(slot.selection) and not group_by:
+            return
+        # Resolving every combination that ever occurred would pause the fold for too long.
+        if dimensions.combo_count > _MANY_COMBINATIONS and (group_by or dimensions.file is not None):
+            indexes = self._combinations_in_days(slot.number, first, end)
+        else:
+            indexes = np.arange(dimensions.combo_count)
+        combos = dimensions.arrays.read_combinations(indexes)
+        is_own, is_selected = combos[:, C_SLOT] == slot.number, passes_filters(combos, slot.selection)
+        groups[indexes[is_own & ~is_selected]] = -1
+        if not group_by:
             return
         # Skip filtered combinations: adding their values to the scan's tables would let them pass the filter.
-        indexes = np.flatnonzero(own)
-        # Resolving every combination that ever occurred would pause the fold for too long.
-        if len(indexes) > _MANY_COMBINATIONS:
-            indexes = np.intersect1d(indexes, self._combinations_in_days(slot.number, first, end))
-        columns = [C_CODES + dimension for dimension in self._query.group_by]
-        codes, index = np.unique(combos[indexes][:, columns], axis=0, return_inverse=True)
+        is_own &= is_selected
+        indexes, combos = indexes[is_own], combos[:, [C_CODES + one for one in group_by]][is_own]
+        codes, index = np.unique(combos, axis=0, return_inverse=True)
         if len(codes) > self._rows_max:
             raise too_many_rows(self._rows_max)
-        found = [tuple((v.kind, v.value) for v in map(dimensions.group_value, row)) for row in codes.tolist()]
+        found = dimensions.group_keys(codes)
         groups[indexes] = np.array(self._scan.tables.add_groups(found), np.int64)[index.reshape(-1)]
 
     def _combinations_in_days(self, slot: int, first: int, end: int) -> IntArray:
@@ -309,7 +310,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         for state in memory_and_spilled(self._fold, 2 * slot, first, end):
             rows = scan_days(self._fold, state, slot, first, end, NO_SELECTION)
             found.append(sorted_distinct(state.cells[rows[rows >= 0], Cell.KEY] >> 32))
-        return np.concatenate(found)
+        return sorted_distinct(*found)
 
     # ------------------------------------------------------------ the answer
 

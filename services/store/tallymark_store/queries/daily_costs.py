@@ -135,7 +135,7 @@ class DailyCosts:
                 self._rates, *arrays, account, slot, first_ns, end_ns, rows, capacity
             )
             if count < 0:
-                raise fold.state.spilled.damaged()
+                raise fold.damage_of(count)
             if count <= capacity:
                 yield rows[:count]
                 return
@@ -149,9 +149,8 @@ class DailyCosts:
         def batches(state: StateArrays) -> Iterator[Ints]:
             position, arrays = np.zeros(1, np.int64), (state.native, fold.dimensions.arrays.native)
             while position[0] < state.counters[Counters.CELLS]:
-                yield rows[
-                    : core.all_day_costs(self._rates, *arrays, first_ns, end_ns, position, rows, len(rows))
-                ]
+                count = core.all_day_costs(self._rates, *arrays, first_ns, end_ns, position, rows, len(rows))
+                yield rows[: fold.dimensions.arrays.check(count)]
 
         yield from batches(fold.state.arrays)
         for slot in self._folded_slots():

@@ -146,7 +146,7 @@ class Estimator:
             _CELLS_PER_CALL,
         )
         if count < 0:
-            raise fold.state.spilled.damaged()
+            raise fold.damage_of(count)
         return self._fill_run_out_dates(rows[:count], now_ns, needs_date) if needs_date else rows[:count]
 
     def _fill_run_out_dates(self, rows: Ints, now_ns: int, needs_date: NeedsDate) -> Ints:
@@ -338,7 +338,7 @@ class Estimator:
             self._recent.address,
         )
         if cells < 0:
-            raise fold.state.spilled.damaged()
+            raise fold.damage_of(cells)
         if cells > _CELLS_MAX:
             if len(self._cached) >= _CACHED_MAX:
                 self._cached.clear()

@@ -25,7 +25,7 @@ from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold
 from tallymark_store.fold.files.cell_groups import combos_of
 from tallymark_store.fold.level_cells import LEVEL_START, all_levels
-from tallymark_store.fold.metrics.dimensions import C_CODES
+from tallymark_store.fold.metrics.dimensions import C_CODES, passes_filters
 from tallymark_store.queries.account_rows import IntArray, is_after_cursor, omit_excluded
 from tallymark_store.queries.all_accounts import AccountsRead, AllAccountsRead
 from tallymark_store.queries.bound_queries import BoundQuery
@@ -265,19 +265,16 @@ def _read_level_cells(fold: Fold, query: BoundQuery, *, keeps_zero: bool) -> Lev
     if cells is None:
         return None
     if query.filters:
-        cells = cells[dimensions.mask(query.selection)[combos_of(cells)]]
+        cells = cells[passes_filters(dimensions.arrays.read_combinations(combos_of(cells)), query.selection)]
     rows = cells_to_scan_rows(cells, np.zeros(len(cells), np.int64))
     if not query.group_by:
         return Levels(rows, [()])
     columns = [C_CODES + dimension for dimension in query.group_by]
     codes, indexes = np.unique(
-        dimensions.arrays.combos[combos_of(cells)][:, columns], axis=0, return_inverse=True
+        dimensions.arrays.read_combinations(combos_of(cells))[:, columns], axis=0, return_inverse=True
     )
     rows[:, ScanRow.GROUP] = indexes.reshape(-1)
-    return Levels(
-        rows,
-        [tuple((one.kind, one.value) for one in map(dimensions.group_value, row)) for row in codes.tolist()],
-    )
+    return Levels(rows, dimensions.group_keys(codes))
 
 
 def _negate_rows(rows: IntArray) -> IntArray:

@@ -77,7 +77,7 @@ class CellReplay:
         # Parallel to `billings.accounts`: the latest event time so far, or -1. Only for billing months.
         self._latest_ns = np.full(len(source.billings.accounts), -1, np.int64)
         self.fold = Fold(source.partition)
-        self.fold.dimensions = Dimensions.restore(source.dimensions.snapshot())
+        self.fold.dimensions = Dimensions.restore(source.dimensions.snapshot(), file=source.dimensions.file)
         self._has_excluded = False  # whether the first pass has met an event that a correction excludes
         self._is_second_pass = False
 

@@ -281,6 +281,7 @@ class PartitionSplit:
                 id_files=[range_of(file) for file in self._ids.files[successor]],
                 entries={},
                 cell_files=totals.cell_files,
+                dimension_file="",
                 alert_files=manifest.alert_files if number == fold.partition else [],
             )
             listed = checkpoint.with_month_files(listed, month_files[successor])
@@ -303,12 +304,17 @@ class PartitionSplit:
             # give their alerts the same ids.
             alerts, positions, spilled_alerts = alerts[:0], AlertPositions(), 0
             positions.begin(new_history_name(self._rng), self.partition.judged.last_append_ns, 0)
-        return totals.tables | {
-            "fold_meta": encode_fold_meta(
-                number, fold.applied, rules, (*totals.spilled, spilled_alerts), is_whole=False
-            ),
-            "fold_rules": encode_rules(rules),
-            "alerts": alerts,
-            "first_alert": snapshot.get("first_alert") if number == fold.partition else None,
-            "alert_positions": msgspec.msgpack.encode(positions.starts),
-        }
+        without_file = dict.fromkeys(fold.dimensions.snapshot())
+        return (
+            without_file
+            | totals.tables
+            | {
+                "fold_meta": encode_fold_meta(
+                    number, fold.applied, rules, (*totals.spilled, spilled_alerts), is_whole=False
+                ),
+                "fold_rules": encode_rules(rules),
+                "alerts": alerts,
+                "first_alert": snapshot.get("first_alert") if number == fold.partition else None,
+                "alert_positions": msgspec.msgpack.encode(positions.starts),
+            }
+        )

@@ -1,9 +1,10 @@
 """Splits a partition's totals: cells, sets, thresholds, and the dimension values that they use.
 
 The old partition's cell files are split once, while the old cluster is still serving. The cutover
-splits only the cells in memory, which supersede older cells in the files, as in any store.
+splits only the cells in memory, which supersede older cells in the files, as in any store. A successor
+begins with its dimension values in memory.
 
-An undeclared ("free") dimension value that only erased accounts of a successor use has its text replaced in
+An undeclared ("free") dimension value that only erased accounts of a successor use loses its text in
 that successor, because a later erasure of the value's last account reaches only that account's partition.
 """
 
@@ -26,10 +27,12 @@ from tallymark_store.checkpoints.spilled_files import write_cells
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold
 from tallymark_store.fold.erased_accounts import NOBODY
-from tallymark_store.fold.erased_values import REPLACED, combos_of_unerased_accounts, without_erased_values
+from tallymark_store.fold.erased_values import combos_of_unerased_accounts, without_erased_values
 from tallymark_store.fold.files import cell_groups
 from tallymark_store.fold.files.cell_files import merged_records
 from tallymark_store.fold.files.cell_months import KEY_COUNT, keys_of_records
+from tallymark_store.fold.legacy_erased_values import REPLACED
+from tallymark_store.fold.metrics.dimension_snapshots import snapshot_without_file
 from tallymark_store.fold.metrics.dimensions import C_CODES, VALUES, Dimensions
 from tallymark_store.fold.tables.cells import FREE, NO_COMBO, PERIOD
 from tallymark_store.fold.tables.legacy_freed_rows import close_threshold_gaps
@@ -123,7 +126,10 @@ class TotalsSplit:
         """Yield each successor's totals, given the fold's snapshot. Raises DamagedError."""
         cells, members = snapshot["cells"], snapshot["members"]
         row_successors = self._successors.of(cells[:, Cell.ACCOUNT])
-        hidden = _count_superseded_in_files(fold)
+        hidden, all_dimensions = (
+            _count_superseded_in_files(fold),
+            snapshot_without_file(fold.dimensions.arrays),
+        )
         new_rows = np.zeros(len(cells), np.int64)  # each cell's row in its successor's table
         of_cells = self._successors.rows(row_successors)
         of_members = self._successors.rows(row_successors[members[:, Member.OWNER] & _LOW])
@@ -140,14 +146,12 @@ class TotalsSplit:
             combos = np.concatenate(
                 (cell_files.combos, np.setdiff1d(kinds[cell_groups.has_combo(kinds)], cell_files.combos))
             )
-            dimensions = _reduce_dimensions(snapshot, combos, is_first=number == fold.partition)
+            dimensions = _reduce_dimensions(all_dimensions, combos, is_first=number == fold.partition)
             if fold.erased.end:
                 kept = sorted_distinct(
                     cell_files.combos_of_unerased_accounts, combos_of_unerased_accounts(own, fold.erased)
                 )
-                dimensions = _erase_unused_values(
-                    1 + np.flatnonzero(np.isin(combos, kept)), dimensions, number
-                )
+                dimensions = _erase_unused_values(np.isin(combos, kept), dimensions, number, fold)
             tables = {
                 "cells": _renumber_combos(own, combos),
                 "members": own_members,
@@ -201,7 +205,7 @@ def _reduce_dimensions(
     )
     is_kept[combos[:, C_CODES:]] = True
     if is_first:
-        # The text that replaces an erased value contains the partition's number. The first successor keeps
+        # The placeholder of an erased value contains the partition's number. The first successor keeps
         # that number, so it must keep all such values, or it would issue the same text again.
         is_kept[VALUES:] |= values[:, DimensionValue.SINCE] == REPLACED
     combos[:, C_CODES:] = (is_kept.cumsum() - 1)[combos[:, C_CODES:]]
@@ -211,16 +215,26 @@ def _reduce_dimensions(
     pool, ends = gathered_texts(snapshot["dimension_pool"], starts, lengths)
     keys[:, Dimension.KEY_END], values[:, DimensionValue.END] = np.split(ends, [len(keys)])
     keys[:, Dimension.KEY_START], values[:, DimensionValue.START] = np.split(ends - lengths, [len(keys)])
-    return {"dimension_keys": keys, "combos": combos, "dimension_values": values, "dimension_pool": pool}
+    return {
+        **snapshot,
+        "dimension_keys": keys,
+        "combos": combos,
+        "dimension_values": values,
+        "dimension_pool": pool,
+    }
 
 
 def _erase_unused_values(
-    combos: Ints, dimensions: dict[str, npt.NDArray[Any]], partition: int
+    is_kept: npt.NDArray[np.bool_], dimensions: dict[str, npt.NDArray[Any]], partition: int, fold: Fold
 ) -> dict[str, npt.NDArray[Any]]:
-    """Return a successor's dimension tables, with placeholders for free values that `combos` don't use."""
-    if len(combos) == len(dimensions["combos"]) - 1:
+    """Return a successor's dimension tables, without the texts of free values that only erased accounts use.
+
+    `is_kept` is a mask of the combinations from number 1 on that other accounts use.
+    """
+    if is_kept.all():
         return dimensions
-    return without_erased_values(Dimensions.restore(dimensions), partition, lambda: combos).snapshot()
+    restored, is_kept = Dimensions.restore(dimensions), np.concatenate(([False], is_kept))
+    return without_erased_values(restored, is_kept, partition, fold.applied, fold.rules.version).snapshot()
 
 
 def gathered_texts(

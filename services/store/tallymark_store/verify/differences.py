@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 import numpy as np
 
-from tallymark_core.layouts import Cell, DimensionValue
+from tallymark_core.layouts import Cell
 from tallymark_store.fold import Fold
 from tallymark_store.fold.digests import digest_of
-from tallymark_store.fold.metrics.dimensions import C_CODES, VALUES, WIDTH
+from tallymark_store.fold.metrics.dimensions import WIDTH
 from tallymark_store.fold.tables import cells as c
 from tallymark_store.partition.partition import Partition
 from tallymark_store.verify.findings import Report
@@ -102,14 +101,13 @@ _Key = tuple[int, int, int, tuple[str, ...]]
 
 def _index_day_cells(fold: Fold, shard: tuple[int, int]) -> dict[_Key, list[int]]:
     """Return the day cells of one shard of the accounts, by account, slot, day and dimension values."""
-    dims = fold.dimensions.arrays
     texts: dict[int, tuple[str, ...]] = {}
     found: dict[_Key, list[int]] = {}
     for row in _day_cells(fold, shard):
         combination = (row[Cell.KEY] >> 32) & 0xFFFFFFFF
         if combination not in texts:
-            codes = dims.combos[combination, C_CODES : C_CODES + WIDTH].tolist()
-            texts[combination] = tuple(_dimension_value_text(dims, int(code)) for code in codes)
+            (values,) = fold.dimensions.groups(np.array([combination]), list(range(WIDTH)))
+            texts[combination] = tuple((one.value, "-", "other")[one.kind] for one in values)
         key = row[Cell.ACCOUNT] % 2**64, row[Cell.KEY] & 0xFFFFFFFF, row[Cell.START], texts[combination]
         found[key] = row[Cell.COUNT : Cell.LINKS]
     return found
@@ -120,10 +118,3 @@ def _day_cells(fold: Fold, shard: tuple[int, int]) -> Iterator[list[int]]:
         chosen = (cells[:, Cell.KEY] >> 32) & 0xFFFFFFFF != c.PERIOD
         chosen &= is_in_shard(cells[:, Cell.ACCOUNT].view(np.uint64), shard)
         yield from cells[chosen].tolist()
-
-
-def _dimension_value_text(dims: Any, code: int) -> str:
-    if code < VALUES:
-        return "-" if code == 0 else "other"
-    start, end = dims.values[code - VALUES, [DimensionValue.START, DimensionValue.END]].tolist()
-    return bytes(np.asarray(dims.pool[start:end])).decode(errors="replace")

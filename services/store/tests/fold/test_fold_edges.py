@@ -25,7 +25,7 @@ from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints import checkpoint, loader
 from tallymark_store.fold import Fold, SchemaTable
 from tallymark_store.fold.digests import digest_of
-from tallymark_store.fold.metrics.dimensions import VALUES, WIDTH
+from tallymark_store.fold.metrics.dimensions import VALUES, WIDTH, passes_filters
 from tallymark_store.fold.reads.account_totals import day_rows, period_stats
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.fold.tables.cells import HEAD_KEY, PERIOD
@@ -187,7 +187,8 @@ def test_undeclared_dimensions_and_values_are_refused() -> None:
         [GroupValue(0, "a"), GroupValue(0, "")],
         [GroupValue(2), GroupValue(1)],
     ]
-    mask = fold.dimensions.mask(fold.dimensions.selection(fold.schemas, 0, [("k", ["a"])]))
+    combinations = fold.dimensions.arrays.read_combinations(np.arange(fold.dimensions.combo_count))
+    mask = passes_filters(combinations, fold.dimensions.selection(fold.schemas, 0, [("k", ["a"])]))
     assert mask.tolist()[1:] == [True, False]
 
 
@@ -436,7 +437,7 @@ def test_300_combinations_in_one_shard_are_restored(seed: int) -> None:
     for name in names:
         data = np.frombuffer(name.encode(), dtype=np.uint8)
         dimensions.ensure(0, 1, len(data))
-        core.intern_value(dimensions.arrays.native, data, len(data), 0, 0)
+        core.add_value(dimensions.arrays.native, data, len(data), 0, 0)
     events = [event(1, time=BASE, properties={"k": names[v]}) for v in values]
     run(fold, [("batch", 1, events, None, BASE)])
     check_shard(dimensions._combo_index, 300)

@@ -2,7 +2,7 @@
 #ifndef TM_API_FOLD_H
 #define TM_API_FOLD_H
 
-#include "api/judge.h"
+#include "api/dimensions.h"
 
 /* ---------------------------------------------------------------- the fold's state: cells.h, sets.h */
 
@@ -191,69 +191,6 @@ typedef struct {
     uint64_t seed; /* seeds the hashes of cells and set entries */
 } tm_fold;
 
-/* ---------------------------------------------------------------- dimensions: dimensions.h, dimensions.c */
-
-enum { CODE_MISSING = 0, CODE_OTHER = 1, CODE_VALUES = 2 };
-
-/* One dimension of a metric. The array has DIMENSIONS_MAX entries for each metric slot. */
-typedef struct {
-    int64_t key_start; /* the dimension's name is `pool[key_start:key_end]` */
-    int64_t key_end;
-    int64_t any; /* whether the dimension accepts any value, not only declared ones */
-} tm_dimension;
-
-typedef struct {
-    int32_t metric;
-    int32_t codes[DIMENSIONS_MAX];
-} tm_combination;
-
-typedef struct {
-    int64_t owner; /* index of the value's dimension in `dimensions` */
-    int64_t start; /* the value is `pool[start:end]` */
-    int64_t end;
-    int64_t since; /* the value counts as declared from this offset on */
-} tm_dimension_value;
-
-typedef struct {
-    int64_t combinations;
-    int64_t values;
-    int64_t pool_bytes;
-} tm_dimension_counters;
-
-typedef struct {
-    const tm_dimension *dimensions;
-    tm_combination *combinations;
-    tm_index combination_index;
-    tm_dimension_value *values;
-    tm_index value_index;
-    uint8_t *pool;
-    tm_dimension_counters *counters;
-    uint64_t seed;
-} tm_dimensions;
-
-/* One value that a filter allows: a dimension, and the code of the value. */
-typedef struct {
-    int64_t dimension;
-    int64_t code;
-} tm_filter_code;
-
-/* Return the number of an interned value of the dimension `owner`, or -1. */
-TM_QUICK int64_t tm_find_value(
-    const tm_dimensions *dimensions, const uint8_t *text, int64_t length, int64_t owner);
-/* Return the number of the combination that a property set has at an offset, or -1 if it isn't interned. */
-TM_QUICK int64_t tm_find_combination(const tm_dimensions *dimensions, int64_t metric, int64_t width,
-    const uint8_t *set, int64_t length, int64_t offset);
-/* Intern a value of the dimension `owner`, and return its number. */
-TM_QUICK int64_t tm_intern_value(
-    const tm_dimensions *dimensions, const uint8_t *text, int64_t length, int64_t owner, int64_t since);
-/* Add the combinations (or, with `tm_reindex_values`, the values) from `row` on to their index. Return the
- * row at which to resume after the index has grown, or the number of rows when done. */
-TM_LONG int64_t tm_reindex_combinations(const tm_dimensions *dimensions, int64_t row);
-TM_LONG int64_t tm_reindex_values(const tm_dimensions *dimensions, int64_t row);
-/* For each combination, write to `mask` whether it passes all filters. */
-TM_LONG void tm_mask_combinations(const tm_combination *combinations, const tm_filter_code *choices,
-    int64_t choice_count, bool *mask, int64_t count);
-
 /* ---------------------------------------------------------------- folding events: folding.c, thresholds.c */
 
 /* A cache entry that maps a payload's (metric, property set) pair to a combination. All entries are set to -1
@@ -331,6 +268,9 @@ TM_LONG void tm_fold_run(const uint8_t *data, const tm_batch *batches, int64_t c
     const tm_columns *columns, int64_t *position, const int64_t *slots, bool has_dimensions,
     const tm_schemas *schemas, const tm_dimensions *dimensions, const tm_fold *fold,
     const tm_billings *billings, tm_memo *memo, int64_t memo_length);
+/* Call `tm_list_property_sets` for each batch of a run. */
+TM_QUICK int64_t tm_list_run_property_sets(const uint8_t *data, const tm_batch *batches, int64_t count,
+    const tm_columns *columns, const int64_t *slots, const tm_schemas *schemas, tm_wanted_set *sets);
 
 /* Whether any accepted event has a metric code without a slot. */
 TM_LONG bool tm_has_unknown_metric(

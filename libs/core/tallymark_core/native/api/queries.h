@@ -51,7 +51,7 @@ TM_DIRECT bool tm_read_time_weighted_period(const tm_fold *fold, const tm_schema
  * of level cells instead.
  *
  * `capacity` is a power of two, and `groups` is scratch with twice that many entries. Return the number of
- * rows, or more than `capacity` if they don't fit, or -1 if a file is damaged. */
+ * rows, or more than `capacity` if they don't fit, or -1 if a cell file is damaged. */
 TM_LONG int64_t tm_merge_days(const tm_fold *fold, const tm_schemas *schemas, const tm_dimensions *dimensions,
     uint64_t account, int64_t metric, int64_t first, int64_t end, const tm_filter_code *choices,
     int64_t choice_count, const int64_t *by, int64_t by_count, bool per_day, int64_t *groups,
@@ -62,7 +62,7 @@ TM_LONG int64_t tm_rank_period_cells(
     const tm_fold *fold, int64_t metric, int64_t start, int64_t rank_by, int64_t *heap, int64_t capacity);
 /* Write the rows of all accounts' day cells in [first, end) that pass the filters. The head of an overflowed
  * day is also listed, as -1 - row. Return the total number, even if it exceeds `capacity`. */
-TM_LONG int64_t tm_scan_days(const tm_fold *fold, const tm_combination *combinations, int64_t metric,
+TM_LONG int64_t tm_scan_days(const tm_fold *fold, const tm_dimensions *dimensions, int64_t metric,
     int64_t first, int64_t end, const tm_filter_code *choices, int64_t choice_count, int64_t *found,
     int64_t capacity);
 /* List the accounts from `lowest` on that may have an event or a non-zero level in [start, end). An account
@@ -74,7 +74,8 @@ TM_LONG int64_t tm_scan_accounts(const tm_fold *fold, const tm_schemas *schemas,
  * number, even if it exceeds `capacity`. */
 TM_LONG int64_t tm_scan_periods(
     const tm_fold *fold, int64_t metric, int64_t first, int64_t end, int64_t *found, int64_t capacity);
-/* Return the sum of the digests of all cells, set entries, thresholds and alert records. */
+/* Return the sum of the digests of all cells, set entries, thresholds and alert records. If the dimension
+ * file is damaged, return DIMENSIONS_DAMAGED as an unsigned number. */
 TM_LONG uint64_t tm_digest_state(const tm_fold *fold, const tm_dimensions *dimensions, const uint64_t *uids);
 
 /* --------------------------------------------------------- estimates: pace.c, estimates.c, account_rows.c */

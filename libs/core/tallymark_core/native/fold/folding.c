@@ -5,8 +5,8 @@
  * one by one. With a million cells that aren't in the CPU's cache, the cache misses overlap instead of adding
  * up.
  *
- * The pass returns between two events if an index has to grow, or if Python has to reload a cell group from a
- * file. */
+ * The pass returns between two events if an index has to grow, if Python has to reload a cell group from a
+ * file, or if the dimension file is damaged. */
 #include "common/defects.h"
 #include "fold/cell_groups.h"
 #include "fold/dimensions.h"
@@ -24,7 +24,7 @@ typedef struct {
     int64_t time; /* order time (event_order.h); event time for a time-weighted metric */
     tm_interval period;
     int64_t day_start;
-    int64_t combination; /* -1: the combination isn't interned yet */
+    int64_t combination; /* negative: the combination isn't interned yet, or can't be read */
     uint64_t period_hash;
     uint64_t day_hash;
     int64_t period_row; /* this and the other rows are guesses until the update step; -1: none found */
@@ -57,8 +57,8 @@ static int64_t event_combination(const fold_pass *p, int64_t event, int64_t metr
     return resolve_combination(p->dimensions, metric, width, p->data, set, p->base_offset + event, intern);
 }
 
-/* Return the number of an event's combination, or -1 if it isn't interned. Property sets repeat often, so
- * results are memoized. */
+/* Return the number of an event's combination, or a negative number if it isn't found. Property sets repeat
+ * often, so results are memoized. */
 static int64_t memoized_combination(const fold_pass *p, int64_t event, int64_t metric_index, int64_t metric) {
     int64_t properties = event_set_number(p->data, p->columns, event);
     int64_t asked = metric_index << 32 | properties;
@@ -187,7 +187,8 @@ static void plan_block(const fold_pass *p, int64_t first, int64_t count, planned
 /* ---------------------------------------------------------------- finding and creating cells */
 
 /* Find or create the day cell of an event whose metric has dimensions, and return its row. Return -1 if the
- * day already has the maximum number of combinations.
+ * day already has the maximum number of combinations, and DIMENSIONS_DAMAGED if the combination is
+ * unreadable.
  *
  * If `event->combination` is known, the caller has already searched for the cell in vain. */
 static int64_t find_or_add_day_cell(const fold_pass *p, int64_t i, const planned_event *event) {
@@ -195,6 +196,7 @@ static int64_t find_or_add_day_cell(const fold_pass *p, int64_t i, const planned
     int64_t combination = event->combination;
     if (combination < 0) { /* an earlier event of the block may have interned it */
         combination = event_combination(p, i, event->metric, false);
+        if (combination == DIMENSIONS_DAMAGED) return combination;
         if (combination >= 0) {
             int64_t key = cell_key(event->metric, (uint32_t)combination);
             uint64_t hash = cell_hash(event->account, event->day_start, key, fold->seed);
@@ -209,6 +211,7 @@ static int64_t find_or_add_day_cell(const fold_pass *p, int64_t i, const planned
         return -1;
     }
     if (combination < 0) combination = event_combination(p, i, event->metric, true);
+    if (combination == DIMENSIONS_DAMAGED) return combination;
     int64_t key = cell_key(event->metric, (uint32_t)combination);
     uint64_t hash = cell_hash(event->account, event->day_start, key, fold->seed);
     int64_t row = new_cell(fold, hash, event->account, event->day_start, key);
@@ -271,6 +274,10 @@ static bool fetch_cells(const fold_pass *p, int64_t i, planned_event *event) {
         fold->cells[row].aux = CELL_HEAD | 1;
     } else if (row < 0) {
         row = find_or_add_day_cell(p, i, event);
+    }
+    if (row == DIMENSIONS_DAMAGED) {
+        p->dimensions->counters->is_stuck = 1;
+        return false;
     }
     event->day_row = row;
     return true;

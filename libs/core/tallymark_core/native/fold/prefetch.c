@@ -164,3 +164,15 @@ void tm_blocks_of_groups(
         blocks[i] = (tm_interval){max_i64(first - 1, 0), min_i64(end + 1, file->block_count)};
     }
 }
+
+int64_t tm_list_run_property_sets(const uint8_t *data, const tm_batch *batches, int64_t count,
+    const tm_columns *columns, const int64_t *slots, const tm_schemas *schemas, tm_wanted_set *sets) {
+    int64_t listed = 0;
+    for (int64_t b = 0; b < count; b++) {
+        const tm_batch *batch = &batches[b];
+        const uint8_t *verdicts = batch->verdicts_end > batch->verdicts ? data + batch->verdicts : NULL;
+        listed += tm_list_property_sets(
+            data, &columns[b], verdicts, slots + batch->slots, schemas, true, sets + listed);
+    }
+    return listed;
+}

@@ -27,7 +27,7 @@ static free_values find_free_values(const tm_dimensions *dimensions, const uint8
             int64_t length = found.value.end - found.value.start;
             values.count++;
             values.hash += mix64(hash_bytes(text, length, mix64(dimensions->seed + (uint64_t)owner)));
-            if (tm_find_value(dimensions, text, length, owner) >= 0) continue;
+            if (tm_find_value(dimensions, text, length, owner) != -1) continue;
             values.new_count++;
             values.new_bytes += length;
         }
@@ -72,7 +72,7 @@ void tm_find_new_values(const uint8_t *data, const tm_columns *columns, const in
         sizes[i] = values.new_count * value_bytes + values.new_bytes;
         /* With at most one undeclared value, the declared values bound the number of combinations. */
         if (!values.new_count && values.count > 1 && with_combinations &&
-            resolve_combination(dimensions, metric, width, data, set, INT64_MAX, false) < 0)
+            resolve_combination(dimensions, metric, width, data, set, INT64_MAX, false) == -1)
             sizes[i] = value_bytes;
         keys[i] += values.hash;
     }

@@ -18,26 +18,36 @@ static uint64_t cell_identity_hash(const tm_cell *cell, const uint64_t *uids) {
     return mix_in(mix_in(hash, (uint64_t)cell->start), cell->combination == PERIOD);
 }
 
-static uint64_t combination_digest(const tm_dimensions *dimensions, uint32_t number) {
+/* The dimensions that a digest reads. */
+typedef struct {
+    const tm_dimensions *dimensions;
+    bool is_damaged;
+} digest_source;
+
+static uint64_t combination_digest(digest_source *source, uint32_t number) {
+    const tm_combination *combination = combination_at(source->dimensions, number);
     uint64_t hash = 0;
-    for (int d = 0; d < DIMENSIONS_MAX; d++) {
-        int32_t code = dimensions->combinations[number].codes[d];
-        if (code < CODE_VALUES) {
+    source->is_damaged |= !combination;
+    for (int d = 0; combination && d < DIMENSIONS_MAX; d++) {
+        int32_t code = combination->codes[d];
+        found_value value;
+        if (code < CODE_VALUES)
             hash = mix_in(hash, (uint64_t)(int64_t)code);
-        } else {
-            const tm_dimension_value *value = &dimensions->values[code - CODE_VALUES];
-            hash = hash_bytes(
-                dimensions->pool + value->start, value->end - value->start, mix_in(hash, CODE_VALUES));
-        }
+        else if (!read_value(source->dimensions, code - CODE_VALUES, &value))
+            source->is_damaged = true;
+        else if (value.since <= PLACEHOLDER_FIRST)
+            hash = mix_in(hash, (uint64_t)value.since);
+        else
+            hash = hash_bytes(value.text, value.length, mix_in(hash, CODE_VALUES));
     }
     return mix64(hash);
 }
 
 static uint64_t digest_cell(
-    const tm_fold *fold, const tm_dimensions *dimensions, const uint64_t *uids, const tm_cell *cell) {
+    const tm_fold *fold, digest_source *source, const uint64_t *uids, const tm_cell *cell) {
     uint64_t identity = cell_identity_hash(cell, uids), total = 0;
     uint64_t hash = identity ^ KIND_CELL;
-    if (cell->combination != PERIOD) hash = mix_in(hash, combination_digest(dimensions, cell->combination));
+    if (cell->combination != PERIOD) hash = mix_in(hash, combination_digest(source, cell->combination));
     const uint64_t *words = (const uint64_t *)cell;
     for (size_t word = offsetof(tm_cell, count) / 8; word < offsetof(tm_cell, links) / 8; word++)
         hash = mix_in(hash, words[word]);
@@ -71,14 +81,14 @@ static uint64_t digest_alert(const tm_alert *alert, int64_t number, const uint64
 }
 
 uint64_t tm_digest_state(const tm_fold *fold, const tm_dimensions *dimensions, const uint64_t *uids) {
+    digest_source source = {dimensions, false};
     uint64_t total = 0;
     for (int64_t row = 0; row < fold->counters->cells; row++)
-        if (fold->cells[row].key != FREE_CELL)
-            total += digest_cell(fold, dimensions, uids, &fold->cells[row]);
+        if (fold->cells[row].key != FREE_CELL) total += digest_cell(fold, &source, uids, &fold->cells[row]);
     for (int64_t row = 0; row < fold->counters->members; row++)
         if (!is_free_set_entry(&fold->members[row]))
             total += digest_set_entry(fold, uids, &fold->members[row]);
     for (int64_t row = 0; row < fold->counters->alerts; row++)
         total += digest_alert(&fold->alerts[row], fold->counters->alert_base + row, uids);
-    return total;
+    return source.is_damaged ? (uint64_t)DIMENSIONS_DAMAGED : total;
 }

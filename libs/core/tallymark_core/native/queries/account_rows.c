@@ -200,7 +200,7 @@ int64_t tm_read_accounts(const tm_ledger *ledger, const tm_caps *caps, const tm_
         tm_recent_costs recent;
         int64_t read = tm_read_recent_costs(
             ledger, fold, schemas, dimensions, sources, source_count, found->account, now, &recent);
-        if (read < 0) return -1;
+        if (read < 0) return read;
         cells += read;
         bool knows_caps = add_caps(ledger, caps, feature, found, &list);
         tm_estimate estimate;

@@ -117,11 +117,21 @@ typedef struct {
     int64_t *groups;
     tm_merged *merged;
     int64_t capacity;
-    int64_t count; /* rows used; exceeds `capacity` once a row didn't fit */
+    int64_t count;   /* rows used; exceeds `capacity` once a row didn't fit */
+    bool is_damaged; /* whether a combination couldn't be read */
 } merge_state;
 
+/* Return a combination, as far as the merge looks at it. Without filters and groups it needs none. */
+static const tm_combination *combination_to_merge(merge_state *m, int64_t number) {
+    static const tm_combination unread = {0};
+    const tm_combination *found =
+        m->choice_count || m->by_count ? combination_at(m->dimensions, number) : &unread;
+    m->is_damaged |= !found;
+    return found ? found : &unread;
+}
+
 static void merge_into_result_row(merge_state *m, const tm_cell *cell) {
-    const tm_combination *combination = &m->dimensions->combinations[cell->combination];
+    const tm_combination *combination = combination_to_merge(m, cell->combination);
     if (m->count > m->capacity || cell->count == 0 ||
         !passes_filters(combination, m->choices, m->choice_count))
         return;
@@ -132,7 +142,7 @@ static void merge_into_result_row(merge_state *m, const tm_cell *cell) {
     int64_t at = (int64_t)(hash & (uint64_t)mask);
     for (; m->groups[at] >= 0; at = (at + 1) & mask) {
         tm_merged *group = &m->merged[m->groups[at]];
-        const tm_combination *other = &m->dimensions->combinations[group->combination];
+        const tm_combination *other = combination_to_merge(m, group->combination);
         if (group->day != day || !has_same_dimension_codes(combination, other, m->by, m->by_count)) continue;
         merge_cell(group, cell, m->are_changes, m->order);
         return;
@@ -183,7 +193,7 @@ int64_t tm_merge_days(const tm_fold *fold, const tm_schemas *schemas, const tm_d
     tm_merged *merged, int64_t capacity) {
     merge_state m = {dimensions, choices, choice_count, by, by_count, per_day,
         is_time_weighted(schemas->metrics[metric].aggregation), fold_event_order(fold), groups, merged,
-        capacity, 0};
+        capacity, 0, false};
     memset(groups, 0xFF, 2 * (size_t)capacity * sizeof *groups);
     if (first == LEVEL_START)
         merge_day_from_memory(&m, fold, schemas, (tm_group_name){metric << 1, account, LEVEL_START});
@@ -194,7 +204,7 @@ int64_t tm_merge_days(const tm_fold *fold, const tm_schemas *schemas, const tm_d
             !merge_day_from_file(&m, fold, group))
             return -1;
     }
-    return m.count;
+    return m.is_damaged ? DIMENSIONS_DAMAGED : m.count;
 }
 
 /* ---------------------------------------------------------------- all accounts */
@@ -268,7 +278,7 @@ int64_t tm_scan_periods(
     return n;
 }
 
-int64_t tm_scan_days(const tm_fold *fold, const tm_combination *combinations, int64_t metric, int64_t first,
+int64_t tm_scan_days(const tm_fold *fold, const tm_dimensions *dimensions, int64_t metric, int64_t first,
     int64_t end, const tm_filter_code *choices, int64_t choice_count, int64_t *found, int64_t capacity) {
     int64_t n = 0;
     for (int64_t row = 0; row < fold->counters->cells; row++) {
@@ -280,7 +290,11 @@ int64_t tm_scan_days(const tm_fold *fold, const tm_combination *combinations, in
             if (n < capacity) found[n] = -1 - row;
             n++;
         }
-        if (!passes_filters(&combinations[cell->combination], choices, choice_count)) continue;
+        if (choice_count) {
+            const tm_combination *combination = combination_at(dimensions, cell->combination);
+            if (!combination) return DIMENSIONS_DAMAGED;
+            if (!passes_filters(combination, choices, choice_count)) continue;
+        }
         if (n < capacity) found[n] = row;
         n++;
     }

@@ -5,9 +5,12 @@
 #include "queries/day_costs.h"
 
 #include "fold/cell_groups.h"
+#include "fold/dimensions.h"
 #include "metrics/calendar.h"
 
 static const int64_t LONGEST_DAY_NS = 26ll * 3600 * 1000000000;
+
+enum { NO_RATE = -1, ERASED = -2 }; /* an erased value may have had a rate */
 
 /* The sums of the cells of one day. */
 typedef struct {
@@ -28,16 +31,21 @@ static int64_t dimension_named(const cost_reader *reader, int64_t slot, int64_t 
     return -1;
 }
 
-/* Return the rate of a dimension value under `reader->rule`; -1: it has none. */
+/* Return the rate of a dimension value under `reader->rule`, or NO_RATE, or ERASED. */
 static int64_t rate_of_value(cost_reader *reader, int64_t code) {
     int64_t key = (reader->rule - reader->ledger->draws) << 32 | code;
     uint64_t at = mix64((uint64_t)key) % RATES_REMEMBERED;
     if (reader->remembered[at].key != key) {
-        const tm_dimension_value *value = &reader->dimensions->values[code - CODE_VALUES];
-        span text = {value->start, value->end};
+        found_value value;
+        if (!read_value(reader->dimensions, code - CODE_VALUES, &value)) {
+            reader->is_damaged = true;
+            return NO_RATE;
+        }
+        int64_t rate = value.since <= PLACEHOLDER_FIRST ? NO_RATE
+                                                        : rate_for_value(value.text, (span){0, value.length},
+                                                              reader->rule, reader->ledger);
         reader->remembered[at].key = key;
-        reader->remembered[at].rate =
-            rate_for_value(reader->dimensions->pool, text, reader->rule, reader->ledger);
+        reader->remembered[at].rate = rate < 0 && value.since < 0 ? ERASED : rate;
     }
     return reader->remembered[at].rate;
 }
@@ -53,12 +61,14 @@ static int64_t rate_by_rule(cost_reader *reader, const tm_cost_source *source, c
     }
     for (int k = 0; k < 2; k++) {
         if (reader->by[k] < 0) continue;
-        int64_t code = reader->dimensions->combinations[cell->combination].codes[reader->by[k]];
+        const tm_combination *combination = combination_at(reader->dimensions, cell->combination);
+        reader->is_damaged |= !combination;
+        int64_t code = combination ? combination->codes[reader->by[k]] : CODE_MISSING;
         if (code == CODE_OTHER && source->hidden >> reader->by[k] & 1) *flags |= COST_INEXACT;
         if (code < CODE_VALUES) continue;
         int64_t rate = rate_of_value(reader, code);
         if (rate >= 0) return rate;
-        if (reader->dimensions->values[code - CODE_VALUES].since < 0) *flags |= COST_INEXACT; /* erased */
+        if (rate == ERASED) *flags |= COST_INEXACT;
     }
     return rule->rate;
 }
@@ -156,7 +166,7 @@ int64_t tm_account_day_costs(const tm_feature_rates *rates, const tm_fold *fold,
             cost_of_day(&reader, fold, schemas, &rates->sources[slot], account, day.start);
         first = day.end;
     }
-    return reader.cells;
+    return cells_read(&reader);
 }
 
 int64_t tm_all_day_costs(const tm_feature_rates *rates, const tm_fold *fold, const tm_dimensions *dimensions,
@@ -171,7 +181,7 @@ int64_t tm_all_day_costs(const tm_feature_rates *rates, const tm_fold *fold, con
             continue;
         int64_t before = reader.cells;
         cost_in_memory(&reader, fold, &rates->sources[cell->metric], *row);
-        if (reader.cells > capacity) return before;
+        if (reader.cells > capacity && !reader.is_damaged) return before;
     }
-    return reader.cells;
+    return cells_read(&reader);
 }

@@ -123,7 +123,7 @@ int64_t tm_read_recent_costs(const tm_ledger *ledger, const tm_fold *fold, const
         for (int64_t day = 0; day < DAYS_MAX && start > 0; day++) {
             start = find_interval(&metric->day, schemas->bounds, start - 1).start;
             costs[day] += cost_of_day(&reader, fold, schemas, source, account, start);
-            if (reader.cells < 0) return -1;
+            if (cells_read(&reader) < 0) return cells_read(&reader);
         }
     }
     for (int64_t day = 0; day < RECENT_DAYS; day++)

@@ -104,14 +104,15 @@ class Groups:
         """Return the groups of cells, given their `Cost.GROUP`. The fold must not change between calls."""
         if not len(self._of_combination):
             self._of_combination = np.zeros(fold.dimensions.combo_count + fold.schemas.count, np.int64)
-        known, table = self._of_combination, fold.dimensions.arrays.combos
+        known = self._of_combination
         if (found := known[combinations]).all():
             return found - 2
         new = sorted_distinct(combinations[found == 0])
-        slots = np.where(new < 0, -1 - new, table[new.clip(0), C_SLOT])
+        table = fold.dimensions.arrays.read_combinations(new.clip(0))
+        slots = np.where(new < 0, -1 - new, table[:, C_SLOT])
         for slot in sorted_distinct(slots).tolist():
-            own = new[slots == slot]
-            codes = [table[own, C_CODES + at].astype(np.int64) for at in self.dimensions(slot)]
+            own, rows = new[slots == slot], table[slots == slot]
+            codes = [rows[:, C_CODES + at].astype(np.int64) for at in self.dimensions(slot)]
             kinds, samples = group_equal_events(codes, len(own))
             numbers = [
                 self.number_of(slot, [_text_of(fold, column.item(sample)) for column in codes])

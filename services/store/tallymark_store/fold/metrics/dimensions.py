@@ -5,6 +5,12 @@ interned value. An event's **combination** is the tuple of codes for all dimensi
 Combinations are interned too, and number 0 stands for metrics without dimensions. Numbers are assigned in log
 order, so they are the same on every replica, and are never freed.
 
+Memory has only the newest numbers. A checkpoint moves the others to the partition's **dimension file** once
+they take much memory (ADR 77), so never index the arrays by a number: see `dimension_tables`.
+
+An erased value keeps its number, and has a **placeholder** in place of its text, such as
+`tallymark.erased.3-17`: the partition, and a serial number. No event finds it again.
+
 A value that a later schema version declares counts as declared from that version's offset on. Earlier events
 stay in `other`.
 
@@ -15,18 +21,29 @@ excess 10,001st combination of a day uses no memory.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 
 import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import Dimension, DimensionCounters, DimensionValue
-from tallymark_core.library import ArrayGroup, Structure, core
+from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import GroupValue
 from tallymark_runtime.system.memory import by_memory
+from tallymark_store.fold.files.dimension_files import DimensionFile
+from tallymark_store.fold.metrics.dimension_snapshots import NONE_ERASED, Parts, snapshot_of
+from tallymark_store.fold.metrics.dimension_tables import (
+    COMBO_FIELDS,
+    DIMENSIONS_DAMAGED,
+    PLACEHOLDER_FIRST,
+    Combinations,
+    DimensionTables,
+    placeholder_of,
+    since_of_placeholder,
+)
 from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.fold.tables.growing_arrays import Arena
 from tallymark_store.fold.tables.hash_index import STEP_MAX, Index
@@ -44,45 +61,31 @@ assert WIDTH <= STEP_MAX  # one event may add a value for each dimension
 # Columns of a combination: its slot, then one code per dimension (MISSING beyond the last).
 C_SLOT = 0
 C_CODES = 1
-COMBO_FIELDS = 1 + WIDTH
 _CACHED_VALUES_MAX = by_memory(2_000, limits.QUERY_ROWS_MAX)
 
+# The file is written anew only for rows of this fraction of its size, so a row is written about this often.
+FILE_DIVISOR = 16
 
-class DimensionArrays(ArrayGroup):
-    """The arrays passed to the core as `tm_dimensions`. `seed` is the hash seed."""
 
-    dimensions: Ints
-    combos: npt.NDArray[np.int32]
-    combo_table: npt.NDArray[np.uint64]
-    combo_shards: Ints
-    values: Ints
-    value_table: npt.NDArray[np.uint64]
-    value_shards: Ints
-    pool: npt.NDArray[np.uint8]
-    counters: Ints
-    seed: int
-
-    def _as_native(self) -> Structure:
-        return core.structures["dimensions"](
-            dimensions=self.dimensions,
-            combinations=self.combos,
-            combination_index=(self.combo_table, self.combo_shards),
-            values=self.values,
-            value_index=(self.value_table, self.value_shards),
-            pool=self.pool,
-            counters=self.counters,
-            seed=self.seed,
-        )
+def passes_filters(combinations: Combinations, selection: Ints) -> npt.NDArray[np.bool_]:
+    """Return which rows of `read_combinations` pass a selection of their metric."""
+    mask = np.zeros(len(combinations), dtype=np.bool_)
+    core.mask_combinations(combinations, selection, len(selection), mask, len(mask))
+    return mask
 
 
 class Dimensions:
     """The interned values and combinations of one partition; see the module's docstring.
 
-    `seed` affects only the layout of the hash tables.
+    `seed` affects only the layout of the hash tables. Each method that reads may raise FileDamagedError.
+
+    Attributes:
+        arrays: the tables. Any change may replace this object.
+        file: the dimension file, if there is one.
     """
 
-    def __init__(self, *, seed: int = 0) -> None:
-        self._seed = seed
+    def __init__(self, *, seed: int = 0, file: DimensionFile | None = None) -> None:
+        self.file = file
         self._combos = Arena(np.int32, columns=COMBO_FIELDS, reserve_rows=1 << 29, initial_rows=1_024)
         self._values = Arena(np.int64, columns=DimensionValue.WORDS, reserve_rows=1 << 28, initial_rows=1_024)
         self._pool = Arena(np.uint8, reserve_rows=1 << 36, initial_rows=64 * 1_024)
@@ -90,55 +93,74 @@ class Dimensions:
         self._value_index = Index()
         self._dimensions: Ints = np.zeros((0, Dimension.WORDS), dtype=np.int64)
         self.counters: Ints = np.zeros(DimensionCounters.WORDS, dtype=np.int64)
-        self.counters[DimensionCounters.COMBINATIONS] = 1  # number 0 stands for metrics without dimensions
         self._values_of: dict[int, GroupValue] = {}
-        self.arrays = self._build_arrays()
-
-    def _build_arrays(self) -> DimensionArrays:
-        return DimensionArrays(
-            self._dimensions,
-            self._combos.array,
-            self._combo_index.table,
-            self._combo_index.shards,
-            self._values.array,
-            self._value_index.table,
-            self._value_index.shards,
-            self._pool.array,
-            self.counters,
-            self._seed,
+        self.arrays = DimensionTables(
+            **self._growing_arrays(),
+            counters=self.counters,
+            seed=file.counts.seed if file else seed,  # one hash then serves both indexes
+            file=file,
+            erased=NONE_ERASED,
+            purged_end=0,
+            next_serial=1,
         )
+        counts = self.arrays.filed if file else (1, 0)  # combination 0 stands for metrics without dimensions
+        self.counters[[DimensionCounters.COMBINATIONS, DimensionCounters.VALUES]] = counts
+
+    def _growing_arrays(self) -> Parts:
+        return {
+            "dimensions": self._dimensions,
+            "combos": self._combos.array,
+            "combo_table": self._combo_index.table,
+            "combo_shards": self._combo_index.shards,
+            "values": self._values.array,
+            "value_table": self._value_index.table,
+            "value_shards": self._value_index.shards,
+            "pool": self._pool.array,
+        }
+
+    def _build_arrays(self) -> DimensionTables:
+        return self.arrays.replace(**self._growing_arrays())
 
     @property
     def combo_count(self) -> int:
         """The number of interned combinations, including combination 0."""
-        return int(self.counters[DimensionCounters.COMBINATIONS])
+        return self.arrays.combo_count
+
+    @property
+    def has_unfiled_rows(self) -> bool:
+        """Whether memory has any value, or any combination but number 0."""
+        combos, values, _ = self.arrays.unfiled
+        return combos > (self.file is None) or values > 0
+
+    @property
+    def unfiled_bytes(self) -> int:
+        """The bytes of the values and combinations that are in memory, with their indexes."""
+        combos, values, pool_bytes = self.arrays.unfiled
+        rows = self._combos.row_bytes * combos + self._values.row_bytes * values
+        return rows + pool_bytes + self._combo_index.memory_bytes + self._value_index.memory_bytes
 
     @property
     def memory_bytes(self) -> int:
-        """The bytes of memory used by the values, the combinations and their indexes."""
-        return (
-            self._combos.row_bytes * int(self.counters[DimensionCounters.COMBINATIONS])
-            + self._values.row_bytes * int(self.counters[DimensionCounters.VALUES])
-            + int(self.counters[DimensionCounters.POOL_BYTES])
-            + self._combo_index.memory_bytes
-            + self._value_index.memory_bytes
-        )
+        """The bytes of memory that the dimensions use, or will use before their file is written again."""
+        expected = self.file.size // FILE_DIVISOR if self.file else 0
+        return max(self.unfiled_bytes, expected) + self.arrays.erased.nbytes
 
     @property
     def is_consistent(self) -> bool:
-        """Whether every combination refers only to dimension values that exist."""
-        codes = self._combos.array[: self.combo_count, C_CODES:]
-        return bool(
-            codes.max(initial=0) < VALUES + int(self.counters[DimensionCounters.VALUES])
-            and codes.min(initial=0) >= 0
-        )
+        """Whether every combination in memory refers only to dimension values that exist."""
+        codes = self._combos.array[: self.arrays.unfiled[0], C_CODES:]
+        return bool(codes.max(initial=0) < VALUES + self.arrays.value_count and codes.min(initial=0) >= 0)
+
+    def has_erased_texts(self, end_offset: int = 2**63) -> bool:
+        """Return whether the file may have texts that an erasure below `end_offset` has removed."""
+        return len(self.arrays.erased) > 0 and self.arrays.purged_end < end_offset
 
     def ensure(self, combos: int, values: int, pool_bytes: int) -> None:
         """Reserve capacity for this many more combinations, values and bytes of text."""
-        counters = self.counters.tolist()
-        has_moved = self._combos.ensure(counters[DimensionCounters.COMBINATIONS] + combos)
-        has_moved |= self._values.ensure(counters[DimensionCounters.VALUES] + values)
-        has_moved |= self._pool.ensure(counters[DimensionCounters.POOL_BYTES] + pool_bytes + 8)
+        counts = self.arrays.unfiled
+        has_moved = self._combos.ensure(counts[0] + combos)
+        has_moved |= self._values.ensure(counts[1] + values)
+        has_moved |= self._pool.ensure(counts[2] + pool_bytes + 8)
         if has_moved:
             self.arrays = self._build_arrays()
         self.make_room()
@@ -148,8 +170,14 @@ class Dimensions:
         if self._combo_index.make_room() | self._value_index.make_room():
             self.arrays = self._build_arrays()
 
-    def put(self, schemas: SchemaTable, slot: int) -> None:
-        """Intern the keys and declared values of a new or updated metric."""
+    def check_not_stuck(self) -> None:
+        """Raise FileDamagedError if the fold has stopped at a damaged part of the file."""
+        if self.counters[DimensionCounters.IS_STUCK]:
+            self.counters[DimensionCounters.IS_STUCK] = 0
+            self.arrays.check(DIMENSIONS_DAMAGED)
+
+    def put(self, schemas: SchemaTable, slot: int, offset: int) -> None:
+        """Intern the keys and the declared values that the schema record at `offset` adds to a metric."""
         filters = schemas.record(slot).schema.filters
         declared = schemas.declared(slot)
         if len(self._dimensions) < (slot + 1) * WIDTH:
@@ -165,11 +193,9 @@ class Dimensions:
                 self.counters[DimensionCounters.POOL_BYTES] = start + len(key)
                 self._dimensions[slot * WIDTH + d] = (start, start + len(key), int(not dimension.values))
         for d, values in enumerate(declared):
-            for value, since in values.items():
-                data = np.frombuffer(value.encode() or b"\x00", dtype=np.uint8)
-                length = len(value.encode())
-                self.ensure(0, 1, length)
-                core.intern_value(self.arrays.native, data, length, slot * WIDTH + d, since)
+            for text in (value.encode() for value, since in values.items() if since == offset):
+                self.ensure(0, 1, len(text))
+                core.add_value(self.arrays.native, text, len(text), slot * WIDTH + d, offset)
         self.ensure(0, 0, 0)
 
     # ------------------------------------------------------------ reading
@@ -211,85 +237,107 @@ class Dimensions:
                         f"dimension {key!r} doesn't declare the value {value!r:.200}: such events are in "
                         "the OTHER row of a breakdown, which can't be filtered"
                     )
-                number = self.number_of(value.encode("utf-8", "surrogatepass"), slot * WIDTH + d)
-                if number >= 0:
-                    rows.append((d, VALUES + number))
+                owner = slot * WIDTH + d
+                numbers = (
+                    self.number_of(value.encode("utf-8", "surrogatepass"), owner),
+                    self._with_placeholder(value, owner),
+                )
+                rows += [(d, VALUES + number) for number in numbers if number >= 0]
         rows.sort()
         return np.array(rows, dtype=np.int64).reshape(len(rows), 2)
 
-    def mask(self, selection: Ints) -> npt.NDArray[np.bool_]:
-        """Return a mask of the combinations that pass a `selection`.
-
-        The mask is valid only for combinations of the selection's metric.
-        """
-        mask = np.zeros(self.combo_count, dtype=np.bool_)
-        core.mask_combinations(self.arrays.combos, selection, len(selection), mask, len(mask))
-        return mask
-
     def number_of(self, encoded: bytes, owner: int) -> int:
         """Return a value's number, or -1. `owner` is `slot * WIDTH` plus the dimension's index."""
-        data = np.frombuffer(encoded or b"\x00", dtype=np.uint8)
-        return core.find_value(self.arrays.native, data, len(encoded), owner)
+        return self.arrays.check(core.find_value(self.arrays.native, encoded, len(encoded), owner))
+
+    def _with_placeholder(self, text: str, owner: int) -> int:
+        """Return the number of the erased value whose placeholder is this text, or -1."""
+        since = since_of_placeholder(text)
+        return (
+            -1
+            if since is None
+            else self.arrays.check(core.find_erased_value(self.arrays.native, since, owner))
+        )
+
+    def free_owners_by_key(self) -> dict[bytes, list[int]]:
+        """Return the owners that are free dimensions, by their keys."""
+        keys, found = self.arrays.keys(), defaultdict[bytes, list[int]](list)
+        for owner in np.flatnonzero(self._dimensions[:, Dimension.ANY]).tolist():
+            found[keys[owner]].append(owner)
+        return found
+
+    def group_values(self, codes: Iterable[int]) -> dict[int, GroupValue]:
+        """Return the dimension values that some codes stand for."""
+        cached, found, lacking = self._values_of, {MISSING: _MISSING_VALUE, OTHER: _OTHER_VALUE}, []
+        for code in set(codes) - found.keys():
+            if (value := cached.get(code)) is None:
+                lacking.append(code)
+            else:
+                found[code] = value
+        if lacking:
+            rows, pool = self.arrays.read_values(np.array(lacking, np.int64) - VALUES)
+            texts = pool.tobytes()
+            for code, (_, start, end, since) in zip(lacking, rows.tolist(), strict=True):
+                text = placeholder_of(since) if since <= PLACEHOLDER_FIRST else texts[start:end].decode()
+                if len(cached) >= _CACHED_VALUES_MAX:
+                    cached.clear()
+                found[code] = cached[code] = GroupValue(0, text)
+        return found
 
     def group_value(self, code: int) -> GroupValue:
         """Return the dimension value that a code stands for."""
-        if code < VALUES:
-            return _OTHER_VALUE if code == OTHER else _MISSING_VALUE
-        found = self._values_of.get(code)
-        if found is None:
-            _, start, end, _ = self._values.array[code - VALUES].tolist()
-            found = GroupValue(0, self._pool.array[start:end].tobytes().decode())
-            if len(self._values_of) >= _CACHED_VALUES_MAX:
-                self._values_of.clear()
-            self._values_of[code] = found
-        return found
+        return self._values_of.get(code) or self.group_values([code])[code]
 
-    def group(self, combo: int, dimensions: list[int]) -> list[GroupValue]:
-        """Return the values of a combination in the given dimensions."""
-        codes = self._combos.array[combo].tolist()
-        return [self.group_value(codes[C_CODES + d]) for d in dimensions]
+    def group_keys(self, codes: Combinations) -> list[tuple[tuple[int, str], ...]]:
+        """Return the kind and the text of each code in some rows of codes."""
+        keys = {
+            code: (one.kind, one.value) for code, one in self.group_values(codes.ravel().tolist()).items()
+        }
+        return [tuple(map(keys.__getitem__, row)) for row in codes.tolist()]
 
     def groups(self, combos: Ints, dimensions: list[int]) -> Iterator[list[GroupValue]]:
         """Yield each combination's values in the given dimensions."""
         if not dimensions:
             return ([] for _ in combos)
-        codes = self._combos.array.take(combos, axis=0).T.tolist()
+        codes = self.arrays.read_combinations(combos).T.tolist()
         columns = [codes[C_CODES + dimension] for dimension in dimensions]
-        values = {code: self.group_value(code) for code in set().union(*columns)}
+        values = self.group_values(set().union(*columns))
         return map(list, zip(*[map(values.__getitem__, column) for column in columns], strict=True))
 
     # ------------------------------------------------------------ snapshots
 
-    def snapshot(self) -> dict[str, npt.NDArray[Any]]:
-        """Copy all data that `restore` needs besides the schemas."""
-        combos, values, pool = self.counters.tolist()
-        return {
-            "dimension_keys": self._dimensions.copy(),
-            "combos": self._combos.array[:combos].copy(),
-            "dimension_values": self._values.array[:values].copy(),
-            "dimension_pool": self._pool.array[:pool].copy(),
-        }
+    def snapshot(self) -> Parts:
+        """Return all data that `restore` needs besides the file. Later folding doesn't change it."""
+        return snapshot_of(self.arrays)
 
     @classmethod
-    def restore(cls, parts: dict[str, npt.NDArray[Any]], *, seed: int = 0) -> Dimensions:
-        """Restore the dimensions from a snapshot.
+    def restore(cls, parts: Parts, *, seed: int = 0, file: DimensionFile | None = None) -> Dimensions:
+        """Restore the dimensions from a snapshot, and the file that existed with it.
 
-        Raises ValueError if a key or a value lies outside the string data.
+        Raises ValueError if they don't fit together.
         """
-        self = cls(seed=seed)
+        self = cls(seed=seed, file=file)
+        *filed, next_serial, purged_end = np.asarray(parts.get("dimension_counts", [0, 0, 1, 0])).tolist()
+        if tuple(filed) != self.arrays.filed or not 0 < next_serial < 2**32:
+            raise ValueError("the dimension file is missing, or is not the snapshot's")
+        erased = np.array(parts.get("dimension_erasures", NONE_ERASED), np.uint64).reshape(-1)
+        self.arrays = self.arrays.replace(erased=erased, purged_end=purged_end, next_serial=next_serial)
         combos, values, pool = parts["combos"], parts["dimension_values"], parts["dimension_pool"]
-        for rows, fields in ((values, DimensionValue.WORDS), (parts["dimension_keys"], Dimension.WORDS)):
-            table = np.asarray(rows, np.int64).reshape(-1, fields)
-            first = DimensionValue.START if fields == DimensionValue.WORDS else Dimension.KEY_START
+        self._dimensions = np.array(parts["dimension_keys"], dtype=np.int64).reshape(-1, Dimension.WORDS)
+        values = np.asarray(values, np.int64).reshape(-1, DimensionValue.WORDS)
+        for table, first in ((values, DimensionValue.START), (self._dimensions, Dimension.KEY_START)):
             starts, ends = table[:, first], table[:, first + 1]
             if ((starts < 0) | (starts > ends) | (ends > len(pool))).any():
                 raise ValueError("a dimension's key or value lies outside the string data")
+        if (
+            (values[:, DimensionValue.OWNER] < 0) | (values[:, DimensionValue.OWNER] >= len(self._dimensions))
+        ).any():
+            raise ValueError("a value belongs to no dimension")
         self.ensure(len(combos), len(values), len(pool))
-        self._dimensions = np.array(parts["dimension_keys"], dtype=np.int64).reshape(-1, Dimension.WORDS)
         self._combos.array[: len(combos)] = combos
         self._values.array[: len(values)] = values
         self._pool.array[: len(pool)] = pool
-        self.counters[:] = (len(combos), len(values), len(pool))
+        self.counters[:] = (filed[0] + len(combos), filed[1] + len(values), len(pool), 0)
         self._combo_index = Index(len(combos))
         self._value_index = Index(len(values))
         self.arrays = self._build_arrays()
@@ -298,10 +346,10 @@ class Dimensions:
 
     def _rebuild_indexes(self) -> None:
         """Rebuild the empty indexes, growing them whenever a shard fills up."""
-        combo, value = 1, 0  # combination 0 has no entry
+        combo, value = max(self.arrays.filed[0], 1), self.arrays.filed[1]  # combination 0 has no entry
         while combo < self.combo_count:
             combo = core.reindex_combinations(self.arrays.native, combo)
             self.make_room()
-        while value < int(self.counters[DimensionCounters.VALUES]):
+        while value < self.arrays.value_count:
             value = core.reindex_values(self.arrays.native, value)
             self.make_room()

@@ -192,7 +192,7 @@ def merged_days(
             *starts, wanted, len(wanted), dimensions, len(dimensions), per_day, groups, merged, capacity,
         )  # fmt: skip
         if count < 0:
-            raise fold.state.spilled.damaged()
+            raise fold.damage_of(count)
         if count <= capacity:
             return merged[:count]
         capacity *= 8

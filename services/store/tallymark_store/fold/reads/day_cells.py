@@ -44,11 +44,11 @@ def scan_days(
     `capacity` is the initial capacity of the result. The head cell of a day that overflowed is also listed,
     as `-1 - row`.
     """
-    combos = fold.dimensions.arrays.combos
+    natives = state.native, fold.dimensions.arrays.native
     while True:
         found = np.empty(capacity, dtype=np.int64)
-        count = core.scan_days(
-            state.native, combos, slot, first, end, selection, len(selection), found, capacity
+        count = fold.dimensions.arrays.check(
+            core.scan_days(*natives, slot, first, end, selection, len(selection), found, capacity)
         )
         if count <= capacity:
             return found[:count]
