@@ -107,6 +107,7 @@ partitions = AsyncClient._partitions
 check_unmoved = AsyncClient._check_unmoved
 registered_names = AsyncClient._registered_names
 registered_number = AsyncClient._registered_number
+payer_number = AsyncClient._payer_number
 advance_clock = AsyncClient._advance
 
 # ---------------------------------------------------------------- pages and records, as the server sends them

@@ -417,6 +417,7 @@ class Signatures:
         free_keys: Pointer,
         free_key_starts: Pointer,
         dimensions: Pointer,
+        rated: Pointer,
         fold: Pointer,
         with_combinations: bool,
         with_sets: bool,

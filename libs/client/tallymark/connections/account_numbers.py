@@ -128,6 +128,7 @@ class NameCache:
         deadline: float,
         *,
         registers: bool = False,
+        pays: bool = False,
         earlier: TallymarkError | None = None,
     ) -> int:
         """Return an account's number. An unregistered name has one, too, under which nothing is stored.
@@ -136,6 +137,7 @@ class NameCache:
             account: a number, which is returned, or a name.
             deadline: on the loop's clock.
             registers: whether to register a new name.
+            pays: whether the account is about to subscribe, or to get paid credits.
             earlier: why an earlier try failed; the cause, if the deadline cuts this try short.
 
         Raises:
@@ -150,7 +152,7 @@ class NameCache:
         found = account_of(account)
         if isinstance(found, int):
             return found
-        result = await self._ask(AccountNumbers([account], registers), deadline, earlier)
+        result = await self._ask(AccountNumbers([account], registers, for_payers=pays), deadline, earlier)
         if result.unanswered:
             raise _cause(result, earlier)
         if result.refused:

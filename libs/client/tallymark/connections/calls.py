@@ -124,6 +124,15 @@ class AsyncCalls:
             InvalidRequestError: the account is neither a valid number nor a valid name.
             UnavailableError: no response within the timeout; call again.
         """
+        return await self._look_up(account, timeout, registers=registers)
+
+    def _payer_number(self, account: Account, timeout: float | None) -> Awaitable[int]:
+        """Register an account that is about to pay. A server whose memory is full still accepts its name."""
+        return self._look_up(account, timeout, registers=True, pays=True)
+
+    async def _look_up(
+        self, account: Account, timeout: float | None, *, registers: bool, pays: bool = False
+    ) -> int:
         if not isinstance(account, str):
             return check_account_id(account)
         loop = self._ready()
@@ -132,7 +141,9 @@ class AsyncCalls:
         earlier: TallymarkError | None = None
         while True:
             try:
-                return await self._names.number_of(account, deadline, registers=registers, earlier=earlier)
+                return await self._names.number_of(
+                    account, deadline, registers=registers, pays=pays, earlier=earlier
+                )
             except TallymarkError as error:
                 earlier = error
                 attempt += 1

@@ -118,6 +118,8 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             label=label,
             id=self._rng.getrandbits(128) if id is None else id,
         )
+        if paid:
+            await self._payer_number(account, timeout)
         receipt = await self.ingest(event, timeout=timeout)
         if (
             starts_at is None

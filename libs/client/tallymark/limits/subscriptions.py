@@ -252,7 +252,9 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
         check_choices(call)
         check_change(checked(call, "a subscription"))
         is_early = isinstance(call, messages.SubscriptionUpdate) and isinstance(call.when, int)
-        if isinstance(call, messages.Subscribe) or is_early:
+        if isinstance(call, messages.Subscribe):
+            number = await self._payer_number(account, timeout)
+        elif is_early:
             number = await self.account_number(account, timeout=timeout, registers=True)
         else:
             number = await self._registered_number(account, timeout)

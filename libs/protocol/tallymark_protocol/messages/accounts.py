@@ -18,6 +18,9 @@ class StoreNames(NodeCall, frozen=True, tag="store_names"):
     # Only with `registers`. The names are for takes, so the leader may leave them unregistered. The caller
     # then registers the names whose takes are allowed.
     may_defer: bool = False
+    # Only with `registers`. The accounts are about to subscribe or to get paid credits, so a store whose
+    # memory is full takes their names from its reserve.
+    for_payers: bool = False
 
 
 class NamesResult(Message, frozen=True):
@@ -59,12 +62,15 @@ class AccountNumbers(Call, frozen=True, tag="account_numbers"):
     names: LongList[Text]
     registers: bool = False  # as in StoreNames
     may_defer: bool = False  # as in StoreNames
+    for_payers: bool = False  # as in StoreNames
 
     rule = Rule(*Right, metrics=Metrics.UNCHECKED, for_customers=True)
 
     def _check_further(self, permissions: Permissions) -> None:
         if self.registers:
             check_right(permissions, Right.INGEST, Right.MANAGE, Right.CREDIT)
+        if self.for_payers:
+            check_right(permissions, Right.CREDIT)
 
     def _check_accounts(self, permissions: Permissions) -> None:
         if not set(self.names) <= account_names(permissions):

@@ -118,7 +118,7 @@ class Directory:
         Raises MismatchError if the account is erased.
         """
         self.unerased(await self.number_of(reference))
-        return await self._client.account_number(reference, registers=True)
+        return await internal.payer_number(self._client, reference, None)
 
     async def map(self, account: int, customer: str) -> None:
         """Give an account a customer. The caller holds `turn`."""

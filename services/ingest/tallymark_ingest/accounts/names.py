@@ -86,7 +86,11 @@ class AccountNames:
             by_partition.setdefault(self._partition_of(name), []).append(position)
         questions = [
             StoreNames(
-                partition, [call.names[position] for position in positions], call.registers, call.may_defer
+                partition,
+                [call.names[position] for position in positions],
+                call.registers,
+                call.may_defer,
+                call.for_payers,
             )
             for partition, positions in by_partition.items()
         ]

@@ -168,13 +168,14 @@ async def test_existing_accounts_go_on(site):
     )
 
 
-@pytest.mark.parametrize("account", ["newco", 9])
-async def test_no_call_makes_a_new_account(site, account):
+@pytest.mark.parametrize(("account", "fraction"), [("newco", 0.92), (9, 0.92), ("newco", 1.12), (9, 1.12)])
+async def test_no_call_makes_a_new_account_unless_it_pays_and_the_reserve_lasts(site, account, fraction):
     """Each names the cause."""
     client = site.client
-    await site.fill(0.92)
+    await site.fill(fraction)
+    paying = [lambda: client.subscribe(account, "pro"), lambda: client.grant(account, "ai", 50, paid=True)]
     for call in (
-        lambda: client.subscribe(account, "pro"),
+        *(paying if fraction > 1.1 else ()),
         lambda: client.grant(account, "ai", 50, id="gift"),
         lambda: client.take(account, "tokens", 1, properties=KNOWN),
         lambda: client.reserve(account, "ai", 5).__aenter__(),
@@ -293,7 +294,7 @@ async def test_the_values_of_a_cap_use_their_room_once_while_the_fold_lags(site,
 
 async def test_a_full_store_refuses_the_reservation_and_never_its_settlement(site):
     """The new values have their rate and their cap."""
-    client, rated = site.client, Draw("tokens", by="member", rates={"new": 3}, otherwise=1)
+    client, rated = site.client, Draw("tokens", by="member", rates={"ann": 1}, otherwise=3)
     await client.features.update(Feature("ai", [rated], Allowance(1_000)))
     await client.caps.set("acme", "ai", Cap("each", 40, "day", per="member"))
     for account in ("acme", 9):

@@ -82,7 +82,9 @@ class NameCalls:
                     # A tombstone counts already. A deferred name was admitted, and may have usage by now.
                     if known.ever_had_name(found) or (not call.may_defer and known.name_of(found) == text):
                         fresh[found] = name
-                    elif partition.restrictions is not None:
+                    elif partition.restrictions is not None and not (
+                        call.for_payers and partition.restrictions.admit_payers([found])
+                    ):
                         refused[position] = int(Reason.MEMORY_FULL)
                     elif count >= self._names_max:
                         refused[position] = int(Reason.TOO_MANY_ACCOUNTS)

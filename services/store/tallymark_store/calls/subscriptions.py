@@ -280,6 +280,8 @@ class SubscriptionCalls:
     ) -> None:
         if not changes:
             return
+        if record is not None and partition.restrictions is not None:
+            partition.restrictions.admit_payers([changes[0].account])
         ledger = partition.judged.ledger
         is_known = record is None or (record.plan.code, record.plan.version) in ledger.subscriptions.plans
         change = SubscriptionChanges(changes, None if is_known else record, billing)

@@ -3,8 +3,9 @@
 Only unspillable state counts, because all other state is spilled to make space. By its fraction of the limit:
 
     80 %     a warning, and new dimension values are rationed by account (`value_room`)
-    90 %     new accounts and new dimension values are refused
+    90 %     new accounts and new dimension values are refused, except those of accounts that pay
     100 %    also new values of sets, if the sets take a tenth of the limit
+    110 %    the reserve is gone: accounts that pay are refused too
     120 %    also new combinations of known values, if dimension values take a tenth of the limit
 
 Earlier releases counted only sets and dimension values against `memory_bytes`, so an upgraded store may have
@@ -27,6 +28,8 @@ from tallymark_store.partition.rations.restrictions import NOTHING, Refused
 
 WARNING_FRACTION: Final = 0.8
 REFUSAL_FRACTION: Final = 0.9
+RESERVE_FRACTION: Final = 1.1
+_MACHINE_RESERVE_FRACTION: Final = 0.95  # if the limit is the machine's memory
 WARNING_DAYS: Final = 30
 SETS_DAYS: Final = MONTH_NS_MAX // DAY_NS  # long enough to include the end of a month
 # Further refusals, which also affect existing accounts and known dimension values. Each entry has the
@@ -65,6 +68,11 @@ class Limits(NamedTuple):
             return self.setting
         return None if self.machine is None else max(self.machine, self.setting)
 
+    @property
+    def reserve_fraction(self) -> float:
+        """The fraction of the limit at which the reserve for paying accounts ends."""
+        return RESERVE_FRACTION if self.has_fitted else _MACHINE_RESERVE_FRACTION
+
 
 def _bounded_sizes(use: MemoryUse, limits: Limits, fraction: float) -> list[tuple[int, float]]:
     """Return each size that has a limit, with its bound at a fraction of that limit."""
@@ -86,6 +94,12 @@ def room_for_values(use: MemoryUse, limits: Limits) -> tuple[int, int]:
     )
 
 
+def reserve_bytes(use: MemoryUse, limits: Limits) -> int:
+    """Return the size of the reserve, which begins where `room_for_values` ends."""
+    left = [int(bound) - size for size, bound in _bounded_sizes(use, limits, limits.reserve_fraction)]
+    return min(left, default=_UNLIMITED_BYTES) - room_for_values(use, limits)[0]
+
+
 def decide_refusals(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
     """Return which kinds of new data a store must refuse now. `before` is the previous result."""
 
@@ -98,6 +112,8 @@ def decide_refusals(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
     refused = NOTHING
     if is_full(REFUSAL_FRACTION, Refused.ACCOUNTS_AND_VALUES):
         refused |= Refused.ACCOUNTS_AND_VALUES
+    if is_full(limits.reserve_fraction, Refused.PAYERS):
+        refused |= Refused.PAYERS
     for refusal, kind, fraction in _LAST_RESORTS:
         if is_full(fraction, refusal) and reaches(
             use.kinds[kind], _KIND_FRACTION * (limits.setting or 0), refusal
@@ -107,19 +123,36 @@ def decide_refusals(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
 
 
 def capacity_warnings(
-    capacity: Capacity, limits: Limits, refused: Refused, damage: Sequence[str] = ()
+    capacity: Capacity,
+    limits: Limits,
+    refused: Refused,
+    damage: Sequence[str] = (),
+    largest: Sequence[tuple[str, int]] = (),
 ) -> dict[str, str]:
-    """Return a warning text for each of the `CAUSES` that applies. `damage` describes each damaged file."""
+    """Return a warning text for each of the `CAUSES` that applies.
+
+    `damage` describes each damaged file. `largest` has the accounts that hold the most, with their bytes.
+    """
     memory, disk, warnings = capacity.memory, capacity.disk, {}
     used = f"state that can't spill takes {_size_text(memory.used_bytes)} of {_size_text(memory.limit_bytes)}"
     mostly = f"mostly {capacity.largest_kind.replace('_', ' ')}"
+    holders = ", ".join(f"{account} ({_size_text(size)})" for account, size in largest)
+    state = f"{used}, {mostly}" + (f"; the accounts that hold the most are {holders}" if holders else "")
     if refused:
         what = "new accounts and dimension values"
         if Refused.SET_VALUES in refused:
             what = "new accounts, dimension values and unique values"
-        warnings["memory_full"] = f"memory is full, so {what} are refused: {used}, {mostly}; {_MEMORY_ADVICE}"
+        reserve_end = _size_text(int(limits.reserve_fraction * memory.limit_bytes))
+        payers = (
+            "also for paying accounts"
+            if Refused.PAYERS in refused
+            else f"and from {reserve_end} on also for paying accounts"
+        )
+        warnings["memory_full"] = (
+            f"memory is full, so {what} are refused, {payers}: {state}; {_MEMORY_ADVICE}"
+        )
     elif _is_nearly_full(memory):
-        warnings["memory_high"] = f"memory is nearly full: {used}, {mostly}; {_MEMORY_ADVICE}"
+        warnings["memory_high"] = f"memory is nearly full: {state}; {_MEMORY_ADVICE}"
     if not refused and _will_be_full_soon(memory):
         warnings["memory_growth"] = f"memory {_forecast_text(memory)}, {mostly}; {_MEMORY_ADVICE}"
     if limits.setting and not limits.has_fitted and memory.used_bytes >= WARNING_FRACTION * limits.setting:
@@ -161,4 +194,6 @@ def _forecast_text(use: ResourceUse) -> str:
 
 
 def _size_text(count: int) -> str:
+    if 0 < count < 50_000:
+        return f"{count / 1e3:,.1f} KB"
     return f"{count / 1e9:,.1f} GB" if count >= 10**9 else f"{count / 1e6:,.1f} MB"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections import Counter
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
@@ -19,6 +20,7 @@ from tallymark_runtime.system.clock import TestClock
 from tallymark_store import memory_budget
 from tallymark_store.capacity import disk_use, forecast, rules
 from tallymark_store.capacity.known_accounts import find_accounts
+from tallymark_store.capacity.largest_accounts import largest_accounts
 from tallymark_store.capacity.memory_use import MemoryUse, count_memory
 from tallymark_store.capacity.samples import Sample, Samples, load_samples, save_samples
 from tallymark_store.checkpoints.store_files import StoreFiles
@@ -26,7 +28,7 @@ from tallymark_store.engine.poll_interval import PollInterval, idle_factor
 from tallymark_store.engine.ports import Ports
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.rations.new_values import NewValues
-from tallymark_store.partition.rations.restrictions import NOTHING, Restrictions
+from tallymark_store.partition.rations.restrictions import NOTHING, Refused, Restrictions
 from tallymark_store.partition.rations.value_room import ValueRoom
 
 _log = logging.getLogger(__name__)
@@ -35,6 +37,8 @@ MEMORY_POLL_S: Final = 0.25
 DISK_POLL_S: Final = 60.0
 _MEASURE_TIMEOUT_S: Final = 0.5
 _COUNT_INTERVAL_NS: Final = 5 * 10**9  # the longest time between two counts of a busy store's memory
+_NAMED_ACCOUNTS: Final = 3  # in a warning
+_SEARCH_DIVISOR: Final = 50  # they are searched again when the state has changed by this part of the limit
 _EVENT_BYTES_MAX: Final = 4_096  # the most unspillable memory that one event can add
 
 
@@ -85,6 +89,8 @@ class CapacityWatch:
         self._files = dict.fromkeys(disk_use.KINDS, 0)
         self.free_bytes = -1
         self._process_bytes = self._machine_bytes = 0
+        self._largest: list[tuple[int, int, int]] = []  # partition, account and bytes; the largest first
+        self._searched_at_bytes = 0  # the unspillable state at that search
         self._reported: set[str] = set()  # the `rules.CAUSES` of the warnings since the last sample
 
     async def start(self) -> None:
@@ -171,7 +177,12 @@ class CapacityWatch:
         if before != (self.refused, self._samples.has_fitted):
             self._spawn(self.check())  # reports the refusal, and saves `has_fitted`
         free, rationed = rules.room_for_values(use, self._memory_limits())
-        self._room.update(self.refused, free_bytes=free, rationed_bytes=rationed)
+        self._room.update(
+            self.refused,
+            free_bytes=free,
+            rationed_bytes=rationed,
+            reserve_bytes=rules.reserve_bytes(use, self._memory_limits()),
+        )
         for partition in leading:
             partition.new_values = partition.new_values or NewValues(self._room, self._store.catalog)
             partition.new_values.follow_count(partition.fold, partition.judged)
@@ -180,6 +191,8 @@ class CapacityWatch:
             elif partition.restrictions is None:
                 partition.restrictions = Restrictions(partition.log_end)
                 self._spawn(self._load_known_accounts(partition, partition.restrictions))
+            if partition.restrictions is not None:
+                partition.restrictions.has_reserve = Refused.PAYERS not in self.refused
 
     async def _load_known_accounts(self, partition: Partition, restrictions: Restrictions) -> None:
         try:
@@ -196,6 +209,7 @@ class CapacityWatch:
         async with self._disk_lock:
             await self._measure_disk()
             self.check_memory()
+            await self._find_largest_accounts()
             now_ns = self._store.clock.now_ns()
             if self._samples.is_due(now_ns):
                 use = self._count_memory()
@@ -214,6 +228,30 @@ class CapacityWatch:
                 except DiskError as error:
                     _log.info("the samples of memory and disk aren't saved: %s", error)
 
+    async def _find_largest_accounts(self) -> None:
+        """Search for the accounts that hold the most, if memory is nearly full and has changed."""
+        size, limit = self._count_memory().unspillable_bytes, self._memory_limits().in_force
+        if limit is None or (size < rules.WARNING_FRACTION * limit and not self.refused):
+            self._largest, self._searched_at_bytes = [], 0
+        elif abs(size - self._searched_at_bytes) >= limit // _SEARCH_DIVISOR:
+            found = Counter[tuple[int, int]]()
+            for number, partition in list(self._store.partitions.items()):
+                with contextlib.suppress(UnavailableError):
+                    if partition.error is None:
+                        own = await largest_accounts(self._store, partition, self._ports.offload)
+                        found.update({(number, account): held for account, held in own.items()})
+            self._largest = [(*key, held) for key, held in found.most_common(_NAMED_ACCOUNTS)]
+            self._searched_at_bytes = size
+
+    def _largest_accounts(self, *, with_names: bool) -> list[tuple[str, int]]:
+        found = []
+        for number, account, size in self._largest:
+            partition = self._store.partitions.get(number)
+            if partition is not None and partition.judged.erased.offset_of(account) < 0:
+                name = partition.judged.names.name_of(account) if with_names else ""
+                found.append((repr(name) if name else str(account), size))
+        return found
+
     async def check_if_due(self) -> None:
         """Run `check` if today has no sample yet."""
         if self._samples.is_due(self._store.clock.now_ns()):
@@ -226,7 +264,7 @@ class CapacityWatch:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_MEASURE_TIMEOUT_S):
                 await shield(self._measuring)
-        return self.capacity()
+        return self.capacity(with_names=True)
 
     async def _measure_disk(self) -> None:
         """Measure the files, the free space and the process."""
@@ -245,8 +283,11 @@ class CapacityWatch:
 
     # ------------------------------------------------------------ the figures
 
-    def capacity(self) -> Capacity:
-        """Return the memory as it is now, the disk as it was last measured, and the warnings."""
+    def capacity(self, *, with_names: bool = False) -> Capacity:
+        """Return the memory as it is now, the disk as it was last measured, and the warnings.
+
+        Without `with_names` the warnings have accounts' numbers, as the process's log must.
+        """
         use, limits = self._count_memory(), self._memory_limits()
         found = Capacity(
             memory=self._memory_use(use, limits.in_force or self._machine_bytes),
@@ -258,7 +299,10 @@ class CapacityWatch:
         )
         damage = [text for one in self._store.partitions.values() for text in one.damaged_files.values()]
         return msgspec.structs.replace(
-            found, warnings=rules.capacity_warnings(found, limits, self.refused, damage)
+            found,
+            warnings=rules.capacity_warnings(
+                found, limits, self.refused, damage, self._largest_accounts(with_names=with_names)
+            ),
         )
 
     def _memory_use(self, use: MemoryUse, limit: int) -> ResourceUse:

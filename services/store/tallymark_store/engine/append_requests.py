@@ -30,6 +30,7 @@ from tallymark_store.partition.chunk_table import PRODUCER_WORD, chunk_words
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, Prepared, Unreadable, as_array
 from tallymark_store.partition.rations.new_values import Admission
+from tallymark_store.partition.rations.payers import buyers_in
 from tallymark_store.partition.rations.restrictions import Mask
 
 _EVENTS = int(FrameType.APPEND)
@@ -121,6 +122,10 @@ def check_memory(
     refused, found = None, None
     if restrictions is not None:
         refused = restrictions.refused_events(judged.schemas, *payload)
+        if refused.any() and judged.ledger.sync_metrics(judged.schemas):
+            buyers = buyers_in(judged.ledger, *payload, refused)
+            if len(buyers) and restrictions.admit_payers(buyers):
+                refused = restrictions.refused_events(judged.schemas, *payload)
     if restrictions is None or fold.applied >= restrictions.since:  # else the fold lacks some stored values
         found = values.admit(fold, judged, payload, checked.derived, now_ns, takes=request.kind == _TAKES)
     if found is not None:

@@ -11,6 +11,7 @@ from tallymark_store.partition.rations.restrictions import NOTHING, Refused
 
 NEW = Refused.ACCOUNTS_AND_VALUES
 FITTED, UPGRADED = Limits(1_000, 4_000, has_fitted=True), Limits(1_000, 4_000, has_fitted=False)
+ALL_NEW = NEW | Refused.PAYERS
 EMPTY = ResourceUse(0, 1_000)
 
 
@@ -23,13 +24,16 @@ def use(**kinds):
     [
         ({"grants": 899, "cells": 5_000, "outcomes": 5_000, "log_index": 5_000}, FITTED, NOTHING),
         ({"grants": 900}, FITTED, NEW),
-        ({"grants": 5_000, "sets": 50, "dimension_values": 50}, FITTED, NEW),
-        ({"dimension_values": 1_199}, FITTED, NEW),
-        ({"dimension_values": 1_200}, FITTED, NEW | Refused.COMBINATIONS),
+        ({"grants": 5_000, "sets": 50, "dimension_values": 50}, FITTED, ALL_NEW),
+        ({"grants": 1_099}, FITTED, NEW),
+        ({"grants": 1_101}, FITTED, ALL_NEW),
+        ({"dimension_values": 1_199}, FITTED, ALL_NEW),
+        ({"dimension_values": 1_200}, FITTED, ALL_NEW | Refused.COMBINATIONS),
         ({"grants": 900, "sets": 100}, FITTED, NEW | Refused.SET_VALUES),
         ({"grants": 2_500, "sets": 990}, UPGRADED, NOTHING),
         ({"grants": 3_600}, UPGRADED, NEW),
-        ({"dimension_values": 1_000}, UPGRADED, NEW),
+        ({"grants": 3_800}, UPGRADED, ALL_NEW),
+        ({"dimension_values": 1_000}, UPGRADED, ALL_NEW),
         ({"grants": 10**12}, Limits(None, 4_000, has_fitted=False), NOTHING),
     ],
 )

@@ -308,11 +308,11 @@ TM_LONG int64_t tm_scan_levels(const tm_fold *fold, int64_t metric, bool by_comb
  *
  * `schemas` are the judge's, so they may have metrics that the fold lacks; all values of those are new. The
  * key of a free dimension is `free_keys[free_key_starts[owner]:free_key_starts[owner + 1]]`. That text is
- * empty for any other dimension. */
+ * empty for any other dimension. The values in `rated` count as known. */
 TM_LONG void tm_find_new_values(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
     int64_t append_ns, const tm_schemas *schemas, const uint8_t *free_keys, const int64_t *free_key_starts,
-    const tm_dimensions *dimensions, const tm_fold *fold, bool with_combinations, bool with_sets,
-    int64_t value_bytes, int64_t *sizes, uint64_t *keys);
+    const tm_dimensions *dimensions, const tm_dimensions *rated, const tm_fold *fold, bool with_combinations,
+    bool with_sets, int64_t value_bytes, int64_t *sizes, uint64_t *keys);
 /* Write the accounts of a file's records [first, end), without consecutive repeats. Return their number. */
 TM_LONG int64_t tm_accounts_of_records(
     const tm_cell_file_view *file, int64_t first, int64_t end, uint64_t *accounts);

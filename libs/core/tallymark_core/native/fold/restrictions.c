@@ -12,8 +12,9 @@ typedef struct {
     uint64_t hash;     /* of all values */
 } free_values;
 
-static free_values find_free_values(const tm_dimensions *dimensions, const uint8_t *free_keys,
-    const int64_t *free_key_starts, int64_t metric, int64_t width, const uint8_t *data, span set) {
+static free_values find_free_values(const tm_dimensions *dimensions, const tm_dimensions *rated,
+    const uint8_t *free_keys, const int64_t *free_key_starts, int64_t metric, int64_t width,
+    const uint8_t *data, span set) {
     free_values values = {0};
     for (int64_t position = set.start; position < set.end;) {
         property found = property_at(data, position);
@@ -27,7 +28,9 @@ static free_values find_free_values(const tm_dimensions *dimensions, const uint8
             int64_t length = found.value.end - found.value.start;
             values.count++;
             values.hash += mix64(hash_bytes(text, length, mix64(dimensions->seed + (uint64_t)owner)));
-            if (tm_find_value(dimensions, text, length, owner) != -1) continue;
+            if (tm_find_value(dimensions, text, length, owner) != -1 ||
+                tm_find_value(rated, text, length, owner) >= 0)
+                continue;
             values.new_count++;
             values.new_bytes += length;
         }
@@ -51,8 +54,8 @@ static bool adds_value_to_set(const uint8_t *data, const tm_columns *columns, in
 
 void tm_find_new_values(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
     int64_t append_ns, const tm_schemas *schemas, const uint8_t *free_keys, const int64_t *free_key_starts,
-    const tm_dimensions *dimensions, const tm_fold *fold, bool with_combinations, bool with_sets,
-    int64_t value_bytes, int64_t *sizes, uint64_t *keys) {
+    const tm_dimensions *dimensions, const tm_dimensions *rated, const tm_fold *fold, bool with_combinations,
+    bool with_sets, int64_t value_bytes, int64_t *sizes, uint64_t *keys) {
     for (int64_t i = 0; i < columns->events; i++) {
         int64_t metric = slots[event_metric_index(data, columns, i)];
         if (metric < 0 || metric >= schemas->count) continue;
@@ -68,7 +71,7 @@ void tm_find_new_values(const uint8_t *data, const tm_columns *columns, const in
             continue;
         }
         free_values values =
-            find_free_values(dimensions, free_keys, free_key_starts, metric, width, data, set);
+            find_free_values(dimensions, rated, free_keys, free_key_starts, metric, width, data, set);
         sizes[i] = values.new_count * value_bytes + values.new_bytes;
         /* With at most one undeclared value, the declared values bound the number of combinations. */
         if (!values.new_count && values.count > 1 && with_combinations &&

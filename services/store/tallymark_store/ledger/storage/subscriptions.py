@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import heapq
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -116,6 +117,11 @@ class Subscriptions:
                 self._decoded.clear()
             found = self._decoded[account] = _decode_timelines(encoded)
         return found
+
+    def largest(self, count: int) -> list[tuple[int, int]]:
+        """Return the accounts with the longest timelines, each with the bytes of its timelines and facts."""
+        longest = heapq.nlargest(count, self._timelines.items(), key=lambda one: len(one[1]))
+        return [(account, len(own) + len(self._facts.get(account, b""))) for account, own in longest]
 
     def with_timelines(
         self, account: int, timelines: Timelines, plans: dict[tuple[str, int], PlanVersion]

@@ -26,6 +26,8 @@ from tallymark_store.fold.metrics.dimensions import WIDTH
 from tallymark_store.partition.judged_state import JudgedState
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints, Words
 from tallymark_store.partition.rations import reserved_values
+from tallymark_store.partition.rations.payers import paying_mask
+from tallymark_store.partition.rations.rated_values import RatedValues
 from tallymark_store.partition.rations.restrictions import Accounts, Mask, Refused, holds_usage
 from tallymark_store.partition.rations.value_room import ValueRoom
 
@@ -62,6 +64,7 @@ class NewValues:
     def __init__(self, room: ValueRoom, catalog: MetricCatalog) -> None:
         self.room = room
         self._catalog = catalog
+        self._rated = RatedValues()
         self._unfolded: deque[_Unfolded] = deque()
         self._unfolded_bytes = 0
         self._counted_bytes = 0  # of the partition's values, which `room` has allowed for
@@ -115,7 +118,7 @@ class NewValues:
         if is_small and not reserves:
             return None
         append_ns = judged.stamp(now_ns)
-        sizes, keys = self._find(fold, judged.schemas, payload, derived, append_ns)
+        sizes, keys = self._find(fold, judged, payload, derived, append_ns)
         cap_sizes = np.zeros_like(sizes)
         if ledger.sync_metrics(judged.schemas) and ledger.caps is not None:
             draws = map(ledger.current_draw, slots.tolist())
@@ -129,7 +132,7 @@ class NewValues:
         found = Admission(accounts, sizes, cap_sizes, keys, *np.zeros((2, len(sizes)), np.bool_))
         if reserves:
             self._add_reservations(found, fold, judged, payload)
-        self._refuse_beyond_rations(found)
+        self._refuse_beyond_rations(found, judged, append_ns)
         if not takes and ledger.features and found.is_refused.any():
             self._exempt_reserved_usage(found, judged, payload, append_ns)
         return found
@@ -156,7 +159,9 @@ class NewValues:
             account = int(found.accounts[event])
             draws = judged.ledger.features[feature_index].feature.draws
             metrics = [record for draw in draws if (record := self._catalog.get(draw.metric))]
-            values = reserved_values.unknown_values(fold, metrics, hold.properties)
+            values = reserved_values.unknown_values(
+                fold, self._rated.of(judged.ledger, judged.schemas), judged.schemas, metrics, hold.properties
+            )
             found.sizes[event] = sum(len(value) + _VALUE_BYTES for value in values)
             found.keys[event] = int.from_bytes(hashlib.blake2b(b"\0".join(values), digest_size=8).digest())
             found.is_refused[event] = self.room.overdraft_left(account) < 0
@@ -165,7 +170,7 @@ class NewValues:
                 if (adds_values and self.room.is_rationed) or not self.room.allows_shares(account):
                     found.is_refused[event] = True
 
-    def _refuse_beyond_rations(self, found: Admission) -> None:
+    def _refuse_beyond_rations(self, found: Admission, judged: JudgedState, now_ns: int) -> None:
         accounts, sizes, _, keys, is_refused, _ = found
         if self._unfolded:
             sizes[np.isin(keys, np.concatenate([one.keys for one in self._unfolded]))] = 0
@@ -176,6 +181,9 @@ class NewValues:
         deciding = rows[np.sort(firsts)]
         fits = np.zeros(len(sizes), np.bool_)
         fits[deciding] = self.room.fitting(accounts[deciding], sizes[deciding])
+        if len(beyond := deciding[~fits[deciding]]):
+            paid = beyond[paying_mask(judged.ledger, accounts[beyond], now_ns)]
+            fits[paid] = self.room.fitting_reserve(accounts[paid], sizes[paid])
         is_refused[rows] |= ~fits[rows[firsts[numbers]]]
 
     def _exempt_reserved_usage(
@@ -196,13 +204,14 @@ class NewValues:
     def _find(
         self,
         fold: Fold,
-        schemas: SchemaTable,
+        judged: JudgedState,
         payload: tuple[Bytes, Ints, Ints],
         derived: Sequence[tuple[int, str]],
         append_ns: int,
     ) -> tuple[Ints, Words]:
         """Return for each event the bytes of the values that the fold lacks, and a hash of them."""
-        data, columns, slots = payload
+        (data, columns, slots), schemas = payload, judged.schemas
+        rated = self._rated.of(judged.ledger, schemas)
         self._refresh_slot_arrays(schemas)
         keys = np.zeros(int(columns[C_EVENTS]), np.uint64)
 
@@ -217,6 +226,7 @@ class NewValues:
                 self._free_keys,
                 self._free_key_starts,
                 fold.dimensions.arrays.native,
+                rated.arrays.native,
                 fold.state.arrays.native,
                 Refused.COMBINATIONS in self.room.refused,
                 Refused.SET_VALUES in self.room.refused,

@@ -15,8 +15,8 @@ from tallymark_protocol.chunks.single_events import account_numbers, metric_numb
 from tallymark_protocol.definitions.features import Hold, ended_by, hold_of
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.fold import Fold
-from tallymark_store.fold.metrics.dimensions import WIDTH
+from tallymark_store.fold import Fold, SchemaTable
+from tallymark_store.fold.metrics.dimensions import WIDTH, Dimensions
 from tallymark_store.ledger import Ledger, key_of
 from tallymark_store.partition.atomic_chunks import atomic_chunk_mask
 from tallymark_store.partition.chunk_table import chunk_event_counts, chunk_words
@@ -46,15 +46,26 @@ def free_dimensions(metric: MetricRecord) -> list[tuple[int, str]]:
     return [(at, dimension.key) for at, dimension in enumerate(metric.schema.filters) if not dimension.values]
 
 
-def unknown_values(fold: Fold, metrics: Iterable[MetricRecord], properties: Mapping[str, str]) -> list[bytes]:
-    """Return the values of free dimensions among some properties that none of the metrics has yet."""
+def unknown_values(
+    fold: Fold,
+    rated: Dimensions,
+    schemas: SchemaTable,
+    metrics: Iterable[MetricRecord],
+    properties: Mapping[str, str],
+) -> list[bytes]:
+    """Return the values of free dimensions among some properties that no metric has, or has a rate for.
+
+    `schemas` are the judge's, which may have metrics that the fold lacks.
+    """
     is_known: dict[str, bool] = {}
     for metric in metrics:
-        slot = fold.schemas.slot_of_uid(metric.uid)
+        slot = schemas.slot_of_uid(metric.uid)
         for at, key in free_dimensions(metric):
             if key in properties and not is_known.get(key):
-                value = properties[key].encode()
-                is_known[key] = slot >= 0 and fold.dimensions.number_of(value, slot * WIDTH + at) >= 0
+                value, tables = properties[key].encode(), (fold.dimensions, rated)
+                is_known[key] = slot >= 0 and any(
+                    one.number_of(value, slot * WIDTH + at) >= 0 for one in tables
+                )
     return [properties[key].encode() for key, known in is_known.items() if not known]
 
 

@@ -8,6 +8,7 @@ is new, it accepts the event.
 from __future__ import annotations
 
 import enum
+from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
@@ -29,6 +30,7 @@ class Refused(enum.Flag):
     ACCOUNTS_AND_VALUES = enum.auto()  # new accounts, and new values of dimensions
     COMBINATIONS = enum.auto()  # new combinations of known, undeclared values of dimensions
     SET_VALUES = enum.auto()
+    PAYERS = enum.auto()  # the reserve is gone, so paying accounts are refused like the others
 
 
 NOTHING: Final = Refused(0)
@@ -45,10 +47,12 @@ class Restrictions:
 
     Attributes:
         since: the log's end when the restrictions began.
+        has_reserve: whether new accounts that pay are accepted.
     """
 
     def __init__(self, since: int) -> None:
         self.since = since
+        self.has_reserve = True
         self._accounts: Accounts | None = None  # the known accounts, ascending; None until `use_accounts`
         self._admitted: list[Accounts] = []  # accounts whose events were accepted before `use_accounts`
         self._changes = -1  # the `SchemaTable.changes` from which `_has_accounts` was computed
@@ -74,7 +78,14 @@ class Restrictions:
         if self._accounts is None:
             self._admitted.append(sorted_distinct(accounts))
         elif (is_new := self._new_account_mask(accounts)).any():
-            self._accounts = sorted_distinct(self._accounts, accounts[is_new])
+            new = sorted_distinct(accounts[is_new])
+            self._accounts = np.insert(self._accounts, self._accounts.searchsorted(new), new)
+
+    def admit_payers(self, accounts: Sequence[int] | Accounts) -> bool:
+        """Make accounts that are about to pay known, if the reserve allows it. Return whether it does."""
+        if self.has_reserve:
+            self.admit(np.array(accounts, np.uint64))
+        return self.has_reserve
 
     def refuses_account(self, account: int) -> bool:
         """Return whether an account is refused as new. An account that isn't refused becomes known."""

@@ -4,6 +4,8 @@ The last tenth of the limit before the store is full is **rationed**: an account
 that it has added is at most a sixteenth of the room that is left. With 170 MB left, one account can add 10
 MB, and the next one 9.4 MB.
 
+Accounts that pay have the **reserve** beyond that room, and the same rule divides it (ADR 78).
+
 Reserved usage is stored in any case. Its memory beyond the ration is the account's **overdraft**,
 and an account with a large overdraft gets no further reservations.
 """
@@ -37,13 +39,17 @@ class ValueRoom:
         self.unchecked_bytes = sys.maxsize
         self._free_bytes = 0  # until the store is full
         self._rationed_bytes = 0  # the last part of the room
+        self._reserve_left = self._reserve_bytes = 0  # until the reserve is gone, and its size
         self._added: dict[int, int] = {}  # by account, the bytes of new values in checked payloads
         self._overdrafts: dict[int, int] = {}  # by account, in bytes
 
-    def update(self, refused: Refused, *, free_bytes: int, rationed_bytes: int) -> None:
-        """Take over the result of a count of the store's memory."""
+    def update(
+        self, refused: Refused, *, free_bytes: int, rationed_bytes: int, reserve_bytes: int = 0
+    ) -> None:
+        """Take over the result of a count of the store's memory. The reserve begins where the room ends."""
         self.refused, self._rationed_bytes = refused, rationed_bytes
         self._free_bytes = free_bytes
+        self._reserve_left, self._reserve_bytes = free_bytes + reserve_bytes, reserve_bytes
         self.shrink(0)
         if self._free_bytes > 2 * rationed_bytes:
             self._overdrafts.clear()
@@ -51,11 +57,19 @@ class ValueRoom:
     def shrink(self, size: int) -> None:
         """Subtract the bytes by which values have grown since the count."""
         self._free_bytes = 0 if self.refused else self._free_bytes - size
+        self._reserve_left = 0 if Refused.PAYERS in self.refused else self._reserve_left - size
         self.unchecked_bytes = (self._free_bytes - self._rationed_bytes) // _PAYLOADS_PER_COUNT
 
     def fitting(self, accounts: Accounts, sizes: Ints) -> Mask:
         """Return a mask of the new values that their accounts may add, one after the other."""
-        free, rationed = self._free_bytes, self._rationed_bytes
+        return self._fitting(accounts, sizes, self._free_bytes, self._rationed_bytes)
+
+    def fitting_reserve(self, accounts: Accounts, sizes: Ints) -> Mask:
+        """Return a mask of the new values that paying accounts may add beyond their usual rations."""
+        left = min(self._reserve_left, self._reserve_bytes)
+        return self._fitting(accounts, sizes, left, left)
+
+    def _fitting(self, accounts: Accounts, sizes: Ints, free: int, rationed: int) -> Mask:
         distinct, numbers = np.unique(accounts, return_inverse=True)
         added = np.array([self._added.get(account, 0) for account in distinct.tolist()], np.int64)
         needed = (added[numbers] + _running_sums(numbers, sizes)) * _RATION_DIVISOR
