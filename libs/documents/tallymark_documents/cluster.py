@@ -74,6 +74,7 @@ class ClusterOut(msgspec.Struct, frozen=True, kw_only=True):
     nodes: list[NodeOut]  # Empty if the gateway runs version 0.1.0.
     format: int | None  # The data's format: the lowest of any partition. Null if one isn't reported.
     backup: BackupOut | None  # Null without `backup_url`.
+    warnings: list[str]  # A sentence for each limit of the cluster that is 80% used.
 
 
 def backup_out(info: BackupInfo | None) -> BackupOut | None:
@@ -106,4 +107,5 @@ def cluster_out(info: ClusterInfo) -> ClusterOut:
         nodes=[convert(NodeOut, one) for one in info.nodes],
         format=info.data_format,
         backup=backup_out(info.backup),
+        warnings=info.warnings,
     )

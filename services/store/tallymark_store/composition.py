@@ -308,6 +308,11 @@ def _make_snapshots(base: _CommonInputs, pin_sets: PinSets, on_erasure: Callable
     )
 
 
+def _names_max(base: _CommonInputs) -> int:
+    """Return the most account names of one partition."""
+    return -(-base.config.account_names_max // base.opened.cluster.partition_count)
+
+
 def _make_checkpointing(
     base: _CommonInputs, pin_sets: PinSets, spawn: _Spawn
 ) -> tuple[Checkpointer, Spilling, CapacityWatch]:
@@ -341,6 +346,7 @@ def _make_checkpointing(
         ports,
         opened.disk,
         memory_bytes=config.memory_bytes,
+        names_max=_names_max(base),
         set_spillable_bytes=partial(_divide_memory, spilling, id_budget, files.archiving),
         spawn=spawn,
     )
@@ -386,7 +392,6 @@ def _make_calls(
     """Create the call handlers, and the background tasks that also read the partitions."""
     config, ports, definitions, store = base.config, base.ports, base.definitions, base.files.store
     partition_count = base.partition_count
-    names_max = -(-config.account_names_max // partition_count)
     read_threads = None if ports.dedicated_offload is not None else DedicatedThreads(_READ_THREADS, "reads")
     reads = PartitionReads(
         store, base.files.archiving, aside=read_threads or ports.dedicated_offload or ports.offload
@@ -407,7 +412,7 @@ def _make_calls(
         ErasureCalls(store, *base.erasures, purger, partition_count=partition_count),
         reading_files=[corrections, single_changes, SpendCalls(parts)],
         others=[
-            NameCalls(store, lease, partition_count=partition_count, names_max=names_max),
+            NameCalls(store, lease, partition_count=partition_count, names_max=_names_max(base)),
             backups,
             WithdrawalCalls(store, ports.rng),
             TakeoverCalls(store),

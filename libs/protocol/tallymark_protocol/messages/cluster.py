@@ -275,6 +275,7 @@ class ClusterInfo(Message, frozen=True):
     epoch_base: int = 0
     nodes: list[NodeInfo] = []  # empty from a gateway of 0.1.0
     backup: BackupInfo | None = None
+    warnings: list[str] = []  # of the cluster's limits that are nearly reached
 
     @property
     def data_format(self) -> int | None:

@@ -22,6 +22,7 @@ from typing import Final
 
 import msgspec
 
+from tallymark_ingest.cluster.filling_limits import FillingLimits
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import (
@@ -131,6 +132,7 @@ class ClusterAdmin:
         self._lasting_id = lasting_id
         self._coordinator = coordinator
         self._clock = clock
+        self._limits = FillingLimits(coordinator, clock)
         self._rng = rng
         self._software = software
         self._peers: dict[str, PeerClient] = {}  # by address
@@ -180,6 +182,7 @@ class ClusterAdmin:
             base = (await read_base(self._coordinator)).base
             registered = [decode_value(Node, item) for item in (await self._coordinator.range(NODES)).items]
             schedule = await read_schedule(self._coordinator)
+            warnings = await self._limits.warnings()
         backup = (
             self._backup.info()
             if schedule is None
@@ -220,7 +223,9 @@ class ClusterAdmin:
                     **{name: details[name] for name in _DETAILS if name in details},
                 )
             )
-        return ClusterInfo(stores, partitions, picture.placement.replication_factor, base, nodes, backup)
+        return ClusterInfo(
+            stores, partitions, picture.placement.replication_factor, base, nodes, backup, warnings
+        )
 
     async def _ask_stores(self, picture: _Picture) -> dict[str, StatusResult | str]:
         """Ask every registered store for its status. Return the status, or the error, by store."""

@@ -16,17 +16,17 @@ month, so in a store that started with data they count only after a whole month 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from tallymark_protocol.limits import MONTH_NS_MAX
 from tallymark_protocol.messages import Capacity, ResourceUse
 from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.rules.filling_limits import WARNING_FRACTION, Filling, warnings_of
 from tallymark_store.capacity.memory_use import MemoryUse
 from tallymark_store.immutable_files import REPAIR_ADVICE
 from tallymark_store.partition.rations.restrictions import NOTHING, Refused
 
-WARNING_FRACTION: Final = 0.8
 REFUSAL_FRACTION: Final = 0.9
 RESERVE_FRACTION: Final = 1.1
 _MACHINE_RESERVE_FRACTION: Final = 0.95  # if the limit is the machine's memory
@@ -48,6 +48,7 @@ CAUSES: Final = (
     "disk_high",
     "disk_growth",
     "damaged_files",
+    "limit_high",
 )
 _MEMORY_ADVICE: Final = "raise memory_bytes and restart the store, or add stores"
 _DISK_ADVICE: Final = "enlarge the disk, or set archive_url or a retention"
@@ -128,10 +129,12 @@ def capacity_warnings(
     refused: Refused,
     damage: Sequence[str] = (),
     largest: Sequence[tuple[str, int]] = (),
+    fillings: Iterable[Filling] = (),
 ) -> dict[str, str]:
     """Return a warning text for each of the `CAUSES` that applies.
 
     `damage` describes each damaged file. `largest` has the accounts that hold the most, with their bytes.
+    `fillings` are the partitions' other limits.
     """
     memory, disk, warnings = capacity.memory, capacity.disk, {}
     used = f"state that can't spill takes {_size_text(memory.used_bytes)} of {_size_text(memory.limit_bytes)}"
@@ -177,6 +180,8 @@ def capacity_warnings(
     if damage:
         more = f" (and {len(damage) - 1:,} more)" if len(damage) > 1 else ""
         warnings["damaged_files"] = f"{damage[0]}{more}; {REPAIR_ADVICE}"
+    if filled := warnings_of(fillings):
+        warnings["limit_high"] = filled[0] + (f" (and {len(filled) - 1:,} more)" if len(filled) > 1 else "")
     return warnings
 
 

@@ -6,15 +6,17 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Final
 
 import msgspec
 
 from tallymark_framing.shields import shield
+from tallymark_protocol import limits as protocol_limits
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import Capacity, ResourceUse
 from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.rules.filling_limits import WARNING_FRACTION, Filling
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_runtime.system.clock import TestClock
 from tallymark_store import memory_budget
@@ -50,6 +52,7 @@ class CapacityWatch:
         ports: the store's I/O and clock.
         disk: the store's folder.
         memory_bytes: the setting of that name.
+        names_max: the most account names of one partition.
         set_spillable_bytes: receives the memory that is left for the budgets of spillable state.
         spawn: runs a coroutine until the store stops.
 
@@ -65,6 +68,7 @@ class CapacityWatch:
         disk: Disk,
         *,
         memory_bytes: int,
+        names_max: int,
         set_spillable_bytes: Callable[[int], None],
         spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
@@ -81,6 +85,7 @@ class CapacityWatch:
         self._spillable_max = memory_budget.spillable_max(memory_bytes)
         self._set_spillable_bytes = set_spillable_bytes
         self._spawn = spawn
+        self._names_max = names_max
         self._is_spilling_behind = False  # at the last count
         self._samples = self._saved = Samples()
         self._disk_lock = asyncio.Lock()
@@ -157,11 +162,11 @@ class CapacityWatch:
         use, before = self._count_memory(), (self.refused, self._samples.has_fitted)
         leading = [one for one in self._store.partitions.values() if one.epoch and one.error is None]
         self._free_memory_bytes = max(
-            int(rules.WARNING_FRACTION * (self.limit_bytes or 0)) - use.unspillable_bytes, 0
+            int(WARNING_FRACTION * (self.limit_bytes or 0)) - use.unspillable_bytes, 0
         )
         # A store that leads no partition may be new and still waiting for its data, so its small size
         # proves nothing.
-        if leading and use.unspillable_bytes < rules.WARNING_FRACTION * (self.limit_bytes or 0):
+        if leading and use.unspillable_bytes < WARNING_FRACTION * (self.limit_bytes or 0):
             self._samples = msgspec.structs.replace(self._samples, has_fitted=True)
         if not self._free_memory_bytes and self._today() < self._samples.sets_day:
             self._samples = msgspec.structs.replace(self._samples, sets_day=self._today() + rules.SETS_DAYS)
@@ -231,7 +236,7 @@ class CapacityWatch:
     async def _find_largest_accounts(self) -> None:
         """Search for the accounts that hold the most, if memory is nearly full and has changed."""
         size, limit = self._count_memory().unspillable_bytes, self._memory_limits().in_force
-        if limit is None or (size < rules.WARNING_FRACTION * limit and not self.refused):
+        if limit is None or (size < WARNING_FRACTION * limit and not self.refused):
             self._largest, self._searched_at_bytes = [], 0
         elif abs(size - self._searched_at_bytes) >= limit // _SEARCH_DIVISOR:
             found = Counter[tuple[int, int]]()
@@ -301,9 +306,28 @@ class CapacityWatch:
         return msgspec.structs.replace(
             found,
             warnings=rules.capacity_warnings(
-                found, limits, self.refused, damage, self._largest_accounts(with_names=with_names)
+                found,
+                limits,
+                self.refused,
+                damage,
+                self._largest_accounts(with_names=with_names),
+                self._fillings(),
             ),
         )
+
+    def _fillings(self) -> Iterator[Filling]:
+        for number, partition in self._store.partitions.items():
+            corrections, where = partition.fold.corrections, f"in partition {number}"
+            yield Filling(
+                f"account names {where}",
+                len(partition.judged.names),
+                self._names_max,
+                "raise account_names_max",
+            )
+            yield Filling(f"corrections {where}", len(corrections.by_name), protocol_limits.CORRECTIONS_MAX)
+            yield Filling(
+                f"corrected events {where}", len(corrections.excluded), protocol_limits.CORRECTED_EVENTS_MAX
+            )
 
     def _memory_use(self, use: MemoryUse, limit: int) -> ResourceUse:
         days, sets = self._samples.days, use.kinds["sets"]

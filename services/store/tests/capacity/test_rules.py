@@ -3,6 +3,7 @@
 import pytest
 
 from tallymark_protocol.messages import Capacity, ResourceUse
+from tallymark_protocol.rules.filling_limits import Filling
 from tallymark_runtime.system.memory import available_memory, memory_use
 from tallymark_store import memory_budget
 from tallymark_store.capacity.memory_use import KINDS, MemoryUse
@@ -63,6 +64,7 @@ def test_each_cause_has_its_warning():
         (Capacity(EMPTY, high), FITTED, NOTHING),
         (Capacity(EMPTY, soon), FITTED, NOTHING),
         (Capacity(EMPTY, EMPTY), FITTED, NOTHING, ["a file is damaged"]),
+        (Capacity(EMPTY, EMPTY), FITTED, NOTHING, [], [], [Filling("names", 7, 10), Filling("names", 8, 10)]),
     ]
     assert [list(capacity_warnings(*case)) for case in cases] == [[cause] for cause in CAUSES]
     assert not capacity_warnings(

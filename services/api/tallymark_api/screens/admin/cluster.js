@@ -31,9 +31,10 @@ async function read() {
 const isSilence = ({ status }) => status === 0 || status >= 500;
 
 /** Returns a cluster's troubles in words. */
-function troubles({ stores, partitions, backup }) {
+function troubles({ stores, partitions, backup, warnings = [] }) {
   return [
     ...(backup?.warning ? [backup.warning] : []),
+    ...warnings,
     ...stores.filter((store) => !store.is_up).map((store) => `store ${store.id} is down: start it, or run tallymark cluster replace ${store.id}`),
     ...stores.filter((store) => store.is_full).map((store) => `the disk of store ${store.id} is full: free up space, or add a store`),
     ...stores.filter((store) => !store.is_full && store.free_bytes !== null && store.free_bytes < LITTLE_ROOM).map((store) => `the disk of store ${store.id} has only ${bytes(store.free_bytes)} left: free up space`),

@@ -196,6 +196,8 @@ def show_status(info: ClusterInfo) -> None:
         output.safe_line(f"backup: {info.backup.summary}")
         if info.backup.warning:
             output.safe_line(f"attention: {info.backup.warning}")
+    for warning in info.warnings:
+        output.safe_line(f"attention: {warning}")
 
 
 def info_json(info: ClusterInfo) -> dict[str, Any]:

@@ -47,6 +47,7 @@ async def _cluster(options: Options, _: AsyncClient) -> _Summary:
         )
     if info.backup is not None and info.backup.warning:
         problems.append(info.backup.warning)
+    problems += info.warnings
     served = len(info.partitions) - len(leaderless)
     healthy = len(info.stores) - len(unwell)
     text = f"{healthy} of {len(info.stores)} stores healthy, "
