@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 import numpy as np
@@ -114,10 +115,8 @@ class Groups:
             own, rows = new[slots == slot], table[slots == slot]
             codes = [rows[:, C_CODES + at].astype(np.int64) for at in self.dimensions(slot)]
             kinds, samples = group_equal_events(codes, len(own))
-            numbers = [
-                self.number_of(slot, [_text_of(fold, column.item(sample)) for column in codes])
-                for sample in samples.tolist()
-            ]
+            texts = [map(partial(_text_of, fold), column[samples].tolist()) for column in codes]
+            numbers = [self.number_of(slot, one) for one in (zip(*texts, strict=True) if texts else [()])]
             known[own] = np.array(numbers, np.int64)[kinds] + 2
         return known[combinations] - 2
 
