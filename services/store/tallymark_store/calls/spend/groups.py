@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from functools import partial
 from typing import Final
 
 import numpy as np
@@ -115,11 +114,12 @@ class Groups:
             own, rows = new[slots == slot], table[slots == slot]
             codes = [rows[:, C_CODES + at].astype(np.int64) for at in self.dimensions(slot)]
             kinds, samples = group_equal_events(codes, len(own))
-            texts = [map(partial(_text_of, fold), column[samples].tolist()) for column in codes]
+            texts = [_texts_of(fold, column[samples].tolist()) for column in codes]
             numbers = [self.number_of(slot, one) for one in (zip(*texts, strict=True) if texts else [()])]
             known[own] = np.array(numbers, np.int64)[kinds] + 2
         return known[combinations] - 2
 
 
-def _text_of(fold: Fold, code: int) -> str:
-    return UNDECLARED if code == OTHER else fold.dimensions.group_value(code).value
+def _texts_of(fold: Fold, codes: list[int]) -> list[str]:
+    values = fold.dimensions.group_values(codes)
+    return [UNDECLARED if code == OTHER else values[code].value for code in codes]

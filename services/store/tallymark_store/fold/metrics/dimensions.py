@@ -284,10 +284,6 @@ class Dimensions:
                 found[code] = cached[code] = GroupValue(0, text)
         return found
 
-    def group_value(self, code: int) -> GroupValue:
-        """Return the dimension value that a code stands for."""
-        return self._values_of.get(code) or self.group_values([code])[code]
-
     def group_keys(self, codes: Combinations) -> list[tuple[tuple[int, str], ...]]:
         """Return the kind and the text of each code in some rows of codes."""
         keys = {
