@@ -61,7 +61,7 @@ static uint64_t copy(const opened *from, const tm_fold *fold) {
         tm_group_name group = cell_group_name(file_record(&from->file, record));
         int64_t first;
         digest = join(digest, (uint64_t)(find_group_in_files(fold, group, &first) +
-                                         tm_first_record_of_kind(&from->file, group.kind)));
+                                         tm_first_record_of_kind(&from->file, group.kind, group.account)));
     }
     return digest;
 }

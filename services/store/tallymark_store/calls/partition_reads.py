@@ -280,13 +280,19 @@ class PartitionReads:
         return found.rows
 
     async def active_accounts(
-        self, partition: Partition, slots: Collection[int], start_ns: int, end_ns: int, after: int = -1
+        self,
+        partition: Partition,
+        slots: Collection[int],
+        start_ns: int,
+        end_ns: int,
+        after: int = -1,
+        count: int | None = None,
     ) -> Accounts:
-        """Return the sorted accounts above `after` that may have an event or a level in a time range."""
+        """Return the lowest `count` accounts above `after` that may have an event or a level in a range."""
         if not slots:
             return np.zeros(0, np.uint64)
         async with self._store.folding.lock_totals(partition, fold_s=None) as run:
-            return await run(partial(active_accounts, partition.fold, slots, start_ns, end_ns, after))
+            return await run(partial(active_accounts, partition.fold, slots, start_ns, end_ns, after, count))
 
     async def _account_rows(self, partition: Partition, call: StoreTotals, account: int) -> list[Row]:
         """Return one account's non-empty rows for an all-accounts query."""

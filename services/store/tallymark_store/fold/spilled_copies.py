@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Protocol
 
 import numpy as np
@@ -14,7 +15,7 @@ from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_runtime.disk import mappings
 from tallymark_store.fold.files import cell_groups
-from tallymark_store.fold.files.cell_files import GROUP_RECORDS_MAX
+from tallymark_store.fold.files.cell_files import GROUP_RECORDS_MAX, SpilledFile
 from tallymark_store.fold.files.cell_months import UNSORTED
 from tallymark_store.fold.metrics.dimensions import Dimensions
 from tallymark_store.fold.metrics.schemas import SchemaTable
@@ -24,6 +25,7 @@ from tallymark_store.immutable_files import FileDamagedError
 
 ALL = -1  # the `kind` that selects every cell group
 _COPIED_RECORDS = 2 * GROUP_RECORDS_MAX  # the most records that a scan copies per batch
+_RECORDS_PER_STEP = 4_096  # of a scan that may end early
 _HIGHEST = 2**63 - 1
 
 
@@ -35,8 +37,20 @@ class FoldCells(Protocol):
     dimensions: Dimensions
 
 
+@dataclass
+class AccountRange:
+    """The accounts that a scan of one kind reads. Its caller may lower `last` between two batches."""
+
+    first: int
+    last: int = limits.ACCOUNT_ID_MAX  # inclusive
+
+
 def spilled_copies(
-    fold: FoldCells, kind: int = ALL, first: int = -_HIGHEST - 1, end: int = _HIGHEST
+    fold: FoldCells,
+    kind: int = ALL,
+    first: int = -_HIGHEST - 1,
+    end: int = _HIGHEST,
+    accounts: AccountRange | None = None,
 ) -> Iterator[StateArrays]:
     """Yield batches of copies of the cell groups that are only in files and start in [first, end).
 
@@ -48,7 +62,8 @@ def spilled_copies(
     spilled = fold.state.spilled
     numbers = range(len(spilled.files)) if kind == ALL else spilled.overlapping(kind & 1, first, end)
     files = [spilled.files[number] for number in numbers]
-    ranges = [(0, file.records) if kind == ALL else file.record_range(kind) for file in files]
+    lowest = 0 if accounts is None else accounts.first
+    ranges = [(0, file.records) if kind == ALL else file.record_range(kind, lowest) for file in files]
     longest = max([stop - start for start, stop in ranges], default=0)
     if not longest:
         return
@@ -61,12 +76,12 @@ def spilled_copies(
     copy = _allocate_scan_buffers(fold, min(longest, _COPIED_RECORDS))
     for number, file, (start, stop) in zip(numbers, files, ranges, strict=True):
         record = start
-        while record < stop:
+        while record < (until := _end_of_step(file, kind, record, stop, accounts)):
             # Clear only the used rows: the buffer fits the largest group, and most groups are small.
             copy.cells[: copy.counters[Counters.CELLS], Cell.LINKS] = 0
             copy.counters[:] = 0
             record = core.copy_groups(
-                fold.state.arrays.native, fold.schemas.arrays.native, number, record, stop, kind, first, end,
+                fold.state.arrays.native, fold.schemas.arrays.native, number, record, until, kind, first, end,
                 fold.dimensions.combo_count, copy.native,
             )  # fmt: skip
             if record < 0:
@@ -76,6 +91,15 @@ def spilled_copies(
         if end == _HIGHEST:
             # Otherwise a scan of all history would leave every file resident.
             mappings.release_pages(file.data)
+
+
+def _end_of_step(file: SpilledFile, kind: int, record: int, stop: int, accounts: AccountRange | None) -> int:
+    """Return the record before which the next batch ends. A file has the groups of a kind by account."""
+    if accounts is None:
+        return stop
+    if accounts.last < limits.ACCOUNT_ID_MAX:
+        stop, _ = file.record_range(kind, accounts.last + 1)
+    return min(record + _RECORDS_PER_STEP, stop)
 
 
 def _allocate_scan_buffers(fold: FoldCells, cells: int) -> StateArrays:

@@ -20,8 +20,9 @@ TM_LONG int64_t tm_copy_groups(const tm_fold *fold, const tm_schemas *schemas, i
 /* For each of the first `rows` cells that starts a group which is also in a file, write two numbers to
  * `counts`: the cells and the set entries of the shadowed copy. Return false if a file is damaged. */
 TM_LONG bool tm_count_shadowed_groups(const tm_fold *fold, int64_t rows, int64_t *counts);
-/* Return a file's first record whose group kind is at least `kind`; if none is, the number of records. */
-TM_LONG int64_t tm_first_record_of_kind(const tm_cell_file_view *file, int64_t kind);
+/* Return a file's first record that isn't before a group kind and an account; if none, the number of records.
+ */
+TM_LONG int64_t tm_first_record_of_kind(const tm_cell_file_view *file, int64_t kind, uint64_t account);
 
 /* Return the first damaged block of a file's blocks [first, end), or -1. Padding is checked too. */
 TM_LONG int64_t tm_find_damaged_block(const tm_cell_file_view *file, int64_t first, int64_t end);

@@ -92,8 +92,8 @@ static int64_t first_record_from(const tm_cell_file_view *file, tm_group_name gr
                : note_damage(file);
 }
 
-int64_t tm_first_record_of_kind(const tm_cell_file_view *file, int64_t kind) {
-    return first_record_from(file, (tm_group_name){kind, 0, INT64_MIN});
+int64_t tm_first_record_of_kind(const tm_cell_file_view *file, int64_t kind, uint64_t account) {
+    return first_record_from(file, (tm_group_name){kind, account, INT64_MIN});
 }
 
 /* Search a range of files for a cell group. The result is as for `find_group_in_files`. */

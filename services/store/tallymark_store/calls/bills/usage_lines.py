@@ -75,9 +75,9 @@ class UsageLines:
         )
         if found is None:
             accounts = await self._reads.active_accounts(
-                self._partition, self._metrics, start_ns, end_ns, after
+                self._partition, self._metrics, start_ns, end_ns, after, limit + 1
             )
-            found = self._active[start_ns, end_ns] = accounts[: limit + 1].tolist()
+            found = self._active[start_ns, end_ns] = accounts.tolist()
         return found[:limit], len(found) > limit
 
     async def list_accounts(self, spec: LineSpec) -> tuple[list[int], bool]:

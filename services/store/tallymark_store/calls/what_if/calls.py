@@ -143,7 +143,9 @@ class _PageReplay:
             folded = [slot for slot in slots if slot < partition.fold.schemas.count]
             after = self._step.cursor - 1
             sources.append(
-                await reads.active_accounts(partition, folded, times.start_ns, times.end_ns, after)
+                await reads.active_accounts(
+                    partition, folded, times.start_ns, times.end_ns, after, _ACCOUNTS_PER_STEP + 1
+                )
             )
         accounts = np.concatenate(sources)
         found: list[int] = sorted_distinct(accounts[accounts >= np.uint64(self._step.cursor)]).tolist()

@@ -213,9 +213,10 @@ class SpilledFile(ImmutableFile):
         lowest, highest = self._starts[is_period]
         return lowest < end and first <= highest and lowest <= highest
 
-    def record_range(self, kind: int) -> tuple[int, int]:
-        """Return the range of the records of a `day_kind` or `period_kind`. Raises DamagedError."""
-        first, end = core.first_record_of_kind(self.row, kind), core.first_record_of_kind(self.row, kind + 1)
+    def record_range(self, kind: int, first_account: int = 0) -> tuple[int, int]:
+        """Return the range of a `day_kind` or `period_kind`, from an account on. Raises DamagedError."""
+        first = core.first_record_of_kind(self.row, kind, first_account)
+        end = core.first_record_of_kind(self.row, kind + 1, 0)
         if first < 0 or end < 0:
             raise self.failed_read()
         return first, end

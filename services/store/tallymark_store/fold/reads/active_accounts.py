@@ -17,7 +17,7 @@ from tallymark_store.fold.fold import Fold
 from tallymark_store.fold.level_cells import has_levels
 from tallymark_store.fold.metrics.billing_days import OWN_MONTH
 from tallymark_store.fold.metrics.schemas import period_bounds
-from tallymark_store.fold.spilled_copies import spilled_copies
+from tallymark_store.fold.spilled_copies import AccountRange, spilled_copies
 from tallymark_store.fold.tables.state_arrays import StateArrays
 
 Accounts = npt.NDArray[np.uint64]
@@ -27,12 +27,12 @@ _FIRST_START: Final = OWN_MONTH // 2
 
 
 def active_accounts(
-    fold: Fold, slots: Collection[int], start_ns: int, end_ns: int, after: int = -1
+    fold: Fold, slots: Collection[int], start_ns: int, end_ns: int, after: int = -1, count: int | None = None
 ) -> Accounts:
     """Return the sorted accounts above `after` that have an event or an amount in a time range.
 
-    The result may include further accounts. This scans every cell in memory, so run it in a thread. Raises
-    DamagedError.
+    The result may include further accounts. With `count` it has only the lowest ones, and files are read only
+    that far. This scans every cell in memory, so run it in a thread. Raises DamagedError.
     """
     schemas, start_ns = fold.schemas, max(start_ns, 0)
     firsts, calendars = np.full(schemas.count, TIME_END_NS, np.int64), schemas.with_own_cache()
@@ -41,16 +41,22 @@ def active_accounts(
         needs_all = schemas.record(slot).schema.carries_over and not has_levels(fold, slot)
         firsts[slot] = _FIRST_START if needs_all else period_bounds(calendars, slot, start_ns)[0]
 
+    wanted = AccountRange(after + 1)
+
     def states() -> Iterator[StateArrays]:
         yield fold.state.arrays
         for slot in slots:
-            yield from spilled_copies(fold, period_kind(slot), firsts.item(slot), end_ns)
+            yield from spilled_copies(fold, period_kind(slot), firsts.item(slot), end_ns, wanted)
 
     found = [np.zeros(0, np.uint64)]
-    for state in states() if after + 1 < 2**64 else ():
+    for state in states() if wanted.first <= wanted.last else ():
         own = np.empty(int(state.counters[Counters.CELLS]), np.uint64)
-        count = core.scan_accounts(
-            state.native, schemas.arrays.native, firsts, start_ns, end_ns, after + 1, own, len(own)
+        length = core.scan_accounts(
+            state.native, schemas.arrays.native, firsts, start_ns, end_ns, wanted.first, own, len(own)
         )
-        found.append(own[:count])
+        found.append(own[:length])
+        if count is not None:
+            found = [sorted_distinct(*found)[:count]]
+            if len(found[0]) == count:
+                wanted.last = found[0].item(-1)
     return sorted_distinct(*found)
