@@ -43,6 +43,7 @@ from tallymark_runtime.generated.tallymark.cluster.v1 import Store as GrpcStore
 from tallymark_store import memory_budget
 from tallymark_store.capacity import samples
 from tallymark_store.engine import fold_scheduler
+from tallymark_store.partition.dedup.id_index import DedupIndex
 
 pytestmark = pytest.mark.ci
 
@@ -465,6 +466,19 @@ async def test_the_status_forecasts_over_restarts(site):
     (store,) = (await site.client._call(ClusterStatus(), ClusterInfo, 5)).stores
     sent = bytes(cluster_grpc._store(store))
     assert GrpcStore.parse(sent).capacity.memory.days_left == found["memory"]["days_left"]
+
+
+async def test_the_indexes_of_a_month_s_files_are_no_growth(site, monkeypatch):
+    """They leave memory a week after their month."""
+    day = 2
+    monkeypatch.setattr(DedupIndex, "file_memory_bytes", property(lambda _: day * 50_000))
+    while day < 7:
+        await site.client.advance_clock(to=dt.datetime(2041, 5, day, 1, tzinfo=dt.UTC))
+        day += 1
+    await site.fill(0.5)
+    (found,) = json.loads((await site.command("status", "--json")).stdout)["capacity"].values()
+    assert found["memory"]["kinds"]["file_indexes"] >= 350_000
+    assert (found["memory"]["daily_growth_bytes"], found["warnings"]) == (0, {})
 
 
 async def test_an_upgrade_refuses_nothing_that_fitted(site, monkeypatch):

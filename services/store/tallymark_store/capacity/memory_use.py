@@ -68,6 +68,11 @@ class MemoryUse(NamedTuple):
         return sum(self.kinds[kind] for kind in self.unspillable_kinds)
 
     @property
+    def monthly_bytes(self) -> int:
+        """The unspillable memory that a month fills, and that is freed some time after the month."""
+        return self.kinds["sets"] + self.kinds["file_indexes"]
+
+    @property
     def unbudgeted_bytes(self) -> int:
         """The memory that no spilling budget covers.
 

@@ -25,8 +25,8 @@ class Sample(msgspec.Struct, frozen=True, array_like=True):
     """The first measurement of a day."""
 
     time_ns: int
-    memory_bytes: int  # unspillable memory, including sets
-    set_bytes: int
+    memory_bytes: int  # unspillable memory
+    monthly_bytes: int  # the part of it that is `MemoryUse.monthly_bytes`
     disk_bytes: int  # excludes the log, unless the log is never dropped
 
 

@@ -219,7 +219,7 @@ class CapacityWatch:
             if self._samples.is_due(now_ns):
                 use = self._count_memory()
                 lasting = sum(size for kind, size in self._files.items() if kind != "log" or use.keeps_log)
-                sample = Sample(now_ns, use.unspillable_bytes, use.kinds["sets"], lasting)
+                sample = Sample(now_ns, use.unspillable_bytes, use.monthly_bytes, lasting)
                 self._samples = self._samples.plus(sample)
                 self._reported.clear()
             for cause, text in self.capacity().warnings.items():
@@ -330,17 +330,17 @@ class CapacityWatch:
             )
 
     def _memory_use(self, use: MemoryUse, limit: int) -> ResourceUse:
-        days, sets = self._samples.days, use.kinds["sets"]
-        # Sets fill and empty every month. Exclude them from the growth until there are two months of samples,
-        # and count them at their monthly peak.
+        days, monthly = self._samples.days, use.monthly_bytes
+        # Sets and files' indexes fill and empty every month. Exclude them from the growth until there are two
+        # months of samples, and count them at their monthly peak.
         growth = forecast.daily_growth(
-            [(one.time_ns / DAY_NS, one.memory_bytes - one.set_bytes) for one in days]
+            [(one.time_ns / DAY_NS, one.memory_bytes - one.monthly_bytes) for one in days]
         )
         if days and days[-1].time_ns - days[0].time_ns >= 2 * forecast.MONTH_DAYS * DAY_NS:
             growth = forecast.daily_growth([(one.time_ns / DAY_NS, one.memory_bytes) for one in days])
         month_ns = self._store.clock.now_ns() - forecast.MONTH_DAYS * DAY_NS
-        peak = max([sets, *(one.set_bytes for one in days if one.time_ns >= month_ns)])
-        headroom = int(rules.REFUSAL_FRACTION * limit) - (use.unspillable_bytes - sets + peak)
+        peak = max([monthly, *(one.monthly_bytes for one in days if one.time_ns >= month_ns)])
+        headroom = int(rules.REFUSAL_FRACTION * limit) - (use.unspillable_bytes - monthly + peak)
         days_left = forecast.days_until(headroom, growth) if limit else None
         return ResourceUse(use.unspillable_bytes, limit, use.kinds, _round_growth(growth), days_left)
 
