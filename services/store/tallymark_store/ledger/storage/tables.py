@@ -108,6 +108,7 @@ _LIST_ROWS_RESERVED: Final = 1 << 20
 # An empty undo log or queue frees its memory if its capacity exceeds this.
 _IDLE_CAPACITY_MAX: Final = 1 << 16
 _FIRST_CAPACITY: Final = 1_024
+_COPIED_ROWS: Final = 4_096
 # The free rows that `with_capacity` guarantees in each undo log and in the queue of pending events. That is
 # enough for one step of the core, except on a long chain.
 _SPARE_ROWS: Final = 64
@@ -487,14 +488,16 @@ class Tables:
         count = int((~changes["row"][changes["row"] < 0]).min(initial=len(self.grants)))
         changes = changes[(changes["row"] >= 0) & (changes["row"] < count)]
         changed, firsts = np.unique(changes["row"], return_index=True)
+        former = convert_dtype(changes["before"][firsts], SIDE_ROW)
         are_wanted = are_set[self._side_row_index.array[:count]]
-        are_wanted[changed] = True
+        are_wanted[changed] = was_set = _nonzero_row_mask(former)
         rows = np.flatnonzero(are_wanted)
-        side_rows = self.side_rows_of(rows)
-        side_rows[rows.searchsorted(changed)] = changes["before"][_SIDE_ROW_FIELDS][firsts]
         found = np.zeros(len(rows), SAVED_SIDE_ROW)
-        found["row"], found[_SIDE_ROW_FIELDS] = rows, side_rows
-        return found.compress(_nonzero_row_mask(side_rows))
+        found["row"], side_rows = rows, found[_SIDE_ROW_FIELDS]
+        for first in range(0, len(rows), _COPIED_ROWS):  # so that no second copy of all rows takes memory
+            side_rows[first : first + _COPIED_ROWS] = self.side_rows_of(rows[first : first + _COPIED_ROWS])
+        side_rows[rows.searchsorted(changed[was_set])] = former[was_set]
+        return found
 
     def folded_months(self, folded_offset: int) -> Rows:
         """Return a copy of the months as of the folded offset."""
