@@ -26,6 +26,7 @@ from tallymark_node.config import Settings
 from tallymark_protocol import limits
 from tallymark_protocol.messages import QuerySpend
 from tallymark_protocol.periods.boundaries import ALL_TIME
+from tallymark_store.calls.spend.shed_months import ShedMonths
 from tallymark_store.queries.scan.value_pages import ValuesScan
 
 pytestmark = pytest.mark.ci
@@ -172,6 +173,25 @@ async def test_a_joined_month_is_on_the_payers_bill_in_which_it_ends(site):
         }
         assert (await site.billed(JUNE, 1), await site.split(account=2)) == (33_320, {})
     assert all(one.judged.ledger.shed.latest_ns for one in site.node._store.store.partitions.values())
+
+
+async def test_a_shed_month_that_changes_during_the_read_is_read_again(site, monkeypatch):
+    await site.define()
+    await site.go_to(5, 20)
+    await site.use("small", 10, at(5, 9))
+    await site.go_to(9, 20)
+    assert await site.split("model", account=None, billed=True) == {"small": 10}
+    load, late = ShedMonths.load, [5]
+
+    async def load_and_change(self, *arguments):
+        await load(self, *arguments)
+        if late and len(self.months()):
+            await site.use("small", late.pop(), at(5, 9))
+            assert await site.billed() == 15
+
+    monkeypatch.setattr(ShedMonths, "load", load_and_change)
+    assert await site.split("model", account=None, billed=True) == {"small": 15}
+    assert not late
 
 
 @pytest.mark.long

@@ -146,7 +146,8 @@ class _Query:
     async def _read(self) -> _Amounts | None:
         store, partition, scope = self._store, self._partition, self._scope
         ended = EndedMonths(self._ledger, partition.fold.month_records)
-        await scope.load_shed_months(ended, store.offload)
+        by_month = None if self._lacks_cells else self._by_month
+        await scope.load_shed_months(ended, store.offload, by_month)
         # A calendar range of all accounts doesn't wait for recounts: only lost days need the ledger's totals.
         stale = scope.stale_accounts()
         if not (self._call.asked.is_billed or self._call.accounts or self._lacks_cells):
@@ -166,7 +167,7 @@ class _Query:
             if _within(split.deleted, scope.period.start_ns, scope.period.end_ns) and not self._lacks_cells:
                 self._lacks_cells = True
                 return None
-            ranges = scope.snapshot(ended, None if self._lacks_cells else self._by_month)
+            ranges = scope.snapshot(ended, by_month)
             cells = await run(lambda: self._add_cells(split, ranges))
         await wait_folded(store, partition, self._generation)
         await split.add_events()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from tallymark_framing.turns import Turns
+from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY_DEFAULT
 from tallymark_protocol.messages import StoreSpend
 from tallymark_protocol.model import PeriodType
@@ -23,12 +24,13 @@ from tallymark_protocol.periods.bill_periods import bill_periods, line_ranges
 from tallymark_protocol.periods.boundaries import Period, month_of, resolve
 from tallymark_protocol.periods.names import PeriodKind, PeriodSpec
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
+from tallymark_store.calls.spend.shed_months import ShedMonths
 from tallymark_store.corrections.usage_rows import copy_usage_rows
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.features.versions import OWN_EVENTS, RecountStart
-from tallymark_store.ledger.recount.ended_months import EndedMonth, EndedMonths
+from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.storage.tables import Rows, read_int128
 from tallymark_store.ledger.storage.usage_rows import UsageRow, read_usage_row
 
@@ -44,8 +46,6 @@ RANGE: Final = np.dtype(
         ("line", "<i8", 2),  # the start and the end of the line on the payer's bill
     ]
 )
-_WORD: Final = 2**64 - 1
-_ACCOUNTS_PER_LOAD: Final = 500
 
 
 def line_bounds(months: AccountMonths, spec: PeriodSpec, now_ns: int, zone: ZoneTable) -> list[int]:
@@ -58,16 +58,11 @@ def line_bounds(months: AccountMonths, spec: PeriodSpec, now_ns: int, zone: Zone
     return [*(line.start_ns for line in lines[:1]), *(line.end_ns for line in lines)]
 
 
-class _ShedMonths(NamedTuple):
-    summary: bytes  # of the chain, when the months were read
-    until_ns: int  # months that end by then are shed
-    records: list[EndedMonth]
-
-
 class _Snapshot(NamedTuple):
-    grants: Rows
+    accounts: Rows  # those with a chain
+    early: Rows  # the grants that start before the feature applies to all accounts
     months: Rows  # of the ledger's table
-    shed: Mapping[int, _ShedMonths]
+    shed: ShedMonths
     stale: list[int]
     with_billings: Rows
     payers_change: dict[int, list[int]]  # by joined account, the starts of the months with another payer
@@ -93,7 +88,7 @@ class Scope:
         )
         self._common_lines: list[int] = []  # of the accounts without a billing day
         self._lines = {one.account_id: one.bounds for one in call.payers}
-        self._shed: dict[int, _ShedMonths] = {}
+        self._shed: ShedMonths | None = None
 
     async def find_lines(self) -> None:
         """Determine the lines of each account's bills."""
@@ -106,37 +101,32 @@ class Scope:
         ends = [one for own in (self._common_lines, *self._lines.values()) for one in own[:1] + own[-1:]]
         self.period = Period(min(ends, default=0), max(ends, default=0))
 
-    def _changed_chains(self, ended: EndedMonths) -> list[int]:
-        """Return in order the accounts whose shed months have yet to be read."""
-        if not ended.shed_months(self.period):
-            return []
-        summaries, known = self._ledger.shed.summaries(self._feature_index), self._shed
-        return sorted(
-            one
-            for one in self._call.accounts or summaries
-            if one in summaries and (one not in known or known[one].summary is not summaries[one])
-        )
+    def _shed_months(self) -> ShedMonths:
+        if self._shed is None:  # the period of bills is known only after `find_lines`
+            self._shed = ShedMonths(self._ledger, self._feature_index, self.period, self._call.accounts)
+        return self._shed
 
-    def _read_shed(self, ended: EndedMonths, account: int, months: list[int]) -> None:
-        shed, feature_index = self._ledger.shed, self._feature_index
-        records = (ended.record(account, feature_index, month) for month in months)
-        self._shed[account] = _ShedMonths(
-            shed.summaries(feature_index).get(account, b""),
-            shed.of(account, feature_index).point.time_ns,
-            [record for record in records if record is not None],
-        )
+    def _with_billings(self) -> Rows:
+        billings = self._ledger.billings
+        if self._call.accounts:
+            return np.array(
+                [one for one in self._call.accounts if billings.months_of(one).billings], np.uint64
+            )
+        found: Rows = sorted_distinct(billings.rows["account"])
+        return found
 
-    async def load_shed_months(self, ended: EndedMonths, offload: Offload) -> None:
+    def _divided(self, by_month: Collection[int] | None) -> Rows | None:
+        """Return the accounts whose billing months the calendar divides; None if the query divides none."""
+        if self._call.asked.is_billed or not (by_month is None or by_month):
+            return None
+        billed = self._with_billings()
+        return billed if by_month is None else billed[_are_in(billed, by_month)]
+
+    async def load_shed_months(
+        self, ended: EndedMonths, offload: Offload, by_month: Collection[int] | None
+    ) -> None:
         """Read the months that have left the ledger's tables, so that `snapshot` needn't."""
-        accounts = self._changed_chains(ended)
-        step = 1 if self._call.accounts else _ACCOUNTS_PER_LOAD
-        turns = Turns()
-        for first in range(0, len(accounts), step):
-            some = accounts[first : first + step]
-            await ended.load(offload, ended.shed_months(self.period), some[0], some[-1])
-            for account in some:
-                self._read_shed(ended, account, ended.shed_months(self.period))
-                await turns.step()
+        await self._shed_months().load(ended, offload, self._divided(by_month))
 
     def stale_accounts(self) -> list[int]:
         """Return the query's accounts whose months wait for a recount."""
@@ -150,22 +140,17 @@ class Scope:
         The accounts `by_month` get their whole billing months, even beyond the period. None stands for all.
         """
         ledger, feature_index, call = self._ledger, self._feature_index, self._call
-        for account in self._changed_chains(ended):
-            self._read_shed(ended, account, ended.shed_months(self.period))
         tables, start = ledger.tables, ledger.versions.recount_starts[feature_index]
+        shed, divided = self._shed_months(), self._divided(by_month)
+        shed.catch_up(ended, divided)
+        grants, months = tables.grants, tables.months
         if call.accounts:
             chains = [list(tables.chain(one, feature_index)) for one in call.accounts]
-            grants = tables.grants.take([row for chain in chains for row in chain])
-            months = tables.months.take(
-                [row for one in chains if one for row in tables.month_row_numbers(one[0])]
-            )
-            billed = np.array(
-                [one for one in call.accounts if ledger.billings.months_of(one).billings], np.uint64
-            )
-        else:
-            grants = tables.grants.compress(tables.grants["feature"] == feature_index)
-            months = tables.months.compress(tables.months["feature"] == feature_index)
-            billed = ledger.billings.rows["account"].copy()
+            grants = grants.take([row for chain in chains for row in chain])
+            months = months.take([row for one in chains if one for row in tables.month_row_numbers(one[0])])
+        is_own = grants["feature"] == feature_index
+        is_early = is_own & (grants["every"] != EVERY_DEFAULT) & (grants["starts_ns"] < start.applies_ns())
+        months = months.compress((months["feature"] == feature_index) & _overlaps(months, self.period))
         changes = {
             account: [
                 ledger.month_of(account, feature_index, time_ns).start_ns
@@ -175,9 +160,17 @@ class Scope:
             ]
             for account, terms in call.joins.items()
         }
-        found = _Snapshot(grants, months, self._shed, self.stale_accounts(), billed, changes, start)
-        if not call.asked.is_billed and (by_month is None or by_month):
-            divided = billed if by_month is None else billed[_are_in(billed, by_month)]
+        found = _Snapshot(
+            grants["account"][is_own],
+            grants.compress(is_early),
+            months,
+            shed,
+            self.stale_accounts(),
+            self._with_billings(),
+            changes,
+            start,
+        )
+        if divided is not None:
             usages = copy_usage_rows(tables, sorted_distinct(divided).tolist(), feature_index)
             found = found._replace(usages=usages, sources={OWN_EVENTS, *ledger.loads.applied})
         return partial(self._ranges, found, by_month)
@@ -187,7 +180,7 @@ class Scope:
         ranges = _overlapping(_month_ranges(found), period)
         if not asked.is_billed and by_month is not None:
             # The other accounts get the period as it is: the ends of their months may need raw events.
-            others = sorted_distinct(found.grants["account"])
+            others = sorted_distinct(found.accounts)
             if self._has_whole_months:
                 others = others[np.isin(others, found.with_billings) | _are_in(others, found.stale)]
             others = others[~_are_in(others, by_month)]
@@ -254,38 +247,33 @@ def _are_in(accounts: Rows, some: Iterable[int]) -> Rows:
     return np.isin(accounts, np.fromiter(some, np.uint64))
 
 
+def _overlaps(rows: Rows, period: Period) -> Rows:
+    found: Rows = (rows["start_ns"] < period.end_ns) & (period.start_ns < rows["end_ns"])
+    return found
+
+
 def _overlapping(ranges: Rows, period: Period) -> Rows:
-    return ranges.compress((ranges["start_ns"] < period.end_ns) & (period.start_ns < ranges["end_ns"]))
-
-
-def _words_of(total: int) -> tuple[int, int]:
-    return total & _WORD, total >> 64 & _WORD
+    return ranges.compress(_overlaps(ranges, period))
 
 
 def _as_ranges(rows: Iterable[tuple[int, int, int, int | None]]) -> Rows:
     """Return `RANGE` rows, given their accounts, starts, ends and totals."""
-    found = [(*fields, _words_of(total or 0), total is not None, 0, 0, (0, 0)) for *fields, total in rows]
+    found = [
+        (*fields, int128.to_words(total or 0), total is not None, 0, 0, (0, 0)) for *fields, total in rows
+    ]
     return np.array(found, RANGE)
 
 
 def _month_ranges(found: _Snapshot) -> Rows:
     """Return the ledger's months, from its table and from its month records."""
-    months, shed = found.months, found.shed
-    if shed:
-        until_ns = [shed[one].until_ns if one in shed else 0 for one in months["account"].tolist()]
-        months = months[months["end_ns"] > np.array(until_ns, np.int64)]
-    ranges = np.zeros(len(months), RANGE)
+    months, earlier = found.months.compress(~found.shed.are_shed(found.months)), found.shed.months()
+    ranges = np.zeros(len(months) + len(earlier), RANGE)
     for name in ("account", "start_ns", "end_ns"):
-        ranges[name] = months[name]
-    ranges["total"], ranges["has_total"] = months["included"] + months["over"], True
-    ranges["total"][:, 1] += ranges["total"][:, 0] < months["over"][:, 0]  # the carry
-    earlier = (
-        (account, one.start_ns, one.end_ns, one.included + one.over)
-        for account, own in shed.items()
-        for record in own.records
-        for one in record.months
-    )
-    return np.concatenate([ranges, _as_ranges(earlier)])
+        ranges[name] = np.concatenate([months[name], earlier[name]])
+    totals = months["included"] + months["over"]
+    totals[:, 1] += totals[:, 0] < months["over"][:, 0]  # the carry
+    ranges["total"], ranges["has_total"] = np.concatenate([totals, earlier["total"]]), True
+    return ranges
 
 
 def _divided_by_calendar(ranges: Rows, found: _Snapshot, usages: Rows, zone: ZoneTable) -> Rows:
@@ -299,9 +287,9 @@ def _divided_by_calendar(ranges: Rows, found: _Snapshot, usages: Rows, zone: Zon
         ranges["has_total"] & np.isin(ranges["account"], found.with_billings)
     ).tolist():
         account, start_ns, end_ns, total, *_ = ranges[number].item()
-        rows, shed = by_account[account], found.shed.get(account)
-        if shed is not None and end_ns <= shed.until_ns:
-            rows = [row for record in shed.records for row in record.rows]
+        rows, (shed_ns, shed_rows) = by_account[account], found.shed.usage_rows.get(account, (0, []))
+        if end_ns <= shed_ns:
+            rows = shed_rows
         rows = [
             one
             for one in rows
@@ -311,18 +299,16 @@ def _divided_by_calendar(ranges: Rows, found: _Snapshot, usages: Rows, zone: Zon
         before = sum(one.cost for one in rows if one.last_ns < cut_ns)
         after = sum(one.cost for one in rows if one.start_ns >= cut_ns)
         if start_ns < cut_ns and before + after == read_int128(total):
-            ranges["end_ns"][number], ranges["total"][number] = cut_ns, _words_of(before)
-            later["start_ns"][number], later["total"][number] = cut_ns, _words_of(after)
+            ranges["end_ns"][number], ranges["total"][number] = cut_ns, int128.to_words(before)
+            later["start_ns"][number], later["total"][number] = cut_ns, int128.to_words(after)
             is_divided[number] = True
     return np.concatenate([ranges, later[is_divided]])
 
 
 def _applies_ns(found: _Snapshot, accounts: Rows) -> Rows:
     """Return when the feature began to apply to each account. Few have a grant that makes a difference."""
-    common_ns, grants = found.start.applies_ns(), found.grants
-    early = grants[(grants["every"] != EVERY_DEFAULT) & (grants["starts_ns"] < common_ns)]
-    starts = defaultdict(list)
-    for account, start_ns in early[["account", "starts_ns"]].tolist():
+    common_ns, starts = found.start.applies_ns(), defaultdict(list)
+    for account, start_ns in found.early[["account", "starts_ns"]].tolist():
         starts[account].append(start_ns)
     times, rows = np.full(len(accounts), common_ns), np.flatnonzero(_are_in(accounts, starts))
     times[rows] = [found.start.applies_ns(starts[account]) for account in accounts[rows].tolist()]

@@ -7,19 +7,19 @@ the judge's offset.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final
+from weakref import WeakSet
 
 import msgspec
 
 from tallymark_protocol.arithmetic import int128
 from tallymark_store.ledger.rules.rollover import Carried
+from tallymark_store.ledger.storage.account_maps import AccountMap
 
 PackedInt128 = int | bytes  # a 128-bit number, as bytes only if it doesn't fit in 64 bits
 # The fields of a `WindowCounter`, in their order.
 SavedCounter = tuple[int, int, PackedInt128, PackedInt128, int | None, bool, Carried, PackedInt128]
-
-_SUMMARY_OVERHEAD: Final = 130  # bytes of the Python objects around an encoded summary
 
 
 def pack_int128(number: int) -> PackedInt128:
@@ -82,6 +82,16 @@ NOTHING_SHED: Final = ShedSummary(ORIGIN)
 
 encode_summary: Final = msgspec.msgpack.Encoder().encode
 decode_summary: Final = msgspec.msgpack.Decoder(ShedSummary).decode
+_encode_bytes: Final = msgspec.msgpack.encode
+_decode_bytes: Final = msgspec.msgpack.Decoder(bytes).decode
+
+
+class ShedChanges:
+    """Collects the accounts whose shed months of a feature change, for as long as somebody keeps it."""
+
+    def __init__(self, feature_index: int) -> None:
+        self.feature_index = feature_index
+        self.accounts: set[int] = set()
 
 
 class ShedSummaries:
@@ -92,15 +102,15 @@ class ShedSummaries:
         unfolded: by UTC month and account, the month records that are in the log but not yet in the fold, the
             oldest first.
         debtors: by feature index, the accounts whose starting points have had open debt.
-        memory_bytes: the approximate memory use of the summaries.
     """
 
     def __init__(self, encoded: bytes = b"") -> None:
         """Start empty, or from the output of `encode`. Raises msgspec.DecodeError for other bytes."""
-        self.latest_ns = self.memory_bytes = 0
+        self.latest_ns = 0
         self.unfolded: dict[tuple[int, int], list[bytes]] = {}
         self.debtors: dict[int, set[int]] = {}
-        self._by_feature: dict[int, dict[int, bytes]] = {}  # by feature index, then by account
+        self._by_feature: dict[int, AccountMap] = {}  # each value is an encoded summary, encoded as bytes
+        self._watchers: WeakSet[ShedChanges] = WeakSet()
         self._with_loads: set[tuple[int, int]] = set()  # the chains that have had a `ShedLoad`
         self._loads: set[int] = set()  # the sources of those loads
         # The undo log: offset, account, feature index, the former summary, and the months of new month
@@ -111,18 +121,28 @@ class ShedSummaries:
             for account, summary in summaries.items():
                 self._set_summary(account, feature_index, summary)
 
+    @property
+    def memory_bytes(self) -> int:
+        """The approximate memory use of the summaries."""
+        return sum(one.memory_bytes for one in self._by_feature.values())
+
+    def _encoded(self, account: int, feature_index: int) -> bytes | None:
+        found = self._by_feature[feature_index].get(account) if feature_index in self._by_feature else None
+        return None if found is None else _decode_bytes(found)
+
     def of(self, account: int, feature_index: int) -> ShedSummary:
         """Return the summary of a chain."""
-        found = self._by_feature[feature_index].get(account) if feature_index in self._by_feature else None
+        found = self._encoded(account, feature_index)
         return NOTHING_SHED if found is None else decode_summary(found)
 
-    def accounts(self, feature_index: int) -> Collection[int]:
+    def accounts(self, feature_index: int) -> Sequence[int]:
         """Return the accounts that have shed months of a feature."""
-        return self._by_feature.get(feature_index, {}).keys()
+        return self._by_feature[feature_index].accounts if feature_index in self._by_feature else ()
 
-    def summaries(self, feature_index: int) -> Mapping[int, bytes]:
-        """Return the encoded summaries by account. Each change of a chain's month records replaces one."""
-        return self._by_feature.get(feature_index, {})
+    def watch(self, feature_index: int) -> ShedChanges:
+        """Return an object that collects the accounts whose summaries or month records change from now on."""
+        self._watchers.add(changes := ShedChanges(feature_index))
+        return changes
 
     def chains_with_loads(self, sources: Collection[int]) -> Iterator[tuple[int, int]]:
         """Yield the chains that have shed usage rows of any of the given loads."""
@@ -134,21 +154,22 @@ class ShedSummaries:
         self, offset: int, account: int, feature_index: int, summary: bytes, records: list[tuple[int, bytes]]
     ) -> None:
         """Store a chain's summary and its new month records, for the log record at `offset`."""
-        former = self._by_feature.get(feature_index, {}).get(account)
+        former = self._encoded(account, feature_index)
         self._set_summary(account, feature_index, summary)
         self._undo_log.append((offset, account, feature_index, former, [month for month, _ in records]))
         for month, record in records:
             self.unfolded.setdefault((month, account), []).append(record)
 
     def _set_summary(self, account: int, feature_index: int, encoded: bytes | None) -> None:
-        summaries = self._by_feature.setdefault(feature_index, {})
-        if (former := summaries.get(account)) is not None:
-            self.memory_bytes -= len(former) + _SUMMARY_OVERHEAD
+        if feature_index not in self._by_feature:
+            self._by_feature[feature_index] = AccountMap()
+        self._by_feature[feature_index].put(account, None if encoded is None else _encode_bytes(encoded))
+        for watcher in self._watchers or ():
+            if watcher.feature_index == feature_index:
+                watcher.accounts.add(account)
         if encoded is None:
-            del summaries[account]
             return
-        summary, summaries[account] = decode_summary(encoded), encoded
-        self.memory_bytes += len(encoded) + _SUMMARY_OVERHEAD
+        summary = decode_summary(encoded)
         self.latest_ns = max(self.latest_ns, summary.point.time_ns)
         if summary.point.debt is not None and summary.point.debt.owed:
             self.debtors.setdefault(feature_index, set()).add(account)
@@ -180,22 +201,14 @@ class ShedSummaries:
 
         `keeps` filters accounts.
         """
-        by_feature = {
-            feature_index: dict(summaries) for feature_index, summaries in sorted(self._by_feature.items())
-        }
-        for offset, account, feature_index, former, _ in reversed(self._undo_log):
+        former: dict[int, dict[int, bytes | None]] = {feature_index: {} for feature_index in self._by_feature}
+        for offset, account, feature_index, summary, _ in reversed(self._undo_log):
             if offset < folded_offset:
                 break
-            if former is None:
-                del by_feature[feature_index][account]
-            else:
-                by_feature[feature_index][account] = former
-        if keeps is not None:
-            by_feature = {
-                feature_index: {account: one for account, one in summaries.items() if keeps(account)}
-                for feature_index, summaries in by_feature.items()
-            }
+            former[feature_index][account] = None if summary is None else _encode_bytes(summary)
         by_feature = {
-            feature_index: summaries for feature_index, summaries in by_feature.items() if summaries
+            feature_index: msgspec.Raw(encoded)
+            for feature_index, summaries in sorted(self._by_feature.items())
+            if (encoded := summaries.encode(former[feature_index], keeps))
         }
         return msgspec.msgpack.encode(by_feature) if by_feature else b""

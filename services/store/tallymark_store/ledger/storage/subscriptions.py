@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import copy
-import heapq
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -26,12 +25,12 @@ from tallymark_store.ledger.rules.phases import (
     count_before,
     phases_from,
 )
+from tallymark_store.ledger.storage.account_maps import AccountMap
 from tallymark_store.ledger.storage.long_histories import EncodedLists, LongHistories, LongHistory
 
 LONG_HISTORY_BYTES: Final = 1_024  # of an account's encoded facts: about a dozen changes
 _NO_TIMELINES: Final[Timelines] = {}
 _DECODED_ACCOUNTS_MAX: Final = 2_048  # the most accounts whose timelines are cached in decoded form
-_ENTRY_OVERHEAD: Final = 130  # bytes of the Python objects around an account's timelines, or its facts
 _ENDED_ENTRY_BYTES: Final = 80  # the memory use of one entry of `Subscriptions._ended_ns`
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -48,13 +47,12 @@ class _StoredSubscriptions(msgspec.Struct, array_like=True):
 
 
 class Subscriptions:
-    """The subscriptions of one ledger. They are kept encoded, which takes a quarter of the memory.
+    """The subscriptions of one ledger. They are kept encoded, which takes a fraction of the memory.
 
     Attributes:
         plans: the plan versions in the log, by code and version.
         accounts: the accounts that have ever subscribed, in log order.
         capped: the uids of the features for which any plan or override has had caps.
-        memory_bytes: the approximate memory use of the timelines and facts. A rollback doesn't lower it.
         long_histories: the cache that keeps a change from costing more as an account's history grows.
     """
 
@@ -66,13 +64,11 @@ class Subscriptions:
             else _StoredSubscriptions([], {})
         )
         self.plans: dict[tuple[str, int], PlanVersion] = {}
-        self.accounts = list(stored.timelines)
         self.capped: set[int] = set()
-        self.memory_bytes = 0
         self.long_histories = LongHistories()
         # By account, an encoded map from each group to its timeline, or to its facts.
-        self._timelines: dict[int, bytes] = {}
-        self._facts: dict[int, bytes] = {}
+        self._timelines, self._facts = AccountMap(), AccountMap()
+        self.accounts: Sequence[int] = self._timelines.accounts
         self._decoded: dict[int, Timelines] = {}
         # By account, when its last subscription ended. Most accounts of an old store are former subscribers,
         # and closing bills can skip them without decoding their timelines.
@@ -83,22 +79,23 @@ class Subscriptions:
             self.add_plan(record, offset)
         for account, raw in stored.timelines.items():
             timelines = _decode_timelines(raw)
-            self._store_encoded(self._timelines, account, timelines)
+            self._timelines.put(account, _encode(timelines))
             self._update_end_time(account, timelines)
             for timeline in timelines.values():
                 self._track_capped_features(timeline)
         for account, raw in stored.facts.items():
-            self._store_encoded(self._facts, account, _decode_facts(raw))
+            self._facts.put(account, _encode(_decode_facts(raw)))
 
-    def _store_encoded(self, table: dict[int, bytes], account: int, by_group: object) -> None:
-        former = table.get(account)
-        table[account] = encoded = _encode(by_group)
-        self.memory_bytes += len(encoded) + (_ENTRY_OVERHEAD if former is None else -len(former))
+    @property
+    def memory_bytes(self) -> int:
+        """The approximate memory use of the timelines and facts."""
+        return (
+            self._timelines.memory_bytes + self._facts.memory_bytes + _ENDED_ENTRY_BYTES * len(self._ended_ns)
+        )
 
     def _update_end_time(self, account: int, timelines: Timelines) -> None:
         lasts = [timeline[-1] for timeline in timelines.values() if timeline]
         if lasts and not any(phase.plan for phase in lasts):
-            self.memory_bytes += 0 if account in self._ended_ns else _ENDED_ENTRY_BYTES
             self._ended_ns[account] = max(phase.start_ns for phase in lasts)
         else:
             self._ended_ns.pop(account, None)
@@ -120,8 +117,11 @@ class Subscriptions:
 
     def largest(self, count: int) -> list[tuple[int, int]]:
         """Return the accounts with the longest timelines, each with the bytes of its timelines and facts."""
-        longest = heapq.nlargest(count, self._timelines.items(), key=lambda one: len(one[1]))
-        return [(account, len(own) + len(self._facts.get(account, b""))) for account, own in longest]
+        tables = self._timelines, self._facts
+        return [
+            (one, sum(len(table.get(one) or b"") for table in tables))
+            for one in self._timelines.longest(count)
+        ]
 
     def with_timelines(
         self, account: int, timelines: Timelines, plans: dict[tuple[str, int], PlanVersion]
@@ -147,8 +147,8 @@ class Subscriptions:
     def _long_history(self, account: int) -> LongHistory | None:
         """Return an account's history from the cache, which gets it if necessary; None if it is short."""
         history = self.long_histories.get(account)
-        if history is None and len(self._facts.get(account, b"")) >= LONG_HISTORY_BYTES:
-            timelines = _decode_timelines(self._timelines[account])
+        if history is None and len(self._facts.get(account) or b"") >= LONG_HISTORY_BYTES:
+            timelines = _decode_timelines(self._timelines.get(account) or b"")
             history = LongHistory(
                 EncodedLists(timelines, _PHASES),
                 EncodedLists(self._all_facts(account), _FACTS),
@@ -166,7 +166,7 @@ class Subscriptions:
         )
 
     def _all_facts(self, account: int) -> dict[str, list[Fact]]:
-        return _decode_facts(self._facts[account]) if account in self._facts else {}
+        return {} if (encoded := self._facts.get(account)) is None else _decode_facts(encoded)
 
     def next_phase_number(self, account: int) -> int:
         """Return the next unused `Phase.number` of an account."""
@@ -191,8 +191,6 @@ class Subscriptions:
     def apply_change(self, change: TimelineChange, offset: int) -> None:
         """Apply a change to a timeline, for the record at `offset`."""
         account = change.account
-        if account not in self._timelines:
-            self.accounts.append(account)
         self._track_capped_features(change.phases)
         self._undo_log.append((offset, account, self._timelines.get(account), self._facts.get(account)))
         history = self._long_history(account)
@@ -204,20 +202,18 @@ class Subscriptions:
         account, group, former = change.account, change.group, self.of(change.account)
         if change.facts:
             facts = self._all_facts(account)
-            self._store_encoded(
-                self._facts, account, {**facts, group: [*facts.get(group, ()), *change.facts]}
-            )
+            self._facts.put(account, _encode({**facts, group: [*facts.get(group, ()), *change.facts]}))
         timelines = {**former, group: change.applied_to(former.get(group, ()))}
-        self._store_encoded(self._timelines, account, timelines)
+        self._timelines.put(account, _encode(timelines))
         return timelines
 
     def _change_long(self, change: TimelineChange, history: LongHistory) -> Timelines:
         account, group, facts, timelines = change.account, change.group, history.facts, history.timelines
         if change.facts:
             known = len(facts.lists.get(group, ()))
-            self._store_encoded(self._facts, account, facts.replace_end(group, known, change.facts))
+            self._facts.put(account, _encode(facts.replace_end(group, known, change.facts)))
         kept = count_before(timelines.lists.get(group, ()), change.from_ns)
-        self._store_encoded(self._timelines, account, timelines.replace_end(group, kept, change.phases))
+        self._timelines.put(account, _encode(timelines.replace_end(group, kept, change.phases)))
         history.feature_count = max(history.feature_count, self._feature_count(change.phases))
         self.long_histories.keep(account, history)
         return timelines.lists
@@ -233,11 +229,11 @@ class Subscriptions:
         """Remove the sources of an account's subscriptions, and the caps of its overrides."""
         if account not in self._timelines:
             return
-        self._undo_log.append((offset, account, self._timelines[account], self._facts.get(account)))
+        self._undo_log.append((offset, account, self._timelines.get(account), self._facts.get(account)))
         timelines = {group: [*map(_erased_phase, own)] for group, own in self.of(account).items()}
-        self._store_encoded(self._timelines, account, timelines)
+        self._timelines.put(account, _encode(timelines))
         if facts := {group: [*map(_erased_fact, own)] for group, own in self._all_facts(account).items()}:
-            self._store_encoded(self._facts, account, facts)
+            self._facts.put(account, _encode(facts))
         self._decoded.pop(account, None)
         self.long_histories.drop(account)
 
@@ -248,50 +244,35 @@ class Subscriptions:
 
     def roll_back(self, folded_offset: int) -> None:
         """Undo the changes of the records from an offset on."""
-        self._apply_undo_log(self._timelines, self._facts, folded_offset)
+        undone = self._undo_entries(folded_offset)
+        for _, account, timelines, facts in reversed(undone):
+            self._timelines.put(account, timelines)
+            self._facts.put(account, facts)
         self._decoded.clear()
-        for account in {account for offset, account, _, _ in self._undo_log if offset >= folded_offset}:
+        for account in {account for _, account, _, _ in undone}:
             self.long_histories.drop(account)
             self._update_end_time(account, self.of(account))
-        self._undo_log = [one for one in self._undo_log if one[0] < folded_offset]
-        del self.accounts[len(self._timelines) :]
+        del self._undo_log[len(self._undo_log) - len(undone) :]
         self.plans = {key: one for key, one in self.plans.items() if one.offset < folded_offset}
 
-    def _apply_undo_log(
-        self, timelines: dict[int, bytes], facts: dict[int, bytes], folded_offset: int
-    ) -> None:
-        for offset, account, former, former_facts in reversed(self._undo_log):
-            if offset < folded_offset:
-                break
-            if former is None:
-                del timelines[account]
-            else:
-                timelines[account] = former
-            if former_facts is None:
-                facts.pop(account, None)
-            else:
-                facts[account] = former_facts
+    def _undo_entries(self, folded_offset: int) -> list[tuple[int, int, bytes | None, bytes | None]]:
+        return self._undo_log[bisect_left(self._undo_log, folded_offset, key=lambda one: one[0]) :]
 
     def encode(self, folded_offset: int, keeps: Callable[[int], bool] | None = None) -> bytes:
         """Serialise the subscriptions as of the folded offset; b"" if there are none.
 
         `keeps` filters accounts.
         """
-        timelines, facts = dict(self._timelines), dict(self._facts)
-        self._apply_undo_log(timelines, facts, folded_offset)
-        if keeps is not None:
-            timelines = {account: one for account, one in timelines.items() if keeps(account)}
-            facts = {account: one for account, one in facts.items() if account in timelines}
-        if not timelines:
+        undone = self._undo_entries(folded_offset)[::-1]
+        if not (timelines := self._timelines.encode({one[1]: one[2] for one in undone}, keeps)):
             return b""
         plans = [(one.offset, one.record) for one in self.plans.values() if one.offset < folded_offset]
-        if not facts:
-            legacy = {account: stored_fields(_decode_timelines(own)) for account, own in timelines.items()}
-            return _encode((plans, legacy))
-        tables = (
-            {account: msgspec.Raw(one) for account, one in table.items()} for table in (timelines, facts)
-        )
-        return _encode((plans, *tables))
+        if not (facts := self._facts.encode({one[1]: one[3] for one in undone}, keeps)):
+            decoded = msgspec.msgpack.decode(timelines, type=dict[int, msgspec.Raw])
+            return _encode(
+                (plans, {one: stored_fields(_decode_timelines(own)) for one, own in decoded.items()})
+            )
+        return _encode((plans, msgspec.Raw(timelines), msgspec.Raw(facts)))
 
 
 def _erased_phase(phase: Phase) -> Phase:
