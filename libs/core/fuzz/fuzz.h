@@ -17,7 +17,8 @@ typedef struct {
     void (*repair)(uint8_t *data, int64_t size); /* restores fields that most mutations break; may be NULL */
 } fuzz_target;
 
-extern const fuzz_target CHUNKS, PAYLOADS, RECORDS, ARCHIVE_TEXTS, ID_FILES, CELL_FILES, SNAPSHOTS;
+extern const fuzz_target CHUNKS, PAYLOADS, RECORDS, ARCHIVE_TEXTS, ID_FILES, CELL_FILES, DIMENSION_FILES,
+    SNAPSHOTS;
 
 /* Look up a target by its name, or by its index. Both functions return NULL if there is no such target. */
 const fuzz_target *find_target(const char *name);

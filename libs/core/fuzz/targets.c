@@ -36,7 +36,7 @@ void fail(const char *condition, const char *file, int line) {
 
 const fuzz_target *target_at(int number) {
     static const fuzz_target *const targets[] = {
-        &CHUNKS, &PAYLOADS, &RECORDS, &ARCHIVE_TEXTS, &ID_FILES, &CELL_FILES, &SNAPSHOTS};
+        &CHUNKS, &PAYLOADS, &RECORDS, &ARCHIVE_TEXTS, &ID_FILES, &CELL_FILES, &DIMENSION_FILES, &SNAPSHOTS};
     return number < (int)(sizeof targets / sizeof *targets) ? targets[number] : NULL;
 }
 

@@ -29,6 +29,8 @@ from tallymark_protocol.model import (
     OperationType,
     UniqueType,
 )
+from tallymark_runtime.disk import MemoryDisk
+from tallymark_store.checkpoints.dimension_writer import write_dimensions
 from tallymark_store.fold import Fold, cold_groups
 from tallymark_store.fold.files.cell_files import SpillBatch, encode
 from tallymark_store.fold.files.cell_groups import BLOCK_BYTES
@@ -163,6 +165,12 @@ def _cell_file(fold: Fold) -> bytes:
     return bytes(data[BLOCK_BYTES : BLOCK_BYTES * (1 + blocks)])
 
 
+def _dimension_file(fold: Fold) -> bytes:
+    """Return the file of a fold's dimension values."""
+    file = write_dimensions(MemoryDisk(), 0, fold.applied, fold.dimensions.arrays.frozen())
+    return bytes(file.read(0, file.counts.size))
+
+
 def _ids() -> bytes:
     """Return the entries of a file of ids, some of which are renewals with their origins."""
     entries = np.zeros(300, ENTRY_DTYPE)
@@ -192,6 +200,7 @@ def _inputs() -> Iterator[tuple[str, dict[str, bytes]]]:
     yield "id_files", {"renewals": _ids()}
     fold = _fold(payloads)
     yield "snapshots", {"mixed": _snapshot(fold)}
+    yield "dimension_files", {"mixed": _dimension_file(fold)}
     yield "cell_files", {"mixed": _cell_file(fold)}
 
 

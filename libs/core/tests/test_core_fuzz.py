@@ -19,6 +19,7 @@ RUNS = {
     "records": 10_000,
     "snapshots": 25_000,
     "cell_files": 15_000,
+    "dimension_files": 40_000,
 }
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
