@@ -26,6 +26,7 @@ from tallymark_bench.scenarios import SCENARIOS
 from tallymark_bench.soaking import soak, turn_watch, two_builds
 from tallymark_bench.soaking.soak_load import BATCH, COMBINATIONS, KINDS, Generator, Ints, Ledger
 from tallymark_bench.soaking.soak_probe import ProbeTimes
+from tallymark_bench.years import idle_accounts
 from tallymark_bench.years import run as years
 
 pytestmark = pytest.mark.ci
@@ -293,6 +294,13 @@ def test_a_few_months_of_the_business_give_right_bills_and_every_figure() -> Non
     assert all(
         name in result.output for name in ("memory after a restart", "the next backup", "written a day")
     )
+
+
+@pytest.mark.release
+def test_the_first_takes_of_idle_accounts_are_measured() -> None:
+    result = CliRunner().invoke(idle_accounts.main, ["--accounts", "200"])
+    assert result.exit_code == 0, result.output
+    assert [line.split(":")[0] for line in result.output.splitlines()] == ["active", "idle for a year"]
 
 
 def test_a_soak_judges_the_turns_of_its_load_and_says_what_ran(tmp_path: Path) -> None:
