@@ -17,6 +17,7 @@ import msgspec
 
 from tallymark.answers.receipt import Receipt
 from tallymark.client import TIMEOUT_SECONDS, AsyncClient
+from tallymark.cluster.erasures import AsyncErasureCalls
 from tallymark.cluster.keys import Key
 from tallymark.cluster.operations import AsyncOperations
 from tallymark.cluster.plans import AsyncPlans
@@ -160,6 +161,7 @@ settlement_of = AsyncClient._settlement_of
 store_by_ids = AsyncClient._store_by_ids
 end_settlement = AsyncClient._end_settlement
 queue_errand = AsyncClient._queue
+erasure_pages = AsyncErasureCalls._erasure_pages
 set_customers = AsyncSenders._set_customers  # can also store the customers that the API learns from Stripe
 
 

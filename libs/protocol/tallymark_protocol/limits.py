@@ -202,7 +202,11 @@ COORDINATOR_LEASES_MAX = 10_000
 COORDINATOR_HISTORY_EVENTS_MAX = 4_096
 COORDINATOR_LEASE_SECONDS_MAX = 86_400
 
-ERASURES_MAX = 50_000  # of a cluster; each erasure takes about 100 bytes of the coordinator
+ERASURES_MAX = (
+    50_000  # records of erasures that aren't filed yet; each takes about 150 bytes of the coordinator
+)
+ERASURES_PAGE_MAX = 10_000  # erasures in a page, in a packed record, or in a log record
+ERASURES_UNPAGED_MAX = 100_000  # in the answer to a caller that asks for no pages
 
 OPERATIONS_MAX = 256  # of a cluster that run, or wait for their turn; erasures don't count
 OPERATION_BYTES_MAX = 512 * 1024  # of one request

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from typing import Final
 
 import msgspec
@@ -23,9 +23,16 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_protocol.messages import Call, SenderCreate, SenderCustomers, WebhookCreate
 from tallymark_protocol.values.account_names import numbers_of, plain_number
-from tallymark_runtime.catalogs.erasures import Erasure, ErasureCatalog, advance, erased_error
+from tallymark_runtime.catalogs.erasures import (
+    ErasureCatalog,
+    ErasureRecord,
+    accounts_of,
+    advance,
+    in_batches,
+)
 from tallymark_runtime.cluster.records import SENDERS, decode_value
 from tallymark_runtime.coordinator import Compare, Coordinator, Put, as_read, unchanged
+from tallymark_runtime.stores.erased_accounts import AskLeader, ErasedAccounts
 from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
@@ -40,18 +47,30 @@ class Erasures:
     Args:
         coordinator: the cluster's coordinator.
         partition_count: of the cluster.
-        forget_name: takes an account's name out of the alerts in this instance's memory.
+        ask_leader: asks a partition's leader once.
+        held_accounts: returns the accounts of the alerts in this instance's memory.
+        forget_name: takes an account's name out of these alerts.
     """
 
     def __init__(
-        self, coordinator: Coordinator, partition_count: int, forget_name: Callable[[int], None]
+        self,
+        coordinator: Coordinator,
+        partition_count: int,
+        *,
+        ask_leader: AskLeader,
+        held_accounts: Callable[[], set[int]],
+        forget_name: Callable[[int], None],
     ) -> None:
         self._coordinator = coordinator
         self._partition_count = partition_count
+        self._held_accounts = held_accounts
         self._forget_name = forget_name
-        self._catalog = ErasureCatalog(coordinator, self._on_change)
-        self._due: set[int] = set()  # accounts whose erasure is logged, and whose records aren't cleared
         self._changed = asyncio.Event()
+        self._catalog = ErasureCatalog(coordinator, self._on_change, self._changed.set)
+        self._erased = ErasedAccounts(self._catalog, partition_count, ask_leader)
+        # The keys of the erasures that are logged, and whose accounts aren't cleared.
+        self._due: set[bytes] = set()
+        self._heeded_revision = 0  # the names of the erasures that were filed up to it are forgotten
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -69,52 +88,64 @@ class Erasures:
 
         Raises InvalidRequestError.
         """
-        accounts: Iterable[int] = ()
         if isinstance(call, WebhookCreate | SenderCreate):
-            accounts = call.account_ids
+            await self._erased.check_unerased(call.account_ids)
         elif isinstance(call, SenderCustomers):
-            accounts = [account for account, customer in call.customers.items() if customer]
-        if accounts:
-            await self._catalog.renew()
-        for account in accounts:
-            if account in self._catalog.found:
-                raise erased_error(account)
+            await self._erased.check_unerased([one for one, customer in call.customers.items() if customer])
 
-    def _on_change(self, account: int, erasure: Erasure) -> None:
+    def _on_change(self, record: ErasureRecord) -> None:
+        erasure, accounts = record.erasure, record.accounts
         if erasure.is_logged:
             # At each later step again: an older answer of a store may have been on its way.
-            self._forget_name(account)
+            for account in accounts if len(accounts) == 1 else self._held_accounts().intersection(accounts):
+                self._forget_name(account)
         if erasure.is_logged and not erasure.is_cleared:
-            self._due.add(account)
+            self._due.add(record.item.key)
             self._changed.set()
         else:
-            self._due.discard(account)
+            self._due.discard(record.item.key)
 
     async def _run(self) -> None:
         while True:
             await self._changed.wait()
             self._changed.clear()
             try:
-                await self._clear(sorted(self._due)[: limits.SENDER_CUSTOMERS_CALL_MAX])
+                await self._clear()
+                await self._forget_filed()
             except TallymarkError as error:
                 _log.warning(
-                    "erased accounts can't be removed from webhooks and senders yet: %s", error.message
+                    "erased accounts can't be removed from alerts, webhooks and senders yet: %s",
+                    error.message,
                 )
                 await asyncio.sleep(RETRY_S)
+                self._changed.set()
             if self._due:
                 self._changed.set()
 
-    async def _clear(self, accounts: list[int]) -> None:
-        if not accounts:
+    async def _forget_filed(self) -> None:
+        """Forget the names of filed erasures: an instance that was cut off has never seen their records."""
+        revision = self._catalog.filed_revision
+        if revision > self._heeded_revision:
+            for account in await self._erased.among(sorted(self._held_accounts())):
+                self._forget_name(account)
+            self._heeded_revision = revision
+
+    async def _clear(self) -> None:
+        self._due &= self._catalog.records.keys()
+        records = next(in_batches(self._catalog.records[key] for key in sorted(self._due)), None)
+        if records is None:
             return
+        accounts = accounts_of(records)
         stored = (await set_customers(self._coordinator, SenderCustomers({}))).customers
-        if gone := {account: "" for account in accounts if account in stored}:
-            await set_customers(self._coordinator, SenderCustomers(gone))
+        gone, step = [account for account in accounts if account in stored], limits.SENDER_CUSTOMERS_CALL_MAX
+        for first in range(0, len(gone), step):
+            await set_customers(
+                self._coordinator, SenderCustomers(dict.fromkeys(gone[first : first + step], ""))
+            )
         await self._clear_webhooks(set(accounts))
         await self._clear_senders(set(accounts))
-        for account in accounts:
-            await advance(self._coordinator, account, is_cleared=True)
-            self._due.discard(account)
+        await advance(self._coordinator, records, is_cleared=True)
+        self._due.difference_update(record.item.key for record in records)
 
     async def _clear_webhooks(self, erased: set[int]) -> None:
         for item in (await self._coordinator.range(WEBHOOKS)).items:

@@ -141,7 +141,13 @@ class AlertsService(HandlerBase):
             self.webhooks.owners.falls_here,
             backup=guard.backup,
         )
-        self._erasures = Erasures(coordinator, config.partition_count, self._forget_name)
+        self._erasures = Erasures(
+            coordinator,
+            config.partition_count,
+            ask_leader=self._stores.ask_leader_once,
+            held_accounts=self._held_accounts,
+            forget_name=self._forget_name,
+        )
         self._subscribers = Quota(
             "subscribers' filters", count_max=SERVER_LIMITS.calls_max, size_max=NAMES_MAX
         )
@@ -182,6 +188,13 @@ class AlertsService(HandlerBase):
 
     def _on_news(self, partition: int) -> None:
         self.tail.on_news(partition)
+
+    def _held_accounts(self) -> set[int]:
+        outboxes = (endpoint.outbox for endpoint in self.webhooks.owners.endpoints.values())
+        return set[int]().union(
+            *(window.accounts() for window in self.source.windows.values()),
+            *(outbox.accounts() for outbox in outboxes if outbox is not None),
+        )
 
     def _forget_name(self, account_id: int) -> None:
         for window in self.source.windows.values():

@@ -10,7 +10,7 @@ Restoring an earlier state of the partition's log skips some positions: the wind
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, TypeVar
 
 import msgspec
@@ -108,6 +108,10 @@ class Window:
             _cut(self._by_account, account, self.start)
         for metric in {record.metric_code for record in gone}:
             _cut(self._by_metric, metric, self.start)
+
+    def accounts(self) -> Iterable[int]:
+        """Return the accounts of the records."""
+        return self._by_account.keys()
 
     def forget_name(self, account_id: int) -> None:
         """Take an account's name and texts out of its records."""

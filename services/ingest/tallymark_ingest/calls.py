@@ -9,6 +9,8 @@ from functools import partial
 
 from tallymark import AsyncClient
 from tallymark_framing.identity import identity_of
+from tallymark_ingest.accounts.erasure_keeper import ErasureKeeper
+from tallymark_ingest.accounts.erasure_progress import ErasureProgress
 from tallymark_ingest.accounts.erasures import ErasureAdmin
 from tallymark_ingest.accounts.joins import JoinAdmin
 from tallymark_ingest.accounts.names import AccountNames
@@ -35,7 +37,7 @@ from tallymark_ingest.history.sealed_loads import SealedLoads
 from tallymark_ingest.history.single_changes import SingleChanges
 from tallymark_ingest.history_calls import CorrectionCalls, LoadCalls
 from tallymark_ingest.ingestion.gateway import Gateway
-from tallymark_ingest.leaders import ASK_S, Leaders
+from tallymark_ingest.leaders import Leaders
 from tallymark_ingest.models.calls import ModelCalls
 from tallymark_ingest.operations.calls import OperationCalls
 from tallymark_ingest.operations.moved_credits import MovedCredits
@@ -68,7 +70,7 @@ from tallymark_runtime.coordinator.port import Coordinator, Put
 from tallymark_runtime.server.audited_changes import Actor, AuditedCoordinator, actor_of, new_name
 from tallymark_runtime.server.frame_server import ServerConnection
 from tallymark_runtime.server.handlers import Handlers, Origin, handles
-from tallymark_runtime.stores.connections import StoreConnections
+from tallymark_runtime.stores.connections import ASK_S, StoreConnections
 from tallymark_runtime.stores.requests import DirectQuestion, less_margin
 from tallymark_runtime.system.clock import Clock, TestClock
 
@@ -82,6 +84,8 @@ class GatewayCalls:
     Attributes:
         cluster: administration of the cluster's stores.
         runner: runs operations.
+        erasures: answers the calls about erasures.
+        erasure_keeper: finishes and files erasures.
         audit_log: stores and lists the audit log's entries.
         retention: advances the horizons of retention.
         test_clock: moves the test clock; None without one.
@@ -122,11 +126,23 @@ class GatewayCalls:
             lasting_id=config.lasting_id,
             backup=guard.backup,
         )
-        self.runner = Runner(coordinator, clock, rng, partitioning, new_client, self._trim_audit_log)
+        progress = ErasureProgress(coordinator, clock, leaders.ask_left, guard.backup)
+        self.erasure_keeper = ErasureKeeper(config, coordinator, leaders.ask_within, progress, guard.backup)
+        erased = self.erasure_keeper.erased
+        self.runner = Runner(coordinator, clock, rng, partitioning, erased, new_client, self._trim_audit_log)
         catalog, connected = self.runner.catalog, self.runner.connected
         is_known = stores.nodes.all_know_operations
         self.audit_log: AuditLog = AuditLog(
-            coordinator, clock, rng, count, catalog, accounts, leaders.ask_within, store_events, is_known
+            coordinator,
+            clock,
+            rng,
+            count,
+            catalog,
+            accounts,
+            erased,
+            leaders.ask_within,
+            store_events,
+            is_known,
         )
         passed = PassedChanges(self.audit_log, clock)
         self._sealed_loads = SealedLoads(coordinator, clock, count, loads, leaders.ask, connected)
@@ -137,24 +153,24 @@ class GatewayCalls:
             coordinator, clock, self.runner, loads, accounts.names_of, self._check_loads
         )
         joins = JoinAdmin(
-            coordinator, clock, rng, count, leaders.ask, accounts, partial(self._query_nodes, config)
+            coordinator, clock, rng, count, leaders.ask, accounts, erased, partial(self._query_nodes, config)
         )
         self.moved_credits = MovedCredits(joins, connected)
-        erasures = ErasureAdmin(
+        self.erasures = ErasureAdmin(
             coordinator,
             clock,
             count,
+            erased=erased,
+            progress=progress,
+            listed=self.erasure_keeper.listed,
             ask_leader=accounts.ask_leader,
-            ask_store=leaders.ask_left,
             operation_for=self._erasure_operation,
-            list_url=config.erasure_list,
-            backup=guard.backup,
         )
         keys = KeyAdmin(
             coordinator,
             clock,
             accounts.registered,
-            check_accounts=erasures.check_unerased,
+            check_accounts=erased.check_unerased,
             cluster_mark=lambda: identity_of(asyncio.get_running_loop()).mark,
             has_admin_key=lambda: guard.access is not None and guard.access.has_admin_key,
             is_always_required=guard.access is not None and guard.access.catalog.is_always_required,
@@ -169,7 +185,7 @@ class GatewayCalls:
             self.retention,
             accounts,
             joins,
-            erasures,
+            self.erasures,
             keys,
             operations,
             subscriptions,

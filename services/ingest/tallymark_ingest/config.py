@@ -64,6 +64,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     alerts: list[str] = []
     topology_refresh_s: int = 30
     erasure_list: str = ""  # the folder or bucket that gets the numbers of erased accounts; empty: none
+    erasures_kept: int = 500  # the newest finished erasures, which stay in the coordinator
     close_after_days: int = 0  # after which bills are closed; 0: never
     core: GatewayConfig = GatewayConfig()
     server: ServerLimits = ServerLimits()

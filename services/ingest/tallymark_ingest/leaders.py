@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final, TypeVar
+from typing import TypeVar
 
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
+from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import Call, LeftResult, SourcesKnown, StoreLeft, StoreMetric, StoreSources
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.server.connection import call_deadline
-from tallymark_runtime.stores.connections import CATCH_UP_S, StoreConnections
+from tallymark_runtime.stores.connections import ASK_S, CATCH_UP_S, StoreConnections
 from tallymark_runtime.stores.requests import less_margin
 
 T = TypeVar("T")
-
-ASK_S: Final = 2.0  # how long a leader may take to answer a question
 
 
 def seconds_left() -> float:
@@ -45,17 +43,7 @@ class Leaders:
 
     async def ask_within(self, partition: int, question: Call, kind: type[T], left_s: float = ASK_S) -> T:
         """Ask a partition's leader once, also where no call is running. Raises TallymarkError."""
-        peer = self._stores.get(self._stores.leaders.address(partition))
-        if peer is None:
-            self._stores.doubt()
-            raise UnavailableError(f"partition {partition} has no leader")
-        try:
-            return await peer.call(question, kind, timeout_s=max(min(left_s, ASK_S), 0.001))
-        except TallymarkError as error:
-            self._stores.doubt(error)
-            if error.code == ErrorCode.CLOSED:  # the gateway's own connection, to a store that has left
-                raise UnavailableError(f"the leader of partition {partition} has changed") from error
-            raise
+        return await self._stores.ask_leader(partition, question, kind, max(min(left_s, ASK_S), 0.001))
 
     async def tell_stores(self, question: StoreSources) -> None:
         """Wait until every store knows the sources of metrics, or the features, as of a revision.

@@ -166,6 +166,7 @@ class GatewayServer(HandlerBase):
         self.address = await self._server.start(self._config.listen)
         with contextlib.suppress(UnavailableError):
             await self._calls.runner.start()
+        await self._calls.erasure_keeper.start()
         if self._config.watches_cluster:
             self.cluster.watch()
         self.bills.start()
@@ -184,6 +185,8 @@ class GatewayServer(HandlerBase):
         await self._server.close(deadline_s=deadline_s)
         await self._changing.close()
         await self._audited.close()
+        await self._calls.erasures.close()
+        await self._calls.erasure_keeper.close()
         await self._unimeter.close()
         self._is_closed = True
         if self._timer is not None:

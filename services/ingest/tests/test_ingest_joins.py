@@ -18,9 +18,11 @@ from tallymark_protocol.messages import (
     OpenSinceResult,
 )
 from tallymark_protocol.permissions import Permissions, Right
+from tallymark_runtime.catalogs.erasures import ErasureCatalog
 from tallymark_runtime.catalogs.joins import JOINING
 from tallymark_runtime.cluster.records import Node, node_key
 from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.stores.erased_accounts import ErasedAccounts
 from tallymark_runtime.system.clock import ManualClock
 
 from .ingest_helpers import answering
@@ -30,9 +32,8 @@ def admin_of(coordinator, ask=None):
     async def no_billing(_partition, _call, kind):
         return OpenSinceResult({}) if kind is OpenSinceResult else BillingResult()
 
-    return JoinAdmin(
-        coordinator, ManualClock(), random.Random(1), 2, ask or no_billing, AccountNames(2, no_billing), list
-    )
+    names, erased = AccountNames(2, no_billing), ErasedAccounts(ErasureCatalog(coordinator), 2, no_billing)
+    return JoinAdmin(coordinator, ManualClock(), random.Random(1), 2, ask or no_billing, names, erased, list)
 
 
 @pytest.mark.parametrize("role", ["ingest", "store", "query", "alerts"])

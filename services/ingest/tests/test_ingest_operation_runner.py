@@ -14,8 +14,10 @@ from tallymark_ingest.operations.kinds import STEPS
 from tallymark_ingest.operations.run import Outcome, Run
 from tallymark_protocol.messages import AuditEntry, EraseRequest
 from tallymark_protocol.values.partitions import Partitioning
+from tallymark_runtime.catalogs.erasures import ErasureCatalog
 from tallymark_runtime.catalogs.operations import OperationRecord, owner_key, put_record
 from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.stores.erased_accounts import ErasedAccounts
 from tallymark_runtime.system.clock import ManualClock
 
 NAME = "erase-1"
@@ -32,8 +34,15 @@ class Gateway:
         self.is_interrupted = asyncio.Event()
         self.may_unwind = asyncio.Event()
         self.has_ended = asyncio.Event()
+        erased = ErasedAccounts(ErasureCatalog(self.coordinator), 1, mock.AsyncMock())
         self.runner = runner.Runner(
-            self.coordinator, clock, random.Random(1), Partitioning(1), mock.AsyncMock, self._on_change
+            self.coordinator,
+            clock,
+            random.Random(1),
+            Partitioning(1),
+            erased,
+            mock.AsyncMock,
+            self._on_change,
         )
 
     def _on_change(self) -> None:

@@ -23,5 +23,5 @@ Each subpackage imports only from the subpackages listed below it:
     wal/           the write-ahead log, shared by all partitions
 
 `immutable_files` has the life cycle that the files of checkpoints and archives share, and `pins` keeps such
-files while something reads them.
+files while something reads them. `erasure_requests` follows the erasures that the coordinator has.
 """

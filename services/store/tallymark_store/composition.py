@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from tallymark_protocol.release import DATA_FORMAT, VERSION
-from tallymark_runtime.catalogs.erasures import ErasureCatalog
 from tallymark_runtime.catalogs.zones import ZoneKeeper
 from tallymark_runtime.cluster.lease import LeaseKeeper, LeaseThread
 from tallymark_runtime.cluster.records import Node
@@ -57,6 +56,7 @@ from tallymark_store.engine.legacy_versions import accepts_zone_updates
 from tallymark_store.engine.poll_interval import PollInterval, idle_factor
 from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.store import Store, StoreData
+from tallymark_store.erasure_requests import ErasureRequests
 from tallymark_store.pins import Pins
 from tallymark_store.replicas.backups import Backups
 from tallymark_store.replicas.hosted import HostedReplicas
@@ -111,13 +111,6 @@ class StoreParts(NamedTuple):
         return self.archiving.archiver
 
 
-class Erasures(NamedTuple):
-    """The account erasures that are registered at the coordinator."""
-
-    catalog: ErasureCatalog
-    requested: dict[int, list[int]]  # the erased accounts by partition, in order of arrival
-
-
 class _CommonInputs(NamedTuple):
     """The arguments of `compose`, and the components that most other components need."""
 
@@ -125,7 +118,7 @@ class _CommonInputs(NamedTuple):
     ports: Ports
     opened: OpenedData
     definitions: Definitions
-    erasures: Erasures
+    erasures: ErasureRequests
     partition_count: int
     files: StoreFiles
 
@@ -135,7 +128,7 @@ def compose(
     ports: Ports,
     opened: OpenedData,
     definitions: Definitions,
-    erasures: Erasures,
+    erasures: ErasureRequests,
     *,
     address: str,
     failed: asyncio.Event,
@@ -149,7 +142,7 @@ def compose(
         ports: the disk, the clock, the network and the threads.
         opened: the data directory.
         definitions: the metrics and features.
-        erasures: the requested erasures, which the caller keeps up to date.
+        erasures: the requested erasures.
         address: "host:port" by which others reach this store.
         failed: set when the log has failed.
         on_erasure: is called when another store reports an erasure, and starts the purger.
@@ -215,7 +208,7 @@ def _make_store(
     ports: Ports,
     opened: OpenedData,
     definitions: Definitions,
-    erasures: Erasures,
+    erasures: ErasureRequests,
     requests: KeyRequests,
     snapshots: Callable[[], Snapshots],
     failed: asyncio.Event,
@@ -234,9 +227,7 @@ def _make_store(
         snapshots=snapshots,
         stopped=failed,
     )
-    has_erasure = bool(erasures.requested) or any(
-        one.fold.erased.end for one in recovered.partitions.values()
-    )
+    has_erasure = erasures.has_erasure or any(one.fold.erased.end for one in recovered.partitions.values())
     drops_log = config.recycle or _must_archive(opened, has_erasure=has_erasure)
     archiving = Archiving(drops_log=drops_log, has_erasure=has_erasure)
     return StoreFiles(store, checkpoints, manifests, pins, archiving)
@@ -290,6 +281,7 @@ def _node_record(config: StoreConfig, ports: Ports, address: str) -> Node:
         knows_moves=True,
         knows_terms=True,
         knows_operations=True,
+        knows_filed_erasures=True,
         copies_coordinator=config.copies_coordinator,
         retention=(config.retention.daily_months, config.retention.months),
         version=VERSION,
@@ -373,7 +365,7 @@ def _make_purger(
     return Purger(
         base.files,
         base.opened.disk,
-        base.erasures.requested,
+        base.erasures,
         checkpointer,
         make_archiver=make_archiver,
         run_archiver=run_archiver,
@@ -409,7 +401,7 @@ def _make_calls(
         read_calls,
         StatusCalls(base.files, checkpointer, capacity, node_id=config.node_id),
         EntitlementCalls(parts, ports.rng),
-        ErasureCalls(store, *base.erasures, purger, partition_count=partition_count),
+        ErasureCalls(store, base.erasures, purger, lease),
         reading_files=[corrections, single_changes, SpendCalls(parts)],
         others=[
             NameCalls(store, lease, partition_count=partition_count, names_max=_names_max(base)),

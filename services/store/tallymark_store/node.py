@@ -13,18 +13,17 @@ from typing import Final
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import Call, Message
-from tallymark_protocol.values.identifiers import partition_of
-from tallymark_runtime.catalogs.erasures import Erasure, ErasureCatalog
 from tallymark_runtime.catalogs.metrics import MetricCatalog, ScaledFeatureCatalog, SourceCatalog
 from tallymark_store import memory_budget
 from tallymark_store.calls.threshold_watch import is_watched
-from tallymark_store.composition import Erasures, StoreParts, background_coroutines, compose
+from tallymark_store.composition import StoreParts, background_coroutines, compose
 from tallymark_store.config import StoreConfig
 from tallymark_store.coordinator_copy.keeper import CopyKeeper
 from tallymark_store.engine.definitions import Definitions
 from tallymark_store.engine.derived_metrics import DerivedMetrics
 from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.store import Store
+from tallymark_store.erasure_requests import ErasureRequests
 from tallymark_store.hand_over import hand_over
 from tallymark_store.replicas.log_feed import LogFeed
 from tallymark_store.replication.background import Background
@@ -50,8 +49,7 @@ class StoreNode:
         self.catalog = MetricCatalog(ports.coordinator, self._on_metric_change)
         self.sources = SourceCatalog(ports.coordinator, self._on_sources_change)
         self.features = ScaledFeatureCatalog(ports.coordinator, self._on_features_change)
-        self._erasures = Erasures(ErasureCatalog(ports.coordinator, self._on_erasure), {})
-        self._erased: set[int] = set()  # the accounts in `_erasures`, for lookups
+        self._erasures: ErasureRequests | None = None  # once the number of partitions is known
         self._has_erasure = asyncio.Event()
         self._is_watching = False
         self._has_started = False
@@ -81,24 +79,11 @@ class StoreNode:
         if self.parts is not None:  # earlier changes are written when a leadership begins
             self.parts.store.on_features()
 
-    def _on_erasure(self, account: int, _: Erasure) -> None:
-        assert self._opened is not None, "erasures are followed once the number of partitions is known"
-        if account not in self._erased:
-            self._erased.add(account)
-            number = partition_of(account, self._opened.cluster.partition_count)
-            self._erasures.requested.setdefault(number, []).append(account)
-            self._has_erasure.set()
-
     async def _run_erasures(self, parts: StoreParts) -> None:
         """Wait for the first erasure, then run the tasks that carry erasures out."""
         await self._has_erasure.wait()
         self._background.spawn(parts.calls.erasures.run())
         await parts.purger.run()
-
-    @property
-    def erasures(self) -> ErasureCatalog:
-        """The account erasures that are registered at the coordinator."""
-        return self._erasures.catalog
 
     # ------------------------------------------------------------ start and end
 
@@ -118,8 +103,10 @@ class StoreNode:
                 "archive_url is set, but archiving is off: remote storage is neither written nor read"
             )
         opened = self._opened = await open_data_directory(config, ports)
+        erasures = ErasureRequests(ports.coordinator, opened.cluster.partition_count, self._has_erasure.set)
+        self._erasures = erasures
         await asyncio.gather(
-            self.catalog.start(), self.sources.start(), self.features.start(), self.erasures.start()
+            self.catalog.start(), self.sources.start(), self.features.start(), erasures.catalog.start()
         )
         definitions = Definitions(self.catalog, self.sources, self.features, self._derived_metrics)
         parts = self.parts = compose(
@@ -127,7 +114,7 @@ class StoreNode:
             ports,
             opened,
             definitions,
-            self._erasures,
+            erasures,
             address=address,
             failed=self.failed,
             on_erasure=self._has_erasure.set,
@@ -163,7 +150,7 @@ class StoreNode:
             parts.capacity.check_memory()
             # Erasures are logged before the first request, so a restored server never shows an erased
             # account.
-            await parts.calls.erasures.log_due()
+            await parts.calls.erasures.log_due(_START_S)
         self._has_started = True
         if any(partition.judged.rules.restored_ns >= 0 for partition in parts.store.partitions.values()):
             ports.report(
@@ -234,7 +221,8 @@ class StoreNode:
         await self.catalog.close()
         await self.sources.close()
         await self.features.close()
-        await self.erasures.close()
+        if self._erasures is not None:
+            await self._erasures.catalog.close()
         if parts is not None:
             await parts.coordination.close()
             await parts.leased_keys.close()

@@ -109,7 +109,12 @@ class Node(StoreNode):
         self.parts.store.halt()
         self.parts.leased_keys._background.cancel()
         self.parts.coordination._background.cancel()
-        for followed in (self.catalog, self.sources, self.erasures, *self.parts.coordination._watches):
+        for followed in (
+            self.catalog,
+            self.sources,
+            self._erasures.catalog,
+            *self.parts.coordination._watches,
+        ):
             followed.halt()
         self.parts.lease.lease = 0
         self.parts.lease.close()

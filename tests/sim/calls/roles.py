@@ -187,6 +187,7 @@ class Gateway(Role):
     """A gateway. Its owner sets `query`: the query nodes that it tells clients of."""
 
     query: list[str]
+    erasures_kept = 500
     server: ingest.GatewayServer
 
     async def _serve(self, coordinator: SimCoordinator, rng: random.Random) -> None:
@@ -195,6 +196,7 @@ class Gateway(Role):
             partition_count=self.partition_count,
             listen=f"{self.name}:{PORT}",
             query=self.query,
+            erasures_kept=self.erasures_kept,
         )
         self.server = await ingest.serve(config, coordinator, self._clock, rng)
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from tallymark_ingest.accounts.erasures import ErasureAdmin
+from tallymark_ingest.accounts.erasure_progress import ErasureProgress
 from tallymark_store.archive.redaction import Redactor
 from tallymark_store.archive.uploader import Uploader
 from tallymark_store.calls.erasures import ErasureCalls
 from tallymark_store.checkpoints.erasure_purge import Purger
 from tallymark_store.fold import erased_values
-from tallymark_store.fold.erased_accounts import NOBODY
+from tallymark_store.fold.erased_accounts import NOBODY, Erased
 from tallymark_store.partition import erased_events
 from tallymark_store.partition.partition import Partition
 
@@ -39,16 +39,16 @@ def _forget_at_takeover() -> list[Patch]:
 
 
 def _pass_over_absent_stores() -> list[Patch]:
-    original = ErasureAdmin._left_in_stores
+    original = ErasureProgress.left_in_stores
 
-    async def left_in_stores(self: ErasureAdmin, number: int) -> list[str]:
+    async def left_in_stores(self: ErasureProgress, records: Any) -> list[str]:
         return [
             one
-            for one in await original(self, number)
+            for one in await original(self, records)
             if "is down" not in one and "doesn't answer" not in one
         ]
 
-    return [(ErasureAdmin, "_left_in_stores", left_in_stores)]
+    return [(ErasureProgress, "left_in_stores", left_in_stores)]
 
 
 async def _always(*_: Any) -> bool:
@@ -71,6 +71,10 @@ def _blank_declared_values() -> list[Patch]:
     return [(Redactor, "of", classmethod(lambda cls, erased, _: cls(erased, {})))]
 
 
+def _file_without_times() -> list[Patch]:
+    return [(Erased, "with_times", lambda self, _: self)]
+
+
 ALL = [
     Mutation("pass_over_absent_stores", "ERASE-2", Options(), _pass_over_absent_stores),
     Mutation("log_late_events", "ERASE-2", Options(), _log_late_events),
@@ -79,4 +83,5 @@ ALL = [
     Mutation("take_old_segments_for_dropped", "ERASE-2", Options(), _take_old_segments_for_dropped),
     Mutation("leave_old_objects_in_the_bucket", "ERASE-2", Options(), _leave_old_objects_in_the_bucket),
     Mutation("blank_declared_values", "ERASE-1", Options(), _blank_declared_values),
+    Mutation("file_without_times", "ERASE-4", Options(), _file_without_times),
 ]

@@ -3,6 +3,7 @@
 ERASE-1: the totals are those of an independent count of the events that receipts call stored, by period,
 dimension and hour. ERASE-2: from the moment at which an erasure is called finished, no disk and no bucket has
 a word of the account. ERASE-3: no event is stored that was sent after its account's erasure was answered.
+ERASE-4: an erasure that was answered is found, and listed once, whether it has a record or is filed.
 LOG-2: the copies of a partition have equal digests.
 """
 
@@ -20,15 +21,17 @@ from unittest import mock
 import pyarrow.parquet as pq
 
 from tallymark import AggType, AsyncClient, DimensionFilter, Event, MetricSchema, Reason
-from tallymark_protocol.errors import TallymarkError
+from tallymark_protocol.errors import NotFoundError, TallymarkError
 from tallymark_protocol.values.account_names import first_number
+from tallymark_runtime.catalogs.erasures import ERASURES, accounts_of, records_in
 from tallymark_runtime.object_stores.targets import MemoryTarget
+from tallymark_runtime.recovery import erased as recovered
 from tallymark_store.archive import merge_policy, uploader
 from tallymark_store.wal import WalConfig
 
 from ..calls.backups import Operator, restored_cluster
 from ..calls.cluster import Cluster
-from ..calls.roles import Caller
+from ..calls.roles import Caller, Gateway
 from ..calls.simulation import CallSimulation, Options
 from ..profile import Profile
 from ..world.clock import EPOCH_NS
@@ -47,6 +50,7 @@ METRIC: Final = MetricSchema(
 ACCOUNTS: Final = tuple(f"<{number}>" for number in range(6))
 DISTURBED_NS: Final = 6 * SECOND
 # The documented time. A snapshot that was given up keeps the old files for half of it.
+FILING_NS: Final = 3 * SECOND
 ERASED_NS: Final = 60 * SECOND
 PATIENCE_S: Final = 35.0  # of a call: it outlasts all faults
 
@@ -92,13 +96,16 @@ class ErasureSimulation(CallSimulation):
         counted: the events that count, by id.
         retired: the accounts whose erasure was answered.
         refused: how many events came too late.
+        filed: how many erasures have left the coordinator.
     """
 
     def __init__(self, seed: int, options: Options) -> None:
         super().__init__(seed, options)
         self.counted: dict[str, Event] = {}
         self.retired: set[str] = set()
-        self.refused = 0
+        self.refused = self.filed = 0
+        rng = random.Random(f"filing {seed}")
+        self._kept, self._unpacked_max = rng.choice((0, 0, 1, 500)), rng.choice((0, 1_000))
         self._sent: list[Event] = []
         self._voided: set[str] = set()
         self._tasks: list[asyncio.Task[None]] = []
@@ -109,8 +116,8 @@ class ErasureSimulation(CallSimulation):
             process._archive_rng = self._new_rng()
 
     def figures(self) -> Counter[str]:
-        """Return how many events came too late."""
-        return Counter(too_late=self.refused)
+        """Return how many events came too late, and how many erasures were filed."""
+        return Counter(too_late=self.refused, filed=self.filed)
 
     def _store_settings(self) -> dict[str, Any]:
         rng = random.Random(f"erasures {self.seed}")
@@ -129,6 +136,8 @@ class ErasureSimulation(CallSimulation):
         with (
             mock.patch.multiple(merge_policy, FAN_IN=3, BASE_ROWS=10, ROWS_MAX=60),
             mock.patch.object(uploader, "POLL_S", 0.2),
+            mock.patch.object(Gateway, "erasures_kept", self._kept),
+            mock.patch.object(recovered, "UNPACKED_MAX", self._unpacked_max),
         ):
             self._erase_among_faults()
 
@@ -152,6 +161,29 @@ class ErasureSimulation(CallSimulation):
         for account in erased:
             at_ns = rng.randint(began_ns, end_ns - SECOND)
             world.at(at_ns, self._spawn, lambda client, account=account: self._erase(client, account))
+        self._disturb_until(end_ns)
+        if self._kept < len(erased):  # the last of them is being filed
+            end_ns = world.now_ns + FILING_NS
+            for _ in range(10):
+                world.at(rng.randint(world.now_ns, end_ns), self._spawn, self._check_listed)
+            self._disturb_until(end_ns)
+        self._do(cluster, self._send(client, erased))
+        self._check(cluster, erased)
+
+        if operator.ended_ns:
+            cluster.crash()
+            self.counted, self._remote, self.operator = backed_up, MemoryTarget(), operator
+            numbers = [number_of(account) for account in erased]
+            self.cluster = restored_cluster(self, operator.target, cluster.partition_count, numbers)
+            self.cluster.start()
+            self._go(self.cluster.is_serving, "started")
+            for account in erased:
+                self._do(self.cluster, self._wait_finished(self.cluster.auditor.client, account))
+            self._check(self.cluster, erased)
+
+    def _disturb_until(self, end_ns: int) -> None:
+        """Let faults happen until a time, then heal them, and wait for the callers."""
+        world, rng, cluster, began_ns = self.world, self.rng, self.cluster, self.world.now_ns
         if self.options.faults:
             self.faults.plan(end_ns, rng.choice((300, 800)) * MILLISECOND, start_ns=began_ns)
             for gateway in rng.choices(cluster.gateways, k=rng.randint(0, 3)):
@@ -167,19 +199,6 @@ class ErasureSimulation(CallSimulation):
         self._raise_defect()
         for task in self._tasks:
             task.result()
-        self._do(cluster, self._send(client, erased))
-        self._check(cluster, erased)
-
-        if operator.ended_ns:
-            cluster.crash()
-            self.counted, self._remote, self.operator = backed_up, MemoryTarget(), operator
-            numbers = [number_of(account) for account in erased]
-            self.cluster = restored_cluster(self, operator.target, cluster.partition_count, numbers)
-            self.cluster.start()
-            self._go(self.cluster.is_serving, "started")
-            for account in erased:
-                self._do(self.cluster, self._wait_finished(self.cluster.auditor.client, account))
-            self._check(self.cluster, erased)
 
     def _spawn(self, work: Callable[[AsyncClient], Coroutine[Any, Any, None]]) -> None:
         caller: Caller = self.rng.choice(self.cluster.callers)
@@ -240,6 +259,8 @@ class ErasureSimulation(CallSimulation):
         while True:
             try:
                 found = await client.accounts.erasure(number_of(account))
+            except NotFoundError as error:
+                raise SimulationError(f"ERASE-4: the erasure of {account} is lost") from error
             except TallymarkError as error:
                 if not error.retriable:
                     raise
@@ -263,7 +284,23 @@ class ErasureSimulation(CallSimulation):
                 f"ERASE-2: the erasure of {account} is finished, and {places} have words of it"
             )
 
+    async def _check_listed(self, client: AsyncClient) -> None:
+        """Check the erasures once all are finished."""
+        wanted = sorted(map(number_of, self.retired))
+        listed = await client.accounts.erasures(timeout=PATIENCE_S)
+        if sorted(one.account_id for one in listed if one.is_finished) != wanted:
+            raise SimulationError(f"ERASE-4: {listed} are listed, and {wanted} are erased")
+        for one in listed:
+            if (again := await client.accounts.erase(one.account_id, timeout=PATIENCE_S)) != one:
+                raise SimulationError(f"ERASE-4: a repeat of {one} is answered with {again}")
+
     def _check(self, cluster: Cluster, erased: list[str]) -> None:
+        def recorded() -> int:
+            return len(accounts_of(records_in(cluster.etcd.state.range(ERASURES).items)))
+
+        self._go(lambda: not self.world.events % 20 and recorded() <= self._kept, "filed")
+        self.filed += len(erased) - recorded()
+        self._do(cluster, self._check_listed(cluster.auditor.client))
         self._go(lambda: not self.world.events % 20 and cluster.is_at_rest(), "at rest")
         for account in (*ACCOUNTS, None):
             self._do(cluster, self._check_totals(cluster.auditor.client, account))

@@ -17,9 +17,10 @@ from tallymark_runtime.cluster.records import CLUSTER, METRICS, Cluster, decode_
 from tallymark_runtime.coordinator import KeyValue, Put
 from tallymark_runtime.coordinator.state import CoordinatorState, Image
 from tallymark_runtime.disk import MemoryDisk
+from tallymark_runtime.recovery import erased
 from tallymark_store.coordinator_copy.file import NAME
 
-from ..calls.roles import simulated_clocks
+from ..calls.roles import Gateway, simulated_clocks
 from ..calls.simulation import CallSimulation, Options
 from ..profile import undisturbed
 from ..world.loop import SECOND
@@ -135,6 +136,40 @@ def test_no_version_of_a_plan_is_issued_twice(case: Case, has_copies: bool) -> N
         case.do(make_team(client))
     assert case.left("pro", "api", [f"p{number}" for number in range(4)]) == {5_000}
     assert case.left("team", "ai", [f"t{number}" for number in range(4)]) == {500}
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("has_copies", [True, False])
+def test_filed_erasures_hold_after_a_recovery(
+    case: Case, monkeypatch: pytest.MonkeyPatch, has_copies: bool
+) -> None:
+    """The copies need no repeat. A snapshot has a key of an erased account, so packed records repeat them."""
+    monkeypatch.setattr(erased, "UNPACKED_MAX", 0)
+    monkeypatch.setattr(Gateway, "erasures_kept", 0)
+    for gateway in case.cluster.gateways:
+        gateway.kill()
+        gateway.start()
+    client, accounts = case.client, range(1, 6)
+    case.do(client.keys.create("shop", "read", accounts=[1]))
+    snapshot = case.outage.snapshot()
+    for account in accounts:
+        case.do(client.accounts.erase(account))
+    case._go(lambda: case.keys(ERASURES) == [b"filed"], "filed")
+    before = case.do(client.accounts.erasures())
+    case.wait(1)  # until the copy has the last deletion
+    case.lose(snapshot, has_copies=has_copies)
+    case.recover(keys="keep")
+    assert {key.partition(b"/")[0] for key in case.keys(ERASURES)} == {b"filed"} | (
+        set() if has_copies else {b"packed"}
+    )
+    assert case.keys(KEYS) == []
+    case._go(lambda: case.keys(ERASURES) == [b"filed"], "filed again")
+    after = case.do(client.accounts.erasures())
+    assert [(one.account_id, one.requested_ns) for one in after] == [
+        (one.account_id, one.requested_ns) for one in before
+    ]
+    assert [one.account_id for one in after] == list(accounts)
+    assert (after == before) == has_copies
 
 
 @pytest.mark.ci

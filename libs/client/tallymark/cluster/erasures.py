@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Final
 
 import msgspec
 
 from tallymark.connections.account_numbers import Account
 from tallymark.connections.calls import AsyncCalls
+from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, erased_account
 from tallymark_protocol.messages import AccountErase, ErasureGet, ErasureList, ErasuresResult, Message
 from tallymark_protocol.values.account_names import account_of
@@ -84,8 +85,18 @@ class AsyncErasureCalls:
         """Return all erasures, oldest first.
 
         This doesn't check the stores: call `erasure` for an unfinished erasure's progress.
+        `timeout` holds for each page of the list.
         """
-        return await self._erasures(ErasureList(), timeout)
+        return [one async for page in self._erasure_pages(timeout) for one in erasures_in(page)]
+
+    async def _erasure_pages(self, timeout: float | None = None) -> AsyncIterator[ErasuresResult]:
+        after = None
+        while True:
+            question = ErasureList(limits.ERASURES_PAGE_MAX, after)
+            page = await self._client._call_new(question, ErasuresResult, timeout)
+            yield page
+            if (after := page.following) is None:
+                return
 
     async def _awaited(self, found: Erasure, deadline: float, timeout: float | None) -> Erasure:
         loop = asyncio.get_running_loop()
@@ -96,17 +107,21 @@ class AsyncErasureCalls:
         return found
 
     async def _erasures(self, question: Message, timeout: float | None) -> list[Erasure]:
-        result = await self._client._call_new(question, ErasuresResult, timeout)
-        return [
-            Erasure(
-                account_id=one.account_id,
-                requested_ns=one.requested_ns,
-                finished_ns=one.finished_ns or None,
-                left=tuple(one.left),
-                lacks_backup=result.lacks_backup,
-            )
-            for one in result.erasures
-        ]
+        return erasures_in(await self._client._call_new(question, ErasuresResult, timeout))
+
+
+def erasures_in(result: ErasuresResult) -> list[Erasure]:
+    """Return the erasures of an answer."""
+    return [
+        Erasure(
+            account_id=one.account_id,
+            requested_ns=one.requested_ns,
+            finished_ns=one.finished_ns or None,
+            left=tuple(one.left),
+            lacks_backup=result.lacks_backup,
+        )
+        for one in result.erasures
+    ]
 
 
 @contextlib.contextmanager

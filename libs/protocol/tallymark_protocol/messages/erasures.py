@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from tallymark_protocol.messages.base import Message, Text
+from typing import Annotated
+
+from tallymark_protocol import limits
+from tallymark_protocol.messages.base import AtMost, Message, Text
 from tallymark_protocol.messages.calls import Call, ManyRows, NodeCall, Rule
 from tallymark_protocol.permissions import Right
 
@@ -24,7 +27,15 @@ class ErasureGet(Call, frozen=True, tag="erasure_get"):
 
 
 class ErasureList(Call, ManyRows, frozen=True, tag="erasure_list"):
-    """Ask for all erasures. No store is asked what is left."""
+    """Ask for erasures, the oldest first. No store is asked what is left.
+
+    A gateway of release 0.2.0 ignores the fields, and answers with all erasures.
+    """
+
+    limit: int = 0  # of a page; 0: all erasures, or an error if there are too many
+    after: tuple[int, int] | None = None  # the `following` of the previous page
+    # Only the erasures of these accounts, in one answer; not together with the other fields.
+    account_ids: Annotated[list[int], AtMost(limits.ERASURES_PAGE_MAX)] | None = None
 
     rule = Rule(Right.MANAGE)
 
@@ -43,6 +54,7 @@ class ErasuresResult(Message, frozen=True):
 
     erasures: list[ErasureInfo]
     lacks_backup: bool = False  # the change is in force, but the continuous backup didn't get it in time
+    following: tuple[int, int] | None = None  # the time and the account at which a page ends; None: the last
 
 
 class StoreErasable(NodeCall, frozen=True, tag="store_erasable"):
@@ -62,9 +74,10 @@ class StoreErase(NodeCall, frozen=True, tag="store_erase"):
 
 
 class StoreLeft(NodeCall, frozen=True, tag="store_left"):
-    """Ask any store where it still has data of an erased account."""
+    """Ask any store where it still has data of erased accounts of one partition."""
 
-    account_id: int
+    account_id: int  # the one whose record the coordinator got last
+    others: list[int] = []  # a store of release 0.2.0 ignores these
 
 
 class LeftResult(Message, frozen=True):
@@ -73,4 +86,25 @@ class LeftResult(Message, frozen=True):
     locations: list[str]
 
 
-StoreErasureCall = StoreErasable | StoreErase | StoreLeft
+class ErasureTimes(Message, frozen=True):
+    """Finished erasures, in parallel lists."""
+
+    account_ids: list[int] = []
+    requested_ns: list[int] = []
+    finished_ns: list[int] = []
+
+
+class StoreFileErasures(NodeCall, frozen=True, tag="store_file_erasures"):
+    """Have a partition's leader log the times of finished erasures. The answer is a LeftResult."""
+
+    partition: int
+    times: ErasureTimes
+
+
+class StoreFiledErasures(NodeCall, frozen=True, tag="store_filed_erasures"):
+    """Ask a leader for the erasures whose times it has, the oldest first. The answer is an ErasureTimes."""
+
+    partition: int
+    after: tuple[int, int] | None = None  # a requested time and an account
+    limit: int = limits.ERASURES_PAGE_MAX
+    account_ids: list[int] | None = None  # None: of any account

@@ -134,17 +134,20 @@ class OperationCatalog(Catalog):
     def __init__(self, coordinator: Coordinator, on_change: Callable[[], None]) -> None:
         super().__init__(coordinator, OPERATIONS)
         self.records: dict[str, OperationRecord] = {}
+        self._unfinished: list[OperationRecord] | None = None  # None: the records have changed
         self._on_change = on_change
 
     def on_put(self, item: KeyValue) -> None:
         """Take a new or changed record."""
         if item.key.startswith(RECORDS) and (record := readable(OperationRecord, item)) is not None:
             self.records[record.entry.name] = record
+            self._unfinished = None
 
     def on_delete(self, item: KeyValue) -> None:
         """Forget a record."""
         if item.key.startswith(RECORDS):
             self.records.pop(item.key.removeprefix(RECORDS).decode(errors="replace"), None)
+            self._unfinished = None
 
     def _advance(self, revision: int) -> None:
         super()._advance(revision)
@@ -156,8 +159,12 @@ class OperationCatalog(Catalog):
 
     def unfinished(self) -> list[OperationRecord]:
         """Return the operations that have not ended, in the order of their submission."""
-        found = [record for record in self.records.values() if record.request is not None]
-        return sorted(found, key=lambda one: (self.item_of(one).create_revision, one.entry.requested_ns))
+        if self._unfinished is None:
+            self._unfinished = sorted(
+                (record for record in self.records.values() if record.request is not None),
+                key=lambda one: (self.item_of(one).create_revision, one.entry.requested_ns),
+            )
+        return list(self._unfinished)
 
     def half_states(self, since: int, latest: int) -> list[AuditEntry] | None:
         """Return the operations that a read may have seen half done; None if some records may be gone.

@@ -34,6 +34,13 @@ class BackupPort:
         """Return whether the bucket has all committed changes in time. Concurrent callers share an upload."""
         return True
 
+    def is_in_full_backup(self, revision: int) -> bool:  # noqa: ARG002
+        """Return whether the bucket's newest state builds on a full backup with a coordinator revision."""
+        return True
+
+    def ask_for_full_backup(self) -> None:
+        """Have a full backup taken soon."""
+
     def copy_earlier(self, seconds: float) -> None:
         """Shorten the interval, because a role acknowledges changes that much before it stores them."""
 

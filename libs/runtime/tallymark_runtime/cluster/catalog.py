@@ -330,6 +330,7 @@ async def register(
         knows_operations=True,
         knows_version_gaps=True,
         knows_terms=True,
+        knows_filed_erasures=True,
         version=VERSION,
     )
     return await keep_key(coordinator, node_key(role, node_id), msgspec.msgpack.encode(node), lease_ttl_s)

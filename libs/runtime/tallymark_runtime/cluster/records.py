@@ -85,6 +85,7 @@ class Node(msgspec.Struct, frozen=True):
     knows_operations: bool = False  # whether its release runs operations, and voids events at the leader
     knows_version_gaps: bool = False  # whether its release reads plans whose version numbers have gaps
     knows_terms: bool = False  # whether its release reads plans with a yearly term
+    knows_filed_erasures: bool = False  # whether its release asks partitions for erasures without a record
     copies_coordinator: bool = False  # whether it is a store that keeps a copy of the coordinator's records
     # Of a store whose release knows it: `retain_daily_months`, `retain_months`.
     retention: tuple[int, int] | None = None

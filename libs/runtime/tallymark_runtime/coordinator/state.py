@@ -35,6 +35,7 @@ from tallymark_runtime.coordinator.port import (
 # The bytes by which a key counts besides its own, in the state's size.
 ITEM_BYTES = 64
 
+_key_of = attrgetter("key")  # of an item
 _revision_of = attrgetter("item.mod_revision")  # of an event
 
 
@@ -63,7 +64,7 @@ class CoordinatorState:
         self.compacted = revision
         self.incarnation = incarnation
         self._items: dict[bytes, KeyValue] = {}
-        self._sorted: list[bytes] | None = []  # the keys in order; None if they must be sorted anew
+        self._sorted: list[KeyValue] = []  # the items in the order of their keys
         self._history: list[WatchEvent] = []  # changes above `compacted`, in order
         self._bytes = 0  # the items' size, for the limit
 
@@ -71,7 +72,7 @@ class CoordinatorState:
 
     def image(self) -> Image:
         """Return the data to write."""
-        return Image(self.revision, self.incarnation, [self._items[key] for key in self._keys()])
+        return Image(self.revision, self.incarnation, list(self._sorted))
 
     @classmethod
     def restart(cls, image: Image) -> CoordinatorState:
@@ -100,7 +101,7 @@ class CoordinatorState:
         other = CoordinatorState(revision=self.revision, incarnation=self.incarnation)
         other.compacted = self.compacted
         other._items = dict(self._items)
-        other._sorted = self._sorted
+        other._sorted = list(self._sorted)
         other._history = list(self._history)
         other._bytes = self._bytes
         return other
@@ -121,17 +122,11 @@ class CoordinatorState:
         return RangeResult(self._range(prefix), self.revision)
 
     def _range(self, prefix: bytes) -> list[KeyValue]:
-        keys = self._keys()
-        found = []
-        for i in range(bisect_left(keys, prefix), len(keys)):
-            if not keys[i].startswith(prefix):
-                break
-            found.append(self._items[keys[i]])
-        return found
+        return items_under(self._sorted, prefix)
 
     def bound_to(self, lease: int) -> list[bytes]:
         """Return the keys bound to a lease, sorted."""
-        return [key for key in self._keys() if self._items[key].lease == lease]
+        return [item.key for item in self._sorted if item.lease == lease]
 
     def events(self, prefix: bytes, from_revision: int) -> list[WatchEvent]:
         """Return the changes of keys that begin with `prefix`, at `from_revision` or later, in order.
@@ -149,12 +144,6 @@ class CoordinatorState:
             return []  # most watchers are up to date
         start = bisect_left(history, from_revision, key=_revision_of)
         return [event for event in history[start:] if event.item.key.startswith(prefix)]
-
-    def _keys(self) -> list[bytes]:
-        keys = self._sorted
-        if keys is None:
-            keys = self._sorted = sorted(self._items)
-        return keys
 
     # ------------------------------------------------------------ transactions
 
@@ -279,16 +268,18 @@ class CoordinatorState:
 
     def _set(self, item: KeyValue) -> None:
         old = self._items.get(item.key)
+        index = bisect_left(self._sorted, item.key, key=_key_of)
         if old is None:
-            self._sorted = None
+            self._sorted.insert(index, item)
         else:
+            self._sorted[index] = item
             self._bytes -= _size(old.key, old.value)
         self._bytes += _size(item.key, item.value)
         self._items[item.key] = item
 
     def _delete(self, key: bytes, revision: int) -> WatchEvent:
         item = self._items.pop(key)
-        self._sorted = None
+        del self._sorted[bisect_left(self._sorted, key, key=_key_of)]
         self._bytes -= _size(item.key, item.value)
         return WatchEvent(EventKind.DELETE, KeyValue(key, b"", 0, revision, 0))
 
@@ -301,6 +292,12 @@ class CoordinatorState:
             self.compacted = history[excess - 1].item.mod_revision
             keep = bisect_left(history, self.compacted + 1, key=_revision_of)
             del history[:keep]
+
+
+def items_under(items: list[KeyValue], prefix: bytes) -> list[KeyValue]:
+    """Return the items whose keys begin with `prefix`. `items` are in the order of their keys."""
+    start = bisect_left(items, prefix, key=_key_of)
+    return items[start : bisect_left(items, True, start, key=lambda item: not item.key.startswith(prefix))]
 
 
 def _size(key: bytes, value: bytes) -> int:

@@ -151,25 +151,27 @@ class StateFile:
 
     def _write_new(self, image: Image) -> None:
         """Write a state into the second file, beside the present one."""
-        least = _HEADER.size + _FORMAT.size + len(encode(image))
+        # The items are encoded only once: that is most of the work of a change.
+        fields = (image.revision, image.incarnation, msgspec.Raw(encode(image.items)))
+        least = _HEADER.size + _FORMAT.size + len(encode((*fields, image.padding)))
         present = _length(self._folder / _STATE_NAME)
         wanted = -(-(least + KEPT_BYTES) // _BLOCK_BYTES) * _BLOCK_BYTES
         if wanted <= present <= _SHRINK * wanted:
             wanted = present
-        # A value that gets some digits more leaves the kept space nearly as it is.
-        is_larger = self.image is None or _lasting_bytes(image) > _lasting_bytes(self.image) + ITEM_BYTES
         try:
-            self._write_padded(image, least, wanted)
+            self._write_padded(fields, least, wanted)
         except OSError as error:
+            # A value that gets some digits more leaves the kept space nearly as it is.
+            is_larger = self.image is None or _lasting_bytes(image) > _lasting_bytes(self.image) + ITEM_BYTES
             space = _length(self._folder / _NEW_NAME)
             if error.errno not in _NO_SPACE or is_larger or space < least:
                 raise
-            self._write_padded(image, least, space)
+            self._write_padded(fields, least, space)
 
-    def _write_padded(self, image: Image, least: int, size: int) -> None:
+    def _write_padded(self, fields: tuple[int, int, msgspec.Raw], least: int, size: int) -> None:
         """Write a state of `least` bytes into a file of `size`, or up to `_PADDING_HEAD_BYTES` less."""
         padding = bytes(max(size - least - _PADDING_HEAD_BYTES, 0))
-        data = _packed(msgspec.structs.replace(image, padding=padding))
+        data = _packed(encode((*fields, padding)))  # as an `Image`
         new = self._folder / _NEW_NAME
         try:
             _write_file(new, data)
@@ -274,8 +276,8 @@ def _length(path: Path) -> int:
         return 0
 
 
-def _packed(image: Image) -> bytes:
-    body = _FORMAT.pack(_FORMAT_TAG, DATA_FORMAT) + encode(image)
+def _packed(image: bytes) -> bytes:
+    body = _FORMAT.pack(_FORMAT_TAG, DATA_FORMAT) + image
     crc = google_crc32c.extend(google_crc32c.value(len(body).to_bytes(4, "little")), body)
     return _HEADER.pack(_MAGIC, crc, len(body)) + body
 

@@ -7,10 +7,12 @@ from typing import Final
 
 import msgspec
 
+from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import FeatureRecord, decode_feature, encode_feature
 from tallymark_protocol.definitions.metrics import MetricRecord, Part, decode_record, encode_record
 from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_runtime.catalogs.erasures import packs_of, unpack
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import KeyValue, Put
 from tallymark_runtime.recovery.records import LOGGED
@@ -19,6 +21,8 @@ _METRICS: Final = LOGGED + b"metrics/"
 _FEATURES: Final = LOGGED + b"features/"
 _PLANS: Final = LOGGED + b"plans/"
 _ERASED: Final = LOGGED + b"erased/"
+_PACKED: Final = LOGGED + b"packed_erased/"
+_FILED: Final = LOGGED + b"filed/"
 
 
 def age_of(record: MetricRecord | FeatureRecord) -> tuple[int, bool, int]:
@@ -34,6 +38,7 @@ class Logged:
         features: by code; deletions too.
         plans: by code and version.
         erased: the numbers of accounts.
+        filed: by account, when a filed erasure was requested.
     """
 
     def __init__(self, items: Iterable[KeyValue] = ()) -> None:
@@ -42,6 +47,7 @@ class Logged:
         self.features: dict[str, FeatureRecord] = {}
         self.plans: dict[tuple[str, int], PlanRecord] = {}
         self.erased: set[int] = set()
+        self.filed: dict[int, int] = {}
         for item in items:
             if item.key.startswith(_METRICS):
                 self._keep_metric(decode_record(item.value))
@@ -51,6 +57,10 @@ class Logged:
                 self.add_plan(decode_value(PlanRecord, item))
             elif item.key.startswith(_ERASED):
                 self.erased.add(int(item.key.removeprefix(_ERASED)))
+            elif item.key.startswith(_PACKED):
+                self.erased.update(unpack(item.value)[0])
+            elif item.key.startswith(_FILED):
+                self.filed.update(zip(*unpack(item.value), strict=True))
 
     def add_metric(self, record: MetricRecord) -> None:
         """Take a metric's record of a log, without what only holds in that log."""
@@ -85,7 +95,22 @@ class Logged:
                 Put(_PLANS + f"{code}/{version}".encode(), msgspec.msgpack.encode(one))
                 for (code, version), one in self.plans.items()
             ),
-            *(Put(_ERASED + b"%d" % account, b"") for account in sorted(self.erased)),
+            *self._erasure_puts(),
+        ]
+
+    @property
+    def may_pack(self) -> bool:
+        """Whether the erasures show that no node of release 0.2.0 is left, which would miss packed ones."""
+        return bool(self.filed) or len(self.erased) > limits.ERASURES_MAX
+
+    def _erasure_puts(self) -> list[Put]:
+        if not self.may_pack:
+            return [Put(_ERASED + b"%d" % account, b"") for account in sorted(self.erased)]
+        unfiled = dict.fromkeys(self.erased - self.filed.keys(), 0)
+        return [
+            Put(prefix + name, data)
+            for prefix, requested in ((_PACKED, unfiled), (_FILED, self.filed))
+            for name, data in packs_of(requested, requested)
         ]
 
 

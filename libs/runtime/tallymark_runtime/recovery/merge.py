@@ -26,9 +26,11 @@ from tallymark_protocol.model import Plan
 from tallymark_runtime.auth.access import KEYS, REQUIRED, SECRETS, Required
 from tallymark_runtime.catalogs.plans import PLANS, PLANS_VERSION, PlanVersions, floor_value, plan_key
 from tallymark_runtime.cluster.records import (
+    CLUSTER,
     FEATURES,
     METRICS,
     SENDERS,
+    Cluster,
     Load,
     decode_value,
     feature_key,
@@ -42,7 +44,7 @@ from tallymark_runtime.cluster.records import (
 )
 from tallymark_runtime.coordinator import KeyValue
 from tallymark_runtime.recovery.encryption import SENDER_STATES, WEBHOOKS, is_unreadable
-from tallymark_runtime.recovery.erased import requested_in, with_erasures
+from tallymark_runtime.recovery.erased import has_filed, requested_in, with_erasures, with_filed
 from tallymark_runtime.recovery.logged import Logged, age_of
 from tallymark_runtime.recovery.records import KeyChoice
 
@@ -192,12 +194,23 @@ class Merge:
                 version.uids[record.feature.code] = record.uid
         return found
 
-    def take_erasures(self, accounts: Iterable[int]) -> None:
-        """Request the erasures again that the state lacks."""
-        lacking = set(accounts) - requested_in(self._items.values()).keys()
-        if lacking:
-            items = with_erasures(self.items, dict.fromkeys(lacking, self._now_ns), self._revision)
-            self._items = {item.key: item for item in items}
+    def take_erasures(self, logged: Logged, recorded: Iterable[int], *, is_current: bool) -> None:
+        """Request the erasures again that the state lacks, of the logs and of the `recorded` accounts.
+
+        A state that `is_current` has every acknowledged change, so nothing in it names the account of a filed
+        erasure. Any other state may, so those erasures are repeated too.
+        """
+        requested = dict.fromkeys({*logged.erased, *recorded} - logged.filed.keys(), self._now_ns)
+        if not is_current:
+            requested |= logged.filed
+        for account in requested_in(self._items.values()):
+            requested.pop(account, None)
+        items = with_filed(self.items, self._revision) if logged.filed else self.items
+        if requested:
+            may_pack = logged.may_pack or has_filed(items)
+            count = decode_value(Cluster, self._items[CLUSTER]).partition_count if may_pack else None
+            items = with_erasures(items, requested, self._revision, count)
+        self._items = {item.key: item for item in items}
 
     # ------------------------------------------------------------ access
 

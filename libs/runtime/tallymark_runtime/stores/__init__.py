@@ -1,1 +1,1 @@
-"""How other roles reach the stores: finding the leader of a partition, and retrying requests."""
+"""How other roles reach the stores: finding leaders, retrying requests, finding erased accounts."""

@@ -11,15 +11,19 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Callable
-from typing import Final
+from typing import Final, TypeVar
 
 from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
+from tallymark_protocol.messages import Call
 from tallymark_runtime.cluster.catalog import LeaderCatalog, NodeCatalog
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.network.peer import PeerClient, PeerOptions
 from tallymark_runtime.network.pool import POOL_OPTIONS, PeerPool
 from tallymark_runtime.system.tasks import stop_tasks
 
+T = TypeVar("T")
+
+ASK_S: Final = 2.0  # how long a leader may take to answer a question
 CATCH_UP_S: Final = 0.25  # between two questions to the coordinator for the leaders
 # Codes of failed requests after which the store may lead the partition no longer.
 _DOUBTS: Final = frozenset({ErrorCode.NOT_LEADER, ErrorCode.PARTITION_UNAVAILABLE, ErrorCode.CLOSED})
@@ -94,6 +98,20 @@ class StoreConnections:
     def get(self, address: str | None) -> PeerClient | None:
         """Return the connection to the store at an address; None if there is no such store."""
         return None if address is None else self._peers.get(address)
+
+    async def ask_leader(self, partition: int, question: Call, kind: type[T], timeout_s: float = ASK_S) -> T:
+        """Ask a partition's leader once. Raises TallymarkError."""
+        peer = self.get(self.leaders.address(partition))
+        if peer is None:
+            self.doubt()
+            raise UnavailableError(f"partition {partition} has no leader")
+        try:
+            return await peer.call(question, kind, timeout_s=timeout_s)
+        except TallymarkError as error:
+            self.doubt(error)
+            if error.code == ErrorCode.CLOSED:  # this node's own connection, to a store that has left
+                raise UnavailableError(f"the leader of partition {partition} has changed") from error
+            raise
 
     def addresses(self) -> list[str]:
         """Return the addresses of the stores that connections are kept to."""

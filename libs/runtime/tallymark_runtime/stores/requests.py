@@ -128,6 +128,7 @@ class Asking:
             on_connected=self._on_connected,
         )
         self.leaders = self._stores.leaders
+        self.ask_leader_once = self._stores.ask_leader
         self._assignments = AssignmentCatalog(coordinator)
         # By partition: questions under way to its leader, with the leader's address; and retries that wait
         # for news.

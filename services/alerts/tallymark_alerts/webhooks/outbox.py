@@ -104,6 +104,10 @@ class Outbox:
                 )
             )
 
+    def accounts(self) -> list[int]:
+        """Return the accounts of the alerts that are still to be delivered."""
+        return [one.alert.account_id for one in self._deliveries.values() if one.alert is not None]
+
     def forget_name(self, account_id: int) -> None:
         """Take an account's name and texts out of the alerts that are still to be delivered."""
         for delivery in self._deliveries.values():

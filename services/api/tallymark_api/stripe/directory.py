@@ -9,6 +9,7 @@ import msgspec
 
 from tallymark import AsyncClient, NotFoundError, internal
 from tallymark_api import limits
+from tallymark_api.stripe.erased import ErasedNumbers
 from tallymark_api.stripe.objects import Subscription
 from tallymark_api.stripe.records import LOOKUP_KEYS, Mismatch, MismatchError
 from tallymark_protocol.model import Plan
@@ -37,7 +38,7 @@ class Directory:
         self.plans: dict[str, Plan] = {}
         self.by_code: dict[str, Plan] = {}
         self.customers: dict[int, str] = {}
-        self.erased: frozenset[int] = frozenset()
+        self.erased = ErasedNumbers(client, coordinator)
         self.turn = asyncio.Lock()
         self._client = client
         self._coordinator = coordinator
@@ -53,7 +54,7 @@ class Directory:
     async def refresh(self) -> None:
         """Read the directory again."""
         async with self.turn:
-            self.erased = frozenset(one.account_id for one in await self._client.accounts.erasures())
+            await self.erased.refresh()
             self.by_code = {plan.code: plan for plan in await self._client.plans.list()}
             self._named = {price: plan for plan in self.by_code.values() for price in plan.stripe_prices}
             self._index_plans()

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from tallymark import AsyncClient, InvalidRequestError, NotFoundError
 from tallymark_api import limits
 from tallymark_api.stripe.directory import Directory
+from tallymark_api.stripe.erased import erased_among
 from tallymark_api.stripe.objects import Charge, Dispute
 from tallymark_api.stripe.pack_grants import used_of
 from tallymark_api.stripe.packs import Packs
@@ -68,10 +69,14 @@ async def _credits_of(
 ) -> list[DisputedCredits]:
     if not payments:
         return []
-    erased = {one.account_id for one in await client.accounts.erasures()}
     features = {one.code for one in await client.features.list()}
     items = [one for prefix in (EARLIER_JOINS, JOINS) for one in (await coordinator.range(prefix)).items]
     joins = [decode_value(JoinRecord, one) for one in items if one.key != JOINS_VERSION]
+    buyers = [one.account_id for one in payments] + [
+        one.account_id for each in payments for one in each.grants
+    ]
+    joined = [account for join in joins if join.credits for account in (join.account_id, join.into_id)]
+    erased = await erased_among(client, [account for account in (*buyers, *joined) if account is not None])
     found = []
     for payment in sorted(payments, key=lambda one: one.disputed_s):
         sums = dict(payment.erased_credits)

@@ -116,7 +116,8 @@ class Packs:
             features = {one.code for one in await self._client.features.list()}
         return [
             grant
-            for account in sorted(accounts - self._directory.erased)
+            for account in sorted(accounts)
+            if account not in self._directory.erased
             for feature in sorted(features)
             for grant in await find_grants(self._client, account, feature, checkout.id)
         ]

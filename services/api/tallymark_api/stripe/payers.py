@@ -255,8 +255,8 @@ class Links:
     async def forget_erased(self) -> None:
         """Remove the links of erased accounts."""
         async with self._directory.turn:
-            for account in self._directory.erased:
-                if self._stored(account) is not None:
+            for account in [account for shelf in self._shelves for account in shelf]:
+                if account in self._directory.erased:
                     await self._store(account, None)
 
     async def _store(self, account: int, payers: Payers | None) -> None:

@@ -51,7 +51,6 @@ from tallymark_protocol.permissions import Permissions, covers_feature
 from tallymark_protocol.rules import joins
 from tallymark_protocol.rules.joins import Bounds, JoinRecord, Joins
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
-from tallymark_runtime.catalogs.erasures import erased_error, erasure_key
 from tallymark_runtime.catalogs.joins import (
     EARLIER_JOINS,
     JOINING,
@@ -67,6 +66,7 @@ from tallymark_runtime.coordinator.port import Compare, Coordinator, Delete, Put
 from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.server.frame_server import call_deadline
 from tallymark_runtime.server.handlers import Origin, handles
+from tallymark_runtime.stores.erased_accounts import ErasedAccounts
 from tallymark_runtime.system.clock import Clock
 
 _TURN_S: Final = 5.0  # after which the key `joining` of a gateway that has died is gone
@@ -84,6 +84,7 @@ class JoinAdmin:
         partition_count: of the cluster.
         ask_leader: asks a partition's leader once.
         accounts: knows the names of accounts.
+        erased: says which accounts are erased.
         query_nodes: returns the addresses at which nodes reach the query nodes.
     """
 
@@ -95,6 +96,7 @@ class JoinAdmin:
         partition_count: int,
         ask_leader: Ask,
         accounts: AccountNames,
+        erased: ErasedAccounts,
         query_nodes: Callable[[], list[str]],
     ) -> None:
         self._coordinator = coordinator
@@ -103,6 +105,7 @@ class JoinAdmin:
         self._partition_count = partition_count
         self._ask_leader = ask_leader
         self._accounts = accounts
+        self._erased = erased
         self._query_nodes = query_nodes
         self._with_credits: tuple[int, list[JoinRecord]] = 0, []  # as of a version of the joins
         self._known = Joins()
@@ -199,9 +202,7 @@ class JoinAdmin:
         if isinstance(call, AccountJoin):
             joins.check_join(records, call.account_id, call.into_id)
             kept = [] if own is None else await self._kept(own, call)
-            for account in (call.account_id, call.into_id):
-                if await self._coordinator.get(erasure_key(account)) is not None:
-                    raise erased_error(account)
+            await self._erased.check_unerased([call.account_id, call.into_id])
             bounds = await self._bounds([call.account_id, call.into_id])
             record = joins.joined(
                 records, call.account_id, call.into_id, bounds, grants=call.credits, now_ns=now_ns

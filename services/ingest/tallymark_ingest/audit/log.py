@@ -10,7 +10,7 @@ import contextlib
 import contextvars
 import logging
 import random
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -44,13 +44,13 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.permissions import Right, hide_others
 from tallymark_protocol.rules import audit
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
-from tallymark_runtime.catalogs.erasures import erasure_key
 from tallymark_runtime.catalogs.operations import ALL_FEATURES, KEPT_RECORDS, OperationCatalog, record_key
 from tallymark_runtime.cluster.epochs import read_base
 from tallymark_runtime.cluster.records import metric_key
 from tallymark_runtime.coordinator import Coordinator, Delete, Put, absent
 from tallymark_runtime.server.audited_changes import Actor
 from tallymark_runtime.server.frame_server import call_deadline
+from tallymark_runtime.stores.erased_accounts import ErasedAccounts
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.tasks import stop_tasks
 
@@ -96,6 +96,7 @@ class AuditLog:
         partition_count: of the cluster.
         catalog: has the coordinator's entries.
         accounts: asks leaders, and knows the names of accounts.
+        erased: says which accounts are erased.
         ask_leader: asks a leader once, also where no call is running.
         store: stores events. Raises TallymarkError.
         is_known: returns whether every node's release knows the audit log; until then no entry becomes an
@@ -110,6 +111,7 @@ class AuditLog:
         partition_count: int,
         catalog: OperationCatalog,
         accounts: AccountNames,
+        erased: ErasedAccounts,
         ask_leader: Ask,
         store: Callable[[Sequence[Event]], Awaitable[None]],
         is_known: Callable[[], bool],
@@ -121,6 +123,7 @@ class AuditLog:
         self.partition_count = partition_count
         self._catalog = catalog
         self._accounts = accounts
+        self._erased = erased
         self._ask_leader = ask_leader
         self._store = store
         self._revision = 0  # of the metric; 0: not read yet
@@ -235,14 +238,11 @@ class AuditLog:
             ]
             try:
                 await self.open()
-                await self._store(
-                    [
-                        event
-                        for one in oldest
-                        if not one.is_repeat
-                        for event in await self._events_of(one.entry)
-                    ]
+                entries = [one.entry for one in oldest if not one.is_repeat]
+                erased = await self._erased.among(
+                    [account for entry in entries for account in entry.accounts]
                 )
+                await self._store([event for entry in entries for event in _events_of(entry, erased)])
                 deleted = await self._coordinator.txn(
                     [], [Delete(record_key(one.entry.name)) for one in oldest]
                 )
@@ -250,17 +250,6 @@ class AuditLog:
             except TallymarkError as error:
                 _log.warning("audit log entries can't be moved out of the coordinator yet: %s", error.message)
                 await asyncio.sleep(_MOVE_RETRY_S)
-
-    async def _events_of(self, entry: AuditEntry) -> list[Event]:
-        """Return an event for each of an entry's accounts, so that none is left once all are erased.
-
-        An erased account takes no events.
-        """
-        erased = [one for one in entry.accounts if await self._coordinator.get(erasure_key(one)) is not None]
-        accounts = [one for one in entry.accounts if one not in erased] or [audit.NO_ACCOUNT]
-        events = (audit.event_of(audit.without_erased(entry, erased), account) for account in accounts)
-        # Callers name their operations, and may choose the name of an earlier entry.
-        return [msgspec.structs.replace(event, id=f"{entry.name} {entry.requested_ns}") for event in events]
 
     # ------------------------------------------------------------ listing
 
@@ -357,7 +346,7 @@ class AuditLog:
         """Return where an account's entries lie; for None, anybody's."""
         if account is None:
             return _Search([(partition, None) for partition in range(self.partition_count)])
-        if await self._coordinator.get(erasure_key(account)) is not None:
+        if await self._erased.among([account]):
             accounts = dict.fromkeys((account, audit.NO_ACCOUNT))
             return _Search([(partition_of(one, self.partition_count), one) for one in accounts])
         partition = partition_of(account, self.partition_count)
@@ -378,6 +367,17 @@ class AuditLog:
                 raise
             return EventsResult([], None, 0)
         return found
+
+
+def _events_of(entry: AuditEntry, erased: Collection[int]) -> list[Event]:
+    """Return an event for each of an entry's accounts, so that none is left once all are erased.
+
+    An erased account takes no events.
+    """
+    accounts = [one for one in entry.accounts if one not in erased] or [audit.NO_ACCOUNT]
+    events = (audit.event_of(audit.without_erased(entry, erased), account) for account in accounts)
+    # Callers name their operations, and may choose the name of an earlier entry.
+    return [msgspec.structs.replace(event, id=f"{entry.name} {entry.requested_ns}") for event in events]
 
 
 def _entries_in(events: Iterable[EventRecord]) -> Iterable[AuditEntry]:

@@ -11,7 +11,6 @@ from tallymark_protocol import limits
 from tallymark_protocol.messages.calls import KeyPrefix
 from tallymark_protocol.rules.filling_limits import Filling, warnings_of
 from tallymark_protocol.rules.joins import JOINED_MAX
-from tallymark_runtime.catalogs.erasures import ERASURES
 from tallymark_runtime.catalogs.joins import JOINS, join_records
 from tallymark_runtime.catalogs.plans import PLANS, PLANS_VERSION
 from tallymark_runtime.coordinator import Coordinator, KeyValue
@@ -44,7 +43,7 @@ class FillingLimits:
                 KeyPrefix.SENDERS,
                 KeyPrefix.SENDER_CUSTOMERS,
             )
-            prefixes = [ERASURES, JOINS, PLANS, *(kind.value for kind in kinds)]
+            prefixes = [JOINS, PLANS, *(kind.value for kind in kinds)]
             found = {prefix: list((await self._coordinator.range(prefix)).items) for prefix in prefixes}
             self._warnings = warnings_of(_fillings(found))
             if (
@@ -62,7 +61,6 @@ def _fillings(found: dict[bytes, list[KeyValue]]) -> list[Filling]:
     plans = Counter(item.key.rpartition(b"/")[0] for item in found[PLANS] if item.key != PLANS_VERSION)
     loads = Counter(item.key.split(b"/")[1].decode() for item in of(KeyPrefix.LOADS))
     return [
-        Filling("erased accounts", len(found[ERASURES]), limits.ERASURES_MAX),
         Filling("accounts that have been joined", len(join_records(found[JOINS])), JOINED_MAX),
         Filling(
             "accounts that are mapped to Stripe customers",

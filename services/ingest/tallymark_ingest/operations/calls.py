@@ -68,7 +68,7 @@ from tallymark_runtime.system.clock import Clock
 
 _NAME: Final = re.compile(r"[a-z_]{1,20}-[0-9a-f]{16}")
 _WAIT_S: Final = 1.0  # for which a call is held at most
-_ERASURES_MAX: Final = 1_000  # unfinished operations; stores finish further erasures all the same
+_ERASURES_MAX: Final = 100  # unfinished operations; `ErasureKeeper` finishes further erasures
 
 Names = Callable[[Iterable[int]], Awaitable[dict[int, str]]]
 
@@ -200,10 +200,7 @@ class OperationCalls:
         """
         await self._wait_for(lambda one: one.entry.kind in WITH_HALF_STATES and account in one.entry.accounts)
         entry = actor.entry(name, Change(accounts=[account], kind="erase"), self._clock.now_ns())
-        if (
-            sum(isinstance(one.request, EraseRequest) for one in self._catalog.records.values())
-            >= _ERASURES_MAX
-        ):
+        if sum(isinstance(one.request, EraseRequest) for one in self._catalog.unfinished()) >= _ERASURES_MAX:
             return [put_record(OperationRecord(audit.finished(entry, entry.requested_ns)))]
         return [put_record(OperationRecord(entry, request=EraseRequest(account))), Put(VERSION, b"")]
 

@@ -25,7 +25,6 @@ from tallymark_protocol.rules import audit
 from tallymark_protocol.values.partitions import Partitioning
 from tallymark_protocol.wire.codec import encode
 from tallymark_runtime.auth.delegation import on_behalf_of
-from tallymark_runtime.catalogs.erasures import erasure_key
 from tallymark_runtime.catalogs.operations import (
     VERSION,
     OperationCatalog,
@@ -40,6 +39,7 @@ from tallymark_runtime.catalogs.operations import (
 from tallymark_runtime.cluster.lease import abandon, grant_held
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, Put, absent
+from tallymark_runtime.stores.erased_accounts import ErasedAccounts
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.tasks import stop_tasks
 
@@ -90,6 +90,7 @@ class Runner:
         clock: stamps the ends of operations.
         rng: for jitter, and for the tokens of owners.
         partitioning: of the cluster.
+        erased: says which accounts are erased.
         new_client: returns a client of this cluster, not yet connected.
         on_change: called after each change of the records.
 
@@ -104,6 +105,7 @@ class Runner:
         clock: Clock,
         rng: random.Random,
         partitioning: Partitioning,
+        erased: ErasedAccounts,
         new_client: Callable[[], AsyncClient],
         on_change: Callable[[], None],
     ) -> None:
@@ -113,6 +115,7 @@ class Runner:
         self._clock = clock
         self._rng = rng
         self._partitioning = partitioning
+        self._erased = erased
         self._new_client = new_client
         self._notify = on_change
         self._client: AsyncClient | None = None  # made for the first operation
@@ -263,10 +266,7 @@ class Runner:
             self._keep_detailed(entry.name, encode(outcome.detailed))
         while True:
             try:
-                erased = [
-                    one for one in entry.accounts if await self._coordinator.get(erasure_key(one)) is not None
-                ]
-                run.record = without_erased(record, erased)
+                run.record = without_erased(record, await self._erased.among(entry.accounts))
                 await run.write(Delete(owner_key(entry.name)), Put(VERSION, b""))
             except TallymarkError as failure:
                 _log.warning(

@@ -12,6 +12,7 @@
     layout        the objects of a backup, and their names in the target
     format_marks  keeps the servers of earlier formats out of a bucket
     restore       creates a data directory from a backup
+    erasures      finds the erasures that a restore must repeat
     store_restore writes a backup's partitions to a store's folder
     new_cluster   the new cluster that a restore or a move creates
     keys          writes a restored cluster's keys to a running coordinator

@@ -25,13 +25,23 @@ from collections.abc import AsyncIterator
 from typing import Final, NamedTuple
 
 from tallymark_protocol.errors import ErrorCode, ServerError, TallymarkError, UnavailableError
-from tallymark_protocol.messages import BackupFile, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
+from tallymark_protocol.messages import (
+    BackupFile,
+    BackupPiece,
+    BackupPlan,
+    ErasureTimes,
+    StoreBackup,
+    StoreBackupRead,
+    StoreFiledErasures,
+)
 from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.auth.access import OUTDATED
+from tallymark_runtime.catalogs.erasures import ERASURES, FILED
 from tallymark_runtime.catalogs.joins import JOINS
-from tallymark_runtime.catalogs.operations import RECORDS
+from tallymark_runtime.catalogs.operations import RECORDS, OperationRecord
 from tallymark_runtime.catalogs.plans import PLANS
 from tallymark_runtime.catalogs.zones import ZONE_DATA
+from tallymark_runtime.cluster.catalog import readable
 from tallymark_runtime.cluster.records import (
     CLUSTER,
     EPOCH_BASE,
@@ -125,6 +135,20 @@ class PinSet:
             call = StoreBackup(self.number, token=plan.token, is_kept=True)
             plan = await self._peer.call(call, BackupPlan, timeout_s=self._timeout_s)
         return [file for file in plan.files if file.kind == "checkpoint"]
+
+    async def filed_erasures(self) -> dict[int, int]:
+        """Return by account when the partition's filed erasures were requested. Raises as `read`.
+
+        They are those of now, which may be more than the pinned state has.
+        """
+        found: dict[int, int] = {}
+        question = StoreFiledErasures(self.number)
+        while True:
+            page = await self._peer.call(question, ErasureTimes, timeout_s=self._timeout_s)
+            found.update(zip(page.account_ids, page.requested_ns, strict=True))
+            if len(page.account_ids) < question.limit:
+                return found
+            question = StoreFiledErasures(self.number, (page.requested_ns[-1], page.account_ids[-1]))
 
     async def release_log(self) -> None:
         """Tell the store that the partition's log has been read.
@@ -223,7 +247,10 @@ class Cutter:
                     f"read the partitions, most recently the key {changed!r}; try again when there are fewer "
                     "changes"
                 )
-            lasting = [item for item in before.items if not item.lease and item.key != OUTDATED]
+            # The partitions may have the erasures that were requested between the reads.
+            keys = {item.key: item for item in after.items if item.key.startswith(ERASURES)}
+            keys |= {item.key: item for item in before.items if not item.lease and item.key != OUTDATED}
+            lasting = [keys[key] for key in sorted(keys)]
             yield Cut(lasting, after.revision, pin_sets, _data_format(before.items))
         finally:
             keeping.cancel()
@@ -266,16 +293,24 @@ def first_change(before: list[KeyValue], after: list[KeyValue]) -> str:
     """Return the first key of a definition or a leader that differs between two reads, or "".
 
     A new operation is a change too: the partitions might contain some of its steps, and nobody would finish
-    it after a restore.
+    it after a restore. An erasure needs only its own record, unless it has been filed already.
     """
 
     def seen(items: list[KeyValue]) -> set[tuple[bytes, int]]:
-        counting = {(item.key, item.mod_revision) for item in items if item.key.startswith(_DEFINITION_KEYS)}
+        counting = {
+            (item.key, item.mod_revision) for item in items if item.key.startswith((*_DEFINITION_KEYS, FILED))
+        }
         return counting | {
             (item.key, item.create_revision) for item in items if item.key.startswith((LEADERS, RECORDS))
         }
 
-    return min((key for key, _ in seen(before) ^ seen(after)), default=b"").decode(errors="replace")
+    def is_of_erasure(key: bytes) -> bool:
+        record = readable(OperationRecord, items[key]) if key.startswith(RECORDS) else None
+        return record is not None and record.entry.kind == "erase"
+
+    items = {item.key: item for item in (*before, *after)}
+    changed = (key for key, _ in seen(before) ^ seen(after) if not is_of_erasure(key))
+    return min(changed, default=b"").decode(errors="replace")
 
 
 def _leaders(items: list[KeyValue], partition_count: int) -> list[str]:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from typing import Final
 
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_runtime.catalogs.erasures import ERASURES
 from tallymark_runtime.cluster.clock_record import ONE_PROCESS, TEST_CLOCK
 from tallymark_runtime.cluster.epochs import raise_base
 from tallymark_runtime.cluster.records import CLUSTER, EPOCH_BASE
@@ -44,7 +45,7 @@ async def check_free(coordinator: Coordinator, items: list[KeyValue]) -> list[by
         )
     own = {EPOCH_BASE, *(item.key for item in items)}
     for item in there:
-        if item.key in own:
+        if item.key in own or item.key.startswith(ERASURES):  # which depend on the restored store
             continue
         name = repr(item.key.decode(errors="replace"))
         if item.lease:

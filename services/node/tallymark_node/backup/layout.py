@@ -146,11 +146,12 @@ class Backup(msgspec.Struct, frozen=True):
     turn: int = 0  # says which of the reused objects this backup has read (`reuse`)
     is_base: bool = False  # whether increments may build on it, so that only their server may delete it
     secret_proof: str = ""  # `encryption.proof` of the cluster secret, in hex; "": unknown, or no secret
+    filed_erasures: BackupObject | None = None  # for restores of earlier states (`erasures`)
 
     @property
     def objects(self) -> dict[str, int]:
         """The length of each object, by name."""
-        found = {self.items.object: self.items.bytes}
+        found = {one.object: one.bytes for one in (self.items, self.filed_erasures) if one is not None}
         for partition in self.partitions:
             for item in (*partition.checkpoint_files, *partition.archive_files):
                 found[item.object] = item.bytes

@@ -27,6 +27,7 @@ from tallymark_node.backup import layout, new_cluster
 from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.backup.continuous.moments import Moment
 from tallymark_node.backup.continuous.replay import Replay
+from tallymark_node.backup.erasures import erasures_in, without_filed
 from tallymark_node.backup.keys import check_free, write_keys
 from tallymark_node.backup.layout import (
     Backup,
@@ -35,8 +36,10 @@ from tallymark_node.backup.new_cluster import NewCluster
 from tallymark_node.backup.revocations import LaterState, with_revocations
 from tallymark_node.backup.store_restore import DOWNLOADS_MAX, StoreRestorer
 from tallymark_node.data_folder import BACKUP_LOCK, RECOVERING, RESTORED_MOMENT, RESTORING, SET_ASIDE
+from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.auth.access import KEYS, REQUIRED, KeyRecord
+from tallymark_runtime.catalogs.erasures import PACKED
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, KeyValue
 from tallymark_runtime.coordinator.local import read_image
@@ -44,7 +47,7 @@ from tallymark_runtime.coordinator.state import Image
 from tallymark_runtime.disk import Disk, DiskError, RealDisk
 from tallymark_runtime.object_stores.targets import Target
 from tallymark_runtime.recovery import encryption
-from tallymark_runtime.recovery.erased import requested_in, with_erasures
+from tallymark_runtime.recovery.erased import has_filed, requested_in, with_erasures
 from tallymark_store.engine import histories
 from tallymark_store.wal import Wal
 from tallymark_store.whole_files import replace_file
@@ -52,6 +55,7 @@ from tallymark_store.whole_files import replace_file
 _IGNORED: Final = (RESTORING, "lost+found")
 # What a start with `backup_url` leaves in a folder for which it has restored nothing.
 _OF_A_START: Final = (BACKUP_LOCK, RECOVERING, SET_ASIDE, "coordinator", "api-outbox")
+_PACKED_BYTES_MAX: Final = limits.COORDINATOR_STATE_BYTES_MAX * 3 // 4  # the rest is for the other records
 
 
 class Increments(NamedTuple):
@@ -87,6 +91,7 @@ class Restorer:
         key_names: the names of the access keys that are valid again after the restore.
         revocations: a sentence for each revocation that `later` has.
         erased: all accounts that the restored cluster erases.
+        erasures_problem: why `erased` may lack filed erasures. The restored partitions still have them.
     """
 
     def __init__(
@@ -133,6 +138,7 @@ class Restorer:
         self.key_names: list[str] = []
         self.revocations: list[str] = []
         self.erased = set(erased)
+        self.erasures_problem = ""
 
     def restore(self) -> None:
         """Create the data directory, with the coordinator's keys in a file.
@@ -146,7 +152,12 @@ class Restorer:
         with self._making_store() as wal:
             if self._increments is not None:
                 asyncio.run(self._replay(wal))
-        revision, items = self._keys(stored)
+        revision, items = self._keys(self._with_erasures(stored))
+        if sum(len(item.value) for item in items if item.key.startswith(PACKED)) > _PACKED_BYTES_MAX:
+            raise InvalidRequestError(
+                "more accounts were erased after this state than an embedded coordinator can erase again at "
+                "once: restore a later state, or give --coordinator"
+            )
         new_cluster.write_coordinator(self._work, Image(revision, 1, items))
         if self._increments is not None and self._new.cluster.origin_id:  # a separate copy replaces nothing
             moment = msgspec.json.encode(self._increments.last.contents)
@@ -158,10 +169,11 @@ class Restorer:
 
         `now_ns` is the current Unix time. Raises as `restore` and `keys.write_keys`.
         """
-        _, items = self._keys(self._stored_keys())
-        await check_free(coordinator, items)  # fail early: creating the store may take hours
+        stored = self._stored_keys()
+        await check_free(coordinator, self._keys(stored)[1])  # fail early: creating the store may take hours
         with self._making_store() as wal:
             await self._replay(wal)
+        _, items = self._keys(self._with_erasures(stored))
         await write_keys(coordinator, items, seen=self._new.seen, now_ns=now_ns)
         self._publish()
 
@@ -237,13 +249,25 @@ class Restorer:
             items = encryption.unseal(items, self._secrets, self._backup.cluster.cluster_id)
         if self._later is not None:
             items, self.revocations = with_revocations(items, self._later, self._revision)
-        return self._with_erasures(items)
+        return items
 
     def _with_erasures(self, items: list[KeyValue]) -> list[KeyValue]:
-        """Return the keys with all erasures requested anew, and erased accounts removed elsewhere."""
-        requested = dict.fromkeys(self.erased, self._backup.taken_ns) | requested_in(items)
-        self.erased = set(requested)
-        return with_erasures(items, requested, self._revision)
+        """Return the keys with erasures requested anew, and erased accounts removed elsewhere.
+
+        The store must exist: only the erasures that its checkpoints have as filed aren't repeated.
+        """
+        requested = dict.fromkeys(self.erased, self._backup.taken_ns)
+        if has_filed(items):
+            own, self.erasures_problem = erasures_in(self._target, self._backup)
+            requested |= own
+        if self._later is not None:
+            requested |= self._later.erased
+        recorded, count = requested_in(items), self._backup.cluster.partition_count
+        self.erased = requested.keys() | recorded.keys()
+        for account in recorded:
+            requested.pop(account, None)
+        requested = without_filed(requested, RealDisk(self._work / "store"), count) | recorded
+        return with_erasures(items, requested, self._revision, count)
 
     def _keys(self, stored: list[KeyValue]) -> tuple[int, list[KeyValue]]:
         """Return the new cluster's revision and keys, as `NewCluster.keys` does."""

@@ -1,4 +1,4 @@
-"""Makes later erasures and revocations hold in the coordinator's keys of a restore. Pure.
+"""Makes later revocations hold in the coordinator's keys of a restore. Pure.
 
 A later state only takes access away. A key that was created after the restored moment stays gone.
 """
@@ -13,7 +13,6 @@ from tallymark_runtime.auth.access import KEYS, REQUIRED, SECRETS, KeyRecord, Re
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import KeyValue
 from tallymark_runtime.recovery.encryption import WEBHOOKS, is_unreadable
-from tallymark_runtime.recovery.erased import requested_in, with_erasures
 from tallymark_runtime.recovery.merge import Merge
 
 
@@ -22,13 +21,14 @@ class LaterState(NamedTuple):
 
     time_ns: int
     items: list[KeyValue]
+    erased: dict[int, int]  # by account, when its erasure was requested; also of filed erasures
     problem: str = ""  # why some changes may be missing
 
 
 def with_revocations(
     items: list[KeyValue], later: LaterState, revision: int
 ) -> tuple[list[KeyValue], list[str]]:
-    """Return keys without what a later state has erased or revoked, and a sentence for each revocation.
+    """Return keys without what a later state has revoked, and a sentence for each revocation.
 
     Keys from after `revision` were made by the restored cluster itself, and stay.
     """
@@ -59,9 +59,7 @@ def with_revocations(
             name = item.key.removeprefix(WEBHOOKS)
             merge.drop_webhook(name)
             notes.append(f"the webhook {name.decode()} stays deleted")
-    known = requested_in(items)
-    erased = {account: at_ns for account, at_ns in requested_in(later.items).items() if account not in known}
-    return with_erasures(merge.items, erased, revision), notes
+    return merge.items, notes
 
 
 def _token_secrets(item: KeyValue | None) -> list[bytes]:

@@ -16,6 +16,7 @@ from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.backup.continuous.increments import Contents, Increment
 from tallymark_node.backup.continuous.moments import Moment
 from tallymark_node.backup.continuous.replay import READS_MAX, load_base
+from tallymark_node.backup.erasures import erasures_in
 from tallymark_node.backup.history import cluster_backups, readable_backups
 from tallymark_node.backup.layout import Backup, DamagedObjectError
 from tallymark_node.backup.restore import Increments
@@ -136,9 +137,8 @@ class Selector:
         try:
             if newest is not None and newest.number != selected.backup.number:
                 items = layout.load_items(self._target, newest)
-                return LaterState(
-                    newest.taken_ns, encryption.reveal(items, secrets, newest.cluster.cluster_id, [])
-                )
+                items = encryption.reveal(items, secrets, newest.cluster.cluster_id, [])
+                return LaterState(newest.taken_ns, items, *erasures_in(self._target, newest))
             if newest is None and self._chain and last and last.number != self._tried:
                 return await states.later_state(self._chain, last, secrets)
         except RemoteProtocolError as error:

@@ -45,10 +45,12 @@ from tallymark_protocol.errors import (
 )
 from tallymark_protocol.messages import BackupFile, BackupPiece
 from tallymark_protocol.release import DATA_FORMAT
+from tallymark_runtime.catalogs.erasures import pack
 from tallymark_runtime.cluster.records import Cluster, read_cluster
-from tallymark_runtime.coordinator import Coordinator, KeyValue
+from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.object_stores.targets import Target, write_object
 from tallymark_runtime.recovery import encryption
+from tallymark_runtime.recovery.erased import has_filed
 from tallymark_runtime.system.memory import by_memory
 from tallymark_store.checkpoints.checkpoint import Manifest, files_of
 from tallymark_store.engine.ports import Offload
@@ -192,7 +194,7 @@ class BackupWriter:
 
     async def _copy_cluster(self, cluster: Cluster, now_ns: int) -> Backup:
         """Store the objects of one cut, and return the manifest that lists them."""
-        cut, partitions = await self._read(cluster.partition_count)
+        cut, filed, partitions = await self._read(cluster.partition_count)
         items, proof = cut.items, b""
         if self._secret:
             proof = await asyncio.to_thread(encryption.proof, self._secret, cluster.cluster_id)
@@ -205,11 +207,12 @@ class BackupWriter:
             taken_ns=now_ns,
             cluster=cluster,
             revision=cut.revision,
-            items=await self._keys(items),
+            items=await self._of_coordinator("keys", msgspec.msgpack.encode(items)),
             partitions=tuple(partitions),
             turn=self._reuse.turn,
             is_base=self._options.is_base,
             secret_proof=proof.hex(),
+            filed_erasures=await self._of_coordinator("erasures", filed) if filed else None,
         )
 
     async def _publish(self, backup: Backup, needed: set[str]) -> tuple[int, int] | None:
@@ -253,26 +256,28 @@ class BackupWriter:
         summary.ends = [partition.end for partition in backup.partitions]
         return summary
 
-    async def _keys(self, items: list[KeyValue]) -> BackupObject:
-        data = msgspec.msgpack.encode(items)
+    async def _of_coordinator(self, what: str, data: bytes) -> BackupObject:
         crc = int(google_crc32c.value(data))
         # The name needs a strong hash: no offset identifies this content, and callers could craft a CRC
         # collision.
         digest = hashlib.blake2b(data, digest_size=16).hexdigest()
-        name = await self._store("coordinator", f"{digest}-keys", data, crc)
-        return BackupObject(name, "keys", len(data), crc)
+        name = await self._store("coordinator", f"{digest}-{what}", data, crc)
+        return BackupObject(name, what, len(data), crc)
 
     # ------------------------------------------------------------ one cut
 
-    async def _read(self, partition_count: int) -> tuple[Cut, list[PartitionBackup]]:
-        """Read all partitions as of one cut; start over if a store is lost or the keys changed."""
+    async def _read(self, partition_count: int) -> tuple[Cut, bytes, list[PartitionBackup]]:
+        """Return a cut, the filed erasures, and all partitions as of that cut.
+
+        Start over if a store is lost or the keys changed.
+        """
         for attempt in range(CUTS_MAX):
             try:
                 async with self._cutter.cut(partition_count) as cut:
                     is_early = any(one.plan.archive_problem == ARCHIVE_NOT_OPEN for one in cut.pin_sets)
                     if is_early and attempt < CUTS_MAX - 1:
                         raise UnstableClusterError("an archive isn't open yet")
-                    return cut, await self._read_partitions(cut)
+                    return cut, await self._read_filed(cut), await self._read_partitions(cut)
             except UnavailableError as error:
                 if attempt == CUTS_MAX - 1:
                     if isinstance(error, UnstableClusterError):  # not "unavailable": the servers do respond
@@ -281,6 +286,12 @@ class BackupWriter:
                 self._progress(f"starting over: {error.message}")
                 await asyncio.sleep(RETRY_S * (attempt + 1))
         raise AssertionError("the last attempt returns or raises")
+
+    async def _read_filed(self, cut: Cut) -> bytes:
+        filed: dict[int, int] = {}
+        for pin_set in cut.pin_sets if has_filed(cut.items) else ():
+            filed |= await pin_set.filed_erasures()
+        return await asyncio.to_thread(pack, filed) if filed else b""
 
     async def _read_partitions(self, cut: Cut) -> list[PartitionBackup]:
         self._summary.damaged_at_store = []

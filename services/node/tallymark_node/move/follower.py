@@ -123,6 +123,11 @@ class Follower:
         await _in_thread(split.finish, copies)
         return split.log_end
 
+    def filed_since(self, time_ns: int) -> dict[int, int]:
+        """Return by account when the filed erasures were requested that were finished from a time on."""
+        assert self._split is not None, "the partition is finished"
+        return self._split.partition.fold.erased.filed_since(time_ns)
+
     # ------------------------------------------------------------ the log
 
     async def _follow(self, split: PartitionSplit, *, is_last: bool) -> None:

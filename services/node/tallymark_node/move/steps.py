@@ -36,7 +36,7 @@ from tallymark_node.move.old_cluster import OldCluster
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, ServerError, UnavailableError
 from tallymark_protocol.values.partitions import Move
-from tallymark_runtime.catalogs.erasures import ERASURES, Erasure
+from tallymark_runtime.catalogs.erasures import PACKED, Erasure, is_record
 from tallymark_runtime.cluster.clock_record import check_no_test_clock
 from tallymark_runtime.cluster.move_switch import Stage, Switch
 from tallymark_runtime.cluster.records import (
@@ -50,6 +50,7 @@ from tallymark_runtime.cluster.records import (
 from tallymark_runtime.coordinator import Coordinator, FileCoordinator, KeyValue
 from tallymark_runtime.coordinator.state import Image
 from tallymark_runtime.disk import DiskError, RealDisk
+from tallymark_runtime.recovery.erased import requested_in, with_erasures
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.tasks import stop_tasks
 from tallymark_store.replication.ports import Member
@@ -64,6 +65,7 @@ FOLLOW_S: Final = 1.0  # between polls of a copied partition while others are st
 NEAR_S: Final = 0.5  # a catch-up pass this short is close enough to begin the switch
 ROUND_S_MAX: Final = 20.0  # a switch after a slower pass would refuse calls for too long
 _SPEEDUP_RATIO: Final = 0.8
+_CLOCKS_APART_NS: Final = limits.TIME_FUTURE_NS_MAX  # at most: those of a gateway and a store
 _END_S: Final = 5.0  # how long to retry telling the old cluster to exit
 
 
@@ -122,6 +124,7 @@ class Mover:
         self._work = plan.data_dir.with_name(f".{plan.data_dir.name}.moving")
         self._made = self._work / "data"  # becomes the data directory
         self._followers: list[Follower] = []
+        self._began_at = 0.0  # when the copy began, in event loop time
         self._closed_at: float | None = None  # when the old cluster was closed, in event loop time
 
     async def move(self) -> Outcome:
@@ -214,6 +217,7 @@ class Mover:
                 )
             await check_free(self._plan.coordinator, [])
             await check_no_test_clock(await self._old.coordinator())
+        self._began_at = asyncio.get_running_loop().time()
         cluster, began = await self._old.with_retries(self._checked_cluster)
         count = self._plan.partition_count
         wanted = msgspec.structs.replace(cluster, partition_count=count, format_version=MOVED_VERSION)
@@ -321,9 +325,26 @@ class Mover:
                     end = ends[number % len(ends)]
                     wal.reset(number, end.offset, epoch=end.epoch, append_ns=end.append_ns)
                 items = [_adapted_key(item, cluster.cluster_id, successor, began) for item in stored.items]
+                items = self._with_repeated_erasures(items, new, stored.revision, now_ns)
                 marker = await asyncio.to_thread(self._complete_folder, new, wal, items, stored.revision)
                 await closing.enter(Stage.MOVED)
         return marker
+
+    def _with_repeated_erasures(
+        self, items: list[KeyValue], new: NewCluster, revision: int, now_ns: int
+    ) -> list[KeyValue]:
+        """Return the keys with packed erasures by new partition, and with those that were filed meanwhile.
+
+        Files may have been copied before such an erasure cleared them. `now_ns` is the stores' time.
+        """
+        began_ns = now_ns - int((asyncio.get_running_loop().time() - self._began_at) * 1e9)
+        filed: dict[int, int] = {}
+        for follower in self._followers:
+            filed |= follower.filed_since(began_ns - _CLOCKS_APART_NS)
+        for account in requested_in(items):
+            filed.pop(account, None)
+        requested = filed | requested_in(item for item in items if item.key.startswith(PACKED))
+        return with_erasures(items, requested, revision, new.cluster.partition_count) if requested else items
 
     def _new_log(self, new: NewCluster) -> Wal:
         """Remove an earlier attempt's files, except the partitions' data, and create the new log."""
@@ -393,7 +414,7 @@ def _adapted_key(item: KeyValue, old_id: str, new_id: str, began: int) -> KeyVal
     if item.key.startswith(SENDERS) and (sender := decode_value(Sender, item)).cluster_id == old_id:
         # The sender may continue in the new cluster: unlike after a restore, its report log is up to date.
         changed = msgspec.structs.replace(sender, cluster_id=new_id)
-    elif item.key.startswith(ERASURES) and item.mod_revision > began:
+    elif is_record(item.key) and item.mod_revision > began:
         # Files may have been copied before the erasure cleared them, so the new stores clear them again.
         changed = msgspec.structs.replace(decode_value(Erasure, item), finished_ns=0)
     return item if changed is None else msgspec.structs.replace(item, value=msgspec.msgpack.encode(changed))

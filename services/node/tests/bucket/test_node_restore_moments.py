@@ -12,9 +12,10 @@ from tallymark_node.backup.continuous import copier, former_archives, increments
 from tallymark_node.backup.continuous.former_archives import Owner, sweep
 from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_protocol.periods.instants import rfc3339
-from tallymark_runtime.catalogs.erasures import add_to_list, erasure_key
+from tallymark_runtime.catalogs.erasures import erasure_key
 from tallymark_runtime.coordinator import MemoryCoordinator, factory
 from tallymark_runtime.disk import MemoryDisk
+from tallymark_runtime.object_stores.erasure_list import add_to_list
 from tallymark_runtime.object_stores.targets import FolderTarget, MemoryTarget, write_object
 from tallymark_runtime.system.clock import RealClock
 from tallymark_store.archive import manifest as manifests

@@ -24,6 +24,7 @@ Files, written and read in threads:
     merge              merges several files into one, in bounded memory
     retention          rewrites a file without its expired events
     redaction          rewrites a file without the content of erased events
+    redaction_passes   chooses the next file to redact
     cut                writes an offset range of a file to a new file
     manifest           the list of files; replaced atomically
     manifest_check     whether the manifest on disk is the right one

@@ -257,9 +257,8 @@ class Archiver:
         Doing more would hold up the other partitions.
         """
         archive.update_retention_rules(at_once=is_forced)
-        unredacted = next(
-            (file for file in archive.undamaged(archive.unredacted_files()) if not file.is_remote), None
-        )
+        local = [file for file in archive.undamaged(archive.unredacted_files()) if not file.is_remote]
+        unredacted = archive.redaction_passes.next_file(local, self._clock.monotonic_ns())
         file = unredacted or archive.retention.next_file_to_scan(
             archive.undamaged(archive.manifest.files), is_remote=False
         )

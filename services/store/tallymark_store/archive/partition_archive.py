@@ -23,6 +23,7 @@ from tallymark_store.archive.metric_names import MetricNames
 from tallymark_store.archive.name_column import AccountNameLookup
 from tallymark_store.archive.parquet_files import offsets_metadata
 from tallymark_store.archive.reader import ArchiveReader, ReaderMemory
+from tallymark_store.archive.redaction_passes import RedactionPasses
 from tallymark_store.archive.retention_plan import RetentionPlan
 from tallymark_store.archive.slices import plan_slice, write_slice
 from tallymark_store.archive.stored_file import StoredFile
@@ -101,6 +102,7 @@ class PartitionArchive:
         self.is_switched = asyncio.Event()
         self.is_switched.set()
         self.updated_ns = self.verified_ns = now_ns
+        self.redaction_passes = RedactionPasses()
         self._shared = shared
         self._names: MetricNames | None = None  # cached from the last slice
         self._next_rules_ns = now_ns

@@ -25,6 +25,7 @@ UNSPILLABLE: Final = (
     "sets",
     "dimension_values",
     "account_names",
+    "erasures",
     "billing_days",
     "grants",
     "ledger_months",
@@ -106,7 +107,10 @@ def _judge_bytes_by_kind(partition: Partition) -> dict[str, int]:
         "producers": judged.windows.memory_bytes,
         "outcomes": judged.outcomes.memory_bytes + (0 if restrictions is None else restrictions.memory_bytes),
         "log_index": partition.index.memory_bytes,
-        "account_names": judged.names.memory_bytes + 2 * judged.erased.accounts.nbytes,
+        "account_names": judged.names.memory_bytes,
+        # The judge has a set of its own only while an erasure isn't folded.
+        "erasures": sum(one.memory_bytes for one in {judged.erased, partition.fold.erased})
+        + partition.fold.amounts_end.memory_bytes,
     }
 
 
@@ -139,7 +143,7 @@ def _bill_bytes_by_kind(fold: Fold) -> dict[str, int]:
         + 2 * corrections.excluded.nbytes
         + _ENTRY_BYTES
         * (len(corrections.refunded) + len(bills.details) + len(bills.settled) + len(bills.differences)),
-        "marks": _ENTRY_BYTES * flags + _ENTRY_BYTES * len(fold.amounts_end),
+        "marks": _ENTRY_BYTES * flags,
     }
 
 

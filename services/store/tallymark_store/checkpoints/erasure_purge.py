@@ -7,7 +7,9 @@ archived and checkpointed, and the old segments are dropped.
 
 For each erasure the store records a **purge boundary**: the newest log segment at the time when its replica
 had folded the erasure, or when it had no replica. Truncated records and records of discarded replicas also
-lie in segments up to that boundary. Boundaries are kept only in memory: after a restart the store purges its
+lie in segments up to that boundary. Erasures that the store notices together share a boundary.
+
+Boundaries are kept only in memory: after a restart the store purges its
 log again, so it relies on nothing that it did before a crash.
 """
 
@@ -15,14 +17,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import numpy as np
+
+from tallymark_framing.shields import shield
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_runtime.disk import Disk, DiskError
+from tallymark_runtime.system.loops import shared_task
 from tallymark_store.checkpoints import checkpoint, replaced_files
 from tallymark_store.checkpoints.checkpointer import Checkpointer
 from tallymark_store.checkpoints.store_files import StoreFiles
+from tallymark_store.erasure_requests import ErasureRequests
 from tallymark_store.wal import Position
 
 if TYPE_CHECKING:
@@ -41,7 +48,13 @@ class _PurgeBoundaries(NamedTuple):
     """The purge boundaries of one replica."""
 
     copy_id: str  # "": the store has no replica
-    segments: dict[int, int]  # by account: the last segment that may contain its data
+    # Pairs of an end and a segment, both ascending: no later segment has data of the erasures below the end.
+    # That is an offset, or without a replica the revision of an erasure's request.
+    segments: list[tuple[int, int]]
+
+    def segment_of(self, position: int) -> int | None:
+        """Return the boundary of the erasure at an offset or a revision; None if it has none yet."""
+        return next((segment for end, segment in self.segments if position < end), None)
 
 
 class Purger:
@@ -50,8 +63,7 @@ class Purger:
     Args:
         files: the running store and its files.
         disk: the store's folder.
-        requested: by partition, the accounts whose erasure is registered at the coordinator, in order of
-            arrival.
+        requests: the erasures that are registered at the coordinator.
         checkpointer: takes checkpoints, and drops the log.
         make_archiver: returns an archiver whose archives aren't open yet.
         run_archiver: runs an archiver until the store stops.
@@ -62,7 +74,7 @@ class Purger:
         self,
         files: StoreFiles,
         disk: Disk,
-        requested: Mapping[int, Sequence[int]],
+        requests: ErasureRequests,
         checkpointer: Checkpointer,
         *,
         make_archiver: Callable[[], Awaitable[Archiver]],
@@ -71,7 +83,7 @@ class Purger:
     ) -> None:
         self._store = files.store
         self._disk = disk
-        self._requested = requested
+        self._requests = requests
         self._archiving = files.archiving
         self._checkpointer = checkpointer
         self._manifests = files.manifests
@@ -82,31 +94,48 @@ class Purger:
         self._offload = files.store.offload
         self._boundaries: dict[int, _PurgeBoundaries] = {}  # by partition
         self._due: dict[int, int] = {}  # the partitions that may need a purge, with their highest boundary
+        self._looks: dict[tuple[int, str, int, int], asyncio.Task[list[str]]] = {}
         self._problem = ""  # why the last purge failed; "" if it didn't
 
     # ------------------------------------------------------------ remaining data
 
-    async def left_of(self, number: int, account: int) -> list[str]:
-        """Return descriptions of where this store may still have data of an erased account."""
+    async def left_of(self, number: int, accounts: Sequence[int], revision: int) -> list[str]:
+        """Return descriptions of where this store may still have data of a partition's erased accounts.
+
+        `revision` is that of the last of their requests.
+        """
         self._record_boundaries(number)
         boundaries = self._boundaries[number]
         partition = self._store.partitions.get(number) if boundaries.copy_id else None
         if partition is not None and partition.error is not None:
             return [f"replica, which isn't served: {partition.error.message}"]
-        offset = -1 if partition is None else partition.fold.erased.offset_of(account)
-        if account not in boundaries.segments or (partition is not None and offset < 0):
+        offset, segment = -1, boundaries.segment_of(revision)
+        if partition is not None:
+            # Files that are free of the last erasure's data are free of the earlier ones' too.
+            offsets = partition.fold.erased.offsets_of(np.array(accounts, np.uint64))
+            offset = int(offsets.max())
+            segment = None if offsets.min() < 0 else boundaries.segment_of(offset)
+        if segment is None:
             return ["replica, which hasn't applied the erasure yet"]
         try:
-            locations = await self._files_with_erased_data(number, offset, boundaries.segments[account])
+            locations = await shield(self._shared_look(number, boundaries.copy_id, offset, segment))
         except Exception as error:
             locations = [f"disk, which can't be read: {error}"]
         if self._boundaries[number] is not boundaries or self._replica_id(number) != boundaries.copy_id:
             return ["replica, which was reset"]
         if locations:
-            self._due[number] = max(self._due.get(number, 0), boundaries.segments[account])
+            self._due[number] = max(self._due.get(number, 0), segment)
         return (
             [*locations, f"last purge failed: {self._problem}"] if locations and self._problem else locations
         )
+
+    def _shared_look(self, number: int, copy_id: str, offset: int, segment: int) -> asyncio.Task[list[str]]:
+        """Return a running look at the files. Erasures of one log record ask for the same."""
+        key = number, copy_id, offset, segment
+        if key not in self._looks or self._looks[key].done():
+            look = self._looks[key] = shared_task(self._files_with_erased_data(number, offset, segment))
+            look.add_done_callback(lambda _: self._looks.pop(key, None))
+        return self._looks[key]
 
     async def _files_with_erased_data(self, number: int, offset: int, segment: int) -> list[str]:
         """Return which kinds of files still have data from before an erasure.
@@ -156,15 +185,20 @@ class Purger:
         """Record purge boundaries for the erasures that the partition's replica has folded by now."""
         copy_id, boundaries = self._replica_id(number), self._boundaries.get(number)
         if boundaries is None or boundaries.copy_id != copy_id:
-            boundaries = self._boundaries[number] = _PurgeBoundaries(copy_id, {})
+            boundaries = self._boundaries[number] = _PurgeBoundaries(copy_id, [])
             self._due.pop(number, None)
-        accounts = self._requested.get(number, ())
-        if len(boundaries.segments) == len(accounts):
-            return
-        erased = self._store.partitions[number].fold.erased if copy_id else None
-        for account in accounts:
-            if account not in boundaries.segments and (erased is None or erased.offset_of(account) >= 0):
-                boundaries.segments[account] = self._due[number] = self._store.wal.segment
+        if copy_id:
+            end = self._store.partitions[number].fold.erased.end
+        else:
+            end = (revision := self._requests.revision_of(number)) and revision + 1
+        segments, segment = boundaries.segments, self._store.wal.segment
+        if end > (segments[-1][0] if segments else 0):
+            if segments and segments[-1][1] == segment:
+                segments.pop()
+            segments.append((end, segment))
+            self._due[number] = segment
+            while len(segments) > 1 and not self._has_segment_up_to(segments[1][1]):
+                del segments[0]  # the next boundary is as good: the log has dropped both
 
     # ------------------------------------------------------------ purging
 
@@ -205,7 +239,7 @@ class Purger:
         """Run one round of purging. Return whether any erased data remained at its start."""
         store, archiver = self._store, self._archiving.archiver
         assert archiver is not None, "the archive was turned on"
-        for number in sorted(self._requested):
+        for number in range(self._requests.partition_count):
             self._record_boundaries(number)
         left: dict[int, list[str]] = {}
         offsets: dict[int, int] = {}  # by partition: of its last erasure

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
@@ -10,11 +11,12 @@ import msgspec
 import numpy as np
 
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_runtime.disk import Disk
+from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.id_budget import first_resident_file
 from tallymark_store.checkpoints.id_files import ID_FILE_BYTES
 from tallymark_store.checkpoints.listed_files import ListedFiles
+from tallymark_store.fold.erased_accounts import NOBODY, Erased
 from tallymark_store.fold.month_records import MonthRecords
 from tallymark_store.fold.snapshots import restore_fold
 from tallymark_store.immutable_files import FileDamagedError, ImmutableFile
@@ -30,6 +32,15 @@ F = TypeVar("F", bound=ImmutableFile)
 
 # These parts make up nearly all of a state file, so they are read directly into the fold's arrays.
 _TABLES = frozenset({"fold.cells", "fold.members", "fold.threshold_rows", "fold.alerts"})
+
+
+def read_erased(disk: Disk) -> Erased:
+    """Return the erased accounts of the checkpoint in a partition's folder; none if it can't be read."""
+    with contextlib.suppress(checkpoint.CheckpointError, DiskError, ValueError):
+        if (manifest := checkpoint.load_manifest(disk)) is not None:
+            with checkpoint.open_container(disk, manifest.state_file, later=_TABLES) as state:
+                return Erased.of_parts({name.removeprefix("fold."): part for name, part in state.items()})
+    return NOBODY
 
 
 def restore(

@@ -28,7 +28,10 @@ def collect_logged(recovered: Recovered) -> Logged:
         for version in judged.ledger.subscriptions.plans.values():
             logged.add_plan(version.record)
         logged.erased.update(judged.erased.accounts.tolist())
-        for row in range(*partition.index.rows_of(judged.end, partition.log_end)):
+        logged.filed |= partition.fold.erased.filed_since(0)
+        # The judge may be ahead of the fold, but only the fold has the times of erasures.
+        start = max(partition.applied, partition.index.log_start)
+        for row in range(*partition.index.rows_of(start, partition.log_end)):
             if (kind := partition.index.row(row).kind) != RecordKind.EVENTS:
                 with contextlib.suppress(DamagedError):  # if the record is committed, other stores have it
                     _add_control_record(logged, kind, recovered.wal.read_record(number, row)[1].tobytes())
@@ -41,7 +44,10 @@ def _add_control_record(logged: Logged, kind: int, body: bytes) -> None:
     elif kind == RecordKind.FEATURE:
         logged.add_feature(decode_feature(body))
     elif kind == RecordKind.NAMES:
-        logged.erased.update(decode_names(body).erased)
+        names = decode_names(body)
+        logged.erased.update(names.erased)
+        if names.filed is not None:
+            logged.filed.update(zip(names.filed.account_ids, names.filed.requested_ns, strict=True))
     elif kind == RecordKind.LEDGER:
         change = decode_ledger_change(body)
         if isinstance(change, SubscriptionChanges) and change.plan is not None:

@@ -223,7 +223,8 @@ class StoreRecovery:
             merge = Merge(filter(is_copied, present), now_ns)
         logged = Logged(present)
         merge.take_logged(logged, max(offer.newest_uid for offer in offers))
-        merge.take_erasures(logged.erased | requested_in(present).keys())
+        is_current = not recovery.without and all(offer.copied is not None for offer in offers)
+        merge.take_erasures(logged, requested_in(present), is_current=is_current)
         if all(offer.copied is None for offer in offers):
             merge.distrust_access(recovery.keys)
         merge.drop_unreadable()

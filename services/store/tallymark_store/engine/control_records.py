@@ -194,7 +194,7 @@ class ControlRecords:
         self._append_record(partition, RecordKind.RULES, partition.epoch, rules.encode_change(change), change)
 
     def append_names(self, partition: Partition, change: NamesChange) -> None:
-        """Write a record that registers, forgets or erases account names."""
+        """Write a record that registers, forgets or erases account names, or files erasures."""
         self._append_record(partition, RecordKind.NAMES, partition.epoch, encode_names(change), change)
 
     def append_feature(self, partition: Partition, record: FeatureRecord) -> None:

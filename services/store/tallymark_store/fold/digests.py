@@ -42,8 +42,8 @@ def digest_of(fold: Fold) -> int:
         total += _hash64(encoded)
     if len(fold.state.floors):
         total += _hash64(fold.state.floors.tobytes())
-    if fold.erased.end:
-        total += _hash64(fold.erased.table().tobytes())
+    for table in fold.erased.parts().values():
+        total += _hash64(table.tobytes())
     return total & (2**64 - 1)
 
 

@@ -15,7 +15,8 @@ fold pauses.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection
+from collections import deque
+from collections.abc import Collection, Iterator
 from typing import Final
 
 import numpy as np
@@ -36,6 +37,7 @@ from tallymark_store.fold.metrics.dimensions import C_CODES, VALUES, WIDTH, Dime
 from tallymark_store.fold.rules import V15_DIMENSION_FILES
 from tallymark_store.fold.spilled_copies import spilled_copies
 from tallymark_store.fold.state import HELD
+from tallymark_store.fold.tables.state_arrays import StateArrays
 from tallymark_store.wal.errors import DamagedError, WouldWaitError
 
 Mask = npt.NDArray[np.bool_]
@@ -81,9 +83,7 @@ def erase(
     if fold.changes_from_ns < TIME_END_NS:
         # An erased account gets no more events that could reduce its levels, so end its amounts over time
         # now. The end is late enough to include a last change with an event time in the future.
-        fold.amounts_end = dict.fromkeys(accounts, append_ns + limits.TIME_FUTURE_NS_MAX + 1) | {
-            **fold.amounts_end
-        }
+        fold.amounts_end = fold.amounts_end.plus(accounts, append_ns + limits.TIME_FUTURE_NS_MAX + 1)
     fold.corrections.erase(set(accounts))
     fold.adjustments.erase(accounts)
     fold.bills.erase(set(accounts))
@@ -94,7 +94,7 @@ def check_files_for_erasure(fold: Fold) -> None:
     if fold.dimensions.file is not None:
         fold.dimensions.file.check_mapping()
     if _may_have_free_values(fold.dimensions):
-        _combos_still_in_use(fold, fold.erased)
+        deque(_days_in_files(fold), maxlen=0)
 
 
 def _dimensions_after(fold: Fold, erased: Erased, offset: int) -> Dimensions:
@@ -135,15 +135,20 @@ def _may_have_free_values(dimensions: Dimensions) -> bool:
     return dimensions.arrays.value_count > 0 and bool(dimensions.arrays.dimensions[:, Dimension.ANY].any())
 
 
+def _days_in_files(fold: Fold) -> Iterator[StateArrays]:
+    """Yield the spilled day cells of the metrics with free dimensions. Raises FileDamagedError."""
+    slots = sorted_distinct(np.flatnonzero(fold.dimensions.arrays.dimensions[:, Dimension.ANY]) // WIDTH)
+    for slot in slots.tolist():
+        yield from spilled_copies(fold, cell_groups.day_kind(slot))
+
+
 def _combos_still_in_use(fold: Fold, erased: Erased) -> Mask:
     """Return a mask of the combinations used by accounts that aren't erased.
 
     The result is complete only for metrics with free dimensions.
     """
-    slots = sorted_distinct(np.flatnonzero(fold.dimensions.arrays.dimensions[:, Dimension.ANY]) // WIDTH)
-    days_in_files = (spilled_copies(fold, cell_groups.day_kind(slot)) for slot in slots.tolist())
     has_combo = np.zeros(fold.dimensions.combo_count, np.bool_)
-    for state in itertools.chain([fold.state.arrays], *days_in_files):
+    for state in itertools.chain([fold.state.arrays], _days_in_files(fold)):
         count = int(state.counters[Counters.CELLS])
         for first in range(0, count, _CELLS_MAX):
             has_combo[

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
@@ -41,7 +41,7 @@ from tallymark_store.fold.billing.late_events import (
 )
 from tallymark_store.fold.billing.stale_levels import LevelsRestored, LevelsWatch
 from tallymark_store.fold.cell_floors import drop_cells
-from tallymark_store.fold.erased_accounts import NOBODY, Erased
+from tallymark_store.fold.erased_accounts import NO_ENDS, NOBODY, AmountEnds, Erased
 from tallymark_store.fold.files.alert_files import AlertFiles
 from tallymark_store.fold.files.cell_files import SpilledFiles
 from tallymark_store.fold.files.wanted_groups import GroupLister
@@ -87,7 +87,7 @@ class FoldContent(NamedTuple):
     alerts: AlertRecords
     corrections: Corrections
     erased: Erased = NOBODY
-    amounts_end: Mapping[int, int] = {}
+    amounts_end: AmountEnds = NO_ENDS
     changes_from_ns: int = TIME_END_NS
     bills: Bills | None = None
 
@@ -125,8 +125,7 @@ class Fold:
         erased: the erased accounts; `erased_values.erase` adds to them.
         erasure_result: the result of a thread's scan for the erasure at `applied`: new dimensions or an
             error.
-        amounts_end: by erased account, the instant at which its amounts over time end. The mapping is
-            replaced, never modified in place.
+        amounts_end: by erased account, the instant at which its amounts over time end.
     """
 
     def __init__(self, partition: int, *, hash_seed: int = 0, content: FoldContent | None = None) -> None:

@@ -137,7 +137,7 @@ class Flush(NamedTuple):
 
         The new file combines `files`, which are the newest of the `FileGroup`, with its unwritten records.
         """
-        erased = frozenset(self.erased.accounts.tolist() if group.has_texts else ())
+        erased = self.erased if group.has_texts else NOBODY
         kinds = {kind for file in files for kind in file.kinds} | {
             kind
             for generation in self.generations
@@ -148,7 +148,8 @@ class Flush(NamedTuple):
             key = kind, group.month
             sources = [file.entries_of(kind) for file in files]
             sources += [generation[key].entries() for generation in self.generations if key in generation]
-            yield from ((kind, *entry) for entry in _merge_by_account(sources) if entry[0] not in erased)
+            entries = _merge_by_account(sources)
+            yield from ((kind, *entry) for entry in entries if erased.offset_of(entry[0]) < 0)
 
 
 class Flushed(NamedTuple):

@@ -50,6 +50,7 @@ Every log begins with version 1. Each later version applies from its first offse
   as soon as it is scheduled (`ledger.rules.cap_months`). The next billing month has its own counts
   (`ledger.caps.shared_counts`).
   An erased dimension value is never found again, and values may move to a file (ADR 77).
+  A NAMES record may have the times of finished erasures (ADR 79).
 
 After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts
 get names and positions that no alert in the lost part had. After a backup is restored, the periods that were
@@ -119,6 +120,7 @@ V14_MARKUPS: Final = 14  # also `else_by`, and more draws and rates
 V15_OTHER_FORMS: Final = 15  # an event counts once under the ids 101 and "101"
 V15_TAKEOVERS: Final = 15
 V15_DIMENSION_FILES: Final = 15  # also erased values without a text
+V15_FILED_ERASURES: Final = 15
 V15_LONG_CAP_WINDOWS: Final = 15  # counts follow a month that a new anchor or zone has made longer
 VERSION: Final = DATA_FORMAT  # the newest version that this release supports
 NEVER: Final = 2**63 - 1  # an offset that no log reaches

@@ -18,7 +18,7 @@ from tallymark_store.fold.alerts.alert_positions import AlertPositions
 from tallymark_store.fold.alerts.alert_records import AlertRecords
 from tallymark_store.fold.billing.bills import Bills
 from tallymark_store.fold.billing.corrections import Corrections
-from tallymark_store.fold.erased_accounts import NOBODY, Erased
+from tallymark_store.fold.erased_accounts import NO_ENDS, AmountEnds, Erased
 from tallymark_store.fold.files.alert_files import AlertFile, AlertFiles
 from tallymark_store.fold.files.cell_files import SpilledFile, SpilledFiles
 from tallymark_store.fold.files.dimension_files import DimensionFile
@@ -101,10 +101,9 @@ def snapshot_of(fold: Fold) -> dict[str, npt.NDArray[Any] | bytes]:
         optional["first_alert"] = msgspec.msgpack.encode(fold.alerts.first)
     if len(fold.state.floors):
         optional["cell_floors"] = msgspec.msgpack.encode((fold.state.floors.tolist(), fold.state.has_dropped))
-    if fold.erased.end:
-        optional["erased"] = fold.erased.table()
+    optional.update(fold.erased.parts())
     if fold.changes_from_ns < TIME_END_NS:
-        optional["amounts"] = msgspec.msgpack.encode((sorted(fold.amounts_end.items()), fold.changes_from_ns))
+        optional["amounts"] = msgspec.msgpack.encode((fold.amounts_end.pairs(), fold.changes_from_ns))
     return {
         **optional,
         "fold_meta": encode_fold_meta(fold.partition, fold.applied, fold.rules, filed, is_whole=is_whole),
@@ -177,7 +176,7 @@ def restore_fold(
         schemas = SchemaTable()
         for offset, encoded in schema_records:
             schemas.put(shared_record(encoded), offset)
-        erased = Erased.of_table(parts["erased"]) if "erased" in parts else NOBODY
+        erased = Erased.of_parts(parts)
         amounts_end, changes_from_ns = _decode_amount_times(parts)
         floors, has_dropped = _decode_floors(parts, schemas.count)
         dimensions = Dimensions.restore(parts, seed=hash_seed, file=dimension_file)
@@ -206,14 +205,14 @@ def restore_fold(
     return Fold(partition, content=content)
 
 
-def _decode_amount_times(parts: dict[str, Any]) -> tuple[dict[int, int], int]:
+def _decode_amount_times(parts: dict[str, Any]) -> tuple[AmountEnds, int]:
     """Return `Fold.amounts_end`, and the time of the earliest change of an amount. Raises ValueError."""
     if "amounts" not in parts:
-        return {}, TIME_END_NS
+        return NO_ENDS, TIME_END_NS
     ends, from_ns = msgspec.msgpack.decode(bytes(parts["amounts"]), type=tuple[list[tuple[int, int]], int])
     if not 0 <= from_ns < TIME_END_NS:
         raise ValueError("the earliest change of an amount is outside the supported time range")
-    return dict(ends), from_ns
+    return AmountEnds.of_pairs(ends), from_ns
 
 
 def _decode_floors(parts: dict[str, Any], metrics: int) -> tuple[Ints, bool]:

@@ -26,6 +26,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.messages import ErasureTimes
 from tallymark_protocol.values.account_names import numbers_of
 
 Words = npt.NDArray[np.uint64]
@@ -45,6 +46,7 @@ class NamesChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     registered: list[tuple[int, bytes]] = []  # number and name
     forgotten: list[int] = []  # the account numbers whose names are removed
     erased: list[int] = []  # the erased accounts, which `forgotten` lists too
+    filed: ErasureTimes | None = None  # the times of finished erasures
 
 
 _encode = msgspec.msgpack.Encoder().encode

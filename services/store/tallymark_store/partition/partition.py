@@ -249,8 +249,13 @@ class Partition:
             self.fold.put_reached_totals(change, offset, append_ns)
         elif isinstance(change, LedgerChange):
             fold_ledger_change(self.fold, change, offset)
-        elif isinstance(change, NamesChange) and change.erased:
-            erased_values.erase(self.fold, change.erased, offset, append_ns, may_wait=check is None)
+        elif isinstance(change, NamesChange):
+            if change.erased:
+                erased_values.erase(self.fold, change.erased, offset, append_ns, may_wait=check is None)
+            if change.filed is not None:
+                self.fold.erased = self.fold.month_records.erased = self.fold.erased.with_times(change.filed)
+            if self.judged.erased.end == self.fold.erased.end:  # equal sets share their memory
+                self.judged.erased = self.fold.erased
 
     def _fold_run(self, run: Run, check: PageCheck | None) -> None:
         self.fold.apply_run(run.data, run.columns, run.batches, check)

@@ -7,7 +7,7 @@ arrays passed to a `Timeline` therefore hold Python integers, for a few thousand
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -23,6 +23,7 @@ from tallymark_protocol.periods.timelines import NO_TOTAL, Changes, Timeline, To
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold
+from tallymark_store.fold.erased_accounts import AmountEnds
 from tallymark_store.fold.files.cell_groups import combos_of
 from tallymark_store.fold.level_cells import LEVEL_START, all_levels
 from tallymark_store.fold.metrics.dimensions import C_CODES, passes_filters
@@ -95,7 +96,7 @@ class AllLevelChanges:
         components: Sequence[Component],
         reads: Sequence[AccountsRead],
         levels: Sequence[Levels],
-        amounts_end: Mapping[int, int],
+        amounts_end: AmountEnds,
     ) -> None:
         self._timeline, self._components, self._amounts_end = timeline, components, amounts_end
         groups: dict[GroupKey, int] = {}
@@ -132,14 +133,12 @@ class AllLevelChanges:
         rows = self._rows
         rows = rows[np.lexsort((rows[:, ScanRow.GROUP], rows[:, ScanRow.ACCOUNT].view(np.uint64)))]
         accounts = rows[:, ScanRow.ACCOUNT].view(np.uint64)
-        ended = np.array(sorted(self._amounts_end), np.uint64)
+        ended = accounts[self._amounts_end.of_all(accounts) < TIME_END_NS]
         # Split into batches at account boundaries. An account whose levels end gets a batch of its own.
         starts = accounts.searchsorted(np.concatenate([accounts[::_ROWS_AT_ONCE], ended]))
         cuts = sorted_distinct(starts, accounts.searchsorted(ended, side="right"), [len(rows)])
         for start, end in zip(cuts[:-1].tolist(), cuts[1:].tolist(), strict=True):
-            found = self._account_totals(
-                rows[start:end], self._amounts_end.get(int(accounts[start]), TIME_END_NS)
-            )
+            found = self._account_totals(rows[start:end], self._amounts_end.of(int(accounts[start])))
             if len(found.accounts):
                 yield found
 
@@ -184,10 +183,7 @@ class AllLevelChanges:
     def sum_over_accounts(self) -> GroupTotals:
         """Return the sums of all accounts. Raises InvalidRequestError if there are too many rows."""
         rows, totals = self._rows, GroupTotals()
-        ends = np.full(len(rows), TIME_END_NS, np.int64)
-        accounts = rows[:, ScanRow.ACCOUNT].view(np.uint64)
-        ended = np.flatnonzero(np.isin(accounts, np.array(list(self._amounts_end), np.uint64)))
-        ends[ended] = [self._amounts_end[account] for account in accounts[ended].tolist()]
+        ends = self._amounts_end.of_all(rows[:, ScanRow.ACCOUNT].view(np.uint64))
         keys, sums = _sum_changes_by_key(
             rows, np.column_stack([ends, rows[:, [_COMPONENT, ScanRow.GROUP, ScanRow.BUCKET]]])
         )

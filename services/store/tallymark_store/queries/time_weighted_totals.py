@@ -274,7 +274,7 @@ class TimeWeightedTotals:
         ]
         sums = [self._accounts.plan_slot(component.query, account) for component in components]
         uid, as_of = components[0].query.metric.uid, fold.applied
-        ends_ns = fold.amounts_end.get(account, TIME_END_NS)
+        ends_ns = fold.amounts_end.of(account)
         flags = self._alert_flags(request, account, components[0].query.slot)
 
         def answer() -> TotalsResult:

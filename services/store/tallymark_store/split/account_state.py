@@ -60,7 +60,7 @@ class AccountState:
 
     def parts_of(self, successor: int) -> dict[str, Section | None]:
         """Return the checkpoint parts in which a successor differs from the old partition. None: omit it."""
-        erased = self._fold.erased.table()[self._row_successors["erased"] == successor]
+        erased = self._fold.erased.subset(self._row_successors["erased"] == successor).parts()
         corrections = self._split_corrections(successor)
         bills = self._fold.bills.subset(
             lambda accounts: self._successors.of(accounts) == successor, corrections.adjustments
@@ -73,7 +73,8 @@ class AccountState:
             ),
             "fold.corrections": corrections.encoded() or None,
             "fold.bills": bills.encoded() or None,
-            "fold.erased": erased if len(erased) else None,
+            "fold.erased": erased.get("erased"),
+            "fold.erased_times": erased.get("erased_times"),
             "fold.amounts": self._split_amount_ends(successor),
         }
 
@@ -92,9 +93,7 @@ class AccountState:
     def _split_amount_ends(self, successor: int) -> bytes | None:
         if "fold.amounts" not in self._parts:
             return None
-        ends = sorted(
-            item for item in self._fold.amounts_end.items() if self._owns_account(successor, item[0])
-        )
+        ends = [pair for pair in self._fold.amounts_end.pairs() if self._owns_account(successor, pair[0])]
         return msgspec.msgpack.encode((ends, self._fold.changes_from_ns))
 
     # ------------------------------------------------------------ the ledger

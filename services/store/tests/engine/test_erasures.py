@@ -9,9 +9,10 @@ import msgspec
 import pytest
 
 from tallymark_protocol.errors import Reason, UnavailableError
-from tallymark_protocol.messages import LeftResult, StoreErasable, StoreLeft
+from tallymark_protocol.messages import ErasureTimes, LeftResult, StoreErasable, StoreFileErasures, StoreLeft
 from tallymark_protocol.values.identifiers import encode_event_id
-from tallymark_runtime.catalogs.erasures import Erasure, erasure_key
+from tallymark_runtime.catalogs.erasures import FILED, Erasure, erasure_key
+from tallymark_runtime.coordinator import Delete, Put
 from tallymark_store.checkpoints import erasure_purge
 from tallymark_store.fold import rules
 from tallymark_store.replication import fitness
@@ -95,6 +96,43 @@ async def test_a_store_without_a_replica_purges_what_its_former_replica_left(clu
     assert has_bytes(cluster, leaving)
     await request(cluster)
     await wait_clean(cluster, *"abcd")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("has_replica", [True, False])
+async def test_a_store_that_missed_the_record_purges_all_the_same(
+    cluster: Cluster, has_replica: bool
+) -> None:
+    """The erasure is filed while the store is away."""
+    await cluster.start("a", "b", "c")
+    leader = await cluster.wait_leader()
+    await cluster.append(leader, events(0), (1, 0))
+    await cluster.check_digests()
+    away = next(name for name in "abc" if name != leader)
+    if not has_replica:
+        await cluster.start("d")
+        await cluster.assign(0, *(name for name in "abcd" if name != away))
+        await cluster.until(lambda: away not in cluster.registered(0))
+    await cluster.until(lambda: cluster.nodes[away].store.wal.idle)
+    cluster.kill(away)
+    await request(cluster)
+    await wait_clean(cluster, *cluster.nodes)
+    times = ErasureTimes([ERASED], [1], [2])
+    await cluster.nodes[await cluster.wait_leader()].call(StoreFileErasures(0, times))
+    await cluster.coordinator.txn([], [Delete(erasure_key(ERASED)), Put(FILED, b"")])
+    assert has_bytes(cluster, away)
+    await cluster.start(away)
+    await cluster.until(lambda: not has_bytes(cluster, away))
+    if has_replica:
+        await cluster.until(lambda: cluster.nodes[away].store.partitions[0].fold.erased.filed(9) == times)
+
+
+async def test_only_logged_erasures_are_filed(cluster: Cluster) -> None:
+    await cluster.start("a", "b", "c")
+    with pytest.raises(UnavailableError, match="has yet to erase"):
+        await cluster.nodes[await cluster.wait_leader()].call(
+            StoreFileErasures(0, ErasureTimes([OTHER], [1], [2]))
+        )
 
 
 @pytest.mark.ci

@@ -26,7 +26,7 @@ from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_runtime.cluster.move_switch import OF_NODES
 from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.coordinator import KeyValue, MemoryCoordinator
-from tallymark_runtime.coordinator.state import Image
+from tallymark_runtime.coordinator.state import Image, items_under
 from tallymark_runtime.disk import DiskError
 from tallymark_runtime.object_stores.targets import write_object
 from tallymark_runtime.recovery import encryption
@@ -496,4 +496,8 @@ def _offsets(contents: Contents) -> list[int]:
 
 def _copied_keys(image: Image) -> dict[bytes, KeyValue]:
     """Return the keys that a restore brings back. It recreates the keys about nodes."""
-    return {item.key: item for item in image.items if not item.lease and not item.key.startswith(OF_NODES)}
+    keys = {item.key: item for item in image.items if not item.lease}
+    for prefix in OF_NODES:  # a test of each key would take most of the time of a change
+        for item in items_under(image.items, prefix):
+            keys.pop(item.key, None)
+    return keys

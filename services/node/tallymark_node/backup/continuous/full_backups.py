@@ -46,6 +46,8 @@ class FullBackups:
 
     Attributes:
         upkeep: verifies the bucket, and deletes what has expired.
+        revision: the coordinator's, in the last full backup that this writer has made the base; 0 before.
+        is_wanted: whether a role has asked for a full backup.
     """
 
     def __init__(
@@ -59,6 +61,8 @@ class FullBackups:
         rng: random.Random,
     ) -> None:
         self.upkeep = Upkeep(copier.writer.chain, keep_days, clock, rng)
+        self.revision = 0
+        self.is_wanted = False
         self._failure = ""  # of the last full backup
         self._rested_ns = 0  # in monotonic time
         self._copier = copier
@@ -92,6 +96,7 @@ class FullBackups:
         try:
             backup = await self._copier.rebase(self._take, is_base_damaged=bool(self.upkeep.damage))
             self.upkeep.after_backup(backup)
+            self.revision, self.is_wanted = backup.revision, False
         except Exception as error:
             self._failure = f"a full backup has failed: {error}"
             _log.warning("%s", self._failure, exc_info=not isinstance(error, TallymarkError | OSError))
@@ -120,6 +125,7 @@ class FullBackups:
             or newest.number - contents.base.after >= INCREMENTS_MAX
             or contents.bytes_after_base >= BYTES_MAX * (1 if is_rested else _OVERDUE)
             or (contents.records_after_base >= RECORDS_MAX and age_ns >= RECORDS_AGE_NS_MIN and is_rested)
+            or self.is_wanted
             or age_ns >= AGE_NS_MAX
         )
 

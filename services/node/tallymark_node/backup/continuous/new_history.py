@@ -5,20 +5,24 @@ The old server may have run on after `tallymark cluster restore`. Only the folde
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
 from tallymark_node.backup.continuous import states
 from tallymark_node.backup.continuous.claims import Writer
 from tallymark_node.backup.continuous.moments import Moment
+from tallymark_node.backup.erasures import without_filed
 from tallymark_node.backup.revocations import LaterState, with_revocations
 from tallymark_node.config import Settings
-from tallymark_node.data_folder import RESTORED_MOMENT
+from tallymark_node.data_folder import RESTORED_MOMENT, store_folder
 from tallymark_node.protection import cluster_secrets
 from tallymark_node.roles import open_coordinator
-from tallymark_runtime.catalogs.erasures import ERASURES
-from tallymark_runtime.cluster.records import CLUSTER, Cluster
+from tallymark_runtime.catalogs.erasures import is_record
+from tallymark_runtime.cluster.records import CLUSTER, Cluster, decode_value
 from tallymark_runtime.coordinator import Coordinator, Put
+from tallymark_runtime.disk import Disk, RealDisk
+from tallymark_runtime.recovery.erased import requested_in, with_erasures
 
 
 async def end_old_history(
@@ -49,19 +53,25 @@ async def _take_revocations(
     later = await states.later_state(chain, last, cluster_secrets(settings))
     coordinator = open_coordinator(settings)
     try:
-        for sentence in await _apply(coordinator, later):
+        for sentence in await _apply(coordinator, later, RealDisk(store_folder(Path(settings.data_dir), 1))):
             report(sentence)
     finally:
         await coordinator.close()
 
 
-async def _apply(coordinator: Coordinator, later: LaterState) -> list[str]:
+async def _apply(coordinator: Coordinator, later: LaterState, store: Disk) -> list[str]:
     stored = {item.key: item for item in (await coordinator.range(b"")).items}
-    items, notes = with_revocations(list(stored.values()), later, stored[CLUSTER].create_revision)
+    revision, count = stored[CLUSTER].create_revision, decode_value(Cluster, stored[CLUSTER]).partition_count
+    items, notes = with_revocations(list(stored.values()), later, revision)
+    known = requested_in(items)
+    lacking = {account: at_ns for account, at_ns in later.erased.items() if account not in known}
+    items = with_erasures(
+        items, await asyncio.to_thread(without_filed, lacking, store, count), revision, count
+    )
     for key in sorted(stored.keys() - {item.key for item in items}, reverse=True):
         await coordinator.delete(key)
     # An erasure's own record comes last, so that a repeat after a crash finds the erasure unfinished.
-    for item in sorted(items, key=lambda item: item.key.startswith(ERASURES)):
+    for item in sorted(items, key=lambda item: is_record(item.key)):
         if item.key not in stored or stored[item.key].value != item.value:
             await coordinator.txn([], [Put(item.key, item.value)])
     if later.problem:

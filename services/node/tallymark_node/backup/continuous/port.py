@@ -52,6 +52,14 @@ class CopierPort(BackupPort):
         """See the port. With `backup_wait`, a change is committed only once the bucket has it."""
         return self._config.waits or await self._copier.wait_copied(timeout_s)
 
+    def is_in_full_backup(self, revision: int) -> bool:
+        """See the port."""
+        return revision <= self._full_backups.revision
+
+    def ask_for_full_backup(self) -> None:
+        """See the port."""
+        self._full_backups.is_wanted = True
+
     def copy_earlier(self, seconds: float) -> None:
         """See the port."""
         self._copier.early_s = seconds

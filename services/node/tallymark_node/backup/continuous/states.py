@@ -14,6 +14,7 @@ from tallymark_node.backup.continuous.chain import Chain, in_order
 from tallymark_node.backup.continuous.increments import Increment
 from tallymark_node.backup.continuous.moments import Moment
 from tallymark_node.backup.continuous.replay import READS_MAX, load_base
+from tallymark_node.backup.erasures import erasures_in
 from tallymark_node.backup.history import readable_backups
 from tallymark_node.backup.layout import Backup, DamagedObjectError
 from tallymark_node.backup.revocations import LaterState
@@ -22,6 +23,7 @@ from tallymark_protocol.periods.instants import rfc3339
 from tallymark_runtime.coordinator import KeyValue
 from tallymark_runtime.object_stores.targets import Target
 from tallymark_runtime.recovery import encryption
+from tallymark_runtime.recovery.erased import has_filed, requested_in
 from tallymark_store.checkpoints.checkpoint import Manifest
 
 _PART_READS_MAX: Final = 8  # increments whose parts are checked at a time
@@ -61,10 +63,18 @@ async def keys_at(chain: Chain, moment: Moment) -> tuple[list[KeyValue], str]:
 
 
 async def later_state(chain: Chain, moment: Moment, secrets: Sequence[str]) -> LaterState:
-    """Return a moment's keys, for their erasures and revocations. Raises as `keys_at`."""
+    """Return a moment's erasures, and its keys for their revocations. Raises as `keys_at`."""
     items, problem = await keys_at(chain, moment)
-    cluster_id = moment.contents.cluster.cluster_id
-    return LaterState(moment.cut_ns, encryption.reveal(items, secrets, cluster_id, []), problem)
+    erased: dict[int, int] = {}
+    if has_filed(items):
+        try:
+            base = await load_base(chain, moment.contents)
+            erased, damage = await chain.request(erasures_in, chain.target, base)
+        except RemoteProtocolError as error:
+            damage = error.message
+        problem = problem or damage
+    revealed = encryption.reveal(items, secrets, moment.contents.cluster.cluster_id, [])
+    return LaterState(moment.cut_ns, revealed, erased | requested_in(items), problem)
 
 
 async def way_out(chain: Chain, number: int, error: RemoteProtocolError) -> str:

@@ -23,6 +23,7 @@ from tallymark_node.cli.results import print_json, report, report_table
 _FINISHED: Final = (
     "nothing is left in the cluster except the account's totals; existing backups are unchanged"
 )
+_CHECKED_MAX: Final = 1_000  # unfinished erasures about which the stores are asked, the oldest first
 
 
 @click.command(short_help="Erase an account's name, event ids and properties.")
@@ -82,16 +83,16 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool, name
 async def erasures(options: Options) -> None:
     """List erased accounts and any data that remains."""
     async with connected(options) as client:
-        found = [
-            one if one.is_finished else await client.accounts.erasure(one.account_id)
-            for one in await client.accounts.erasures()
-        ]
+        found = await client.accounts.erasures()
+        unfinished = [index for index, one in enumerate(found) if not one.is_finished]
+        for index in unfinished[:_CHECKED_MAX]:
+            found[index] = await client.accounts.erasure(found[index].account_id)
     rows = (
         (
             str(one.account_id),
             output.moment(one.requested_ns),
             output.moment(one.finished_ns),
-            "; ".join(one.left) or "nothing",
+            "; ".join(one.left) or ("nothing" if one.is_finished else "not checked"),
         )
         for one in found
     )

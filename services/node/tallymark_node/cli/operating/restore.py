@@ -345,6 +345,8 @@ def _warn_of_later_changes(selector: Selector, later: LaterState | None, *, is_s
 def _warn_of_restore(backup: Backup, restorer: Restorer, repair_arguments: str) -> None:
     for part in backup.incomplete:
         click.echo(incomplete_line(part.partition, part.archive_problem, part.raw_start), err=True)
+    if restorer.erasures_problem:
+        tell(f"warning: {restorer.erasures_problem}, so the count of erased accounts may be too low")
     for file in restorer.lacking:
         tell(lacking_line(file))
     for part in backup.partitions:
@@ -362,7 +364,7 @@ def _erased_accounts(location: str) -> list[int]:
 
     An empty list is refused: a mistyped location would bring customers back.
     """
-    from tallymark_runtime.catalogs.erasures import read_list
+    from tallymark_runtime.object_stores.erasure_list import read_list
     from tallymark_runtime.object_stores.targets import without_secrets
     from tallymark_runtime.object_stores.urls import open_target
 

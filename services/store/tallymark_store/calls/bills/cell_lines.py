@@ -177,7 +177,7 @@ class AmountCells:
 
     def total(self, fold: Fold, account: int, slots: Slots, start: int) -> Stats | None:
         """Return an account's total, or None if that needs a query."""
-        total, flags, ends_ns = NO_TOTAL, 0, fold.amounts_end.get(account, TIME_END_NS)
+        total, flags, ends_ns = NO_TOTAL, 0, fold.amounts_end.of(account)
         for slot, subtracts in slots:
             changes, cell = {}, period_cell_stats(fold, account, slot, start)
             if isinstance(cell, ChangeStats):

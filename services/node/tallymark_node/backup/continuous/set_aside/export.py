@@ -160,6 +160,7 @@ class Export:
         self._fork = fork
         self._disk = disk
         self._has_waited = has_waited
+        # The partitions have the filed erasures.
         self._erased = requested_in(items) | requested_in(list(restored))
         later, earlier = _metrics_in(items), _metrics_in(restored)
         self._uids = {metric.uid for metric in (*later.values(), *earlier.values())}
@@ -231,7 +232,7 @@ class Export:
         cancelled = set[int]()  # the voided events that the bucket lacks
         for row in self._without_copies(rows(), voided, cancelled):
             name = events.state.names.name_of(row.account)
-            if row.account in self._erased:
+            if row.account in self._erased or events.state.erased.offset_of(row.account) >= 0:
                 self._left_out["of erased accounts"] += not is_internal(row.metric)
             elif is_internal(row.metric):
                 self._add_internal(row, name or str(row.account), cancelled)
