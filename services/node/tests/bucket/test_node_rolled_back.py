@@ -6,11 +6,14 @@ from pathlib import Path
 import pytest
 
 from tallymark import AggType, Event, EventSource, MetricSchema
+from tallymark_ingest.audit import log as audit_log
 from tallymark_node.backup import layout
 from tallymark_node.backup.continuous import full_backups, increments
 from tallymark_protocol.periods.boundaries import ALL_TIME
+from tallymark_runtime.catalogs.operations import RECORDS
 from tallymark_runtime.object_stores.targets import FolderTarget
 
+from ..accounts.test_node_erasures import until as until_true
 from .backed_up_servers import command, served, until
 from .test_node_continuous import refusal, total_at, writer_in
 from .test_node_restore_moments import added, restore, time_of
@@ -53,6 +56,30 @@ async def test_a_wrong_deletion_is_undone_without_the_old_disk(tmp_path, caplog,
     caplog.clear()
     assert await total_at(tmp_path / "new", bucket) == await total_at(tmp_path / "empty", bucket) == 4_323
     assert "rolled back" not in caplog.text
+
+
+async def test_the_list_of_changes_has_only_those_that_the_restore_lacks(tmp_path, monkeypatch):
+    """Earlier entries of the audit log become events after the moment, and the restore repeats erasures."""
+    bucket = tmp_path / "bucket"
+    async with served(tmp_path / "old", bucket) as server:
+        await server.add(1, "gone")
+        await server.client.metrics.create(MetricSchema(code="early"))
+        before = await added(server, 2)
+        monkeypatch.setattr(audit_log, "KEPT_RECORDS", 0)
+        monkeypatch.setattr(audit_log, "_MOVED_AT_ONCE", 1)
+        await server.client.accounts.erase("gone")
+        await server.client.metrics.create(MetricSchema(code="late"))
+
+        async def has_become_an_event():
+            return all(
+                b"early" not in one.value for one in (await server.node.coordinator.range(RECORDS)).items
+            )
+
+        await until_true(has_become_an_event)
+    said = await restore(tmp_path, "new", "--at", time_of(before))
+    async with served(tmp_path / "new", bucket, backup_replaces=writer_in(said)):
+        lines = (tmp_path / "new/set-aside/rolled-back/changes.txt").read_text().splitlines()
+    assert [line.partition(" ")[2] for line in lines] == ["metric_create: late"]
 
 
 async def test_events_that_a_later_full_backup_has_only_in_its_archive_come_back(

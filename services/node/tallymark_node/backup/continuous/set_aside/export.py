@@ -160,8 +160,15 @@ class Export:
         self._fork = fork
         self._disk = disk
         self._has_waited = has_waited
+        self._erased_again = set(requested_in(restored))
         # The partitions have the filed erasures.
-        self._erased = requested_in(items) | requested_in(list(restored))
+        self._erased = self._erased_again.union(requested_in(items))
+        # An entry becomes an event long after its change, so a later event may be of an earlier change.
+        self._restored_entries = {
+            _identity(decode_value(OperationRecord, item).entry)
+            for item in restored
+            if item.key.startswith(RECORDS)
+        }
         later, earlier = _metrics_in(items), _metrics_in(restored)
         self._uids = {metric.uid for metric in (*later.values(), *earlier.values())}
         # A value of 150 with two decimals must not reach a restored metric that has none.
@@ -187,7 +194,7 @@ class Export:
                 self._note(decode_value(OperationRecord, item).entry)
 
     def _note(self, entry: AuditEntry | None) -> None:
-        if entry is not None and entry.error is None:
+        if entry is not None and entry.error is None and not self._is_restored(entry):
             about = [
                 _PLACE.sub(self._without_lost_place, entry.subject),
                 *entry.metrics,
@@ -196,6 +203,11 @@ class Export:
             self.changes.add(
                 f"{rfc3339(entry.requested_ns)} {entry.kind}: {', '.join(dict.fromkeys(filter(None, about)))}"
             )
+
+    def _is_restored(self, entry: AuditEntry) -> bool:
+        return _identity(entry) in self._restored_entries or (
+            entry.kind == "erase" and bool(entry.accounts) and self._erased_again.issuperset(entry.accounts)
+        )
 
     def _without_lost_place(self, place: re.Match[str]) -> str:
         """Hide a place at which the new server has another event, so that nobody voids that event."""
@@ -332,6 +344,10 @@ class Export:
             )
             sentences.insert(0, advice["changes"].format(path=lost / _CHANGES, what_to_do=what_to_do))
         return sentences
+
+
+def _identity(entry: AuditEntry) -> tuple[str, int]:
+    return entry.name, entry.requested_ns
 
 
 class _Metric(NamedTuple):
