@@ -1,8 +1,8 @@
 """Claims operations and runs them to completion.
 
 Every gateway watches the operation records. Under a lease, it claims an operation that has no owner and isn't
-blocked. The gateway that received the submission claims at once, and the others a moment later. Operations on
-the same metric and account run in submission order.
+blocked. The gateway that received the submission, or ran the blocking operation, claims at once, and the
+others a moment later. Operations on the same metric and account run in submission order.
 """
 
 from __future__ import annotations
@@ -120,6 +120,7 @@ class Runner:
         self._notify = on_change
         self._client: AsyncClient | None = None  # made for the first operation
         self._submitted: set[str] = set()  # here, and not yet claimed
+        self._following: set[str] = set()  # blocked by an operation of this gateway, now or earlier
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._is_closed = False
 
@@ -148,7 +149,9 @@ class Runner:
             return
         unfinished = self.catalog.unfinished()
         blocked = blockers(unfinished)
-        for name in (record.entry.name for record in unfinished):
+        names = [record.entry.name for record in unfinished]
+        self._following = {one for one in names if one in self._following or blocked.get(one) in self._tasks}
+        for name in names:
             if name not in self._tasks and name not in blocked and self.catalog.item(owner_key(name)) is None:
                 # The context may be that of a call, with its deadline.
                 task = asyncio.get_running_loop().create_task(self._own(name), context=contextvars.Context())
@@ -160,7 +163,7 @@ class Runner:
     async def _own(self, name: str) -> None:
         """Claim an operation and run it, for as long as it needs an owner."""
         try:
-            is_first = name in self._submitted
+            is_first = name in self._submitted or name in self._following
             while (record := self.catalog.records.get(name)) is not None and record.request is not None:
                 if self._is_closed:
                     return  # a task group drops a cancellation that coincides with a TakenOverError

@@ -25,11 +25,12 @@ from tallymark_alerts.erasures import Erasures
 from tallymark_api.stripe.erased import ErasedNumbers, erased_among
 from tallymark_ingest.accounts import erasure_keeper
 from tallymark_ingest.operations import calls as operations
+from tallymark_ingest.operations import kinds, runner
 from tallymark_node import dev
 from tallymark_node.backup import cuts
 from tallymark_node.move.steps import Mover
 from tallymark_protocol import limits
-from tallymark_protocol.messages import ErasureList, ErasuresResult
+from tallymark_protocol.messages import EraseRequest, ErasureList, ErasuresResult
 from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_runtime.catalogs.erasures import FILED, PACKED, accounts_of
 from tallymark_runtime.cluster.records import Node, node_key
@@ -377,3 +378,28 @@ async def test_a_move_keeps_filed_erasures_and_repeats_those_of_its_time(tmp_pat
         assert (after == before) != is_meanwhile
     assert not found_in(site.data)
     await verified(site.data)
+
+
+async def test_queued_erasures_take_few_lines_of_the_status_and_end_without_pauses(tmp_path, monkeypatch):
+    begun, released, erase = asyncio.Event(), asyncio.Event(), kinds.STEPS[EraseRequest]
+
+    async def held(*arguments):
+        begun.set()
+        await released.wait()
+        return await erase(*arguments)
+
+    monkeypatch.setitem(kinds.STEPS, EraseRequest, held)
+    async with Site(tmp_path) as site:
+        await fill(site.client)
+        await site.client.accounts.erase(NAMES[0])
+        await begun.wait()
+        monkeypatch.setattr(runner, "_CLAIM_S", 3_600)
+        await erase_all(site.client, NAMES[1:])
+        said = await command("--server", site.node.address, "status", status=1)
+        assert (said.count("comes first"), "3 later operations are waiting" in said) == (3, True)
+        released.set()
+
+        async def have_ended():
+            return not [one async for one in site.client.operations.list(running=True)]
+
+        await until(have_ended)

@@ -7,6 +7,7 @@ import math
 from typing import TYPE_CHECKING, NamedTuple
 
 import click
+import msgspec
 
 from tallymark_node import output
 from tallymark_node.cli.common import STATUS_REFUSED, Options, client_command, connected
@@ -95,8 +96,13 @@ def _fullest(uses: Mapping[str, ResourceUse], of_what: str) -> str:
 def _capacity_lines(capacities: Mapping[str, Capacity]) -> dict[str, str]:
     if not capacities:
         return {}
+    # A store goes on refusing until its state is well below the limit.
+    memories = {
+        name: msgspec.structs.replace(one.memory, days_left=0) if one.is_refusing else one.memory
+        for name, one in capacities.items()
+    }
     return {
-        "memory": _fullest({name: one.memory for name, one in capacities.items()}, " that can't spill"),
+        "memory": _fullest(memories, " that can't spill"),
         "disk": _fullest({name: one.disk for name, one in capacities.items()}, ""),
     }
 
@@ -112,6 +118,10 @@ async def _features(_: Options, client: AsyncClient) -> _Summary:
 async def _operations(_: Options, client: AsyncClient) -> _Summary:
     running = [one async for one in client.operations.list(running=True)]
     problems = [f"the operation {one.name} is waiting: {one.waits_for}" for one in running if one.waits_for]
+    if len(problems) > _WAITING_SHOWN + 1:
+        more = len(problems) - _WAITING_SHOWN
+        # The list has the newest first, and those wait for the oldest.
+        problems = [*problems[more:], f"{more:,} later operations are waiting: see `tallymark operations`"]
     return _Summary(f"{len(running)} running", problems)
 
 
@@ -147,6 +157,7 @@ _LINES = {
     "retention": _retention,
 }
 _LINE_SECONDS = 5.0
+_WAITING_SHOWN = 3  # operations
 
 
 @click.command(short_help="Show the server's health and what needs attention.")
