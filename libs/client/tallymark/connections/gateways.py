@@ -29,6 +29,7 @@ from tallymark_framing.link import Link, LinkOptions, LinkOwner, Reply, timed_ou
 from tallymark_framing.long_results import LONG_BYTES, decode_in_turns
 from tallymark_framing.system_calls import boot_ns
 from tallymark_framing.urls import GATEWAY_ROUTE, is_url, socket_route
+from tallymark_protocol import limits
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -369,7 +370,7 @@ class Gateways(LinkOwner):
         """
         if self.delegation is not None:
             self.delegation.check_call(message)
-        body = encode(message)
+        body = _body_of(message)
         attempt = 0
         repeated = False
         last = earlier
@@ -432,7 +433,7 @@ class Gateways(LinkOwner):
             self.delegation.check_call(message)
         link = await self._call_link(deadline, attempt, role)
         reply = Reply(self._loop)
-        link.request(reply, _CALL, encode(message), timeout_s=deadline - self._loop.time())
+        link.request(reply, _CALL, _body_of(message), timeout_s=deadline - self._loop.time())
         return decode(kind, (await reply.future).body)
 
     def is_round(self, failures: int, role: Role) -> bool:
@@ -550,6 +551,18 @@ class Gateways(LinkOwner):
         self._node_links.clear()
         self.link = None
         self._connector = self._refresher = self._refreshing = self._clock_watcher = None
+
+
+def _body_of(message: Message) -> bytes:
+    """Encode a call. Raises InvalidRequestError if no server would read it."""
+    body = encode(message)
+    if len(body) > limits.CALL_BYTES_MAX:
+        raise InvalidRequestError(
+            f"the call has {len(body):,} bytes, but at most {limits.CALL_BYTES_MAX:,} are allowed, and "
+            f"{limits.TOKEN_CALL_BYTES_MAX:,} with a customer token: send shorter lists or texts",
+            code=ErrorCode.TOO_LARGE,
+        )
+    return body
 
 
 def _tls_hint(error: TallymarkError | None) -> str:
