@@ -445,9 +445,8 @@ _SENTENCES: dict[int, str] = {
     Reason.LEDGER_METRIC: "its metric holds a feature's overage or alerts, and only the server writes to it",
     Reason.ACCOUNT_ERASED: "its account was erased, and accepts no events",
     Reason.MEMORY_FULL: (
-        "the store's memory is nearly full, so it accepts no new account, dimension value or unique value: "
-        "raise memory_bytes "
-        "(see `tallymark status`), and try again"
+        "the store's memory is nearly full, so it accepts no new account, dimension value or unique value, "
+        "at least not from this account: raise memory_bytes (see `tallymark status`), and try again"
     ),
     Reason.OTHER_ATTEMPT: "another attempt has the reservation",
 }

@@ -12,6 +12,7 @@ from tallymark import (
     Draw,
     Event,
     Feature,
+    InvalidRequestError,
     MetricSchema,
     NotAllowedError,
 )
@@ -136,3 +137,15 @@ async def test_the_warning_names_the_accounts_that_hold_the_most_until_they_are_
     await site.watch.check()
     assert "memory is" not in (await site.command("status")).output
     assert await site.reasons(Event("newco", "tokens", 1, properties=KNOWN)) == [None]
+
+
+async def test_the_status_says_full_for_as_long_as_the_store_refuses(site):
+    await with_ballast(site)
+    await site.fill(0.95)
+    await site.fill(0.88)
+    assert re.search(r"that can't spill, 88% of \d+ MB; full\n", (await site.command("status")).output)
+
+
+async def test_a_call_that_no_frame_can_carry_is_an_invalid_request(site):
+    with pytest.raises(InvalidRequestError, match="at most 4,194,304 are allowed"):
+        await site.client.spend("acme", "ai", filters={"member": [f"{n:01000}" for n in range(5_000)]})

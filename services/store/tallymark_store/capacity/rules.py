@@ -36,6 +36,7 @@ SETS_DAYS: Final = MONTH_NS_MAX // DAY_NS  # long enough to include the end of a
 # refusal, the kind of state that it limits, and the fraction of the memory limit at which it begins.
 _LAST_RESORTS: Final = ((Refused.SET_VALUES, "sets", 1.0), (Refused.COMBINATIONS, "dimension_values", 1.2))
 _KIND_FRACTION: Final = 0.1  # a last resort applies only if its kind of state uses this part of the limit
+_NAMED_FRACTION: Final = 0.001  # of the limit: a warning names no account that holds less
 _UNLIMITED_BYTES: Final = 2**60
 _HYSTERESIS: Final = 0.95  # a refusal ends below this fraction of its threshold, to avoid flapping
 
@@ -139,8 +140,7 @@ def capacity_warnings(
     memory, disk, warnings = capacity.memory, capacity.disk, {}
     used = f"state that can't spill takes {_size_text(memory.used_bytes)} of {_size_text(memory.limit_bytes)}"
     mostly = f"mostly {capacity.largest_kind.replace('_', ' ')}"
-    holders = ", ".join(f"{account} ({_size_text(size)})" for account, size in largest)
-    state = f"{used}, {mostly}" + (f"; the accounts that hold the most are {holders}" if holders else "")
+    state = f"{used}, {mostly}{_holders_text(largest, memory.limit_bytes)}"
     if refused:
         what = "new accounts and dimension values"
         if Refused.SET_VALUES in refused:
@@ -183,6 +183,18 @@ def capacity_warnings(
     if filled := warnings_of(fillings):
         warnings["limit_high"] = filled[0] + (f" (and {len(filled) - 1:,} more)" if len(filled) > 1 else "")
     return warnings
+
+
+def _holders_text(largest: Sequence[tuple[str, int]], limit_bytes: int) -> str:
+    """Name the largest accounts, but no ordinary ones: erasing those would free next to nothing."""
+    named = [
+        f"{name} ({_size_text(size)})" for name, size in largest if size >= _NAMED_FRACTION * limit_bytes
+    ]
+    if named:
+        return f"; the accounts that hold the most are {', '.join(named)}"
+    return (
+        f"; it is spread over many accounts, with at most {_size_text(largest[0][1])} each" if largest else ""
+    )
 
 
 def _is_nearly_full(use: ResourceUse) -> bool:

@@ -93,3 +93,12 @@ def test_a_container_counts_all_its_processes(tmp_path):
     assert memory_use([str(limit)], status) == (700_000, 1_000_000)
     limit.write_text("max\n")
     assert memory_use([str(limit)], status) == (512_000, available_memory([]))
+
+
+def test_a_warning_names_no_ordinary_account():
+    full, limits = Capacity(ResourceUse(85_000_000, 10**8), EMPTY), Limits(10**8, None, has_fitted=True)
+    ordinary = [("'eve'", 20_500), ("'bob'", 300)]
+    spread = capacity_warnings(full, limits, NOTHING, largest=ordinary)["memory_high"]
+    assert "it is spread over many accounts, with at most 20.5 KB each;" in spread
+    abused = capacity_warnings(full, limits, NOTHING, largest=[("'mallory'", 10**6), *ordinary])
+    assert "the accounts that hold the most are 'mallory' (1.0 MB);" in abused["memory_high"]
