@@ -27,6 +27,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -41,7 +42,7 @@ from tallymark_store.checkpoints.spill_writer import SpillWriter
 from tallymark_store.engine.fold_scheduler import Folding
 from tallymark_store.engine.poll_interval import PollInterval
 from tallymark_store.engine.ports import Offload
-from tallymark_store.fold import Fold, cold_groups, rules
+from tallymark_store.fold import Fold, cold_groups, erased_sets, rules
 from tallymark_store.fold.files import cell_months
 from tallymark_store.fold.files.alert_files import in_pieces
 from tallymark_store.fold.files.cell_files import BATCH_RECORDS, SpillBatch
@@ -122,6 +123,8 @@ class Spilling:
         # By partition: the fold, the interval number and the cutoff of its last spill by age.
         self._aged: dict[int, tuple[Fold, int, list[int]]] = {}
         self._aging_retry_ns = 0
+        # By fold: the end of the erasures whose sets were dropped.
+        self._erased_ends = WeakKeyDictionary[Fold, int]()
         self._partitions = partitions
         self._budget_bytes = budget_bytes
         self._alert_budget_bytes = alert_budget_bytes
@@ -136,6 +139,7 @@ class Spilling:
             await pace.pause(POLL_S, self.spilled_groups + self.spilled_alerts + self.merger.count)
             has_failed = False
             for step in (
+                self.drop_erased_sets,
                 self.enforce_budget,
                 self.release_freed_rows,
                 self.enforce_alert_budget,
@@ -273,6 +277,21 @@ class Spilling:
         await self._for_each_partition(lambda partition: self.spill(partition, fraction))
         left = sum(self._memory_used())
         self._stuck_bytes = left if left > budget and not self._has_too_many_files else 0
+
+    async def drop_erased_sets(self) -> None:
+        """Free the set entries of accounts that were erased since the last call."""
+
+        async def drop(partition: Partition) -> None:
+            fold = partition.fold
+            if (end := erased_sets.without_entries(fold).end) == self._erased_ends.get(fold, 0):
+                return
+            for _ in erased_sets.drop_entries(fold):
+                await Turns().pause()
+                await partition.totals_lock.wait()
+                self._writer.check(partition, fold)
+            self._erased_ends[fold] = end
+
+        await self._for_each_partition(drop)
 
     async def release_freed_rows(self) -> None:
         """Return the freed rows to the system if, with them, the cells take far more than their budget."""

@@ -10,6 +10,7 @@ import numpy.typing as npt
 from tallymark_core.layouts import Counters
 from tallymark_core.library import core
 from tallymark_protocol.definitions.metrics import encode_record
+from tallymark_store.fold.erased_sets import without_entries
 from tallymark_store.fold.fold import Fold
 from tallymark_store.fold.rules import encode_rules
 from tallymark_store.fold.spilled_copies import spilled_copies
@@ -51,6 +52,8 @@ def _digest_arrays(fold: Fold, state: StateArrays) -> int:
     digest = core.digest_state(state.native, fold.dimensions.arrays.native, fold.schemas.uids)
     if fold.dimensions.file is not None:
         fold.dimensions.arrays.check(signed(digest))
+    if len(erased := without_entries(fold).accounts):
+        digest -= core.digest_set_entries_of(state.native, fold.schemas.uids, erased, len(erased))
     return digest
 
 

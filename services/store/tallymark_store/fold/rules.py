@@ -121,6 +121,7 @@ V15_OTHER_FORMS: Final = 15  # an event counts once under the ids 101 and "101"
 V15_TAKEOVERS: Final = 15
 V15_DIMENSION_FILES: Final = 15  # also erased values without a text
 V15_FILED_ERASURES: Final = 15
+V15_ERASED_SETS: Final = 15  # the entries of erased accounts' sets are no part of the state
 V15_LONG_CAP_WINDOWS: Final = 15  # counts follow a month that a new anchor or zone has made longer
 VERSION: Final = DATA_FORMAT  # the newest version that this release supports
 NEVER: Final = 2**63 - 1  # an offset that no log reaches

@@ -18,7 +18,7 @@ import numpy.typing as npt
 from tallymark_core.layouts import Cell, Counters
 from tallymark_protocol.model import AggType
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.fold import Fold, cold_groups
+from tallymark_store.fold import Fold, cold_groups, erased_sets
 from tallymark_store.fold.cell_floors import are_below_floors, may_have_expired_groups
 from tallymark_store.fold.files import cell_groups, cell_months
 from tallymark_store.fold.files.cell_files import SpillBatch, SpilledFile, merged_records
@@ -45,7 +45,8 @@ class CellRecount(NamedTuple):
         batches: the sorted records, for `write_cells`. Groups that are in memory are left out.
         record_count: the number of records. If it is 0, the month key needs no file.
         group_count: the number of cell groups.
-        expired: the cells and set entries that retention has deleted, and that the replaced files still had.
+        expired: the cells and set entries that retention has deleted, and that the replaced files still had,
+            minus the set entries of erased accounts that those files lacked.
             Unless both are 0, pass them to `FoldState.reduce_spilled_counts` and save the state. They are
             known only once no other month is damaged, so recount the months with expired groups last.
         has_same_digest: False if the partition's digest may differ from that of an undamaged replica, in
@@ -258,7 +259,7 @@ def _statistics(source: Fold, cells: Ints) -> npt.NDArray[np.bytes_]:
 def _check_counts(source: Fold, records: Ints, month_key: int, damaged: Collection[str]) -> tuple[int, int]:
     """Compare the numbers of cells and set entries that are only in files with the checkpoint's counts.
 
-    Return how many the counts include of the month's expired groups.
+    Return by how many the counts are too high, which is `CellRecount.expired`.
     """
     state = source.state
     missing = state.counters[[Counters.SPILLED, Counters.SPILLED_MEMBERS]]
@@ -277,7 +278,10 @@ def _check_counts(source: Fold, records: Ints, month_key: int, damaged: Collecti
         for other in _merged(files):
             missing -= cell_groups.count_cells_and_set_entries(other[~_are_in_groups(other, shadowing)])
     may_have_expired = state.has_dropped and may_have_expired_groups(month_key, state.floors)
-    if (missing < 0).any() or (is_complete and not may_have_expired and missing.any()):
+    # The lost files may have lacked the set entries of erased accounts, which the recount has.
+    is_erased = erased_sets.without_entries(source).offsets_of(records[:, Cell.ACCOUNT].view(np.uint64)) >= 0
+    least = 0, -cell_groups.count_cells_and_set_entries(records[is_erased])[1]
+    if (missing < least).any() or (is_complete and not may_have_expired and (missing > 0).any()):
         raise _disagreement(
             f"its counts of cells and set entries in files differ by {missing[0]} and {missing[1]}"
         )

@@ -17,6 +17,7 @@ from tallymark_protocol.definitions.metrics import make_record
 from tallymark_protocol.periods.bill_periods import month_number
 from tallymark_protocol.periods.horizons import Horizons
 from tallymark_runtime.disk import MemoryDisk
+from tallymark_store.fold import erased_sets
 from tallymark_store.fold.files import cell_months
 from tallymark_store.fold.metrics.billing_days import OWN_MONTH
 from tallymark_store.fold.rules import DeleteMonths, Predecessor
@@ -192,6 +193,21 @@ async def test_an_erased_account_is_recounted_unless_its_texts_are_needed(tmp_pa
                 store.recount(key)
         else:
             assert store.replace(key).has_same_digest
+
+
+async def test_a_file_without_an_erased_accounts_set_entries_is_recounted(tmp_path):
+    async with serving(tmp_path, metric("users", AggType.COUNT_UNIQUE)) as server:
+        await server.ingest(*(Event(account, "users", value) for account in (1, 2) for value in range(5)))
+        await server.drop_log()
+        assert (await server.client.accounts.erase(1, wait=30)).is_finished
+    store = stopped(tmp_path)
+    state, digest = store.partition.fold.state, store.partition.digest()
+    list(erased_sets.drop_entries(store.partition.fold))
+    store.spill_all()
+    assert (state.member_count, store.partition.digest()) == (5, digest)
+    found = store.recount(PERIODS)
+    store.install(PERIODS, found)
+    assert (found.expired, store.partition.digest()) == ((0, -5), digest)
 
 
 def test_groups_that_retention_has_deleted_are_left_out(store):

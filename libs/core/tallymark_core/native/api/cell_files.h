@@ -79,6 +79,10 @@ TM_LONG int64_t tm_evict_groups(const tm_fold *fold, const tm_schemas *schemas, 
  * fold. Copies of such groups in files count as spilled until the files are deleted, unless they are
  * damaged. */
 TM_LONG void tm_drop_groups(const tm_fold *fold, const tm_floors *floors, int64_t floor_count);
+/* Delete the entries in rows [first, end) of the sets of some accounts, which are ascending. The sets' cells
+ * keep their sizes. */
+TM_LONG void tm_drop_set_entries_of(
+    const tm_fold *fold, int64_t first, int64_t end, const uint64_t *accounts, int64_t count);
 /* Copy the cells, set entries and threshold rows that are in use to compact arrays. `new_rows` is scratch,
  * with an entry for each cell row. Return the number of threshold rows. */
 TM_LONG int64_t tm_copy_used_rows(

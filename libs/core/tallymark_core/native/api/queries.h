@@ -77,6 +77,9 @@ TM_LONG int64_t tm_scan_periods(
 /* Return the sum of the digests of all cells, set entries, thresholds and alert records. If the dimension
  * file is damaged, return DIMENSIONS_DAMAGED as an unsigned number. */
 TM_LONG uint64_t tm_digest_state(const tm_fold *fold, const tm_dimensions *dimensions, const uint64_t *uids);
+/* Return the part of that sum that is of the set entries of some accounts, which are ascending. */
+TM_LONG uint64_t tm_digest_set_entries_of(
+    const tm_fold *fold, const uint64_t *uids, const uint64_t *accounts, int64_t count);
 
 /* --------------------------------------------------------- estimates: pace.c, estimates.c, account_rows.c */
 

@@ -243,7 +243,19 @@ int64_t tm_evict_groups(const tm_fold *fold, const tm_schemas *schemas, const tm
     return evicted;
 }
 
-/* ---------------------------------------------------------------- retention */
+/* ---------------------------------------------------------------- retention and erasures */
+
+static void drop_set_entry(const tm_fold *fold, int64_t row) {
+    const tm_member *member = &fold->members[row];
+    unindex_row(&fold->member_index, set_entry_hash(member->owner, member->lo, member->hi, fold->seed), row);
+    free_set_entry_row(fold, row);
+}
+
+void tm_drop_set_entries_of(
+    const tm_fold *fold, int64_t first, int64_t end, const uint64_t *accounts, int64_t count) {
+    for (int64_t row = first; row < min_i64(end, fold->counters->members); row++)
+        if (is_set_entry_of(fold, row, accounts, count)) drop_set_entry(fold, row);
+}
 
 static bool is_cell_below_floors(const tm_fold *fold, int64_t row, const tm_floors *floors, int64_t count) {
     return fold->cells[row].key != FREE_CELL &&
@@ -272,11 +284,8 @@ void tm_drop_groups(const tm_fold *fold, const tm_floors *floors, int64_t floor_
     counters->spilled_members += shadowed[1];
     for (int64_t row = 0; row < counters->members; row++) {
         const tm_member *member = &fold->members[row];
-        if (is_free_set_entry(member) || !is_cell_below_floors(fold, member->owner, floors, floor_count))
-            continue;
-        unindex_row(
-            &fold->member_index, set_entry_hash(member->owner, member->lo, member->hi, fold->seed), row);
-        free_set_entry_row(fold, row);
+        if (!is_free_set_entry(member) && is_cell_below_floors(fold, member->owner, floors, floor_count))
+            drop_set_entry(fold, row);
     }
     for (int64_t row = 0; row < counters->cells; row++)
         if (is_cell_below_floors(fold, row, floors, floor_count)) drop_cell(fold, row);

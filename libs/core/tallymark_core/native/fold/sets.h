@@ -45,4 +45,20 @@ static inline bool is_free_set_entry(const tm_member *member) {
     return member->owner == UINT32_MAX && member->operation == UINT32_MAX;
 }
 
+/* Whether a row is an entry of a set of one of some accounts, which are ascending. */
+static inline bool is_set_entry_of(
+    const tm_fold *fold, int64_t row, const uint64_t *accounts, int64_t count) {
+    if (is_free_set_entry(&fold->members[row])) return false;
+    uint64_t account = fold->cells[fold->members[row].owner].account;
+    int64_t low = 0, high = count;
+    while (low < high) {
+        int64_t middle = low + (high - low) / 2;
+        if (accounts[middle] < account)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low < count && accounts[low] == account;
+}
+
 #endif

@@ -92,3 +92,12 @@ uint64_t tm_digest_state(const tm_fold *fold, const tm_dimensions *dimensions, c
         total += digest_alert(&fold->alerts[row], fold->counters->alert_base + row, uids);
     return source.is_damaged ? (uint64_t)DIMENSIONS_DAMAGED : total;
 }
+
+uint64_t tm_digest_set_entries_of(
+    const tm_fold *fold, const uint64_t *uids, const uint64_t *accounts, int64_t count) {
+    uint64_t total = 0;
+    for (int64_t row = 0; row < fold->counters->members; row++)
+        if (is_set_entry_of(fold, row, accounts, count))
+            total += digest_set_entry(fold, uids, &fold->members[row]);
+    return total;
+}
